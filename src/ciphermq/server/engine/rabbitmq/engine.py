@@ -254,6 +254,7 @@ class RabbitEngine:
         try:
             async with asyncio.timeout(_STOP_TIMEOUT):
                 await asyncio.gather(*map(self._return_all, self._readers))
+                await self._tasks.finish()  # of a channel that was lost meanwhile
         except TimeoutError:
             _log.warning("RabbitMQ does not answer: it delivers again what was not settled")
         await self._declarations.stop()
@@ -458,6 +459,7 @@ class RabbitEngine:
             self._pool.take(),
             on_message=self._intake.take,
             on_lost=self._intake.drop,
+            on_forgotten=self._returns.publish_forgotten,
             on_gone=lambda name: self._tasks.start(self._gone(name)),
             give_back=self._give_back,
             prefetch=prefetch,

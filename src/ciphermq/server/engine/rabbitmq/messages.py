@@ -25,7 +25,7 @@ from ciphermq.server.engine.interface import PublishRequest
 
 HEADER: Final = "ciphermq"
 _MOVED: Final = "ciphermq-moved"
-"""Marks what came from another engine."""
+"""Marks what came from another engine, and copies: a client may have had them."""
 _AFTER: Final = "ciphermq-after"
 """The id of the batch that the same sender has sent to the same queues before."""
 _TO: Final = "ciphermq-to"
@@ -157,7 +157,7 @@ def properties(
     `message_id`: unique among those that are not confirmed yet.
     `expires_in_ms`: when RabbitMQ is to take it out of its queue; None: never.
     `copies`: further queues that it goes to.
-    `moved`: it comes from another engine, which may have delivered it.
+    `moved`: it may have been delivered, by another engine or as the message that it is a copy of.
     `after`: the id of the batch that its sender has sent to the same queues before.
     `to`: the queues to which it goes when it is due.
     """

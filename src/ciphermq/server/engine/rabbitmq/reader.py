@@ -77,6 +77,7 @@ class QueueReader:
         *,
         on_message: Callable[[QueueReader, DeliveredMessage], None],
         on_lost: Callable[[QueueReader], set[str]],
+        on_forgotten: Callable[[QueueReader, list[DeliveredMessage]], None],
         on_gone: Callable[[str], None],
         give_back: Callable[[QueueReader], Awaitable[bool]],
         prefetch: int = 0,
@@ -85,6 +86,7 @@ class QueueReader:
 
         `on_lost`: the channel is lost, and RabbitMQ delivers everything again; returns the ids of
         the batches that no client had.
+        `on_forgotten`: the channel is lost, and RabbitMQ may not deliver these messages again.
         `on_gone`: RabbitMQ has no queue of that name any more.
         `give_back`: returns ready messages to RabbitMQ; whether nothing is left.
         `prefetch`: how many batches are wanted even without consumers.
@@ -95,6 +97,7 @@ class QueueReader:
         self.connection = connection
         self._on_message = on_message
         self._on_lost = on_lost
+        self._on_forgotten = on_forgotten
         self._on_gone = on_gone
         self._give_back = give_back
         self._channel: Channel | None = None
@@ -110,6 +113,8 @@ class QueueReader:
         self._least = prefetch
         self._unacked: dict[int, tuple[str, str]] = {}
         """The id and the sender of each delivery's batch."""
+        self._unsettled: dict[int, DeliveredMessage] = {}
+        """What consumers have brought, until it is settled, or RabbitMQ has read its return."""
         self._acked: dict[str, str] = {}
         """The last batch of each sender that was acknowledged."""
         self._before: dict[str, str] = {}
@@ -168,7 +173,7 @@ class QueueReader:
         channel.consumers = _KeptConsumers()
         self._channel, self._heard = channel, asyncio.get_running_loop().time()
         self._taken_before, self._latest = self._taken, 0
-        channel.on_consumer_cancel_callbacks.add(lambda _: self._lost(channel))
+        channel.on_consumer_cancel_callbacks.add(lambda _: self._cancelled(channel))
         channel.closing.add_done_callback(lambda _: self._lost(channel))
         return channel
 
@@ -191,6 +196,12 @@ class QueueReader:
             self.order = ArrivalOrder(self._before)
         self._others = 0
 
+    def _cancelled(self, channel: Channel) -> None:
+        """Give up a channel whose consumer RabbitMQ has ended: the queue is deleted."""
+        if channel is self._channel:
+            self._unsettled.clear()
+            self._lost(channel)
+
     def _lost(self, channel: Channel) -> None:
         """Forget what the channel has delivered; open another one if there are consumers."""
         if channel is not self._channel:
@@ -203,13 +214,22 @@ class QueueReader:
         if self.order is not None:
             before |= self.order.known
             unread.update(self.order.held())
+        # A queue takes back what a lost node's consumers have, unless they are cancelled.
+        forgotten = [
+            message
+            for _, message in sorted(self._unsettled.items())
+            if message.consumer_tag not in self._consumers
+        ]
         self._channel = self.order = None
         self._consumers, self._prefetch = [], 0
+        self._unsettled.clear()
         self._unacked.clear()
         self._acks.clear()
         if not self.closed:
             unread |= self._on_lost(self)
             self._before = {each: before[each] for each in before.keys() - unread}
+            if forgotten:
+                self._on_forgotten(self, forgotten)
             self._start(close_channel(channel))
             self.adjust()
 
@@ -265,8 +285,7 @@ class QueueReader:
         """Let RabbitMQ deliver so many batches before any is acknowledged, or nothing more.
 
         For more, there is a further consumer. None is cancelled for less: RabbitMQ would deliver
-        again what is on its way to it, behind newer batches. And when a node crashes, RabbitMQ
-        forgets what its cancelled consumers have, until the queue has another leader.
+        again what is on its way to it, behind newer batches.
         """
         if self._is_right(wanted):
             return
@@ -308,6 +327,8 @@ class QueueReader:
             self._heard, self._patience = asyncio.get_running_loop().time(), _SILENCE
             self._suspects = False
             self._unacked[message.delivery_tag] = _UNKNOWN
+            if message.consumer_tag is not None:
+                self._unsettled[message.delivery_tag] = message
             self._taken += 1
             self._latest = max(self._latest, message.delivery_tag)
             if len(message.body) > self._largest:
@@ -399,6 +420,7 @@ class QueueReader:
     def ack(self, tag: int) -> None:
         """Acknowledge a delivery, together with others of this moment."""
         if tag in self._unacked:
+            self._unsettled.pop(tag, None)
             batch, sender = self._unacked[tag]
             self._acked.pop(sender, None)
             self._acked[sender] = batch
@@ -452,6 +474,9 @@ class QueueReader:
         except FAILURES:
             self._lost(channel)
         await self.flush()
+        if channel is self._channel:
+            for tag in tags:
+                self._unsettled.pop(tag, None)
 
     async def _waiting(self, channel: Channel) -> int:
         """Return how many messages the queue has that nobody holds."""

@@ -8,14 +8,19 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from functools import partial
+
+from aiormq.abc import DeliveredMessage
 
 from ciphermq.errors import NotFound, QueueFull, Refused, Unavailable, Unroutable
 from ciphermq.server.broker import Broker
 from ciphermq.server.broker.queues import Queue, QueueEntry
+from ciphermq.server.engine.interface import Sealed
 from ciphermq.server.engine.rabbitmq import messages
-from ciphermq.server.engine.rabbitmq.declarations import Declarations
+from ciphermq.server.engine.rabbitmq.declarations import DUE, EXPIRED, Declarations
 from ciphermq.server.engine.rabbitmq.deliveries.delivered import DeliveredBatches
 from ciphermq.server.engine.rabbitmq.deliveries.intake import DeliveryIntake
+from ciphermq.server.engine.rabbitmq.messages import BatchState
 from ciphermq.server.engine.rabbitmq.payloads.announced import AnnouncedPayloads
 from ciphermq.server.engine.rabbitmq.publisher import ConfirmedPublisher
 from ciphermq.server.engine.rabbitmq.reader import QueueReader, ready_entries
@@ -103,16 +108,24 @@ class Returns:
         sealed = self._store.fresh(entry.batch.seq)
         if sealed is None or not entry.live:
             return
-        self._copies += 1
-        state, expires_ms = messages.state_of(entry), entry.batch.expires_ms
-        left = max(0, expires_ms - self._clock()) if expires_ms and entry.dead is None else None
-        await self._publisher.publish(
-            sealed,
-            messages.properties(state, f"{state.id}.{self._copies}", expires_in_ms=left, copies=[]),
-            exchange="",
-            key=name,
-        )
+        state = messages.state_of(entry)
+        await self._publish(sealed, state, name)
         await self._payloads.moved(entry, name, state)
+
+    async def _publish(
+        self, sealed: Sealed, state: BatchState, name: str, *, again: bool = False
+    ) -> None:
+        """`again`: a client may have had it."""
+        self._copies += 1
+        expires = state.expires_ms and state.dead is None
+        properties = messages.properties(
+            state,
+            f"{state.id}.{self._copies}",
+            expires_in_ms=max(0, state.expires_ms - self._clock()) if expires else None,
+            copies=[],
+            moved=again,
+        )
+        await self._publisher.publish(sealed, properties, exchange="", key=name)
 
     # --- what no client has -------------------------------------------------------------------
 
@@ -155,3 +168,35 @@ class Returns:
                 self._intake.remove(entry)
 
         return self._tasks.track(send())
+
+    # --- what RabbitMQ forgets ----------------------------------------------------------------
+
+    def publish_forgotten(self, reader: QueueReader, forgotten: list[DeliveredMessage]) -> None:
+        """Publish copies of what cancelled consumers had when their channel was lost.
+
+        If their node has crashed, RabbitMQ keeps these messages as unacknowledged until the queue
+        has another leader, which may be never. Nothing tells a crash from a lost connection, after
+        which they come twice.
+        """
+        if reader.key not in (EXPIRED, DUE):  # their consumers end only with the server
+            self._tasks.track(self._publish_forgotten(reader.name, forgotten))
+
+    async def _publish_forgotten(self, name: str, forgotten: list[DeliveredMessage]) -> None:
+        _log.warning(
+            "a connection to RabbitMQ is lost with messages of a receiver that had stopped: "
+            "they are published again",
+            queue=name,
+            batches=len(forgotten),
+        )
+        try:
+            for message in forgotten:
+                if (state := messages.read(message.header.properties)) is not None:
+                    await self._tasks.until_done(partial(self._copy, message.body, state, name))
+        except Refused as error:  # the queue is deleted, or the server stops
+            _log.warning("messages can't be published again", queue=name, reason=str(error))
+
+    async def _copy(self, sealed: Sealed, state: BatchState, name: str) -> None:
+        try:
+            await self._publish(sealed, state, name, again=True)
+        except QueueFull as error:  # until somebody receives
+            raise Unavailable(str(error)) from error
