@@ -15,7 +15,7 @@ from multiprocessing.connection import Connection
 from typing import Any, Final, Protocol
 
 from bench import machine
-from bench.queue import Process
+from bench.queue import Process, results
 
 BLOCK: Final = 1 << 16
 """Bytes that a publisher writes at once, or one message."""
@@ -124,11 +124,14 @@ def run(
             consumer.go()
     for publisher in publishers:
         publisher.go()
-    published = [publisher.result() for publisher in publishers]
     if load.drained:
+        published = results(publishers)
         for consumer in consumers:
             consumer.go()
-    consumed = [consumer.result() for consumer in consumers]
+        consumed = results(consumers)
+    else:
+        reported = results([*publishers, *consumers])
+        published, consumed = reported[: load.pairs], reported[load.pairs :]
     cpu = sum(map(machine.cpu_seconds, brokers)) - before
     return {
         **summary(load, published, consumed),

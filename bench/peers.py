@@ -13,14 +13,17 @@ rate of that broker.
 Needs Debian's rabbitmq-server and nats-server; what is missing is left out, and so is NATS with
 `sync_interval: always` where the server is too old for it, as Debian 12's is. `--newer FOLDER`
 takes both from a newer Debian in a folder, which `python -m support.newer_rabbitmq FOLDER`
-installs (in tests/, as root). A rate is taken with `--messages` messages, but 200,000 or 256 MiB at
-most.
+installs (in tests/, as root).
+
+Some brokers are a hundred times as fast as others. So a short trial, which doesn't count, finds how
+many messages a broker takes in four seconds. Its rounds have so many, but `--messages` at most.
 """
 
 from __future__ import annotations
 
 import argparse
 import statistics
+import sys
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Final
@@ -31,10 +34,11 @@ from bench.peer_brokers import PEERS, Brokers, Measure
 from ciphermq.errors import UsageError
 
 SIZES: Final = (100, 1024, 16 * 1024, 1024 * 1024)
-MOST_BYTES: Final = 256 << 20
-"""What a rate is measured with at most, and"""
-MOST_MESSAGES: Final = 200_000
-"""so many messages, which takes some seconds."""
+ROUND_SECONDS: Final = 4
+TRIAL_BYTES: Final = 64 << 20
+"""What a trial sends at most, and"""
+TRIAL_MESSAGES: Final = 20_000
+"""so many messages."""
 PAIRS: Final = (1, 4)
 OF_BEST: Final = (10, 50, 90)
 """Loads whose latency is measured, in per cent of the best rate."""
@@ -105,7 +109,9 @@ def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
             except UsageError as error:
                 left_out[name] = str(error)
         results = [_rates(size, pairs, peers, options) for pairs in PAIRS for size in options.sizes]
+        _say("long queues")
         waiting = {name: _long_queue(peer, options.messages) for name, peer in peers.items()}
+        _say("latency")
         latency = {name: _latency(peer, options.messages) for name, peer in peers.items()}
     found = {
         "measured": "messages from publishers to consumers under TLS, until the broker has "
@@ -129,19 +135,40 @@ def _rates(
     size: int, pairs: int, peers: dict[str, Measure], options: argparse.Namespace
 ) -> dict[str, Any]:
     """Each peer's in turns, `rounds` times."""
-    most = min(options.messages, MOST_MESSAGES, MOST_BYTES // size)
-    load = Load(size, max(1, most // pairs), pairs)
+    _say(f"{size:,} bytes, {pairs} of each client")
+    loads = {name: _load(peer, size, pairs, options.messages) for name, peer in peers.items()}
     rounds: dict[str, list[dict[str, Any]]] = {name: [] for name in peers}
     for _ in range(options.rounds):
         for name, measured in peers.items():
-            rounds[name].append(measured(load))
-    found: dict[str, Any] = {"bytes": size, "pairs": pairs, "messages": load.count * pairs}
+            rounds[name].append(measured(loads[name]))
+    found: dict[str, Any] = {"bytes": size, "pairs": pairs}
     for name, of_peer in rounds.items():
-        found[name] = {_CPU: round(statistics.median(each[_CPU] for each in of_peer), 2)}
+        found[name] = {
+            "messages": loads[name].count * pairs,
+            _CPU: round(statistics.median(each[_CPU] for each in of_peer), 2),
+        }
         for figure in FIGURES:
             rates = [round(each[figure]) for each in of_peer]
             found[name] |= {figure: round(statistics.median(rates)), f"rounds_{figure}": rates}
     return found
+
+
+def _load(measured: Measure, size: int, pairs: int, most: int) -> Load:
+    """What takes a broker about `ROUND_SECONDS`, by a trial; `most` messages if they are fewer."""
+
+    def of(messages: float) -> Load:
+        return Load(size, max(1, int(min(most, messages)) // pairs), pairs)
+
+    trial = min(TRIAL_MESSAGES, TRIAL_BYTES // size)
+    if most <= trial:
+        return of(most)
+    return of(measured(of(trial))["acknowledged_per_second"] * ROUND_SECONDS)
+
+
+def _say(text: str) -> None:
+    """A whole run takes long, so a terminal is told how far it is."""
+    if sys.stderr.isatty():
+        print(f"measuring: {text}", file=sys.stderr, flush=True)
 
 
 def _long_queue(measured: Measure, messages: int) -> dict[str, int]:
@@ -151,8 +178,7 @@ def _long_queue(measured: Measure, messages: int) -> dict[str, int]:
 
 def _latency(measured: Measure, messages: int) -> dict[str, Any]:
     """Beside a best rate that is measured right before: a machine may be slower an hour later."""
-    count = min(messages, MOST_MESSAGES)
-    best = measured(Load(PAYLOAD, count))["acknowledged_per_second"]
+    best = measured(_load(measured, PAYLOAD, 1, messages))["acknowledged_per_second"]
     found: dict[str, Any] = {"best_per_second": round(best)}
     for percent in OF_BEST:
         rate = best * percent / 100

@@ -15,6 +15,7 @@ import os
 import resource
 import time
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from contextlib import suppress
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
@@ -53,15 +54,15 @@ def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
         "fdatasync_of_4096_bytes": machine.percentiles(machine.sync_times(directory)),
         "synced_mb_per_second": machine.sync_speed(directory),
     }
-    results = [_rounds(directory, kind, options) for kind in INBOXES]
+    rates = [_rounds(directory, kind, options) for kind in INBOXES]
     return {
         "measured": "messages sealed, signed, sent over mTLS, synced, confirmed, delivered, "
         "verified, opened, acked; sender, broker and receiver are a process each",
         "payload_bytes": PAYLOAD,
         "cores_used": cores,
-        "messages_per_second": results[0]["messages_per_second"],
-        "broker_cpu_seconds_per_million": results[0]["broker_cpu_seconds_per_million"],
-        "results": results,
+        "messages_per_second": rates[0]["messages_per_second"],
+        "broker_cpu_seconds_per_million": rates[0]["broker_cpu_seconds_per_million"],
+        "results": rates,
         "alone": _alone(directory / "alone"),
         "disk": disk,
     }
@@ -114,7 +115,7 @@ def between_clients(
     before, nodes_before = (sum(map(machine.cpu_seconds, pids)) for pids in (brokers, nodes))
     receiver.go()
     sender.go()
-    sent, received = sender.result(), receiver.result()
+    sent, received = results([sender, receiver])
     cpu = sum(map(machine.cpu_seconds, brokers)) - before
     nodes_cpu = sum(map(machine.cpu_seconds, nodes)) - nodes_before
     took = received["ended"] - sent["began"]
@@ -156,7 +157,7 @@ class Process:
         """`work` gets its end of a pipe, and `arguments`."""
         context = multiprocessing.get_context("spawn")
         self._ours, theirs = context.Pipe()
-        self._process = context.Process(target=work, args=(theirs, *arguments), daemon=True)
+        self._process = context.Process(target=_stay, args=(work, theirs, *arguments), daemon=True)
         self._process.start()
         theirs.close()
 
@@ -167,9 +168,24 @@ class Process:
         self._ours.send("go")
 
     def result(self) -> dict[str, Any]:
-        found: dict[str, Any] = self._ours.recv()
-        self._process.join()
-        return found
+        return results([self])[0]
+
+
+def results(processes: Sequence[Process]) -> list[dict[str, Any]]:
+    """What each reports. None ends before all have: the end of an interpreter takes a tenth of a
+    second of a core, which those that still work would lack."""
+    found: list[dict[str, Any]] = [each._ours.recv() for each in processes]
+    for each in processes:
+        each._ours.close()
+    for each in processes:
+        each._process.join()
+    return found
+
+
+def _stay(work: Callable[..., None], pipe: Connection, *arguments: Any) -> None:
+    work(pipe, *arguments)
+    with suppress(EOFError):
+        pipe.recv()
 
 
 class _Side(Process):

@@ -179,13 +179,11 @@ def test_the_peers(names: list[str], tmp_path: Path) -> None:
     assert process.returncode == 0, complaints
     assert list(work.iterdir()) == []
     found = json.loads(file.read_text())
-    assert [(row["bytes"], row["pairs"], row["messages"]) for row in found["results"]] == [
-        (100, 1, 50),
-        (100, 4, 48),
-    ]
+    assert [(row["bytes"], row["pairs"]) for row in found["results"]] == [(100, 1), (100, 4)]
     measured = found["long_queue"].keys()
     assert sorted([*measured, *found["left_out"]]) == sorted(names)
     for name in measured:
+        assert [row[name]["messages"] for row in found["results"]] == [50, 48]
         for row in [*found["results"], found["long_queue"]]:
             assert min(row[name][figure] for figure in FIGURES) > 0
         for percent in (10, 50, 90):
