@@ -16,9 +16,9 @@ from ciphermq.client.receiving.deliveries import CreditWindow
 def test_small_messages_are_prefetched_by_count() -> None:
     credit = CreditWindow(4096)
     assert credit.open() == limits.FIRST_CREDIT
-    credit.delivered(64, 64 * 1000)
+    credit.delivered(64, 64 * 100)
     assert credit.top_up() == 4096 - 64
-    credit.delivered(4000, 4000 * 1000)
+    credit.delivered(4000, 4000 * 100)
     assert credit.settled(1000) == 0
     assert credit.settled(1100) == 2100
     assert credit.promised + credit.in_hand == 4096
@@ -112,3 +112,19 @@ def test_a_client_that_waits_for_days_still_has_a_delay(attempts: int) -> None:
     for _ in range(attempts):
         backoff.next()
     assert backoff.next() <= limits.RECONNECT_MOST
+
+
+def test_each_full_batch_is_made_up_for_at_once() -> None:
+    credit = CreditWindow(4096)
+    credit.open()
+    credit.delivered(1000, 1_000_000)
+    credit.top_up()
+    assert credit.settled(1000) == 1000
+
+
+def test_large_messages_share_a_frame_with_credit() -> None:
+    credit = CreditWindow(4096, budget=32_000_000)
+    for _ in range(credit.open() // 2):
+        credit.delivered(1, 1_000_000)
+    credit.promised = 0
+    assert [credit.settled(1) for _ in range(4)] == [0, 0, 0, 4]

@@ -271,6 +271,9 @@ def _batch(frame: DeliverFrame) -> tuple[bytes, int, tuple[ReceiverRef, ...]]:
 
 _KEPT: float = 7 / 8
 """Weight of the old average in the new one: a few batches are enough to adapt."""
+_LARGE: Final = limits.SEND_BATCH // 2
+"""Bytes beside which a frame with credit costs little. A prefetch is only four full batches, so a
+receiver that asked when three are done would wait for the next."""
 
 
 class CreditWindow:
@@ -325,11 +328,13 @@ class CreditWindow:
         return self.top_up()
 
     def top_up(self) -> int:
-        """The credit to give now: all that is missing, once that is half of the target or step."""
+        """The credit to give now: all that is missing, once that is half of the target or step, or
+        an eighth of it and a large batch."""
         target = self._target()
         # A batch may exceed the credit. That debt counts too: the broker deducts it first.
         missing = target - self.promised - self.in_hand
-        if missing <= 0 or missing * 2 < min(target, self._step):
+        parts = 8 if missing * self._average >= _LARGE else 2
+        if missing <= 0 or missing * parts < min(target, self._step):
             return 0
         self.promised += missing
         return missing
