@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 import ssl
 import struct
 from collections.abc import Iterable
@@ -9,7 +10,7 @@ from collections.abc import Iterable
 import pytest
 
 from ciphermq.wire.cmq2.machine import Role
-from ciphermq.wire.tls import RECORD, TlsPump
+from ciphermq.wire.tls import CHUNK, RECORD, TlsPump
 from ciphermq.wire.tls_errors import explain
 from support.certificates import Certificates
 
@@ -198,3 +199,40 @@ def test_an_end_without_notice(pair: tuple[TlsPump, TlsPump]) -> None:
     server.receive_eof()
     with pytest.raises(ssl.SSLEOFError):
         server.fill(memoryview(bytearray(10)))
+
+
+@pytest.mark.parametrize("cut", [1000, RECORD, CHUNK + 1, 4 * CHUNK, 10**7])
+@pytest.mark.parametrize("room", [777, RECORD, 10**6])
+def test_what_is_unread_comes_whole_and_openssl_has_little_of_it(
+    pair: tuple[TlsPump, TlsPump], cut: int, room: int
+) -> None:
+    client, server = pair
+    rng = random.Random(cut + room)
+    sent = [rng.randbytes(rng.choice([1, 100, RECORD, 100_000])) for _ in range(30)]
+    for each in sent:
+        client.write(each)
+    data, found, buffer = client.outgoing(), b"", memoryview(bytearray(room))
+    for at in range(0, len(data), cut):
+        server.unread, got = memoryview(data[at : at + cut]), room
+        while got == room:
+            got = server.fill(buffer)
+            found += buffer[:got]
+            assert server._incoming.pending <= CHUNK
+        assert not server.unread
+    assert found == b"".join(sent)
+
+
+def test_nothing_stays_unread_behind_many_records_without_data(certificates: Certificates) -> None:
+    context = certificates.server()
+    context.num_tickets = 200
+    client, server = pumps(certificates.client("alice"), context)
+    while not client.handshake():
+        server.receive(client.outgoing())
+        server.handshake()
+        client.receive(server.outgoing())
+    server.receive(client.outgoing())
+    assert server.handshake()
+    server.write(b"behind the tickets")
+    client.unread = memoryview(server.outgoing())
+    assert len(client.unread) > CHUNK
+    assert drain(client, ()) == b"behind the tickets"

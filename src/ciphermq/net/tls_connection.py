@@ -25,7 +25,7 @@ from ciphermq.net.malloc import keep_freed_memory
 from ciphermq.net.options import LinkOptions
 from ciphermq.wire import tls_errors
 from ciphermq.wire.cmq2.machine import Role, new_scratch
-from ciphermq.wire.tls import CHUNK, Buffer, TlsPump
+from ciphermq.wire.tls import CHUNK, NOTHING, Buffer, TlsPump
 
 
 class ProtocolHandler(Protocol):
@@ -197,8 +197,8 @@ class TlsConnection(ABC):
             self._on_secure(self)
         return secure and self._handler is not None
 
-    def _decrypt(self, handler: ProtocolHandler, *, more: bool = False) -> None:
-        """Pass the plaintext to `handler`; `more`: the rest of the same read follows at once."""
+    def _decrypt(self, handler: ProtocolHandler) -> None:
+        """Pass the plaintext to `handler`."""
         pump = self._pump
         try:
             while True:
@@ -208,11 +208,9 @@ class TlsConnection(ABC):
                     handler.buffer_updated(got)
                 if got < len(buffer) and pump.error is None:  # the next call raises the error
                     break
-        except BaseException:
+        finally:
+            pump.unread = NOTHING  # all connections read into the same memory
             handler.received()  # data before an error is still valid
-            raise
-        if not more:
-            handler.received()
 
     def _set_reason(self, error: ssl.SSLError) -> None:
         """Keep a TLS error as the reason, unless there is an earlier one."""
@@ -414,21 +412,19 @@ class TcpTlsConnection(TlsConnection, asyncio.BufferedProtocol):
             self._filling = False
             if self._early:
                 self._catch_up()
-            data = self.buffers.network
-            for at in range(0, nbytes, CHUNK):
-                end = at + CHUNK
-                self._receive(data[at : min(end, nbytes)], more=end < nbytes)
+            if nbytes:
+                self._receive(self.buffers.network[:nbytes])
 
-    def _receive(self, data: memoryview, *, more: bool = False) -> None:
+    def _receive(self, data: memoryview) -> None:
         pump = self._pump
-        if self._discarding:
-            return
         try:
-            pump.receive(data)
-            if pump.established or self._handshake():
-                handler = self._handler
-                if handler is not None:
-                    self._decrypt(handler, more=more)
+            while data and not (pump.established or self._discarding):
+                pump.receive(data[:CHUNK])
+                data = data[CHUNK:]
+                self._handshake()
+            if self._handler is not None and not self._discarding:
+                pump.unread = data
+                self._decrypt(self._handler)
         except ssl.SSLError as error:
             self._failed(error)
 

@@ -49,6 +49,10 @@ CHUNK: Final = 4 * RECORD
 """Best size for one `receive` or `write`: OpenSSL's memory BIOs grow to the largest size used, and
 never shrink while the connection lives."""
 
+_LARGEST_RECORD: Final = 5 + RECORD + 256
+"""With its header and what encryption adds (RFC 8446 section 5.2)."""
+NOTHING: Final = memoryview(b"")
+
 
 class TlsPump:
     """One side of a TLS connection. Its errors are `ssl.SSLError`s, and end the connection."""
@@ -67,6 +71,10 @@ class TlsPump:
         self.outgoing: Callable[[], bytes] = self._outgoing.read
         """Returns the bytes to send to the network now."""
         self._start = b""
+        self.unread = NOTHING
+        """More bytes from the network, of any size, which `fill` takes as it needs them. That is
+        faster than `receive` for each `CHUNK`, after which OpenSSL fails at an incomplete record.
+        The caller calls `fill` until it leaves room, and may then use their memory again."""
         self.established = False
         """Whether this side has finished its handshake. In TLS 1.3 a server may still refuse the
         client then: its alert comes with the first `fill`."""
@@ -121,15 +129,22 @@ class TlsPump:
         try:
             # Ask OpenSSL only if it can have more: a useless call costs as much as reading a
             # record, and nearly all reads are of one record.
-            while at < size and (incoming.pending or undecrypted() or incoming.eof):
-                got = read(size - at, room[at:] if at else room)
+            while at < size:
+                if (waiting := incoming.pending) < _LARGEST_RECORD and (unread := self.unread):
+                    self.unread = unread[incoming.write(unread[: CHUNK - waiting]) :]
+                elif not (waiting or undecrypted() or incoming.eof):
+                    break
+                try:
+                    got = read(size - at, room[at:] if at else room)
+                except ssl.SSLWantReadError:
+                    if self.unread:  # the records so far had no data: key updates, say
+                        continue
+                    break
                 if not got:
                     self.ended = True
                     break
                 at += got
                 self.records_in += 1
-        except ssl.SSLWantReadError:
-            pass
         except ssl.SSLZeroReturnError:
             self.ended = True
         except ssl.SSLError as error:
