@@ -36,6 +36,10 @@ class RevocationList:
         try:
             crl = x509.load_der_x509_crl(der)
             self.issuer = _signer(crl, authorities)
+            # The byte before the signature counts its unused bits, and is not signed. If it is
+            # changed, `cryptography` still accepts the list, but TLS refuses every certificate.
+            if not der.endswith(b"\0" + crl.signature):
+                raise RevocationListStale("the revocation list's signature is malformed")
             self.number = _number(crl)
             self.points = _points(crl)
             """The distribution points that this list is restricted to: it only covers certificates
