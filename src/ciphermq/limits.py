@@ -281,6 +281,10 @@ TRUST_POLL: Final = 5.0
 """How often a broker checks whether its certificate, key, authority or revocation list was
 replaced. That costs five system calls."""
 
+SHARED_LIST_POLL: Final = 1.0
+"""How often a broker compares its revocation lists with those in PostgreSQL. That costs one
+statement, which returns no row while nothing changes."""
+
 EXPEL_SLICE: Final = 64
 """Connections that are checked against new certificate files before the event loop goes on. Each
 takes 2 µs, or 0.4 ms when the authority was replaced."""

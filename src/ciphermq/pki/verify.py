@@ -11,7 +11,7 @@ no use here, and each would need a revocation list of its own.
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from hashlib import sha256
@@ -162,6 +162,23 @@ class ChainVerifier:
             raise _older(new.number, highest)
         self._lists[new.issuer] = new
         self.revocation_lists = tuple(self._lists.values())
+
+    def use_newer(self, lists: Iterable[RevocationList]) -> bool:
+        """Use those of `lists` that are of these authorities and have a higher number than the one
+        in use; return whether there were any."""
+        before = self.revocation_lists
+        for new in lists:
+            old = self._lists.get(new.issuer)
+            if new.issuer in self.authorities and (old is None or new.number > old.number):
+                self.use(new)
+        return self.revocation_lists is not before
+
+    def copy(self) -> ChainVerifier:
+        """Return a verifier with the same authorities and lists, whose lists change separately."""
+        encoding = serialization.Encoding.DER
+        other = ChainVerifier([each.public_bytes(encoding) for each in self.authorities])
+        other.use_newer(self.revocation_lists)
+        return other
 
     def next_date_ms(self, now_ms: int) -> int:
         """Until when `check_signer` has the same result as at `now_ms`, for any chain that is valid

@@ -22,13 +22,15 @@ from ciphermq.net.zmq.listener import ZmqListener
 from ciphermq.server.access.policy import Access
 from ciphermq.server.access.reload import AccessReloader, describe
 from ciphermq.server.catalog.interface import Catalog
+from ciphermq.server.catalog.revocations import PostgresRevocations
 from ciphermq.server.client_session import ClientSession
 from ciphermq.server.context import Backpressure, ServerContext
 from ciphermq.server.engine.interface import Engine
 from ciphermq.server.key_directory import KeyDirectory
+from ciphermq.server.list_sharing import ListSharing
 from ciphermq.server.reply_queues import ReplyQueues
 from ciphermq.server.session import Session
-from ciphermq.server.tls_reload import TlsReloader
+from ciphermq.server.tls_reload import KEPT_LISTS, TlsReloader
 from ciphermq.server.web import Web
 from ciphermq.settings import ServerSettings
 from ciphermq.telemetry import Refusals, get_logger
@@ -95,6 +97,7 @@ class Server:
         message_log: MessageLog | None = None,
         config: Path | None = None,
         move: EngineMove | None = None,
+        revocations: PostgresRevocations | None = None,
     ) -> None:
         """Read the certificates; raise `IdentityError` or `ConfigError` that names what is wrong.
 
@@ -102,6 +105,7 @@ class Server:
         `message_log`: logs each message.
         `config`: the file of `settings`, from which changed access rules are reloaded.
         `move`: brings the messages of another engine.
+        `revocations`: where the server shares revocation lists with others.
         """
         if settings.one_x.enabled:
             fips.refuse("CipherMQ 1.x ([one_x] enabled)")
@@ -118,6 +122,12 @@ class Server:
             tls_1_2=settings.one_x.enabled and settings.one_x.tls_1_2,
             now_ms=now_ms,
             audit=self.audit,
+            kept=None if revocations is None else settings.storage.directory / KEPT_LISTS,
+        )
+        self._sharing = (
+            ListSharing(revocations, self._tls, now_ms, self._recheck_sessions)
+            if revocations is not None
+            else None
         )
         refusals = Refusals(now_ms)
         self.context = ServerContext(
@@ -244,9 +254,15 @@ class Server:
                 await move.copy_catalog()
             await self.context.keys.load_groups()
             await in_thread(self.audit.open)
+            if self._sharing is not None:
+                # Another server's list may replace an expired one, so dates are checked only now.
+                await self._sharing.compare()
+                self._tls.current.check_dates(self._settings.tls.cert_path, self._now_ms())
             await engine.start()
             if move is not None:
                 await move.start(self._failed)
+            if self._sharing is not None:
+                await self._sharing.compare()  # an engine's start can take minutes
             where = self.listener.start()
             self._start_zmq()
         except BaseException:
@@ -277,6 +293,8 @@ class Server:
                 self.context.reply_queues.watch(self._engine, limits.REPLY_QUEUE_UNUSED)
             ),
         ]
+        if self._sharing is not None:
+            self._watchers.append(loop.create_task(self._sharing.watch()))
 
     def _record_start(self, where: HostPort) -> None:
         settings = self._settings

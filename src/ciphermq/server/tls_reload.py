@@ -6,7 +6,7 @@ import asyncio
 import shlex
 import ssl
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -17,6 +17,7 @@ from ciphermq import limits
 from ciphermq.audit.trail import AuditTrail, NoTrail
 from ciphermq.errors import (
     CertificateError,
+    CipherMQError,
     ClockWrong,
     ConfigError,
     IdentityError,
@@ -25,7 +26,7 @@ from ciphermq.errors import (
     RevocationListStale,
 )
 from ciphermq.net import tls
-from ciphermq.pki import authority, dates, names, pem
+from ciphermq.pki import authority, dates, list_file, names, pem
 from ciphermq.pki.names import UNREADABLE
 from ciphermq.pki.revocation import RevocationList
 from ciphermq.pki.verify import ChainVerifier
@@ -41,6 +42,8 @@ class TlsState(NamedTuple):
     certificate: x509.Certificate
     stray_key: str | None
     """A warning for the operator if the authority's private key is in the server's directory."""
+    in_context: tuple[RevocationList, ...] = ()
+    """The revocation lists that `context` has. The verifier may have newer ones."""
 
     def check_client(self, certificate: bytes) -> None:
         """Raise `CertificateError` if a client uses this server's own certificate (DER)."""
@@ -57,11 +60,11 @@ class TlsState(NamedTuple):
         if issuer:
             self.verifier.check_issued_here(loaded)
 
-    def check_dates(self, path: Path, now_ms: int) -> None:
+    def check_dates(self, path: Path, now_ms: int, *, lists: bool = True) -> None:
         """Refuse files that no client could connect with: the clock is wrong, or they expired.
 
-        `path` is the certificate's. Raises `ClockWrong`, `CertificateError` or
-        `RevocationListStale`.
+        `path` is the certificate's. Without `lists`, revocation lists are not checked. Raises
+        `ClockWrong`, `CertificateError` or `RevocationListStale`.
         """
         begins_ms = dates.to_ms(self.certificate.not_valid_before_utc)
         ends_ms = dates.to_ms(self.certificate.not_valid_after_utc)
@@ -75,7 +78,7 @@ class TlsState(NamedTuple):
                 f"{path} expired on {dates.to_text(ends_ms)} (this machine's clock says "
                 f"{dates.to_text(now_ms)}): renew it with {_command('server', path)}"
             )
-        for crl in self.verifier.revocation_lists:
+        for crl in self.verifier.revocation_lists if lists else ():
             try:
                 crl.check_current(now_ms)
             except RevocationListStale:
@@ -144,23 +147,7 @@ def load(files: TlsSection, *, tls_1_2: bool = False) -> TlsState:
     Raises `IdentityError` or `ConfigError` naming the file that can't be used.
     """
     stray_key = _look_for_authority_key(files)
-    password = files.key_password()
-    try:
-        context = tls.server_context(
-            certificate=files.cert_path,
-            key=files.key_path,
-            authority=files.ca_cert_path,
-            revocations=files.crl_path,
-            passphrase=password,
-            tls_1_2=tls_1_2,
-        )
-    except PassphraseError as error:
-        if password is not None:
-            raise
-        raise PassphraseError(
-            f"{error}: put it into a file and name that in tls.key_password_path, or decrypt the "
-            f"key with `openssl pkey -in {files.key_path} -out NEW.key`"
-        ) from error
+    context = _context(files, files.crl_path, tls_1_2)
     authorities = _certificates(files.ca_cert_path)
     ders = [certificate.public_bytes(Encoding.DER) for certificate in authorities]
     verifier = ChainVerifier(ders)
@@ -173,7 +160,28 @@ def load(files: TlsSection, *, tls_1_2: bool = False) -> TlsState:
                 verifier.use_crl(der)
         except (OSError, RevocationListStale, IdentityError) as error:
             raise IdentityError(f"the revocation list {files.crl_path}: {error}") from error
-    return TlsState(context, verifier, _certificates(files.cert_path)[0], stray_key)
+    certificate = _certificates(files.cert_path)[0]
+    return TlsState(context, verifier, certificate, stray_key, verifier.revocation_lists)
+
+
+def _context(files: TlsSection, revocations: Path | None, tls_1_2: bool) -> ssl.SSLContext:
+    password = files.key_password()
+    try:
+        return tls.server_context(
+            certificate=files.cert_path,
+            key=files.key_path,
+            authority=files.ca_cert_path,
+            revocations=revocations,
+            passphrase=password,
+            tls_1_2=tls_1_2,
+        )
+    except PassphraseError as error:
+        if password is not None:
+            raise
+        raise PassphraseError(
+            f"{error}: put it into a file and name that in tls.key_password_path, or decrypt the "
+            f"key with `openssl pkey -in {files.key_path} -out NEW.key`"
+        ) from error
 
 
 def _certificates(path: Path) -> list[x509.Certificate]:
@@ -212,10 +220,18 @@ def _look_for_authority_key(files: TlsSection) -> str | None:
 #
 # A newer revocation list is the exception. It takes effect even if other files are wrong, since a
 # revoked client must not stay connected because of them.
+#
+# A server that shares lists with others (`list_sharing.py`) may use newer ones than `crl_path` has,
+# which it can't write. It keeps the lists in use in a file of its data directory, for the next
+# start and for the context: OpenSSL reads lists from files only. While that fails, the verifier
+# alone has them, and a revoked client is refused just after its handshake.
 
 
 Stamp = tuple[int, int, int, int]
 _Stamps = tuple[Stamp | None, ...]
+
+KEPT_LISTS: Final = "revocation-lists.pem"
+"""In the data directory: the lists in use, if the server shares them with others."""
 
 _NEVER: Final = 0.0
 _SETTLE: Final = 0.2
@@ -275,8 +291,13 @@ class TlsReloader(Reloader):
         tls_1_2: bool = False,
         now_ms: Callable[[], int],
         audit: AuditTrail | None = None,
+        kept: Path | None = None,
     ) -> None:
-        """Read the files; raise as `load` does. `audit`: the audit trail that records changes."""
+        """Read the files; raise as `load` does.
+
+        `audit`: the audit trail that records changes.
+        `kept`: the file for the revocation lists in use, if they are shared with other servers.
+        """
         super().__init__("the certificate files")
         self._audit = audit or NoTrail()
         self._files = files
@@ -284,7 +305,17 @@ class TlsReloader(Reloader):
         self._now_ms = now_ms
         # Get the stamps first: files that are replaced while they are read then look new.
         self._seen = self._stamps()
-        self.current = self.previous = load(files, tls_1_2=tls_1_2)
+        state = load(files, tls_1_2=tls_1_2)
+        self._of_files = state.verifier
+        """Has only the lists that came from `crl_path`."""
+        self._kept = kept
+        self._on_disk: tuple[RevocationList, ...] = ()
+        self._keep_failure: str | None = None
+        self._changing = asyncio.Lock()
+        if kept is not None:
+            state = state._replace(verifier=state.verifier.copy())
+            use_kept(state.verifier, kept)
+        self.current = self.previous = state
         self.counters = Counters("tls_reloads", "tls_reloads_failed", "clients_shut_out")
 
     # --- present state ------------------------------------------------------------------------
@@ -309,9 +340,61 @@ class TlsReloader(Reloader):
         # context has.
         current.recheck(certificate, issuer=context is not current.context)
 
+    # --- lists of other servers ---------------------------------------------------------------
+
+    async def adopt(self, lists: Iterable[RevocationList]) -> bool:
+        """Use those of `lists` that are newer than the ones in use; return whether any were."""
+        async with self._changing:
+            verifier = self.current.verifier
+            if not verifier.use_newer(lists):
+                return False
+        number = verifier.crl_number
+        _log.info("a newer revocation list of another server is in use", number=number)
+        self._audit.note("new revocation list", revocation_list=number)
+        await self.keep_lists()
+        return True
+
+    async def keep_lists(self) -> None:
+        """Put the lists in use on the disk and into the context, unless they are there."""
+        async with self._changing:
+            state = self.current
+            if self._on_disk == state.in_context == state.verifier.revocation_lists:
+                return
+            self.current = await asyncio.to_thread(
+                self._with_lists_kept, state, self._seen if self._refused is None else ()
+            )
+
+    def _with_lists_kept(self, state: TlsState, stamps: _Stamps) -> TlsState:
+        """Write the verifier's lists, and return `state` with a context that has them if possible.
+
+        `stamps`: those of the files that `state` was read from. A context is made of the files, so
+        none is made if they have changed: nobody has checked the new ones.
+        """
+        lists = state.verifier.revocation_lists
+        if self._kept is None:
+            return state
+        try:
+            list_file.write(self._kept, lists)
+            self._on_disk = lists
+            if state.in_context != lists and self._stamps() == stamps:
+                context = _context(self._files, self._kept, self._tls_1_2)
+                if self._stamps() == stamps:
+                    state = state._replace(context=context, in_context=lists)
+        except CipherMQError as error:
+            if str(error) != self._keep_failure:
+                _log.error("the revocation lists in use can't be kept", reason=str(error))
+            self._keep_failure = str(error)
+        else:
+            self._keep_failure = None
+        return state
+
     # --- reloading ----------------------------------------------------------------------------
 
     async def _reload_if_new(self, *, requested: bool) -> bool:
+        async with self._changing:
+            return await self._reload(requested=requested)
+
+    async def _reload(self, *, requested: bool) -> bool:
         self.previous = self.current
         # In a thread, because the files may be on a disk that hangs.
         stamps = await asyncio.to_thread(self._stamps)
@@ -322,7 +405,7 @@ class TlsReloader(Reloader):
             return False
         self._seen = stamps
         try:
-            new = await asyncio.to_thread(self._load)
+            new, of_files = await asyncio.to_thread(self._load, stamps)
         except Exception as error:  # noqa: BLE001  (whatever it is, the old files work)
             reason = str(error) or repr(error)
             if not (same and reason == self._refused):
@@ -334,7 +417,7 @@ class TlsReloader(Reloader):
             return await self._use_newer_lists()
         if await self._moved(stamps):
             return False
-        self.current, self._refused = new, None
+        self.current, self._of_files, self._refused = new, of_files, None
         self.counters.add("tls_reloads")
         self._announce(new)
         return True
@@ -389,12 +472,19 @@ class TlsReloader(Reloader):
         asyncio.get_running_loop().call_later(_SETTLE, self._woken.set)
         return True
 
-    def _load(self) -> TlsState:
+    def _load(self, stamps: _Stamps) -> tuple[TlsState, ChainVerifier]:
+        """Return the new state, and a verifier with only the lists of `crl_path`."""
         new = load(self._files, tls_1_2=self._tls_1_2)
+        of_files = new.verifier
+        if self._kept is not None:
+            # A file that is only behind other servers' lists must not hold up a new certificate.
+            new = new._replace(verifier=of_files.copy())
+            in_use = [crl.der for crl in self.current.verifier.revocation_lists]
+            new.verifier.use_newer(list_file.signed_by(in_use, of_files.authorities))
         new.check_dates(self._files.cert_path, self._now_ms())
         # An older list would accept clients again that were revoked since.
-        new.verifier.check_not_older(self.current.verifier)
-        return new
+        of_files.check_not_older(self._of_files)
+        return self._with_lists_kept(new, stamps), of_files
 
     def _announce(self, new: TlsState) -> None:
         _log.info(
@@ -412,6 +502,15 @@ class TlsReloader(Reloader):
         files = self._files
         paths = (files.cert_path, files.key_path, files.ca_cert_path, files.crl_path)
         return tuple(stamp(path) for path in paths)
+
+
+def use_kept(verifier: ChainVerifier, kept: Path) -> None:
+    """Use the lists of the last run if they are newer, also expired ones: older lists would accept
+    clients again that were revoked since."""
+    try:
+        verifier.use_newer(list_file.read(kept, verifier.authorities))
+    except IdentityError as error:
+        _log.error("the revocation lists of the last run are lost", reason=str(error))
 
 
 def stamp(path: Path | None) -> Stamp | None:

@@ -220,7 +220,8 @@ def assemble(settings: ServerSettings, logs: Logging, config: Path) -> Server:
 
     Raises an error for faulty files before anything is opened for writing.
     """
-    check_dates(settings)
+    # A server that shares revocation lists checks their dates once it has the database's.
+    check_dates(settings, lists=not _shares_lists(settings))
     storage = settings.storage
     catalog = configured_catalog(settings)
     try:
@@ -262,6 +263,11 @@ def assemble(settings: ServerSettings, logs: Logging, config: Path) -> Server:
         message_log=logs.message_log,
         config=config,
         move=move,
+        revocations=(
+            catalog.revocations
+            if isinstance(catalog, PostgresCatalog) and _shares_lists(settings)
+            else None
+        ),
     )
 
 
@@ -336,10 +342,17 @@ def cluster_options(section: EngineSection) -> ClusterOptions:
     )
 
 
-def check_dates(settings: ServerSettings) -> None:
-    """Refuse to start with a wrong clock or with expired certificates or lists: no client could
+def check_dates(settings: ServerSettings, *, lists: bool = True) -> None:
+    """Refuse to start with a wrong clock or with expired certificates or `lists`: no client could
     connect."""
-    tls_reload.load(settings.tls).check_dates(settings.tls.cert_path, now_ms())
+    state = tls_reload.load(settings.tls)
+    if lists and _shares_lists(settings):
+        tls_reload.use_kept(state.verifier, settings.storage.directory / tls_reload.KEPT_LISTS)
+    state.check_dates(settings.tls.cert_path, now_ms(), lists=lists)
+
+
+def _shares_lists(settings: ServerSettings) -> bool:
+    return settings.database is not None and settings.tls.crl_path is not None
 
 
 def _asked_to_stop(stop: asyncio.Event, asked: list[float]) -> None:

@@ -27,6 +27,7 @@ from ciphermq.server.catalog.at_rest import ANOTHER_AES_KEY, AtRestKey
 from ciphermq.server.catalog.interface import KeyEntry, V1Publication
 from ciphermq.server.catalog.pending import MessageRow, MetadataNotes, PendingMetadata, PendingRows
 from ciphermq.server.catalog.postgres_pool import PostgresPool
+from ciphermq.server.catalog.revocations import PostgresRevocations
 from ciphermq.server.catalog.spool import SpoolFile
 from ciphermq.server.catalog.sqlite_schema import TRACE_COLUMNS
 from ciphermq.server.catalog.topology import PostgresTopology
@@ -82,6 +83,11 @@ class PostgresCatalog(MetadataNotes):
     def topology(self) -> PostgresTopology:
         """Queues, exchanges and bindings, for engines that share them with other servers."""
         return PostgresTopology(self._pool)
+
+    @property
+    def revocations(self) -> PostgresRevocations:
+        """The revocation lists that the servers of this database share."""
+        return PostgresRevocations(self._pool)
 
     # --- start and stop -----------------------------------------------------------------------
 
