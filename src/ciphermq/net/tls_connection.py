@@ -368,8 +368,9 @@ class TcpTlsConnection(TlsConnection, asyncio.BufferedProtocol):
 
     def _catch_up(self) -> None:
         """In the event loop: process the early data before any other."""
-        while self._early:
-            self._receive(memoryview(self._early.popleft()))
+        with self.lock:
+            while self._early:
+                self._receive(memoryview(self._early.popleft()))
 
     # --- TLS --------------------------------------------------------------------------------
 
