@@ -876,3 +876,15 @@ async def test_a_task_ends_though_it_takes_its_cancellation_for_an_error() -> No
     async with asyncio.timeout(10):
         await end_tasks(task)
     assert task.cancelled()
+
+
+@pytest.mark.parametrize("lacking", ["configure", "write", "read"])
+async def test_the_start_names_the_permissions_that_it_needs(
+    vhost: Vhost, topology: PostgresTopology, lacking: str
+) -> None:
+    user = f"user-of-{vhost.name}"
+    vhost.node.api("PUT", f"users/{user}", {"password": "secret", "tags": ""})
+    permissions = {"configure": ".*", "write": ".*", "read": ".*", lacking: "^ciphermq"}
+    vhost.node.api("PUT", f"permissions/{vhost.quoted}/{user}", permissions)
+    with pytest.raises(ClusterError, match=r"needs all permissions.*rabbitmqctl set_permissions"):
+        await RabbitEngine(options(vhost, user=user, password="secret"), topology).start()

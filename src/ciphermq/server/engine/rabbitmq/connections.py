@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
+import shlex
 import ssl
 from collections import deque
 from collections.abc import Mapping
@@ -97,6 +98,15 @@ class ClusterConnection:
     def node(self) -> HostPort:
         """The node of the connection, or of the next one."""
         return self._options.nodes[self._next % len(self._options.nodes)]
+
+    def lacks_permission(self, error: BaseException) -> ClusterError:
+        """Return the error for a user to whom RabbitMQ denies something."""
+        user, vhost = self._options.user, self._options.vhost
+        command = shlex.join(["rabbitmqctl", "set_permissions", "-p", vhost, user, *[".*"] * 3])
+        return ClusterError(
+            f"the user {user!r} needs all permissions in RabbitMQ's virtual host {vhost!r}: run "
+            f"`{command}` ({error})"
+        )
 
     async def open(self) -> NodeConnection:
         """Return the connection, made anew if it is lost.
@@ -240,6 +250,8 @@ class ClusterConnection:
                 return f"it did not answer within {_CONNECT_TIMEOUT:g} s"
             case ssl.SSLCertVerificationError():
                 return f"its certificate can't be verified ({error.verify_message})"
+            case ssl.SSLError() if error.reason == "WRONG_VERSION_NUMBER":
+                return "that port has no TLS: name the node's TLS port, or set engine.tls = false"
             case ssl.SSLError():
                 return f"TLS failed: {error.reason or error}"
             case gaierror():

@@ -13,6 +13,7 @@ from typing import Final
 
 from aiormq import Channel
 from aiormq.abc import DeliveredMessage
+from aiormq.exceptions import ChannelAccessRefused
 from pamqp.commands import Basic
 
 from ciphermq.errors import Refused, Unavailable
@@ -52,8 +53,14 @@ class ServerNotices:
         self._task: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
-        """Listen, and go on listening after each lost connection."""
-        channel = await self._listen()
+        """Listen, and go on listening after each lost connection.
+
+        Raises `ClusterError`. This needs all three of RabbitMQ's permissions.
+        """
+        try:
+            channel = await self._listen()
+        except ChannelAccessRefused as error:
+            raise self._connection.lacks_permission(error) from error
         self._task = asyncio.get_running_loop().create_task(self._keep(channel))
 
     async def _listen(self) -> Channel:
