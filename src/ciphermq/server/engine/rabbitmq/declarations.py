@@ -64,6 +64,11 @@ class _Counts(NamedTuple):
     """Those of other servers."""
 
 
+def has_limit(spec: QueueSpec) -> bool:
+    """Whether the queue can be full."""
+    return (spec.max_messages, spec.max_bytes) != (_DEFAULTS.max_messages, _DEFAULTS.max_bytes)
+
+
 def arguments(spec: QueueSpec) -> dict[str, Any]:
     """Return the arguments of a queue in RabbitMQ."""
     found: dict[str, Any] = {**_QUORUM, **_NO_DELIVERY_LIMIT}
@@ -99,7 +104,8 @@ class Declarations:
             yield channel
         except ChannelPreconditionFailed as error:
             raise PreconditionFailed(
-                f"{what} exists in RabbitMQ with other settings than a server gives it: {error}"
+                f"{what} exists in RabbitMQ with other settings than a server gives it ({error}). "
+                "It was not changed: delete it there, or use another name or virtual host"
             ) from error
         except ChannelAccessRefused as error:
             raise BadRequest(f"RabbitMQ does not allow {what}: {error}") from error

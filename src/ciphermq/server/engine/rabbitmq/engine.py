@@ -462,6 +462,7 @@ class RabbitEngine:
             on_forgotten=self._returns.publish_forgotten,
             on_gone=lambda name: self._tasks.start(self._gone(name)),
             give_back=self._give_back,
+            is_shared=self._contested,
             prefetch=prefetch,
         )
         self._readers.add(reader)

@@ -1,11 +1,12 @@
 """Keeps the batches of a sender in order when connections and nodes fail.
 
 `SendingOrder`: what was on a lost channel is published again. RabbitMQ stores what one channel
-publishes to a queue in that order. So two rules are enough:
+publishes to a queue in that order. So these rules are enough:
 
 * on each channel, a message goes after all earlier ones that are not confirmed;
 * on a new channel, the first message goes alone, until RabbitMQ has confirmed it. It refuses
-  messages while a queue has no leader, and the ones behind could be accepted a moment later.
+  messages while a queue has no leader, and the ones behind could be accepted a moment later;
+* a message to a queue with a limit goes alone, too. That may be full for it, and not for the next.
 
 `ArrivalOrder`: when a node is back after a crash, RabbitMQ takes the consumers that it had there
 for alive, until it finds out that they are gone. For that moment it assigns batches to them, and
@@ -36,17 +37,18 @@ class SendingOrder:
         self._channel: Channel | None = None
         self._proven = False
         """Whether the channel has confirmed any of them."""
-        self._unconfirmed: dict[int, None] = {}
+        self._unconfirmed: dict[int, bool] = {}
+        """Whether each goes alone."""
         self._unsent: dict[int, asyncio.Future[None] | None] = {}
         """Those that must still go on the channel, with what wakes their tasks."""
 
     def __len__(self) -> int:
         return len(self._unconfirmed)
 
-    def add(self) -> int:
-        """Return the number of a new message."""
+    def add(self, *, alone: bool = False) -> int:
+        """Return the number of a new message; `alone`: it waits for the answers to all before."""
         self._last += 1
-        self._unconfirmed[self._last] = self._unsent[self._last] = None
+        self._unconfirmed[self._last], self._unsent[self._last] = alone, None
         return self._last
 
     async def turn(self, number: int, channel: Channel) -> bool:
@@ -78,8 +80,9 @@ class SendingOrder:
         self._unsent = {number: self._unsent.get(number) for number in sorted(numbers)}
 
     def _is_next(self, number: int) -> bool:
-        alone = next(iter(self._unconfirmed)) == number
-        return next(iter(self._unsent)) == number and (self._proven or alone)
+        first = next(iter(self._unconfirmed)) == number
+        follows = self._proven and not self._unconfirmed[number]
+        return next(iter(self._unsent)) == number and (first or follows)
 
     def _wake(self) -> None:
         """Wake the task of the next message, if it may go now."""

@@ -83,25 +83,31 @@ class ConfirmedPublisher:
         exchange: str,
         key: str,
         sender: str = "",
+        limited: bool | None = None,
+        check: Callable[[], None] | None = None,
     ) -> None:
         """Publish a message; return when it is durable in all queues that it is routed to.
 
         Tasks that are created one after the other publish in this order. With a `sender`, its
         messages keep their order also when a connection is lost and they are published again.
+        `limited`: whether any of its queues can be full; None: not known. `check` is called before
+        each attempt, and raises why there must be none.
 
         Raises `Unroutable`, `NotFound` for an exchange that is gone, `QueueFull`, `ResourceLimit`
         for a message that is too large, and `Unavailable`. After the last, the message may be
         stored or not.
         """
         order = self._orders.setdefault(sender, SendingOrder()) if sender else SendingOrder()
-        number, confirmed_on = order.add(), None
+        number, confirmed_on = order.add(alone=bool(limited)), None
         loop, way = asyncio.get_running_loop(), (exchange, key)
         silence = self._waiting.setdefault(way, _Silence(loop.time()))
         silence.messages += 1
         self._watch_node()
         try:
             async with asyncio.timeout(self._timeout):
-                confirmed_on = await self._publish(order, number, sealed, properties, exchange, key)
+                confirmed_on = await self._publish(
+                    order, number, sealed, properties, way, limited=limited, check=check
+                )
         except TimeoutError:
             raise Unavailable(self._why_unconfirmed()) from None
         finally:
@@ -120,11 +126,13 @@ class ConfirmedPublisher:
         number: int,
         body: Sealed,
         properties: Basic.Properties,
-        exchange: str,
-        key: str,
+        way: tuple[str, str],
+        *,
+        limited: bool | None,
+        check: Callable[[], None] | None,
     ) -> Channel:
         """Publish until RabbitMQ confirms; return the channel on which it has."""
-        failures, leaderless_until = 0, 0.0
+        (exchange, key), failures, leaderless_until = way, 0, 0.0
         while True:
             self._check_size(body)
             if self._connection.blocked():
@@ -134,6 +142,8 @@ class ConfirmedPublisher:
             channel = await self._open()
             if not await order.turn(number, channel):
                 continue
+            if check is not None:
+                check()
             try:
                 connection = cast("NodeConnection", channel.connection)
                 await connection.publish(channel, body, properties, exchange, key)
@@ -145,7 +155,7 @@ class ConfirmedPublisher:
                 # It refuses the first message of a channel to a queue also when that has no leader.
                 now = asyncio.get_running_loop().time()
                 leaderless_until = leaderless_until or now + _ELECTION
-                if (exchange, key) in self._accepted or now > leaderless_until:
+                if limited is not False and (way in self._accepted or now > leaderless_until):
                     raise QueueFull(
                         f"RabbitMQ refused the batch: a queue for {key!r} is full"
                     ) from error
@@ -225,7 +235,8 @@ class ConfirmedPublisher:
                 "disk is nearly full"
             )
         return (
-            f"RabbitMQ has not confirmed the batch {seconds}: most of the queue's nodes may be down"
+            f"RabbitMQ has not confirmed the batch {seconds}: most of the queue's nodes may be "
+            "down, or a policy limits its length"
         )
 
     # --- backpressure -------------------------------------------------------------------------

@@ -5,9 +5,19 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
+from itertools import dropwhile
 from typing import Final
 
-from ciphermq.errors import ConflictingDuplicate, NotFound, Refused, Unavailable, Unroutable
+from ciphermq.errors import (
+    AfterRefusal,
+    ConflictingDuplicate,
+    NotFound,
+    QueueFull,
+    Refused,
+    Unavailable,
+    Unroutable,
+)
 from ciphermq.model.envelope import Header
 from ciphermq.server.broker import Broker
 from ciphermq.server.broker.queues import Queue
@@ -15,11 +25,17 @@ from ciphermq.server.engine.arrivals import Arrivals
 from ciphermq.server.engine.fingerprints import Fingerprints, new_key
 from ciphermq.server.engine.interface import Published, PublishRequest
 from ciphermq.server.engine.rabbitmq import messages
+from ciphermq.server.engine.rabbitmq.declarations import has_limit
 from ciphermq.server.engine.rabbitmq.delays import DelayedBatches
 from ciphermq.server.engine.rabbitmq.publisher import ConfirmedPublisher
 from ciphermq.server.engine.rabbitmq.topology import ClusterTopology
 
 _MOST_ROUTES: Final = 10_000
+_FOR_NOW: Final = (QueueFull, Unavailable)
+"""Refusals after which a client sends the batch again."""
+
+_Key = tuple[str, bytes]
+"""A client and the id of its batch."""
 
 
 class ClientPublishes:
@@ -44,7 +60,10 @@ class ClientPublishes:
         self._clock = clock
         self._on_published = on_published
         self._fingerprint = Fingerprints(new_key()).of
-        self._running: dict[tuple[str, bytes], tuple[bytes, asyncio.Task[Published]]] = {}
+        self._running: dict[_Key, tuple[bytes, asyncio.Task[Published]]] = {}
+        """In the order in which they came."""
+        self._refused: dict[_Key, dict[str, str]] = {}
+        """For those behind a refused batch, or refused themselves: its queues, and the reason."""
         self._last: dict[tuple[str, ...], str] = {}
         """The id of the last batch from each client to the same queues."""
         self._stopping = False
@@ -82,6 +101,10 @@ class ClientPublishes:
         self._publisher.pending_bytes += size
 
         def done(_: object) -> None:
+            queues = self._refused.get(key)
+            if queues and not task.cancelled() and isinstance(task.exception(), _FOR_NOW):
+                self._refuse_behind(key, queues)  # more may have come before its session hears it
+            self._refused.pop(key, None)
             del self._running[key]
             self._publisher.relieve(size)
 
@@ -142,6 +165,7 @@ class ClientPublishes:
             copies=names[1:] if exactly else [],
             after=after,
         )
+        key, queues = (client, header.batch_id), self._broker.state.queues
         try:
             await self._publisher.publish(
                 publish.sealed,
@@ -149,11 +173,26 @@ class ClientPublishes:
                 exchange="" if exactly else header.exchange,
                 key=names[0] if exactly else header.routing_key,
                 sender=client,
+                limited=any(name not in queues or has_limit(queues[name].spec) for name in names),
+                check=partial(self._check_turn, key, names),
             )
-        except Refused:
+        except Refused as error:
+            if isinstance(error, _FOR_NOW):
+                self._refuse_behind(key, dict.fromkeys(names, str(error)))
             # The client sends it again, and perhaps earlier ones before it. Those must not name it.
             self._last.pop(route, None)
             raise
+
+    def _refuse_behind(self, key: _Key, queues: dict[str, str]) -> None:
+        """Let no later batch of the client overtake one that it will send again."""
+        for each in dropwhile(key.__ne__, self._running):
+            if each[0] == key[0]:
+                self._refused.setdefault(each, {}).update(queues)
+
+    def _check_turn(self, key: _Key, names: list[str]) -> None:
+        refused = self._refused.get(key, {})
+        for name in refused.keys() & names:
+            raise AfterRefusal(f"this batch must not overtake a refused one ({refused[name]})")
 
     async def _targets(self, header: Header) -> tuple[Queue, ...]:
         """Return the queues that a batch goes to, those of other servers included."""

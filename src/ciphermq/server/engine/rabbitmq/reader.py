@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from aiormq import Channel
 from aiormq.abc import DeliveredMessage
-from aiormq.exceptions import ChannelNotFoundEntity
+from aiormq.exceptions import ChannelClosed, ChannelNotFoundEntity
 
 from ciphermq.errors import NotFound, Refused, Unavailable
 from ciphermq.limits import MIB, V1_WINDOW
@@ -46,6 +46,8 @@ _SURE: Final = 2.0
 _RETURN_LOOK: Final = 0.05
 _RETURN_LOOKS: Final = 20
 """How often to look whether RabbitMQ has put the messages of the last channel back."""
+_WARY: Final = 60.0
+"""Seconds after a loss in which a new consumer of the queue may be one of the lost channel."""
 _LOOK: Final = 0.005
 _LOOKS: Final = 20
 """How often to look whether they are back: another consumer may have them at once."""
@@ -80,6 +82,7 @@ class QueueReader:
         on_forgotten: Callable[[QueueReader, list[DeliveredMessage]], None],
         on_gone: Callable[[str], None],
         give_back: Callable[[QueueReader], Awaitable[bool]],
+        is_shared: Callable[[QueueReader], bool],
         prefetch: int = 0,
     ) -> None:
         """`key`: the queue's key in the broker's state.
@@ -89,6 +92,7 @@ class QueueReader:
         `on_forgotten`: the channel is lost, and RabbitMQ may not deliver these messages again.
         `on_gone`: RabbitMQ has no queue of that name any more.
         `give_back`: returns ready messages to RabbitMQ; whether nothing is left.
+        `is_shared`: whether other clients consume the queue, too.
         `prefetch`: how many batches are wanted even without consumers.
         """
         self.queue = queue
@@ -100,6 +104,10 @@ class QueueReader:
         self._on_forgotten = on_forgotten
         self._on_gone = on_gone
         self._give_back = give_back
+        self._is_shared = is_shared
+        self._was_alone = False
+        """Whether no other client consumed the queue when a channel was lost."""
+        self._wary_until = 0.0
         self._channel: Channel | None = None
         self._busy = asyncio.Lock()
         self._consumers: list[str] = []
@@ -194,6 +202,8 @@ class QueueReader:
         if self._has_consumed or self._was_lost:
             self._has_consumed = self._was_lost = False
             self.order = ArrivalOrder(self._before)
+            if self._was_alone:
+                self._wary_until = asyncio.get_running_loop().time() + _WARY
         self._others = 0
 
     def _cancelled(self, channel: Channel) -> None:
@@ -208,6 +218,8 @@ class QueueReader:
             return
         # Its node may be back after minutes, and RabbitMQ then takes that consumer for alive.
         self._was_lost = self._has_consumed or self.order is not None
+        if self._consumers and not self.is_wary():  # otherwise the other one may be a former one
+            self._was_alone = not self._is_shared(self)
         before = {batch: sender for sender, batch in self._acked.items()}
         before |= dict(self._unacked.values())
         unread: set[str] = set()
@@ -228,10 +240,22 @@ class QueueReader:
         if not self.closed:
             unread |= self._on_lost(self)
             self._before = {each: before[each] for each in before.keys() - unread}
-            if forgotten:
+            if forgotten and not _was_closed_alone(channel):
                 self._on_forgotten(self, forgotten)
             self._start(close_channel(channel))
             self.adjust()
+
+    def is_wary(self) -> bool:
+        """Whether the reader has just lost a channel, before which it had the queue for itself."""
+        return asyncio.get_running_loop().time() < self._wary_until
+
+    async def has_former_consumer(self) -> bool:
+        """Whether RabbitMQ still seems to give batches to a consumer of a lost channel."""
+        async with self._busy:
+            if self._channel is None or not self.is_wary():
+                return False
+            found = await self._channel.queue_declare(self.name, passive=True)
+            return (found.consumer_count or 0) > len(self._consumers)
 
     # --- consuming ----------------------------------------------------------------------------
 
@@ -535,6 +559,13 @@ class QueueReader:
         self.closed = True
         for task in self._tasks - {asyncio.current_task()}:
             task.cancel()
+
+
+def _was_closed_alone(channel: Channel) -> bool:
+    """Whether RabbitMQ has closed the channel and not its connection, so that its node is there."""
+    closing = channel.closing
+    ended = closing.done() and not closing.cancelled()
+    return ended and isinstance(closing.exception(), ChannelClosed)
 
 
 class QueueReaders:

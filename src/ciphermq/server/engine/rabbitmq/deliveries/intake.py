@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 from aiormq.abc import DeliveredMessage
 
-from ciphermq.errors import NotFound
+from ciphermq.errors import NotFound, Refused
 from ciphermq.model import bitmap
 from ciphermq.server.broker import Broker
 from ciphermq.server.broker.queues import Queue, QueueEntry
 from ciphermq.server.engine.rabbitmq import messages
+from ciphermq.server.engine.rabbitmq.connections import FAILURES
 from ciphermq.server.engine.rabbitmq.declarations import DUE, EXPIRED, ForeignMessages
 from ciphermq.server.engine.rabbitmq.delays import DelayedBatches
 from ciphermq.server.engine.rabbitmq.deliveries.delivered import DeliveredBatches, Origin
@@ -25,6 +27,8 @@ from ciphermq.telemetry import get_logger
 
 _HELD: Final = 2.0
 """Seconds that a batch waits for an earlier one of its sender, see `order`."""
+_LOOK: Final = 0.25
+"""Seconds between two looks whether a consumer of a lost channel is still there."""
 
 _Delivered = tuple[DeliveredMessage, BatchState]
 
@@ -99,7 +103,37 @@ class DeliveryIntake:
             return
         if (end := order.since + _HELD) > asyncio.get_running_loop().time():
             self._hold_until(end, reader, order)
-            return
+        elif reader.is_wary():
+            order.watched = True
+            self._tasks.start(self._outlast_former_consumer(reader, order))
+        else:
+            self._give_up(reader, order)
+
+    async def _outlast_former_consumer(
+        self, reader: QueueReader, order: ArrivalOrder[_Delivered]
+    ) -> None:
+        """Hold back for as long as the earlier batch may be with a consumer of a lost channel.
+
+        A node that hangs while it stops keeps such consumers for many seconds.
+        """
+        since, patience = order.since, _LOOK
+
+        def waits() -> bool:
+            return bool(order) and order.since == since and reader.order is order
+
+        with suppress(Refused, *FAILURES):  # a lost channel has ended this order
+            while waits() and await reader.has_former_consumer():
+                patience = _HELD
+                await asyncio.sleep(_LOOK)
+            if waits():
+                await reader.get()  # those that wait may be all that the consumers can have
+                await asyncio.sleep(patience)
+        if waits() and not reader.closed:
+            self._give_up(reader, order)
+        else:
+            self._look_at_held(reader, order)
+
+    def _give_up(self, reader: QueueReader, order: ArrivalOrder[_Delivered]) -> None:
         reader.order = None
         self._give_out(reader, order.give_up())
 

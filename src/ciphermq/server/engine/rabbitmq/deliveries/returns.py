@@ -182,20 +182,24 @@ class Returns:
             self._tasks.track(self._publish_forgotten(reader.name, forgotten))
 
     async def _publish_forgotten(self, name: str, forgotten: list[DeliveredMessage]) -> None:
-        _log.warning(
-            "a connection to RabbitMQ is lost with messages of a receiver that had stopped: "
-            "they are published again",
-            queue=name,
-            batches=len(forgotten),
-        )
         try:
+            queue = self._broker.state.queue(name)
             for message in forgotten:
                 if (state := messages.read(message.header.properties)) is not None:
-                    await self._tasks.until_done(partial(self._copy, message.body, state, name))
+                    await self._tasks.until_done(partial(self._copy, message.body, state, queue))
         except Refused as error:  # the queue is deleted, or the server stops
-            _log.warning("messages can't be published again", queue=name, reason=str(error))
+            _log.warning(
+                "what a lost node may keep can't be published again", queue=name, reason=str(error)
+            )
+        else:
+            _log.warning(
+                "what a lost node may keep was published again", queue=name, batches=len(forgotten)
+            )
 
-    async def _copy(self, sealed: Sealed, state: BatchState, name: str) -> None:
+    async def _copy(self, sealed: Sealed, state: BatchState, queue: Queue) -> None:
+        name = queue.spec.name
+        if self._broker.state.queues.get(name) is not queue:  # a new one may have another owner
+            raise NotFound(f"queue {name!r} was deleted")
         try:
             await self._publish(sealed, state, name, again=True)
         except QueueFull as error:  # until somebody receives

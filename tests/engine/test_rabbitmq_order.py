@@ -1,0 +1,176 @@
+"""The engine on RabbitMQ keeps a sender's order through refusals and lost channels."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import suppress
+
+import aiormq
+import pytest
+from engine_kit import Consumer, batch, consume, publish, receive, until
+from rabbitmq_kit import (
+    blue,
+    options,
+    postgres,
+    rabbitmq,
+    rabbitmq_shared,
+    topology,
+    vhost,
+)
+
+from ciphermq.errors import AfterRefusal, QueueFull, Unavailable
+from ciphermq.model.topology import QueueSpec
+from ciphermq.server.catalog.topology import PostgresTopology
+from ciphermq.server.engine.rabbitmq import RabbitEngine, publisher
+from ciphermq.server.engine.rabbitmq.deliveries import intake
+from ciphermq.server.engine.rabbitmq.reader import QueueReader
+from support.rabbitmq import Vhost
+
+pytestmark = pytest.mark.long
+
+__all__ = ["blue", "postgres", "rabbitmq", "rabbitmq_shared", "topology", "vhost"]
+
+
+@pytest.fixture
+async def engine(vhost: Vhost, topology: PostgresTopology) -> AsyncIterator[RabbitEngine]:
+    found = RabbitEngine(options(vhost), topology)
+    await found.start()
+    yield found
+    await found.stop()
+
+
+# --- refusals -----------------------------------------------------------------------------------
+
+
+@pytest.mark.sample
+async def test_no_batch_overtakes_one_for_which_a_queue_was_full(engine: RabbitEngine) -> None:
+    await engine.declare_queue(QueueSpec("q", max_messages=3))
+    await engine.declare_queue(QueueSpec("other"))
+    sent = [batch() for _ in range(20)]
+    *outcomes, elsewhere = await asyncio.gather(
+        *map(engine.publish, [*sent, batch("other")]), return_exceptions=True
+    )
+    full = [type(each) for each in outcomes].index(QueueFull)
+    assert {type(each) for each in outcomes[full + 1 :]} == {AfterRefusal}
+    assert "is full" in str(outcomes[-1])
+    assert elsewhere.queues == 1
+
+    consumer = await receive(engine, full)
+    for each in sent[full:]:  # as a client does
+        while True:
+            with suppress(QueueFull):
+                await engine.publish(each)
+                break
+            await asyncio.sleep(0.01)
+    await until(lambda: len(consumer.got) == len(sent), "all of them")
+    assert consumer.ids() == [each.header.batch_id for each in sent]
+    assert not engine._publishes._refused
+
+
+async def test_a_queue_without_a_limit_is_never_full(
+    engine: RabbitEngine, vhost: Vhost, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """RabbitMQ refuses in the same way while it has no leader. Here a policy makes it do so."""
+    monkeypatch.setattr(publisher, "_ELECTION", 0.0)
+    policy = {"pattern": "^q$", "definition": {"max-length": 1}, "apply-to": "queues"}
+    vhost.node.api("PUT", f"policies/{vhost.quoted}/short", policy)
+    await engine.declare_queue(QueueSpec("q"))
+    monkeypatch.setattr(engine._publisher, "_timeout", 1.0)
+    with pytest.raises(Unavailable, match="nodes may be down, or a policy"):
+        for _ in range(20):
+            await publish(engine, batch())
+
+
+# --- consumers of lost channels -----------------------------------------------------------------
+
+
+async def lose_channel(engine: RabbitEngine, credit: int) -> tuple[Consumer, QueueReader]:
+    """A client that acknowledges all, has had one batch, and has lost a channel since."""
+    await engine.declare_queue(QueueSpec("q"))
+    number, consumer = await consume(engine, credit=credit)
+
+    def acknowledge(each: object) -> None:
+        engine.ack(consumer, each.tag, None)
+        engine.add_credit(number, 1)
+
+    consumer.on_delivery = acknowledge
+    await publish(engine, batch())
+    (reader,) = engine._readers.of("q")
+    await until(lambda: len(consumer.got) == 1 and not reader._unacked, "the first one")
+    await reader.flush()
+    reader.connection.leave()
+    await until(lambda: reader.order is not None and reader.consumers > 0, "a new consumer")
+    return consumer, reader
+
+
+@pytest.mark.parametrize("count", [pytest.param(10, marks=pytest.mark.sample), 700])
+async def test_batches_wait_for_those_that_a_former_consumer_has(
+    engine: RabbitEngine, vhost: Vhost, monkeypatch: pytest.MonkeyPatch, count: int
+) -> None:
+    """With 700, those that wait are all that RabbitMQ gives to the reader."""
+    monkeypatch.setattr(intake, "_HELD", 0.5)
+    consumer, reader = await lose_channel(engine, 1000)
+    former = await aiormq.connect(vhost.node.url(vhost.name))
+    channel, kept = await former.channel(), []
+    await channel.basic_qos(prefetch_count=256)
+    await channel.basic_consume("q", kept.append)
+    sent = [batch() for _ in range(count)]
+    await publish(engine, *sent)
+    await until(lambda: bool(kept) and bool(reader.order), "a gap")
+    await asyncio.sleep(1.5)
+    await former.close()
+    await until(lambda: len(consumer.got) > count, "all of them")
+    assert consumer.ids()[1:] == [each.header.batch_id for each in sent]
+
+
+async def test_a_batch_does_not_wait_long_for_one_that_nobody_has(engine: RabbitEngine) -> None:
+    consumer, reader = await lose_channel(engine, 10)
+    engine._publishes._last["sender", "q"] = "one that has expired"
+    await publish(engine, batch())
+    await until(lambda: len(consumer.got) == 2, "the batch")
+    assert reader.is_wary()
+
+
+# --- copies of what a lost node may keep --------------------------------------------------------
+
+
+async def stop_with_batches(engine: RabbitEngine, spec: QueueSpec) -> QueueReader:
+    await engine.declare_queue(spec)
+    number, consumer = await consume(engine, credit=2)
+    for _ in range(2):
+        await publish(engine, batch())
+    await until(lambda: len(consumer.got) == 2, "both")
+    (reader,) = engine._readers.of("q")
+    await engine.cancel(number)
+    await until(lambda: not reader.consumers, "the end of RabbitMQ's consumer")
+    await reader.flush()
+    return reader
+
+
+async def test_nothing_is_copied_when_rabbitmq_closes_only_the_channel(
+    engine: RabbitEngine,
+) -> None:
+    reader = await stop_with_batches(engine, QueueSpec("q"))
+    await reader.channel.basic_ack(999)
+    await until(lambda: reader.channel is None, "the loss")
+    await engine._tasks.finish()
+    await publish(engine, last := batch())
+    consumer = await receive(engine, 3)
+    await until(lambda: last.header.batch_id in consumer.ids(), "the last one")
+    assert len(set(consumer.ids())) == len(consumer.got) == 3
+
+
+async def test_copies_wait_for_room_and_end_with_their_queue(engine: RabbitEngine) -> None:
+    reader = await stop_with_batches(engine, QueueSpec("q", max_messages=2, owner="r"))
+    with pytest.raises(QueueFull):
+        for _ in range(20):
+            await publish(engine, batch())
+    reader.connection.leave()
+    await until(lambda: bool(engine._tasks._awaited), "copies")
+    await asyncio.sleep(0.3)
+    assert engine._tasks._awaited
+    await engine.delete_queue("q")
+    await engine.declare_queue(QueueSpec("q", owner="other"))
+    await engine._tasks.finish()
+    assert await engine._declarations.counts("q") == (0, 0)
