@@ -76,6 +76,18 @@ def _all_servers_killed(stage: Stage, _: random.Random) -> Iterator[str]:
 
 
 @contextmanager
+def _node_and_server_killed(stage: Stage, rng: random.Random) -> Iterator[str]:
+    """As when the machine of both fails."""
+    node, number = rng.choice(stage.nodes), rng.randrange(SERVERS)
+    node.kill()
+    stage.cluster.kill_server(number)
+    yield f"node {node.name} and {server_name(number)} are killed"
+    node.launch()
+    stage.cluster.start_server(number)
+    node.wait_until_ready()
+
+
+@contextmanager
 def _nodes_restarted(stage: Stage, rng: random.Random) -> Iterator[str]:
     """As an upgrade does it: the next node ends when all queues can do without it."""
     for node in rng.sample(stage.nodes, len(stage.nodes)):
@@ -165,6 +177,7 @@ KINDS: Final[Mapping[str, Kind]] = {
     "two-nodes-killed": Kind(_two_nodes_killed, 1, isolated=False),
     "server-killed": Kind(_one_server_killed, 3, isolated=False),
     "all-servers-killed": Kind(_all_servers_killed, 1, isolated=False),
+    "node-and-server-killed": Kind(_node_and_server_killed, 2, isolated=False),
     "nodes-restarted": Kind(_nodes_restarted, 1, isolated=False, lasts=(0, 0)),
     "replicas-ended": Kind(_replicas_ended, 1, isolated=False, lasts=(0, 0)),
     "node-cut-off": Kind(_node_cut_off, 6, isolated=True),
