@@ -30,10 +30,22 @@ def test_a_move_that_stands_still_is_noticed(
     monkeypatch.setattr(engine, "_STILL", 0.0)
     moving = MoveNote(target="rabbitmq", step=MoveStep.MOVING, moved=1, left=5)
     done = MoveNote(target="rabbitmq", step=MoveStep.DONE, moved=6)
-    engine._follow(NotesInTurn(tmp_path, moving, moving, done), as_json=False)
+    engine._follow(NotesInTurn(tmp_path, moving, moving, done), as_json=False, vhost="/")
     said = capsys.readouterr()
     assert "does the server run?" in said.err
     assert "all are there" in said.out
+    assert "rabbitmqctl" not in said.err
+
+
+def test_a_move_back_says_that_queues_stay(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    done = MoveNote(target="embedded", step=MoveStep.DONE, moved=6)
+    engine._follow(NotesInTurn(tmp_path, done), as_json=False, vhost="our queues")
+    said = capsys.readouterr()
+    assert "all are there, unless RabbitMQ still holds some" in said.out
+    assert "`rabbitmqctl list_queues --vhost 'our queues' name messages`" in said.err
+    assert "`rabbitmqctl delete_queue --vhost 'our queues' NAME`" in said.err
 
 
 def test_a_move_that_no_server_notices_is_not_done(
@@ -43,7 +55,7 @@ def test_a_move_that_no_server_notices_is_not_done(
     file = MoveFile(tmp_path / "note")
     file.write(MoveNote(target="rabbitmq"))
     with pytest.raises(Unfinished, match="no running server has noticed"):
-        engine._follow(file, as_json=False)
+        engine._follow(file, as_json=False, vhost="/")
 
 
 def test_a_server_without_the_database_of_a_move_warns(tmp_path: Path) -> None:

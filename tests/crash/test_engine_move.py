@@ -10,6 +10,7 @@ from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any
 
+import aiormq
 import pytest
 
 import ciphermq
@@ -18,7 +19,7 @@ from ciphermq.client.client import Client
 from ciphermq.client.connecting import ConnectContext
 from ciphermq.server.move.note import MoveFile, MoveNote, MoveStep
 from support.postgres import PASSWORD, USER, Postgres, required_binaries
-from support.rabbitmq import Node, Vhost, blue, rabbitmq, rabbitmq_shared
+from support.rabbitmq import Node, Vhost, blue, rabbitmq, rabbitmq_shared, wait_until
 
 __all__ = ["blue", "rabbitmq", "rabbitmq_shared"]
 
@@ -185,8 +186,8 @@ async def test_queues_move_there_and_back_while_clients_go_on(
             assert not list(server.journal.glob("segment-*"))
             await traffic.receive(100)
             server.configure("embedded")
-            assert "all are there" in await ended(server.move())
-            assert "bob" not in server.vhost.counts()
+            assert "The emptied queues stay in RabbitMQ" in await ended(server.move())
+            assert server.vhost.counts()["bob"] == 0
         await traffic.receive_all(in_order=True)
     status = await asyncio.to_thread(server.status)
     assert (status["target"], status["step"], status["left"]) == ("embedded", "done", 0)
@@ -251,7 +252,7 @@ async def test_a_move_can_be_turned_round(server: MovingServer, tmp_path: Path) 
             assert "all are there" in await ended(server.move())
             forth.kill()
         await traffic.receive_all(in_order=True)
-    assert "bob" not in server.vhost.counts()
+    assert server.vhost.counts()["bob"] == 0
 
 
 @pytest.mark.long
@@ -306,3 +307,25 @@ async def test_a_server_with_the_other_engine_warns(server: MovingServer, tmp_pa
         assert "all are there" in await ended(server.move())
         async with asyncio.timeout(WAIT), bob.receiver(limit=1) as messages:
             assert [message.text async for message in messages] == ["left behind"]
+
+
+@pytest.mark.long
+async def test_what_turns_up_after_a_move_back_is_said_and_moves(server: MovingServer) -> None:
+    server.configure("rabbitmq")
+    server.process.stop()
+    await asyncio.to_thread(server.start)
+    async with server.client("bob") as bob, server.client("alice") as alice:
+        await bob.register_key()
+        await alice.sender("bob").send("late")
+        async with aiormq.Connection(server.vhost.node.url(server.vhost.name)) as holder:
+            assert (await (await holder.channel()).basic_get("bob")).body
+            server.configure("embedded")
+            assert "0 messages moved" in await ended(server.move())
+        await asyncio.to_thread(wait_until, lambda: server.vhost.counts()["bob"])
+        await asyncio.to_thread(server.restart)
+        await asyncio.to_thread(server.process.wait_for, "1 messages are still in RabbitMQ")
+        assert "1 message moved" in await ended(server.move())
+        server.configure("rabbitmq")
+        assert "1 message moved to RabbitMQ; all are there" in await ended(server.move())
+        async with asyncio.timeout(WAIT), bob.receiver(limit=1) as messages:
+            assert [message.text async for message in messages] == ["late"]

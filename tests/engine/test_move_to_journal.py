@@ -108,7 +108,7 @@ async def test_everything_moves_back_as_it_is(moves: Moves, vhost: Vhost) -> Non
         assert engine.exchange("e") == ExchangeSpec("e", ExchangeType.TOPIC, "ann")
         assert engine.bindings() == [Binding("e", "q", "a.#")]
         assert (await publish(engine, sent[5]))[0].duplicate
-    assert set(vhost.counts()) <= {"ciphermq.foreign"}
+    assert not any(vhost.counts().values())
     async with moves.embedded(moving=False) as engine:  # all of it is on the disk
         assert engine.queue("q").messages_ready == 3 * 599
         consumer = await receive(engine, 599)
@@ -126,7 +126,7 @@ async def test_delayed_messages_move_back_before_they_are_due(moves: Moves, vhos
     async with moves.embedded() as engine:
         await moves.done()
         assert engine.outgoing.delayed() == 2
-    assert not any(name.startswith("ciphermq.d") for name in vhost.counts())
+    assert not any(vhost.counts().values())
 
 
 @pytest.mark.long

@@ -62,9 +62,9 @@ def move(
             "command on the broker's machine, with the broker's config.toml"
         )
     file = MoveFile(settings.storage.move_path)
-    note = file.read()
+    note, vhost = file.read(), settings.engine.vhost
     if status:
-        _show(note, as_json=as_json)
+        _show(note, as_json=as_json, vhost=vhost)
         return
     kind = settings.engine.kind
     if note is None or not note.under_way or note.target != kind:
@@ -75,7 +75,7 @@ def move(
             _show(note, as_json=as_json)
             return
         file.write(MoveNote(target=kind))
-    _follow(file, as_json=as_json)
+    _follow(file, as_json=as_json, vhost=vhost)
 
 
 def _check(settings: ServerSettings, path: Path) -> bool:
@@ -101,7 +101,7 @@ def _check(settings: ServerSettings, path: Path) -> bool:
     return not is_empty(journal)
 
 
-def _follow(file: MoveFile, *, as_json: bool) -> None:
+def _follow(file: MoveFile, *, as_json: bool, vhost: str) -> None:
     """Show the move's progress until it is complete."""
     import time
 
@@ -122,7 +122,7 @@ def _follow(file: MoveFile, *, as_json: bool) -> None:
         if note.step is MoveStep.DONE or (
             note.step is MoveStep.MOVING and 0 < note.left == note.delayed
         ):
-            _show(note, as_json=as_json)
+            _show(note, as_json=as_json, vhost=vhost)
             return
         if note != before:
             before, changed = note, now
@@ -140,13 +140,28 @@ def _follow(file: MoveFile, *, as_json: bool) -> None:
         time.sleep(_LOOK)
 
 
-def _show(note: MoveNote | None, *, as_json: bool) -> None:
+def _show(note: MoveNote | None, *, as_json: bool, vhost: str | None = None) -> None:
+    """Show how far a move is; `vhost`: where a move back has left queues, if it has."""
     import msgspec
 
     if as_json:
         print_json(None if note is None else {**msgspec.structs.asdict(note)})
-    else:
-        print(printable("no move was asked for" if note is None else describe(note)))
+        return
+    print(printable("no move was asked for" if note is None else describe(note)), flush=True)
+    if vhost is not None and note is not None and note.target == "embedded" and note.complete:
+        print(printable(_leftovers(vhost)), file=sys.stderr)
+
+
+def _leftovers(vhost: str) -> str:
+    """Return what an operator does with the queues that a move back leaves."""
+    from ciphermq.server.move.rabbitmqctl import delete_command, list_command
+
+    return (
+        "The emptied queues stay in RabbitMQ, which may hold unacknowledged messages that a move "
+        f"can't see. `{list_command(vhost)}` counts those, too. If it shows any, run this command "
+        "again once RabbitMQ has released them: stop the server that has them, or restart the node "
+        f"that leads their queue. If it shows none, `{delete_command(vhost)}` removes a queue."
+    )
 
 
 def describe(note: MoveNote) -> str:
@@ -168,7 +183,8 @@ def describe(note: MoveNote) -> str:
             return f"nothing has moved: {note.reason}"
     said = [f"{over} moved to {where}"]
     if note.step is MoveStep.DONE:
-        said.append("all are there")
+        unseen = ", unless RabbitMQ still holds some" if note.target == "embedded" else ""
+        said.append(f"all are there{unseen}")
     elif note.left > note.delayed:
         said.append(f"{note.left - note.delayed} left")
     if note.delayed:

@@ -32,6 +32,9 @@ _TABLES: Final = """
         PRIMARY KEY (exchange, queue, routing_key)
     );
     CREATE INDEX IF NOT EXISTS ciphermq_bindings_by_queue ON ciphermq_bindings (queue);
+    CREATE TABLE IF NOT EXISTS ciphermq_leftovers (
+        queue text PRIMARY KEY REFERENCES ciphermq_queues ON DELETE CASCADE
+    );
 """
 _CREATED: Final = re.compile(r"CREATE (?:TABLE|INDEX) (?:IF NOT EXISTS )?(\w+)")
 _MISSING: Final = "SELECT bool_or(to_regclass(name) IS NULL) FROM unnest($1::text[]) AS name"
@@ -47,6 +50,16 @@ _REMOVE: Final = "DELETE FROM ciphermq_{} WHERE name = $1"
 _BIND: Final = "INSERT INTO ciphermq_bindings VALUES ($1, $2, $3) ON CONFLICT DO NOTHING"
 _UNBIND: Final = """
     DELETE FROM ciphermq_bindings WHERE exchange = $1 AND queue = $2 AND routing_key = $3
+"""
+_LEAVE: Final = """
+    INSERT INTO ciphermq_leftovers SELECT name FROM ciphermq_queues WHERE name = ANY($1::text[])
+    ON CONFLICT DO NOTHING
+"""
+_LEFTOVERS: Final = "SELECT queue FROM ciphermq_leftovers"
+_USE_AGAIN: Final = "DELETE FROM ciphermq_leftovers WHERE queue = $1"
+_FORGET: Final = """
+    DELETE FROM ciphermq_queues
+    WHERE name IN (SELECT queue FROM ciphermq_leftovers WHERE queue = ANY($1::text[]))
 """
 
 _encode: Final = msgspec.json.Encoder().encode
@@ -111,11 +124,16 @@ class PostgresTopology:
         return None if found is None else msgspec.json.decode(found, type=type(spec))
 
     async def add(self, spec: Spec) -> Spec:
-        """Add a queue or an exchange unless there is one of that name; return the one there is."""
+        """Add a queue or an exchange unless there is one of that name; return the one there is.
+
+        A queue is no leftover after this.
+        """
         table, text = _TABLE_OF[type(spec)], _encode(spec).decode()
 
         async def add(connection: Any) -> str | None:
             await connection.execute(_ADD.format(table), spec.name, text)
+            if isinstance(spec, QueueSpec):
+                await connection.execute(_USE_AGAIN, spec.name)
             found: str | None = await connection.fetchval(_GET.format(table), spec.name)
             return found
 
@@ -143,3 +161,17 @@ class PostgresTopology:
         """Remove a binding."""
         values = (binding.exchange, binding.queue, binding.routing_key)
         await self._pool.ask(lambda connection: connection.execute(_UNBIND, *values))
+
+    # --- leftovers: queues that have moved to a journal, and stay for what turns up late -------
+
+    async def leave(self, queues: list[str]) -> None:
+        """Note that these queues are leftovers."""
+        await self._pool.ask(lambda connection: connection.execute(_LEAVE, queues))
+
+    async def leftovers(self) -> set[str]:
+        """Return the names of the leftovers. `read` has their settings, as of any queue."""
+        return {name for (name,) in await self._pool.ask(lambda each: each.fetch(_LEFTOVERS))}
+
+    async def forget(self, queues: list[str]) -> None:
+        """Remove those of these queues that are leftovers."""
+        await self._pool.ask(lambda connection: connection.execute(_FORGET, queues))

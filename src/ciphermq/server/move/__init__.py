@@ -11,4 +11,7 @@ again in the same process with the new configuration; or the next start finds th
 A message is removed from where it was only after the other engine has confirmed it. So a crash at
 any moment repeats a few messages, which an Inbox drops, and loses none. The note says that the move
 is under way, until it is complete: each start goes on with it.
+
+`to_journal` is the way back. It leaves the emptied queues in RabbitMQ, which may hold messages that
+nobody can see yet. A server's start warns of those that turn up, and another move brings them over.
 """

@@ -13,9 +13,10 @@ from ciphermq.server.catalog.postgres_pool import PostgresPool
 from ciphermq.server.catalog.topology import PostgresTopology
 from ciphermq.server.engine.rabbitmq.connections import ClusterConnection, ClusterOptions
 from ciphermq.server.engine.rabbitmq.declarations import Declarations
-from ciphermq.server.engine.rabbitmq.move.outgoing import ClusterQueues
+from ciphermq.server.engine.rabbitmq.move.outgoing import OWN_QUEUES, ClusterQueues
 from ciphermq.server.engine.rabbitmq.topology import check_adopted, check_reserved
 from ciphermq.server.move.contents import JournalContents
+from ciphermq.server.move.rabbitmqctl import delete_command, list_command
 from ciphermq.settings import DatabaseSection
 
 _AT_ONCE: Final = 16
@@ -28,12 +29,14 @@ async def check_cluster(
     """Raise an error that names what is wrong.
 
     That is `ClusterError` or `CatalogError` if RabbitMQ or PostgreSQL doesn't let this server in,
-    and `PreconditionFailed` for what is in the cluster already with other settings.
+    and `PreconditionFailed` for what is in the cluster already with other settings, and for
+    leftovers of a move back that are in the way.
     """
     connection = ClusterConnection(options, "check before a move")
     pool = PostgresPool(database)
     try:
         await connection.open()
+        await _check_leftovers(options, database, contents)
         await pool.start()
         topology = PostgresTopology(pool)
         await topology.start()
@@ -54,25 +57,63 @@ async def check_cluster(
         await connection.close()
         await pool.stop()
     if problems:
-        more = len(problems) - _MOST_NAMED
-        named = "; ".join(problems[:_MOST_NAMED])
-        raise PreconditionFailed(f"{named}{f'; and {more} more' if more > 0 else ''}")
+        raise PreconditionFailed(_listed(problems))
+
+
+async def _check_leftovers(
+    options: ClusterOptions, database: DatabaseSection, contents: JournalContents
+) -> None:
+    """Raise `PreconditionFailed` for leftovers that can't be used again as they are.
+
+    Only an operator can see whether they are empty, so nothing here deletes them.
+    """
+    here = {spec.name: spec for spec in contents.queues}
+    problems = []
+    async with _cluster(options, database) as cluster:
+        shared = await cluster.start()
+        await cluster.forget_removed()
+        leftovers = await cluster.leftovers()
+        for spec in sorted(shared.queues, key=lambda spec: spec.name):
+            if spec.name not in leftovers:
+                continue
+            if spec.name not in here:
+                problems.append(f"{spec.name!r} was deleted here")
+            elif here[spec.name] != spec:
+                problems.append(f"{spec.name!r} has another owner or other settings here")
+            elif await cluster.payloads.announces(spec.name):
+                # Its pieces would go with that message, though other queues here may need them.
+                problems.append(f"{spec.name!r} still has a large payload there")
+    if problems:
+        raise PreconditionFailed(
+            f"queues that the move back has left in RabbitMQ are in the way: {_listed(problems)}. "
+            f"If `{list_command(options.vhost)}` shows no messages, remove these queues with "
+            f"`{delete_command(options.vhost)}`, and run this command again. If it shows some, "
+            'bring them here first: run this command with engine.kind = "embedded"'
+        )
+
+
+def _listed(problems: list[str]) -> str:
+    more = len(problems) - _MOST_NAMED
+    return "; ".join(problems[:_MOST_NAMED]) + (f"; and {more} more" if more > 0 else "")
 
 
 async def check_alone(options: ClusterOptions, database: DatabaseSection) -> bool:
     """Return whether a cluster has queues that could leave it.
 
+    Leftovers count even if they seem empty: only reading a queue shows for sure that it is.
+
     Raises `PreconditionFailed` if several servers use it, and `ClusterError` or `CatalogError` if
     RabbitMQ or PostgreSQL doesn't let this server in.
     """
     async with _cluster(options, database) as cluster:
-        shared = await cluster.start()
+        await cluster.start()
         if (servers := await cluster.servers()) > 1:
             raise PreconditionFailed(
                 f"{servers} servers use the cluster: stop all but this machine's, or they would "
                 "take messages that are to move"
             )
-        return bool(shared.queues)
+        await cluster.forget_removed()
+        return bool((await cluster.declared()).queues)
 
 
 async def count_batches(options: ClusterOptions, database: DatabaseSection) -> int:
@@ -80,7 +121,8 @@ async def count_batches(options: ClusterOptions, database: DatabaseSection) -> i
     try:
         async with _cluster(options, database) as cluster:
             shared = await cluster.start()
-            return sum((await cluster.batches(spec.name for spec in shared.queues)).values())
+            names = [*OWN_QUEUES, *(spec.name for spec in shared.queues)]
+            return sum((await cluster.batches(names)).values())
     except (ClusterError, CatalogError, Refused):
         return 0
 

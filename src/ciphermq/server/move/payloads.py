@@ -177,10 +177,14 @@ class PayloadsToJournal:
                 self._target.incoming.release_payload(name)
 
     async def end(self) -> None:
-        """Delete what PostgreSQL still has: everything is in the journal."""
+        """Delete the pieces in PostgreSQL, but not those whose message may still turn up."""
         for each in await available(self._source.begun()):
-            await available(self._source.delete(each.name))
-        await available(self._source.clean(self._clock(), _ANY_SIZE))
+            if each.state == PayloadState.MOVING:  # a move to the cluster was turned round
+                await available(
+                    self._source.announced(each.name, self._clock(), PayloadState.MOVING)
+                )
+        # The rows of ended payloads stay: a late copy of their message is recognised by them.
+        await available(self._source.clean(self._clock(), 0))
 
     async def _declare(self, name: str) -> None:
         client, _ = naming.parse_queue(name) or ("", 0)

@@ -16,10 +16,10 @@ from ciphermq.model.topology import QueueSpec
 from ciphermq.server.catalog.topology import SharedTopology
 from ciphermq.server.engine.embedded import EmbeddedEngine
 from ciphermq.server.engine.embedded.intake import MovedBatch
-from ciphermq.server.engine.rabbitmq import delays, messages
+from ciphermq.server.engine.rabbitmq import messages
 from ciphermq.server.engine.rabbitmq.connections import end_tasks
 from ciphermq.server.engine.rabbitmq.declarations import DUE, EXPIRED
-from ciphermq.server.engine.rabbitmq.move.outgoing import ClusterQueues
+from ciphermq.server.engine.rabbitmq.move.outgoing import OWN_QUEUES, ClusterQueues
 from ciphermq.server.move.note import MoveFile, MoveNote, MoveStep
 from ciphermq.server.move.payloads import PayloadsToJournal
 from ciphermq.server.move.progress import LeftMessages, MoveProgress, fail_after
@@ -33,7 +33,7 @@ _SETTLE: Final = 1.0
 """Seconds without anything new after which nothing more is expected,"""
 _SETTLE_MISSING: Final = 60.0
 """or so many if fewer messages have come than were counted: RabbitMQ may be slow, and what comes
-later would be lost."""
+later needs another move."""
 _GONE: Final = 5.0
 """Seconds within which RabbitMQ notices that this server's former engine has left."""
 
@@ -57,6 +57,8 @@ class MoveToJournal:
             source.payloads, target, now_ms, self._progress.piece_moved
         )
         self._shared = SharedTopology([], [], [])
+        self._leftovers: set[str] = set()
+        """Queues that an earlier move has emptied."""
         self._batches: dict[str, int] = {}
         """How many batches each queue still has in RabbitMQ."""
         self._stopping = False
@@ -75,6 +77,7 @@ class MoveToJournal:
         them to stop instead.
         """
         self._shared = await self._source.start()
+        self._leftovers = await self._source.leftovers()
         if not self._begun:
             await self._require_alone()
         await self._count()
@@ -99,19 +102,20 @@ class MoveToJournal:
 
     async def _count(self) -> None:
         names = [*_LAST, *(spec.name for spec in self._shared.queues)]
-        delayed = [spec.name for spec in delays.QUEUES]
-        self._batches = dict.fromkeys(names, 0) | await self._source.batches([*names, *delayed])
+        self._batches = dict.fromkeys(names, 0) | await self._source.batches({*names, *OWN_QUEUES})
 
     async def _declare(self) -> None:
         """Declare at the new engine what the cluster has."""
         queues, exchanges, bindings = self._shared
-        if self._begun:
-            # What clients have deleted since then must not come back.
-            for each in queues:
-                if self._batches[each.name]:
-                    await self._declare_left(each)
-        else:
-            await self._target.incoming.declare(queues, exchanges, bindings)
+        # What clients have deleted here since it was declared must not come back without need.
+        known = {each.name for each in queues} if self._begun else self._leftovers
+        bound = set() if self._begun else {each.queue for each in bindings}
+        for each in queues:
+            if each.name in known and (self._batches[each.name] or each.name in bound):
+                await self._declare_left(each)
+        if not self._begun:
+            new = [each for each in queues if each.name not in known]
+            await self._target.incoming.declare(new, exchanges, bindings)
 
     async def _declare_left(self, spec: QueueSpec) -> None:
         """Declare a queue that may have changed here since the move began: it gets the messages."""
@@ -152,12 +156,20 @@ class MoveToJournal:
             await end_tasks(unfinished)
         await self._until_done(self._read_expired)
         names = [name for name in names if name not in _LAST]
-        await self._for_each(names, self._remove_queue)
-        await self._for_each(list(_LAST), self._remove_queue)
+        await self._for_each(names, self._empty_again)
+        await self._for_each(list(_LAST), self._empty_again)
+        await self._finish()
+
+    async def _finish(self) -> None:
+        """Remove from the cluster what holds no messages, and leave its queues."""
+        if self._progress.finishing:
+            return
         for spec in self._shared.exchanges:
-            await self._until_done(partial(self._source.remove, spec))
+            await self._until_done(partial(self._source.remove_exchange, spec))
         await self._until_done(self._payloads.end)
-        if not (self._stopping or self._progress.finishing):
+        queues = [spec.name for spec in self._shared.queues]
+        await self._until_done(partial(self._source.leave, queues))
+        if not self._stopping:
             await self._progress.done()
             _log.info("all messages are in the journal", moved=self._progress.moved)
 
@@ -199,8 +211,8 @@ class MoveToJournal:
         """Store what expires, until nothing has come for a while.
 
         RabbitMQ takes expired messages out of their queue together, and moves them one by one.
-        Those that it has not moved would be lost with their queue. What a lost connection had comes
-        back in this time, too.
+        Those that it has not moved would stay behind. What a lost connection had comes back in this
+        time, too.
         """
         loop = asyncio.get_running_loop()
         since = loop.time()
@@ -215,14 +227,13 @@ class MoveToJournal:
             if sum([await self._empty(name) for name in _LAST]):
                 since = loop.time()
 
-    async def _remove_queue(self, name: str) -> None:
-        """Delete a queue in RabbitMQ once nothing comes out of it any more."""
-        # A server that was started meanwhile has messages, which would be lost with the queue.
+    async def _empty_again(self, name: str) -> None:
+        """Read a queue until nothing comes out of it any more."""
+        # A server that was started meanwhile has messages, which would stay behind.
         await self._require_alone()
         while await self._empty(name):
             pass
         if not self._stopping:
-            await self._source.remove(QueueSpec(name))
             self._batches[name] = 0
 
     async def _empty(self, name: str) -> int:

@@ -1,4 +1,10 @@
-"""Reads the queues of a cluster whose servers have stopped, for an engine that takes them over."""
+"""Reads the queues of a cluster whose servers have stopped, for an engine that takes them over.
+
+No queue is deleted here. RabbitMQ may hold messages as unacknowledged: for a consumer on a node
+that has crashed, or for a server that is cut off. AMQP 0.9.1 doesn't show them: a declare and a
+purge count only ready messages, and quorum queues don't implement deleting "if empty". So the
+emptied queues stay as *leftovers*, until an operator removes them or the queues move there again.
+"""
 
 from __future__ import annotations
 
@@ -14,9 +20,11 @@ from aiormq.abc import DeliveredMessage
 from aiormq.exceptions import ChannelNotFoundEntity
 from pamqp.commands import Basic
 
+from ciphermq.clock import now_ms
 from ciphermq.errors import NotFound, QueueFull, Unavailable
-from ciphermq.model.topology import ExchangeSpec, QueueSpec
+from ciphermq.model.topology import ExchangeSpec
 from ciphermq.server.catalog.topology import PostgresTopology, SharedTopology
+from ciphermq.server.engine.rabbitmq import delays
 from ciphermq.server.engine.rabbitmq.connections import (
     FAILURES,
     ClusterConnection,
@@ -24,8 +32,14 @@ from ciphermq.server.engine.rabbitmq.connections import (
     close_channel,
     end_tasks,
 )
-from ciphermq.server.engine.rabbitmq.declarations import EXPIRED, Declarations, ForeignMessages
+from ciphermq.server.engine.rabbitmq.declarations import (
+    DUE,
+    EXPIRED,
+    Declarations,
+    ForeignMessages,
+)
 from ciphermq.server.engine.rabbitmq.publisher import ConfirmedPublisher
+from ciphermq.server.engine.rabbitmq.topology import available
 
 _PREFETCH: Final = 256
 _PAUSE: Final = 0.1
@@ -34,6 +48,11 @@ _SILENCE: Final = 5.0
 _AT_ONCE: Final = 16
 _MARK: Final = "ciphermq-mark"
 """The header of a message that is only a mark."""
+_NO_QUEUE: Final = "NOT_FOUND - no queue"
+"""RabbitMQ has the same code, with other words, for a queue that it can't reach."""
+
+OWN_QUEUES: Final = (EXPIRED, DUE, *(spec.name for spec in delays.QUEUES))
+"""The servers' own queues, in which batches of any other queue may be."""
 
 
 class ClusterQueues:
@@ -54,6 +73,10 @@ class ClusterQueues:
         """Connect; return what is declared. Raises `ClusterError` or `CatalogError`."""
         await self._connection.open()
         await self._shared.start()
+        return await self.declared()
+
+    async def declared(self) -> SharedTopology:
+        """Return what is declared now. Raises `CatalogError`."""
         return await self._shared.read()
 
     async def stop(self) -> None:
@@ -110,14 +133,40 @@ class ClusterQueues:
 
     # --- the end ------------------------------------------------------------------------------
 
-    async def remove(self, spec: QueueSpec | ExchangeSpec) -> None:
-        """Delete an empty queue, or an exchange, in RabbitMQ and for all servers."""
+    async def remove_exchange(self, spec: ExchangeSpec) -> None:
+        """Delete an exchange and its bindings, in RabbitMQ and for all servers."""
         with suppress(NotFound):
-            if isinstance(spec, QueueSpec):
-                await self._declarations.delete_queue(spec.name)
-            else:
-                await self._declarations.delete_exchange(spec.name)
-        await self._shared.remove(spec)
+            await self._declarations.delete_exchange(spec.name)
+        await available(self._shared.remove(spec))
+
+    async def leave(self, queues: list[str]) -> None:
+        """Note that these queues are emptied, and are leftovers from now on."""
+        await available(self._shared.leave(queues))
+
+    async def leftovers(self) -> set[str]:
+        """Return the queues that an earlier move has left. Raises `CatalogError`."""
+        return await self._shared.leftovers()
+
+    async def forget_removed(self) -> None:
+        """Forget the leftovers that an operator has removed in RabbitMQ, and their payloads.
+
+        Raises `Unavailable` or `CatalogError`.
+        """
+        names = await self.leftovers()
+        # An expired or delayed batch is outside of its queue, and needs what is known of that.
+        if not names or any((await self.batches(OWN_QUEUES)).values()):
+            return
+        missing = names - (await self.batches(names)).keys()
+        if removed := [name for name in missing if await self._is_removed(name)]:
+            await self._shared.forget(removed)
+            await self.payloads.clean(now_ms(), 0)
+
+    async def _is_removed(self, queue: str) -> bool:
+        try:
+            await self._declarations.counts(queue)
+        except NotFound as error:
+            return _NO_QUEUE in str(error)
+        return False
 
 
 # RabbitMQ says that a queue is empty while it elects the queue's leader. So the end is a message of
