@@ -132,6 +132,31 @@ async def test_a_batch_does_not_wait_long_for_one_that_nobody_has(engine: Rabbit
     assert reader.is_wary()
 
 
+async def test_batches_whose_acks_were_lost_wait_for_nothing(
+    engine: RabbitEngine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A node that is cut off from the others reads acks, and can't pass them on."""
+    monkeypatch.setattr(intake, "_HELD", 3600.0)
+    await engine.declare_queue(QueueSpec("q"))
+    _, consumer = await consume(engine)
+    (reader,) = engine._readers.of("q")
+    await publish(engine, *[batch() for _ in range(6)])
+    await until(lambda: len(consumer.got) == 6, "all of them")
+    await engine.ack(consumer, consumer.got[0].tag, None)
+    await reader.flush()
+
+    async def lose(*_: object, **__: object) -> None:
+        pass
+
+    monkeypatch.setattr(reader.channel, "basic_ack", lose)
+    for each in consumer.got[1:]:
+        await engine.ack(consumer, each.tag, None)
+    await reader.flush()
+    reader.connection.leave()
+    await until(lambda: len(consumer.got) == 11, "five of them again")
+    assert consumer.ids()[6:] == consumer.ids()[1:6]
+
+
 # --- copies of what a lost node may keep --------------------------------------------------------
 
 

@@ -12,6 +12,7 @@ client may be about to come back, or to fetch again.
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from typing import Any, Final
@@ -125,6 +126,8 @@ class QueueReader:
         """What consumers have brought, until it is settled, or RabbitMQ has read its return."""
         self._acked: dict[str, str] = {}
         """The last batch of each sender that was acknowledged."""
+        self._acked_lately: deque[tuple[str, str]] = deque(maxlen=2 * _MOST_PREFETCHED)
+        """Ids and senders of batches that come again if their node was cut off from the others."""
         self._before: dict[str, str] = {}
         """The last batches that clients have had by a lost channel, and who sent each."""
         self._acks: set[int] = set()
@@ -221,7 +224,7 @@ class QueueReader:
         if self._consumers and not self.is_wary():  # otherwise the other one may be a former one
             self._was_alone = not self._is_shared(self)
         before = {batch: sender for sender, batch in self._acked.items()}
-        before |= dict(self._unacked.values())
+        before |= dict(self._acked_lately) | dict(self._unacked.values())
         unread: set[str] = set()
         if self.order is not None:
             before |= self.order.known
@@ -446,6 +449,7 @@ class QueueReader:
         if tag in self._unacked:
             self._unsettled.pop(tag, None)
             batch, sender = self._unacked[tag]
+            self._acked_lately.append((batch, sender))
             self._acked.pop(sender, None)
             self._acked[sender] = batch
             if len(self._acked) > _MOST_SENDERS:
