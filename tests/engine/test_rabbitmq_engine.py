@@ -658,6 +658,24 @@ async def test_many_clients_have_several_connections(
         assert len(found._pool) == 4  # for five clients, and two queues of the servers' own
 
 
+async def test_a_connection_has_fewer_channels_where_rabbitmq_allows_fewer(
+    rabbitmq_alone: RabbitMQ, topology: PostgresTopology
+) -> None:
+    node = rabbitmq_alone.start("blue")
+    node.evaluate("application:set_env(rabbit, channel_max, 8)")
+    try:
+        with node.vhost() as where:
+            async with engine(where, topology) as found:
+                await found.declare_queue(QueueSpec("q"))
+                clients = [f"client {number}" for number in range(12)]
+                consumers = [(await consume(found, client=name, credit=1))[1] for name in clients]
+                await publish(found, *[batch() for _ in consumers])
+                await until(lambda: all(each.got for each in consumers), "one for each")
+                assert not any(each.got[0].redelivered for each in consumers)
+    finally:
+        node.evaluate("application:set_env(rabbit, channel_max, 2047)")
+
+
 # --- delayed batches ----------------------------------------------------------------------------
 
 

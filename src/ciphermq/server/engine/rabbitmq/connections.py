@@ -93,6 +93,8 @@ class ClusterConnection:
         self._opening = asyncio.Lock()
         self._discarded: set[asyncio.Task[Any]] = set()
         self._closed = False
+        self.channel_max = 0
+        """How many channels the last node has allowed on it; 0: any number, or not known."""
 
     @property
     def node(self) -> HostPort:
@@ -119,6 +121,7 @@ class ClusterConnection:
                     return self._connection
                 self._next += 1  # that node may be gone
             self._connection = await self._connect_to_any()
+            self.channel_max = self._connection.connection_tune.channel_max
             return self._connection
 
     async def _connect_to_any(self) -> NodeConnection:
@@ -266,7 +269,8 @@ class ClusterConnection:
 class ConnectionPool:
     """As many connections as readers of queues need.
 
-    RabbitMQ allows 2047 channels on a connection, and ends the connection that opens one more.
+    RabbitMQ allows 2047 channels on a connection unless its `channel_max` says otherwise, and ends
+    the connection that opens one more.
     """
 
     def __init__(self, options: ClusterOptions, purpose: str) -> None:
@@ -281,10 +285,12 @@ class ConnectionPool:
     def take(self) -> ClusterConnection:
         """Return a connection that has room for one more channel."""
         now = asyncio.get_running_loop().time()
+        allowed = [max(1, each.channel_max // 2) for each in self._users if each.channel_max]
+        most = min([MOST_CHANNELS, *allowed])
         room = (
             each
             for each, users in self._users.items()
-            if users < MOST_CHANNELS and self._avoided.get(each.node, 0) <= now
+            if users < most and self._avoided.get(each.node, 0) <= now
         )
         connection = next(room, None) or ClusterConnection(
             self._options, self._purpose, avoided=self._avoided
