@@ -20,8 +20,9 @@ from typing import Any
 import pytest
 
 from bench import nats
+from bench.pairs import Load
 from bench.peer_brokers import PEERS
-from bench.peers import FIGURES
+from bench.peers import FIGURES, _load
 from ciphermq.errors import UsageError
 from support import softhsm
 from support.postgres import required_binaries
@@ -194,6 +195,30 @@ def test_the_peers(names: list[str], tmp_path: Path) -> None:
     for reason in found["left_out"].values():
         assert table.count(reason) == 1
     assert "they seal and sign nothing" in table
+
+
+@pytest.mark.parametrize(
+    ("rate", "size", "most", "tried", "counted"),
+    [
+        (100_000, 1024, 1_000_000, [5000], 100_000),
+        (1_000_000, 100, 1_000_000, [5000], 250_000),
+        (150, 1 << 20, 1_000_000, [16], 150),
+        (0.1, 1 << 20, 1_000_000, [16], 1),
+        (100_000, 1024, 400, [], 100),
+    ],
+)
+def test_a_trial_finds_what_a_broker_takes_in_a_round(
+    rate: float, size: int, most: int, tried: list[int], counted: int
+) -> None:
+    """Counts are those of each of four pairs."""
+    trials = []
+
+    def measured(load: Load) -> dict[str, float]:
+        trials.append(load.count)
+        return {"acknowledged_per_second": rate}
+
+    assert _load(measured, size, 4, most) == Load(size, counted, 4)
+    assert trials == tried
 
 
 def test_a_missing_broker_is_named_with_its_package(monkeypatch: pytest.MonkeyPatch) -> None:
