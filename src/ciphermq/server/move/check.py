@@ -3,15 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+import secrets
 from collections.abc import AsyncIterator, Awaitable, Iterable
 from contextlib import asynccontextmanager
 from typing import Final
+
+from aiormq.exceptions import ChannelAccessRefused
 
 from ciphermq.errors import CatalogError, ClusterError, PreconditionFailed, Refused
 from ciphermq.model.topology import ExchangeSpec, QueueSpec
 from ciphermq.server.catalog.postgres_pool import PostgresPool
 from ciphermq.server.catalog.topology import PostgresTopology
-from ciphermq.server.engine.rabbitmq.connections import ClusterConnection, ClusterOptions
+from ciphermq.server.engine.rabbitmq.connections import (
+    FAILURES,
+    ClusterConnection,
+    ClusterOptions,
+    close_channel,
+)
 from ciphermq.server.engine.rabbitmq.declarations import Declarations
 from ciphermq.server.engine.rabbitmq.move.outgoing import OWN_QUEUES, ClusterQueues
 from ciphermq.server.engine.rabbitmq.topology import check_adopted, check_reserved
@@ -28,14 +36,15 @@ async def check_cluster(
 ) -> None:
     """Raise an error that names what is wrong.
 
-    That is `ClusterError` or `CatalogError` if RabbitMQ or PostgreSQL doesn't let this server in,
-    and `PreconditionFailed` for what is in the cluster already with other settings, and for
-    leftovers of a move back that are in the way.
+    That is `ClusterError` or `CatalogError` if RabbitMQ or PostgreSQL doesn't let this server in or
+    RabbitMQ denies it a permission. It is `PreconditionFailed` for what is in the cluster already
+    with other settings, and for leftovers of a move back that are in the way.
     """
     connection = ClusterConnection(options, "check before a move")
     pool = PostgresPool(database)
     try:
         await connection.open()
+        await _check_permissions(connection)
         await _check_leftovers(options, database, contents)
         await pool.start()
         topology = PostgresTopology(pool)
@@ -58,6 +67,26 @@ async def check_cluster(
         await pool.stop()
     if problems:
         raise PreconditionFailed(_listed(problems))
+
+
+async def _check_permissions(connection: ClusterConnection) -> None:
+    """Raise `ClusterError` unless the user may configure, write and read whatever the name.
+
+    AMQP can't ask for permissions, so this uses them on queues that end with the connection.
+    RabbitMQ names one, as it does a server's queue for notices. The other stands for any client's.
+    """
+    channel = await connection.channel()
+    try:
+        for wanted in "", secrets.token_hex(16):
+            name = (await channel.queue_declare(wanted, exclusive=True)).queue or ""
+            await channel.queue_bind(name, "amq.direct", name)  # needs "write" for the queue
+            await channel.basic_get(name)
+    except ChannelAccessRefused as error:
+        raise connection.lacks_permission(error) from error
+    except FAILURES as error:
+        raise ClusterError(f"RabbitMQ can't be asked for permissions: {error}") from error
+    finally:
+        await close_channel(channel)
 
 
 async def _check_leftovers(
