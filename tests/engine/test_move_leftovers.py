@@ -13,21 +13,23 @@ from engine_kit import SMALL, WAIT, Payload, batch, publish, receive, until
 from rabbitmq_kit import blue, options, postgres, rabbitmq, rabbitmq_shared, topology, vhost
 
 from ciphermq.clock import now_ms
-from ciphermq.errors import PreconditionFailed
+from ciphermq.errors import ClusterError, PreconditionFailed
 from ciphermq.model.topology import Binding, ExchangeSpec, ExchangeType, QueueSpec
+from ciphermq.server.broker.queues import QueueEntry
 from ciphermq.server.catalog.topology import PostgresTopology
 from ciphermq.server.engine.embedded import EmbeddedEngine
 from ciphermq.server.engine.rabbitmq import RabbitEngine
 from ciphermq.server.engine.rabbitmq.move.outgoing import ClusterQueues
 from ciphermq.server.move import to_journal
 from ciphermq.server.move.check import check_alone, check_cluster, count_batches
-from ciphermq.server.move.contents import read_topology
+from ciphermq.server.move.contents import JournalContents, read_topology
 from ciphermq.server.move.note import MoveFile, MoveNote, MoveStep
+from ciphermq.server.move.payloads import PayloadsToCluster
 from ciphermq.server.move.to_cluster import MoveToCluster
 from ciphermq.server.move.to_journal import MoveToJournal
 from ciphermq.settings import DatabaseSection
 from support.postgres import PASSWORD, USER, Postgres
-from support.rabbitmq import Vhost
+from support.rabbitmq import Vhost, wait_until
 
 __all__ = ["blue", "postgres", "rabbitmq", "rabbitmq_shared", "topology", "vhost"]
 
@@ -96,6 +98,43 @@ class Engines:
         async with self.cluster() as engine:
             move = MoveToCluster(self._file, note, self._journal, source, engine, catalogs=None)
             return await self._run(note, move)
+
+    async def move_back_only(self, queue: str) -> None:
+        """Begin a move back, and stop it when one queue has moved, as turning round does."""
+        moved = asyncio.Event()
+
+        class OneQueue(MoveToJournal):
+            async def _move(self) -> None:
+                await self._move_queue(queue)
+                moved.set()
+
+        note, source = MoveNote(target="embedded"), ClusterQueues(self.options, self._topology)
+        async with self.embedded() as engine:
+            move = OneQueue(self._file, note, source, engine)
+            try:
+                await move.start(lambda _: moved.set())
+                await asyncio.wait_for(moved.wait(), WAIT)
+            finally:
+                await move.stop()
+            assert engine.queue(queue).messages_ready
+
+    @asynccontextmanager
+    async def moving_to_cluster(self) -> AsyncIterator[RabbitEngine]:
+        """The cluster's engine while messages come."""
+        note, source = MoveNote(target="rabbitmq"), EmbeddedEngine(self._journal, options=SMALL)
+        failures: list[Exception] = []
+        self._file.write(note)
+        async with self.cluster() as engine:
+            move = MoveToCluster(self._file, note, self._journal, source, engine, catalogs=None)
+            try:
+                await move.start(failures.append)
+                yield engine
+            finally:
+                await move.stop()
+        assert failures == []
+
+    async def done(self) -> None:
+        await until(lambda: (note := self._file.read()) is not None and note.complete, "the end")
 
     async def _run(self, note: MoveNote, move: MoveToJournal | MoveToCluster) -> int:
         def now() -> MoveNote:
@@ -214,3 +253,62 @@ async def test_a_delayed_message_outlasts_the_removal_of_its_queue(engines: Engi
     await engines.remove("q")
     assert await engines.move_back() == 1
     assert not await check_alone(engines.options, engines.database)
+
+
+@pytest.mark.parametrize("ack_first", [False, pytest.param(True, marks=pytest.mark.long)])
+async def test_a_payload_of_two_queues_outlasts_turning_round(
+    engines: Engines, topology: PostgresTopology, monkeypatch: pytest.MonkeyPatch, ack_first: bool
+) -> None:
+    """`ack_first`: the message that stayed is acknowledged before the other one has returned."""
+    payload, owner, may_return = Payload(), object(), asyncio.Event()
+    before = PayloadsToCluster.before
+
+    async def later(self: PayloadsToCluster, entry: QueueEntry, placed_ms: int) -> None:
+        await may_return.wait()
+        await before(self, entry, placed_ms)
+
+    async def receive_whole(cluster: RabbitEngine, queue: str) -> None:
+        async with asyncio.timeout(WAIT):
+            while not (got := await cluster.fetch(queue, client="r", owner=owner, messages=1)):
+                await asyncio.sleep(0.02)
+            for number, part in enumerate(parts, 1):
+                assert bytes(await cluster.read(owner, got[0].tag, number)) == bytes(part.sealed)
+            await cluster.ack(owner, got[0].tag, None)
+            while await topology.payloads.announces(queue):
+                await asyncio.sleep(0.02)
+        await topology.payloads.clean(now_ms(), 0)
+
+    monkeypatch.setattr(PayloadsToCluster, "before", later)
+    async with engines.cluster() as cluster:
+        await cluster.declare_exchange(ExchangeSpec("e", ExchangeType.FANOUT))
+        for name in "moves", "stays":
+            await cluster.declare_queue(QueueSpec(name))
+            await cluster.bind(Binding("e", name))
+        parts = await payload.store(cluster, 2)
+        await publish(cluster, payload.part(0, exchange="e"))
+    await engines.move_back_only("moves")
+    async with engines.moving_to_cluster() as cluster:
+        if ack_first:
+            await receive_whole(cluster, "stays")
+        may_return.set()
+        await engines.done()
+        if not ack_first:
+            await receive_whole(cluster, "stays")
+        await receive_whole(cluster, "moves")
+        assert await topology.payloads.begun() == []
+
+
+async def test_the_check_finds_a_missing_permission_and_leaves_nothing(
+    engines: Engines, vhost: Vhost
+) -> None:
+    user, nothing = f"user-of-{vhost.name}", JournalContents([], [], [])
+    everything = {"configure": ".*", "write": ".*", "read": ".*"}
+    as_user = options(vhost, user=user, password="secret")
+    vhost.node.api("PUT", f"users/{user}", {"password": "secret", "tags": ""})
+    for lacking in {"configure": ""}, {"write": ""}, {"read": ""}, {"write": "^(amq|ciphermq)"}:
+        vhost.node.api("PUT", f"permissions/{vhost.quoted}/{user}", everything | lacking)
+        with pytest.raises(ClusterError, match=r"needs all permissions.*set_permissions"):
+            await check_cluster(as_user, engines.database, nothing)
+    vhost.node.api("PUT", f"permissions/{vhost.quoted}/{user}", everything)
+    await check_cluster(as_user, engines.database, nothing)
+    await asyncio.to_thread(wait_until, lambda: not vhost.counts())

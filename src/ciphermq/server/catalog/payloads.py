@@ -82,6 +82,11 @@ _PLACE: Final = """
     FROM ciphermq_payloads p, ciphermq_queues q
     WHERE p.name = $1 AND q.name = ANY($2::text[]) ON CONFLICT DO NOTHING
 """
+_PLACE_AGAIN: Final = """
+    INSERT INTO ciphermq_places SELECT p.name, q.name, $3::bigint, false
+    FROM ciphermq_payloads p, ciphermq_queues q WHERE p.name = $1 AND q.name = $2
+    ON CONFLICT (payload, queue, placed_ms) DO UPDATE SET settled = false
+"""
 _SETTLE: Final = """
     INSERT INTO ciphermq_places SELECT $1::text, name, $3::bigint, true FROM ciphermq_queues
     WHERE name = $2
@@ -137,7 +142,7 @@ class PayloadState(IntEnum):
     OPEN = 0
     """Its sender adds pieces, or publishes the message that announces it."""
     MOVING = 1
-    """Another engine still has pieces of it."""
+    """Another engine still has pieces of it, or a message that announces it."""
     ANNOUNCED = 2
     """The message is confirmed."""
     ENDED = 3
@@ -313,6 +318,18 @@ class PostgresPayloads:
                     await connection.execute(_PLACE, name, [queue], placed_ms)
 
         await self._pool.ask(place)
+
+    async def hold(self, name: str, now_ms: int) -> None:
+        """Keep an announced payload from ending: it is `MOVING` until it is `announced` again."""
+        announced, moving = int(PayloadState.ANNOUNCED), int(PayloadState.MOVING)
+        await self._pool.ask(lambda each: each.execute(_SET_STATE, name, announced, moving, now_ms))
+
+    async def moves_in(self, name: str, queue: str, placed_ms: int) -> None:
+        """Note the place of a message that comes from another engine.
+
+        The place may be a settled one, which the message has left for that engine.
+        """
+        await self._pool.ask(lambda each: each.execute(_PLACE_AGAIN, name, queue, placed_ms))
 
     async def read(self, name: str, number: int) -> bytes | None:
         """Return a piece, or None if it is not there."""

@@ -51,12 +51,16 @@ class PayloadsToCluster:
         self._turns: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     async def begin(self) -> None:
-        """Have the senders of unfinished payloads wait for them."""
+        """Have the senders of unfinished payloads wait for them, and keep announced ones."""
         here = self._source.payloads()
         for each in await available(self._target.begun()):
             if each.state == PayloadState.MOVING and each.name not in here:
                 await self._announced(each.name)
         for name in here:
+            if self._source.is_announced(name):
+                # After a move back was turned round, RabbitMQ may have the message in other queues.
+                # Their last ack must not delete the pieces before the messages here have moved.
+                await available(self._target.hold(name, self._clock()))
             await available(self._target.declare(name, self._clock(), PayloadState.MOVING))
 
     async def move_unfinished(self) -> None:
@@ -70,8 +74,7 @@ class PayloadsToCluster:
         """Copy the payload that a batch announces, if it does: the batch is about to move."""
         if (name := self._source.payload_behind(entry)) is not None:
             await self._copy(name)
-            place = (entry.queue.spec.name, placed_ms)
-            await available(self._target.place(name, [place]))
+            await available(self._target.moves_in(name, entry.queue.spec.name, placed_ms))
 
     async def after(self, name: str) -> None:
         """Remove a payload if all batches that announce it have moved."""
