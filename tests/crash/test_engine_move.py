@@ -329,3 +329,25 @@ async def test_what_turns_up_after_a_move_back_is_said_and_moves(server: MovingS
         assert "1 message moved to RabbitMQ; all are there" in await ended(server.move())
         async with asyncio.timeout(WAIT), bob.receiver(limit=1) as messages:
             assert [message.text async for message in messages] == ["late"]
+
+
+@pytest.mark.long
+async def test_a_missing_permission_leaves_the_server_as_it_is(server: MovingServer) -> None:
+    async with server.client("alice") as alice:
+        await alice.declare_queue("work")
+    vhost, user = server.vhost, f"user-of-{server.vhost.name}"
+    vhost.node.api("PUT", f"users/{user}", {"password": "secret", "tags": ""})
+    permissions = {"configure": "", "write": ".*", "read": ".*"}
+    vhost.node.api("PUT", f"permissions/{vhost.quoted}/{user}", permissions)
+    server.configure("rabbitmq", user=user, password="secret")
+    assert "needs all permissions" in await ended(server.move(), 1)
+    assert server.note_file.read() is None
+    # The permission may be taken away after the checks.
+    server.note_file.write(MoveNote(target="rabbitmq"))
+    pattern = r"(?s)goes on as before.*needs all permissions.*ciphermq ready on"
+    await asyncio.to_thread(server.process.wait_for, pattern)
+    assert "needs all permissions" in await ended(server.move("--status"))
+    server.process.kill()
+    server.configure("rabbitmq")
+    assert "no server runs" in await ended(server.move(), 1)
+    assert "no server runs" in await ended(server.move("--status"), 1)

@@ -32,3 +32,15 @@ async def test_a_move_does_not_undo_the_wish_to_go_back(file: MoveFile, noticed:
 
 def test_a_server_of_another_user_can_read_what_root_wrote(file: MoveFile) -> None:
     assert file.path.stat().st_mode & 0o777 == 0o644
+
+
+def test_a_start_with_its_engine_takes_up_an_interrupted_move(file: MoveFile) -> None:
+    moving = MoveNote(target="rabbitmq", step=MoveStep.MOVING, moved=1, left=2)
+    file.write(moving)
+    file.give_up("the port is in use")
+    file.server_starts("embedded")
+    note = file.read()
+    assert note is not None
+    assert (note.interrupted, note.reason) == (True, "the port is in use")
+    file.server_starts("rabbitmq")
+    assert file.read() == moving

@@ -20,10 +20,12 @@ if TYPE_CHECKING:
 _LOOK: Final = 0.2
 _NOTICED: Final = 5.0
 """Seconds within which a running server notices the move."""
+_RESTART: Final = 15.0
+"""Seconds within which a server that has ended during the move may be started again."""
 _EVERY: Final = 2.0
 """Seconds between two lines of progress."""
 _STILL: Final = 15.0
-"""Seconds without any change after which the server may have stopped."""
+"""Seconds without any change after which the move may be stuck."""
 
 group = typer.Typer(
     name="engine",
@@ -49,9 +51,11 @@ def move(
     start of the broker goes on with the move.
 
     Ends when all messages are over; interrupting it doesn't stop the move. Without a running broker
-    it ends soon, with exit status 1, and the move begins when the broker is started.
+    it ends soon, with exit status 1, and the move begins when the broker is started. `--status`
+    has exit status 1, too, if a move is under way and no broker works on it.
     """
-    from ciphermq.server.move.note import MoveFile, MoveNote
+    from ciphermq.server.move.note import MoveFile, MoveNote, MoveStep
+    from ciphermq.server.move.presence import is_server_absent
     from ciphermq.settings import check_files, load_server_settings
 
     path = config if config is not None else home_directory(home) / "server" / "config.toml"
@@ -63,19 +67,32 @@ def move(
         )
     file = MoveFile(settings.storage.move_path)
     note, vhost = file.read(), settings.engine.vhost
+    absent = is_server_absent(settings.storage.directory)
     if status:
-        _show(note, as_json=as_json, vhost=vhost)
+        _show_status(note, absent=absent, as_json=as_json, vhost=vhost)
         return
     kind = settings.engine.kind
-    if note is None or not note.under_way or note.target != kind:
+    pending = note is not None and note.under_way and note.target == kind
+    if not pending or _must_ask_again(note, absent=absent):
         check_files(settings, path)
-        if not _check(settings, path):
-            if note is None or note.target != kind:
+        if not _check(settings, path) and not pending:
+            if note is None or note.target != kind or note.step is not MoveStep.DONE:
                 raise PreconditionFailed(f"nothing is left to move to the engine of {path}")
             _show(note, as_json=as_json)
             return
-        file.write(MoveNote(target=kind))
+        # A server that was started during the checks may have taken up the pending move.
+        if not pending or _must_ask_again(file.read(), absent=is_server_absent(file.path.parent)):
+            file.write(MoveNote(target=kind))
     _follow(file, as_json=as_json, vhost=vhost)
+
+
+def _must_ask_again(note: MoveNote | None, *, absent: bool) -> bool:
+    """Whether a move needs the checks and a new request; `absent`: whether no server runs."""
+    from ciphermq.server.move.note import MoveStep
+
+    if note is None or note.interrupted or note.step in {MoveStep.ASKED, MoveStep.REFUSED}:
+        return True
+    return absent and note.begins
 
 
 def _check(settings: ServerSettings, path: Path) -> bool:
@@ -106,9 +123,11 @@ def _follow(file: MoveFile, *, as_json: bool, vhost: str) -> None:
     import time
 
     from ciphermq.server.move.note import MoveStep
+    from ciphermq.server.move.presence import is_server_absent
 
     began, shown, said = time.monotonic(), 0.0, ""
     before, changed = None, began
+    wait_until = began + _NOTICED
     while True:
         note = file.read()
         if note is None or note.step is MoveStep.REFUSED:
@@ -117,7 +136,13 @@ def _follow(file: MoveFile, *, as_json: bool, vhost: str) -> None:
                 f"nothing has moved, and the server goes on as before: {reason}"
             )
         now = time.monotonic()
-        if note.step is MoveStep.ASKED and now - began > _NOTICED:
+        if note.under_way and is_server_absent(file.path.parent):
+            if now >= wait_until:
+                raise Unfinished(_without_server(note))
+            time.sleep(_LOOK)
+            continue
+        wait_until = now + _RESTART
+        if note.interrupted or (note.step is MoveStep.ASKED and now - began > _NOTICED):
             raise Unfinished(describe(note))
         if note.step is MoveStep.DONE or (
             note.step is MoveStep.MOVING and 0 < note.left == note.delayed
@@ -129,7 +154,7 @@ def _follow(file: MoveFile, *, as_json: bool, vhost: str) -> None:
         elif now - changed > _STILL:
             changed = now
             print(
-                f"nothing has changed for {_STILL:.0f} s: does the server run? Its log says more",
+                f"nothing has changed for {_STILL:.0f} s: the server's log may say why",
                 file=sys.stderr,
                 flush=True,
             )
@@ -138,6 +163,29 @@ def _follow(file: MoveFile, *, as_json: bool, vhost: str) -> None:
             print(printable(sentence), file=sys.stderr, flush=True)
             shown, said = now, sentence
         time.sleep(_LOOK)
+
+
+def _show_status(note: MoveNote | None, *, absent: bool, as_json: bool, vhost: str) -> None:
+    """Show how far a move is; raise `Unfinished` if it is under way and no server works on it."""
+    if note is None or not note.under_way or not (absent or note.interrupted):
+        _show(note, as_json=as_json, vhost=vhost)
+        return
+    if as_json:
+        _show(note, as_json=True)
+    raise Unfinished(_without_server(note) if absent else describe(note))
+
+
+def _without_server(note: MoveNote) -> str:
+    """Return what becomes of a move that is under way while no server runs."""
+    when = f'when the server is started with engine.kind = "{note.target}"'
+    if note.begins:
+        return f"no server runs: the move begins {when}"
+    return f"no server runs: the move goes on {when}; {_moved(note)} so far"
+
+
+def _moved(note: MoveNote) -> str:
+    where = "RabbitMQ" if note.target == "rabbitmq" else "the journal"
+    return f"{counted(note.moved, 'message')} moved to {where}"
 
 
 def _show(note: MoveNote | None, *, as_json: bool, vhost: str | None = None) -> None:
@@ -168,8 +216,6 @@ def describe(note: MoveNote) -> str:
     """Return how far a move is, as a sentence."""
     from ciphermq.server.move.note import MoveStep
 
-    where = "RabbitMQ" if note.target == "rabbitmq" else "the journal"
-    over = counted(note.moved, "message")
     match note.step:
         case MoveStep.ASKED:
             return (
@@ -181,10 +227,17 @@ def describe(note: MoveNote) -> str:
             return f"the server starts again with the new engine; its clients reconnect{before}"
         case MoveStep.REFUSED:
             return f"nothing has moved: {note.reason}"
-    said = [f"{over} moved to {where}"]
+    if note.interrupted:
+        return (
+            f"{_moved(note)}, and the server goes on with the former engine: {note.reason}. Run "
+            "`ciphermq engine move` again, with either engine in config.toml"
+        )
+    said = [_moved(note)]
     if note.step is MoveStep.DONE:
         unseen = ", unless RabbitMQ still holds some" if note.target == "embedded" else ""
         said.append(f"all are there{unseen}")
+    elif note.left and note.target == "embedded":
+        said.append(f"{note.left} {'batch' if note.left == 1 else 'batches'} left")
     elif note.left > note.delayed:
         said.append(f"{note.left - note.delayed} left")
     if note.delayed:

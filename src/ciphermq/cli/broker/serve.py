@@ -29,6 +29,7 @@ from ciphermq.server.engine.embedded import EmbeddedEngine, EmbeddedOptions, Sto
 from ciphermq.server.engine.interface import Engine
 from ciphermq.server.move.contents import count_messages, is_empty
 from ciphermq.server.move.note import MoveFile, MoveNote, MoveStep
+from ciphermq.server.move.presence import server_present
 from ciphermq.server.server import EngineMove, Server
 from ciphermq.settings import EngineSection, ServerSettings, check_files, load_server_settings
 from ciphermq.telemetry import get_logger
@@ -43,6 +44,8 @@ _ONE_WISH: Final = 0.1
 them."""
 _LOOK: Final = 0.5
 """Seconds between two looks whether the queues are to move."""
+_AT_ONCE: Final = 0.05
+"""What takes fewer seconds than this is not worth a word."""
 _COLLECT_AFTER: Final = 10_000
 """How many objects more than before make the garbage collector look at the newest."""
 
@@ -61,21 +64,38 @@ def serve(
     from starting or going on.
     """
     former: list[ServerSettings] = []  # those to go back to, until a server is ready
-    while True:
-        try:
-            serving = _serve(
-                settings, logs, config, as_json=as_json, attended=attended, ready=former.clear
-            )
-            if not run(serving):
-                return
-            former.append(settings)
-            settings = load_server_settings(config)
-            check_files(settings, config)
-        except CipherMQError as error:
-            if not former or not MoveFile(former[0].storage.move_path).refuse(str(error)):
-                raise
-            _log.error("the queues can't move; the server goes on as before", reason=str(error))
-            settings = former.pop()
+    with server_present(settings.storage.directory):
+        while True:
+            try:
+                serving = _serve(
+                    settings, logs, config, as_json=as_json, attended=attended, ready=former.clear
+                )
+                if not run(serving):
+                    return
+                former.append(settings)
+                settings = load_server_settings(config)
+                check_files(settings, config)
+            except Exception as error:
+                if not former or not _give_up_move(MoveFile(former[0].storage.move_path), error):
+                    raise
+                settings = former.pop()
+
+
+def _give_up_move(file: MoveFile, error: Exception) -> bool:
+    """Say why the start with the new engine has failed; return whether the former can go on."""
+    expected = isinstance(error, CipherMQError)
+    reason = str(error) if expected else f"{type(error).__name__}: {error}"
+    try:
+        if (note := file.read()) is not None and note.step is MoveStep.DONE:
+            return False  # the former engine has no queues any more
+        file.give_up(reason)
+    except (CipherMQError, OSError) as problem:
+        # A full disk may be the cause of both, and clients must still be able to receive.
+        _log.error("the note of the move can't be changed", reason=str(problem))
+    _log.error(
+        "the queues can't move; the server goes on as before", reason=reason, exc_info=not expected
+    )
+    return True
 
 
 async def _serve(
@@ -161,12 +181,22 @@ async def _watch_for_move(
         if kind != note.target:
             file.refuse(f'{config}, as the server reads it, says engine.kind = "{kind}"')
             continue
-        file.noticed("" if move is None else "queues that are half over come first")
+        file.noticed()
         if move is not None:
-            await move.finish_queues()
+            await _finish_queues(file, move)
         _log.info("the queues are to move to another engine: the server starts again")
         stop.set()
         return
+
+
+async def _finish_queues(file: MoveFile, move: EngineMove) -> None:
+    """Complete the queues that are partly moved, and say so if there are any to wait for."""
+    reason = "queues that are partly moved come first"
+    saying = asyncio.get_running_loop().call_later(_AT_ONCE, file.noticed, reason)
+    try:
+        await move.finish_queues()
+    finally:
+        saying.cancel()
 
 
 async def _warn_of_the_other_engine(settings: ServerSettings) -> None:
@@ -245,6 +275,10 @@ def assemble(settings: ServerSettings, logs: Logging, config: Path) -> Server:
     options = EmbeddedOptions(broker=broker, store=store)
     embedded = EmbeddedEngine(storage.journal_directory, options=options)
     file = MoveFile(storage.move_path)
+    try:
+        file.server_starts(settings.engine.kind)
+    except OSError as error:  # a server with a full disk must start, so that clients can receive
+        _log.error("the note of the move can't be changed", reason=str(error))
     note = file.read()
     moves = note is not None and note.under_way and note.target == settings.engine.kind
     engine: Engine = embedded

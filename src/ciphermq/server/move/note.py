@@ -36,15 +36,18 @@ class MoveNote(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     moved: int = 0
     """Messages that are over. Some count twice after a crash."""
     left: int = 0
-    """Messages that are still to move, `delayed` ones included."""
+    """Messages that are still to move, `delayed` ones included. Batches on the way to the
+    journal: RabbitMQ counts nothing else."""
     delayed: int = 0
     """Messages that move when they are due."""
     kept: dict[str, int] = {}
     """Messages that the new engine can't take, by queue: they stay where they are."""
     roomy: list[str] = []
-    """Queues that are half over, and that nothing which moves can make full."""
+    """Queues that are partly moved, and that nothing which moves can make full."""
     reason: str = ""
-    """Why it was refused, or what it waits for."""
+    """Why it was refused or interrupted, or what it waits for."""
+    interrupted: bool = False
+    """Whether it had begun, and the server has gone back to the former engine."""
 
     @property
     def under_way(self) -> bool:
@@ -112,3 +115,25 @@ class MoveFile:
             return False
         self.write(msgspec.structs.replace(note, step=MoveStep.REFUSED, reason=reason))
         return True
+
+    def give_up(self, reason: str) -> None:
+        """Write down that the server goes on with the former engine.
+
+        A move that has begun stays under way, so a start with its engine goes on with it.
+        """
+        note = self.read()
+        if note is not None and note.step is MoveStep.MOVING:
+            self.write(msgspec.structs.replace(note, interrupted=True, reason=reason))
+        else:
+            self.refuse(reason)
+
+    def server_starts(self, kind: EngineKind) -> None:
+        """Correct what an earlier server has left, for one that starts with the engine `kind`."""
+        note = self.read()
+        # A move that was only asked for may be newer than `kind`. The running server looks at it.
+        if note is None or note.step not in {MoveStep.STOPPING, MoveStep.MOVING}:
+            return
+        if note.target != kind and not note.interrupted:
+            self.give_up(f'the server was started with engine.kind = "{kind}"')
+        elif note.target == kind and note.interrupted:
+            self.write(msgspec.structs.replace(note, interrupted=False, reason=""))

@@ -16,7 +16,7 @@ from ciphermq.telemetry import get_logger
 _EVERY: Final = 0.5
 _LOOK: Final = 0.05
 _STILL: Final = 15.0
-"""Seconds without a moved message after which queues that are half over are given up."""
+"""Seconds without a moved message after which queues that are partly moved are given up."""
 
 _log = get_logger("move")
 
@@ -49,7 +49,7 @@ class MoveProgress:
         """Why nothing moves now."""
         self.finishing = False
         """Whether no further queue may begin to move."""
-        self._half_over: set[str] = set()
+        self._partly_moved: set[str] = set()
         self.roomy = set(note.roomy)
         """Queues that have begun to move, and that nothing which moves can make full."""
 
@@ -73,33 +73,33 @@ class MoveProgress:
     @contextmanager
     def moving(self, queue: str) -> Iterator[None]:
         """Note that a part of a queue may be over, and a part not, during the block."""
-        self._half_over.add(queue)
+        self._partly_moved.add(queue)
         try:
             yield
         finally:
-            self._half_over.discard(queue)
+            self._partly_moved.discard(queue)
 
     def piece_moved(self) -> None:
         """Count a piece of a large payload."""
         self.pieces += 1
 
     async def finish(self) -> None:
-        """Let no further queue begin, and return when none is half over.
+        """Let no further queue begin, and return when none is partly moved.
 
         While nothing moves, this does not wait for long: the cluster may have failed.
         """
         self.finishing = True
         loop = asyncio.get_running_loop()
         moved, since = (self.moved, self.pieces), loop.time()
-        while self._half_over:
+        while self._partly_moved:
             await asyncio.sleep(_LOOK)
             if (self.moved, self.pieces) != moved:
                 moved, since = (self.moved, self.pieces), loop.time()
             elif loop.time() - since > _STILL:
                 _log.warning(
-                    "queues are half over and don't move on: when they come back, what had moved "
-                    "comes after what had not",
-                    queues=sorted(self._half_over),
+                    "queues are partly moved and don't move on: when they come back, what had "
+                    "moved comes after what had not",
+                    queues=sorted(self._partly_moved),
                     reason=self.problem,
                 )
                 return

@@ -137,7 +137,7 @@ class MoveToCluster:
         return LeftMessages(messages - kept.total(), outgoing.delayed(), kept)
 
     async def finish_queues(self) -> None:
-        """Move what is left of queues that are half over, and begin no others."""
+        """Move what is left of queues that are partly moved, and begin no others."""
         await self._progress.finish()
 
     async def stop(self) -> None:

@@ -128,7 +128,7 @@ class MoveToJournal:
         return LeftMessages(sum(self._batches.values()), 0, {})
 
     async def finish_queues(self) -> None:
-        """Move what is left of queues that are half over, and begin no others."""
+        """Move what is left of queues that are partly moved, and begin no others."""
         await self._progress.finish()
 
     async def stop(self) -> None:
