@@ -70,7 +70,7 @@ class EngineMove(Protocol):
         """
 
     async def finish_queues(self) -> None:
-        """Finish the queues that are half over, so that the move can be turned round in order.
+        """Finish the queues that are partly moved, so that the move can be turned round in order.
 
         Called while clients go on; `stop` follows.
         """
