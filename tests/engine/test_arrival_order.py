@@ -66,3 +66,20 @@ def test_each_batch_waits_for_its_own_time() -> None:
     assert order.since == 10
     assert add(order, 2, now=13) == [2, 3, 4]
     assert order.since == 11
+
+
+def test_a_batch_waits_for_as_long_as_older_ones_of_its_sender_come() -> None:
+    order: ArrivalOrder[int] = ArrivalOrder()
+
+    def comes(number: int, sender: str, now: float) -> list[int]:
+        name, after = f"{sender} {number}", f"{sender} {number - 1}"
+        return order.add(number, name, sender=sender, after=after, now=now, published_ms=number)
+
+    comes(1, "ann", 0)
+    assert comes(200, "ann", 10) == []
+    assert comes(2, "ann", 11) == [2]
+    assert comes(3, "ann", 14) == [3]
+    assert order.since == 14
+    assert comes(201, "ann", 15) == []
+    assert comes(1, "bob", 16) == [1]
+    assert order.since == 14

@@ -19,6 +19,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Iterator, Mapping
+from itertools import chain
 from typing import Final, Generic, NamedTuple, TypeVar
 
 from aiormq import Channel
@@ -106,6 +107,8 @@ class _Held(NamedTuple, Generic[T]):
     batch: T
     batch_id: str
     since: float
+    sender: str
+    published_ms: int
 
 
 class ArrivalOrder(Generic[T]):
@@ -118,6 +121,8 @@ class ArrivalOrder(Generic[T]):
         self._senders = set(before.values())
         self._held: dict[str, list[_Held[T]]] = {}
         """By the id of the one that they wait for."""
+        self._older_came: dict[str, float] = {}
+        """When a batch of each sender has last come that is older than one that waits."""
         self.watched = False
         """Whether a timer runs for what waits."""
 
@@ -126,19 +131,29 @@ class ArrivalOrder(Generic[T]):
 
     def held(self) -> Iterator[str]:
         """Return the ids of those that wait."""
-        return (each.batch_id for some in self._held.values() for each in some)
+        return (each.batch_id for each in self._all())
+
+    def _all(self) -> Iterator[_Held[T]]:
+        return chain.from_iterable(self._held.values())
 
     @property
     def since(self) -> float:
-        """When the first of those came that wait now."""
-        return min(held.since for some in self._held.values() for held in some)
+        """Since when a batch has waited in vain.
 
-    def add(self, batch: T, batch_id: str, *, sender: str, after: str, now: float) -> list[T]:
+        It doesn't while older ones of its sender come: RabbitMQ may have put hundreds behind it.
+        """
+        return min(max(each.since, self._older_came.get(each.sender, 0)) for each in self._all())
+
+    def add(
+        self, batch: T, batch_id: str, *, sender: str, after: str, now: float, published_ms: int = 0
+    ) -> list[T]:
         """Return the batches that may go on now that this one has come, in their order.
 
         `after`: the id of the one that its sender has sent before; empty: not known.
         """
-        this = _Held(batch, batch_id, now)
+        this = _Held(batch, batch_id, now, sender, published_ms)
+        if any(each.sender == sender and each.published_ms > published_ms for each in self._all()):
+            self._older_came[sender] = now
         if after and sender in self._senders and not {after, batch_id} & self.known.keys():
             self._held.setdefault(after, []).append(this)
             return []

@@ -84,7 +84,14 @@ class DeliveryIntake:
             self._give_out(reader, [(message, state)])
             return
         after, now = messages.sent_after(message), asyncio.get_running_loop().time()
-        ready = order.add((message, state), state.id, sender=state.sender, after=after, now=now)
+        ready = order.add(
+            (message, state),
+            state.id,
+            sender=state.sender,
+            after=after,
+            now=now,
+            published_ms=state.published_ms,
+        )
         if ready:
             self._give_out(reader, ready)
             return
@@ -126,7 +133,7 @@ class DeliveryIntake:
                 patience = _HELD
                 await asyncio.sleep(_LOOK)
             if waits():
-                await reader.get()  # those that wait may be all that the consumers can have
+                await reader.get()  # the consumers may have all that they can, so that none comes
                 await asyncio.sleep(patience)
         if waits() and not reader.closed:
             self._give_up(reader, order)
