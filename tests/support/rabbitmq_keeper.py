@@ -148,8 +148,10 @@ class Node:
     def _environment(self) -> dict[str, str]:
         here = self.directory
         other = self._other()
+        # A newer Debian's programs run only inside of its folder.
+        of_conda = other is not None and (other / "conda-meta").exists()
         return {
-            "PATH": f"{other / 'bin'}:{os.defpath}" if other else os.defpath,
+            "PATH": f"{other}/bin:{os.defpath}" if of_conda else os.defpath,
             "LC_ALL": "C.UTF-8",
             "HOME": str(here / "home"),
             "ERL_EPMD_PORT": str(self.epmd),
