@@ -214,7 +214,9 @@ class Declarations:
 
     async def _count_these(self, names: set[str], here: Callable[[str], int]) -> None:
         """Count on one channel; a queue that is gone closes it."""
-        while names:
+        left = 0
+        while 0 < len(names) != left:  # without a channel none is counted, until the next round
+            left = len(names)
             with suppress(NotFound, Unavailable, PreconditionFailed, BadRequest):
                 async with self._channel("a queue") as channel:
                     while names:
