@@ -75,7 +75,7 @@ TOPICS: Final = {
     "tables": Topic(tables, "half a minute", ("keys", "stores"), tables.table),
     "peers": Topic(
         peers,
-        "ten minutes",
+        "half an hour",
         ("messages", "rounds", "sizes", "peers", "newer", "picture"),
         peers.table,
     ),

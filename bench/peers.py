@@ -16,7 +16,8 @@ takes both from a newer Debian in a folder, which `python -m support.newer_rabbi
 installs (in tests/, as root).
 
 Some brokers are a hundred times as fast as others. So a short trial, which doesn't count, finds how
-many messages a broker takes in four seconds. Its rounds have so many, but `--messages` at most.
+many messages a broker takes in four seconds. Its rounds have so many, but `--messages` at most. Its
+long queue has fewer than `--messages` only if they would take more than two minutes.
 """
 
 from __future__ import annotations
@@ -35,6 +36,7 @@ from ciphermq.errors import UsageError
 
 SIZES: Final = (100, 1024, 16 * 1024, 1024 * 1024)
 ROUND_SECONDS: Final = 4
+LONG_QUEUE_SECONDS: Final = 120
 TRIAL_BYTES: Final = 64 << 20
 """What a trial sends at most, and"""
 TRIAL_MESSAGES: Final = 20_000
@@ -153,8 +155,10 @@ def _rates(
     return found
 
 
-def _load(measured: Measure, size: int, pairs: int, most: int) -> Load:
-    """What takes a broker about `ROUND_SECONDS`, by a trial; `most` messages if they are fewer."""
+def _load(
+    measured: Measure, size: int, pairs: int, most: int, seconds: float = ROUND_SECONDS
+) -> Load:
+    """What takes a broker about so many `seconds`, by a trial; `most` messages at most."""
 
     def of(messages: float) -> Load:
         return Load(size, max(1, int(min(most, messages)) // pairs), pairs)
@@ -162,7 +166,7 @@ def _load(measured: Measure, size: int, pairs: int, most: int) -> Load:
     trial = min(TRIAL_MESSAGES, TRIAL_BYTES // size)
     if most <= trial:
         return of(most)
-    return of(measured(of(trial))["acknowledged_per_second"] * ROUND_SECONDS)
+    return of(measured(of(trial))["acknowledged_per_second"] * seconds)
 
 
 def _say(text: str) -> None:
@@ -172,8 +176,9 @@ def _say(text: str) -> None:
 
 
 def _long_queue(measured: Measure, messages: int) -> dict[str, int]:
-    found = measured(Load(PAYLOAD, messages, drained=True))
-    return {figure: round(found[figure]) for figure in FIGURES}
+    count = _load(measured, PAYLOAD, 1, messages, LONG_QUEUE_SECONDS).count
+    found = measured(Load(PAYLOAD, count, drained=True))
+    return {"messages": count} | {figure: round(found[figure]) for figure in FIGURES}
 
 
 def _latency(measured: Measure, messages: int) -> dict[str, Any]:
@@ -206,7 +211,8 @@ def table(result: dict[str, Any]) -> str:
     lines += [f"{PAYLOAD:,} bytes, a long queue{'':30}{'published/s':>16}{'then consumed/s':>20}"]
     for name, figures in result["long_queue"].items():
         confirmed, acknowledged = (figures[figure] for figure in FIGURES)
-        lines.append(f"{'':17}{PEERS[name]:38}{confirmed:>16,}{acknowledged:>20,}")
+        of = f"{figures['messages']:>15,}  {PEERS[name]:38}"
+        lines.append(f"{of}{confirmed:>16,}{acknowledged:>20,}")
     loads = "".join(f"{percent:>14} %" for percent in OF_BEST)
     lines += ["", f"{PAYLOAD:,} bytes, ms until consumed, p50 / p99, at{'':10}{loads}  of its best"]
     for name, figures in result["latency"].items():
