@@ -157,6 +157,30 @@ async def test_batches_whose_acks_were_lost_wait_for_nothing(
     assert consumer.ids()[6:] == consumer.ids()[1:6]
 
 
+async def test_nothing_is_taken_from_a_node_that_has_held_batches_back(
+    engine: RabbitEngine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its replica may be damaged, and give other batches than those that an ack settles."""
+    monkeypatch.setattr("ciphermq.server.engine.rabbitmq.reader._SURE", 0.1)
+    await engine.declare_queue(QueueSpec("q"))
+    _, consumer = await consume(engine)
+    (reader,) = engine._readers.of("q")
+    await until(lambda: reader.consumers > 0, "a consumer")
+    silent, kept, through = reader.connection, [], []
+    consumer.on_delivery = lambda _: through.append(reader.connection)
+
+    async def keep(message: object) -> None:
+        kept.append(message)
+
+    reader.channel.consumers.update(dict.fromkeys(reader.channel.consumers, keep))
+    await publish(engine, *(sent := [batch() for _ in range(3)]))
+    await until(lambda: len(kept) == 3, "deliveries that the reader doesn't get")
+    reader._patience = 0.0
+    await until(lambda: len(consumer.got) == 3, "all of them")
+    assert consumer.ids() == [each.header.batch_id for each in sent]
+    assert silent not in through
+
+
 # --- copies of what a lost node may keep --------------------------------------------------------
 
 

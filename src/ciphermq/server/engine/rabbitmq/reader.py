@@ -142,6 +142,8 @@ class QueueReader:
         self._patience = _SILENCE
         self._suspects = False
         """Whether messages wait that should have come."""
+        self._distrusts = False
+        """Whether the node has held some of them back, so that nothing more is taken from it."""
         self.closed = False
         self.order: ArrivalOrder[tuple[DeliveredMessage, BatchState]] | None = None
         """Holds back what comes too early; None while that can't happen."""
@@ -236,6 +238,7 @@ class QueueReader:
             if message.consumer_tag not in self._consumers
         ]
         self._channel = self.order = None
+        self._suspects = self._distrusts = False  # the next channel gets these messages again
         self._consumers, self._prefetch = [], 0
         self._unsettled.clear()
         self._unacked.clear()
@@ -351,6 +354,11 @@ class QueueReader:
         if self.closed:  # RabbitMQ delivers it again
             return
         if message.channel is self._channel and message.delivery_tag is not None:
+            # A replica that a full disk has damaged can deliver old batches under the numbers of
+            # new ones. Their acks would remove the new ones from the queue.
+            self._distrusts |= self._suspects and bool(message.redelivered)
+            if self._distrusts:
+                return
             self._heard, self._patience = asyncio.get_running_loop().time(), _SILENCE
             self._suspects = False
             self._unacked[message.delivery_tag] = _UNKNOWN
@@ -410,7 +418,7 @@ class QueueReader:
             await close_channel(before)
             channel = await self._open()
             waits = await self._waiting(channel) > 0  # the queue's leader says so
-            if waits and self._suspects:
+            if self._distrusts or (waits and self._suspects):
                 self._channel = None
                 await close_channel(channel)
                 return False
@@ -423,6 +431,7 @@ class QueueReader:
     def read_by(self, connection: ClusterConnection) -> None:
         """Go on with another connection; the reader has no channel."""
         self.connection, self._patience, self._suspects = connection, _SILENCE, False
+        self._distrusts = False
         self.adjust()
 
     # --- acknowledging ------------------------------------------------------------------------

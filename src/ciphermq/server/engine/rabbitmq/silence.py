@@ -2,7 +2,8 @@
 
 A node delivers a queue's messages by its own replica of the queue. A full disk can end that replica
 while the node goes on. Then RabbitMQ assigns messages to the node's consumers, and nobody delivers
-them. They are not counted as waiting either, until the channel is closed.
+them. They are not counted as waiting either, until the channel is closed. A replica that starts
+again by itself may have lost entries, so what such a node delivers afterwards can't be trusted.
 """
 
 from __future__ import annotations
