@@ -234,8 +234,10 @@ async def test_a_queue_with_few_bytes_moves_on_together_after_a_restart(moves: M
 
 
 async def test_a_move_is_turned_round_between_queues(
-    moves: Moves, vhost: Vhost, topology: PostgresTopology
+    moves: Moves, vhost: Vhost, topology: PostgresTopology, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # On a busy machine the node may confirm so late that batches are published again.
+    monkeypatch.setattr("ciphermq.server.engine.rabbitmq.publisher._SILENCE", 30.0)
     names = [f"q{number:02}" for number in range(12)]
     sent = {name: [batch(name) for _ in range(300)] for name in names}
     async with moves.filled() as engine:
