@@ -11,7 +11,7 @@ import aiormq
 import pytest
 from engine_kit import batch, consume, publish, until
 from rabbitmq_kit import blue, options, postgres, rabbitmq, rabbitmq_shared, topology, vhost
-from test_rabbitmq_nodes import nodes
+from test_rabbitmq_killed_node import nodes
 
 from ciphermq.cli.demo.processes import TemporaryDeployment, free_port
 from ciphermq.cli.demo.rabbitmq import USER, RabbitNode
