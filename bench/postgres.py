@@ -12,6 +12,7 @@ from typing import Any
 import asyncpg
 
 from ciphermq.cli.demo.postgres import USER, PostgresServer, binaries
+from ciphermq.cli.demo.processes import descendants
 
 __all__ = ["PASSWORD", "USER", "Postgres", "binaries"]
 
@@ -49,8 +50,7 @@ class Postgres(PostgresServer):
 
     def _signal_all(self, number: signal.Signals) -> None:
         assert self._process is not None
-        children = Path(f"/proc/{self._process.pid}/task/{self._process.pid}/children")
-        for pid in [self._process.pid, *map(int, children.read_text().split())]:
+        for pid in [self._process.pid, *descendants(self._process.pid)]:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, number)
 

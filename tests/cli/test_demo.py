@@ -6,6 +6,7 @@ import io
 import json
 import os
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
@@ -16,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from ciphermq.cli.demo import cluster
+from ciphermq.cli.demo import cluster, postgres
 from ciphermq.cli.demo import run as rehearsal
 from ciphermq.cli.demo.cluster_run import ClusterResult
 from ciphermq.cli.demo.demo import _show
@@ -26,7 +27,7 @@ from ciphermq.client.identity.files import IdentitySettings
 from ciphermq.errors import UsageError
 from ciphermq.keystore.files import is_elsewhere
 from support import softhsm
-from support.postgres import required_binaries
+from support.postgres import Postgres, required_binaries
 from support.rabbitmq import require_rabbitmq
 
 pytestmark = pytest.mark.crash
@@ -285,3 +286,16 @@ def test_an_option_of_the_other_demo_is_refused(words: list[str], tmp_path: Path
     _, errors = process.communicate(timeout=30)
     assert process.returncode == 2
     assert words[-2] in errors
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGQUIT])
+def test_postgres_ends_although_a_client_has_just_connected_and_is_silent(number, monkeypatch):
+    with Postgres(required_binaries()) as server, ExitStack() as stack:
+        monkeypatch.setattr(postgres, "_START_TIMEOUT", 20.0)  # less than it waits for the client
+        process = server._process
+        server.freeze()
+        stack.enter_context(socket.create_connection(("127.0.0.1", server.port)))
+        process.send_signal(number)  # which it reads before it accepts the connection
+        server.thaw()
+        server._end(number)
+        assert process.returncode == 0

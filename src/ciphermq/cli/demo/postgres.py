@@ -19,11 +19,12 @@ import time
 from pathlib import Path
 from typing import IO, Any, Final, Self
 
-from ciphermq.cli.demo.processes import free_port
+from ciphermq.cli.demo.processes import descendants, free_port
 from ciphermq.errors import Unfinished, UsageError
 
 USER: Final = "mq"
 _START_TIMEOUT: Final = 60.0
+_END_TIMEOUT: Final = 1.0
 _DEBIAN: Final = Path("/usr/lib/postgresql")
 _SYSTEM_USER: Final = "postgres"
 
@@ -169,6 +170,13 @@ class PostgresServer:
         process, self._process = self._process, None
         if process is not None and process.poll() is None:
             process.send_signal(number)
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                process.wait(_END_TIMEOUT)
+            if process.poll() is None:
+                # It waits a minute for a client that has connected just now and says nothing.
+                for pid in descendants(process.pid):
+                    with contextlib.suppress(ProcessLookupError):
+                        os.kill(pid, signal.SIGTERM)
             process.wait(_START_TIMEOUT)
 
 

@@ -17,6 +17,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 
@@ -284,6 +285,16 @@ class TemporaryDeployment:
         # so that environment variables don't apply.
         identity = self.deployment.identity(name)
         return ciphermq.connect(self.url, identity=identity, passphrase="", wait=START_TIMEOUT)
+
+
+def descendants(pid: int) -> list[int]:
+    """The processes that this one has started, and those that they have started."""
+    found = []
+    for children in Path(f"/proc/{pid}/task").glob("*/children"):
+        with suppress(OSError):
+            for child in map(int, children.read_text().split()):
+                found += [child, *descendants(child)]
+    return found
 
 
 _given: Final[set[int]] = set()

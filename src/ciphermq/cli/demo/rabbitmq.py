@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any, Final, Self
 from urllib.parse import quote
 
-from ciphermq.cli.demo.processes import HERE, LAUNCH, Place, free_port
+from ciphermq.cli.demo.processes import HERE, LAUNCH, Place, descendants, free_port
 from ciphermq.errors import Unfinished, UsageError
 
 SERVER: Final = Path("/usr/lib/rabbitmq/bin/rabbitmq-server")
@@ -127,7 +127,7 @@ class RabbitNode:
         """Kill the server with SIGKILL, and what it has started; `start` brings it back."""
         process = self._processes.pop()
         # Another process may have the number of one that has ended.
-        started = _descendants(process.pid) if process.poll() is None else []
+        started = descendants(process.pid) if process.poll() is None else []
         process.kill()
         process.wait()
         for pid in started:
@@ -232,12 +232,3 @@ class RabbitNode:
             )
         self._processes.append(process)
         return process
-
-
-def _descendants(pid: int) -> list[int]:
-    found = []
-    for children in Path(f"/proc/{pid}/task").glob("*/children"):
-        with contextlib.suppress(OSError):
-            for child in map(int, children.read_text().split()):
-                found += [child, *_descendants(child)]
-    return found
