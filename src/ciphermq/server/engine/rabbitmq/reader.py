@@ -12,7 +12,6 @@ client may be about to come back, or to fetch again.
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from typing import Any, Final
@@ -24,6 +23,7 @@ from aiormq.exceptions import ChannelClosed, ChannelNotFoundEntity
 from ciphermq.errors import NotFound, Refused, Unavailable
 from ciphermq.limits import MIB, V1_WINDOW
 from ciphermq.server.broker.queues import Queue, QueueEntry
+from ciphermq.server.engine.rabbitmq.acked import AckedBatches
 from ciphermq.server.engine.rabbitmq.connections import FAILURES, ClusterConnection, close_channel
 from ciphermq.server.engine.rabbitmq.messages import BatchState
 from ciphermq.server.engine.rabbitmq.order import ArrivalOrder
@@ -53,7 +53,6 @@ _LOOK: Final = 0.005
 _LOOKS: Final = 20
 """How often to look whether they are back: another consumer may have them at once."""
 _UNKNOWN: Final = "", ""
-_MOST_SENDERS: Final = 1000
 
 _log = get_logger("engine")
 
@@ -124,10 +123,7 @@ class QueueReader:
         """The id and the sender of each delivery's batch."""
         self._unsettled: dict[int, DeliveredMessage] = {}
         """What consumers have brought, until it is settled, or RabbitMQ has read its return."""
-        self._acked: dict[str, str] = {}
-        """The last batch of each sender that was acknowledged."""
-        self._acked_lately: deque[tuple[str, str]] = deque(maxlen=2 * _MOST_PREFETCHED)
-        """Ids and senders of batches that come again if their node was cut off from the others."""
+        self._acked = AckedBatches(2 * _MOST_PREFETCHED)
         self._before: dict[str, str] = {}
         """The last batches that clients have had by a lost channel, and who sent each."""
         self._acks: set[int] = set()
@@ -225,8 +221,7 @@ class QueueReader:
         self._was_lost = self._has_consumed or self.order is not None
         if self._consumers and not self.is_wary():  # otherwise the other one may be a former one
             self._was_alone = not self._is_shared(self)
-        before = {batch: sender for sender, batch in self._acked.items()}
-        before |= dict(self._acked_lately) | dict(self._unacked.values())
+        before = self._acked.senders() | dict(self._unacked.values())
         unread: set[str] = set()
         if self.order is not None:
             before |= self.order.known
@@ -457,12 +452,7 @@ class QueueReader:
         """Acknowledge a delivery, together with others of this moment."""
         if tag in self._unacked:
             self._unsettled.pop(tag, None)
-            batch, sender = self._unacked[tag]
-            self._acked_lately.append((batch, sender))
-            self._acked.pop(sender, None)
-            self._acked[sender] = batch
-            if len(self._acked) > _MOST_SENDERS:
-                del self._acked[next(iter(self._acked))]
+            self._acked.add(*self._unacked[tag])
             if not self._acks:
                 asyncio.get_running_loop().call_soon(lambda: self._start(self._send_acks()))
             self._acks.add(tag)
