@@ -33,6 +33,15 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument(
         "--kinds", help="only these, with commas, each as often as it is named; default: all"
     )
+    parser.add_argument(
+        "--rabbitmq",
+        type=Path,
+        action="append",
+        default=[],
+        metavar="FOLDER",
+        help="a RabbitMQ from conda-forge in place of the installed one; given several times, the "
+        "nodes take them in turns, and the oldest must be first",
+    )
     parser.add_argument("--json", action="store_true", help="print the figures as one JSON object")
     parser.add_argument("--logs", type=Path, help="a new directory for the logs, if it didn't hold")
     options = parser.parse_args()
@@ -119,6 +128,7 @@ def main() -> None:
                 isolated=not why,
                 ending=lambda: ending.asked,
                 say=_say,
+                prefixes=options.rabbitmq,
             )
             held = result.held
         finally:

@@ -84,12 +84,13 @@ def run(
     isolated: bool,
     ending: Callable[[], bool],
     say: Callable[[str], None],
+    prefixes: Sequence[Path] = (),
 ) -> Result:
     """Let so many faults happen, but no more after `seconds`, or once `ending` is true."""
     began = time.monotonic()
     result = Result(seed, {name: KindResult() for name in kinds})
     with ExitStack() as stack:
-        stage = Stage(directory, stack, isolated=isolated)
+        stage = Stage(directory, stack, isolated=isolated, prefixes=prefixes)
         say("three RabbitMQ nodes, PostgreSQL, two servers and four clients work")
         stack.callback(stage.note_queues)
         with ExitStack() as sending:

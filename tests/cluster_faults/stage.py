@@ -9,7 +9,9 @@ from __future__ import annotations
 import json
 import subprocess
 import time
+from collections.abc import Sequence
 from contextlib import ExitStack, suppress
+from itertools import cycle
 from pathlib import Path
 from typing import Final
 
@@ -47,7 +49,10 @@ _PATIENCE: Final = 60.0
 class Stage:
     """One cluster, which runs until `stack` ends."""
 
-    def __init__(self, directory: Path, stack: ExitStack, *, isolated: bool) -> None:
+    def __init__(
+        self, directory: Path, stack: ExitStack, *, isolated: bool, prefixes: Sequence[Path] = ()
+    ) -> None:
+        """`prefixes`: other installations of RabbitMQ, which the nodes take in turns."""
         self._directory = directory
         servers = [server_name(number) for number in range(SERVERS)]
         self.network = PrivateNetwork([*NODES, *servers]) if isolated else None
@@ -60,7 +65,15 @@ class Stage:
             clients=[name for *names, _ in _PAIRS for name in names],
             places=self.network.places if self.network else None,
             settings=_SETTINGS,
+            prefix=next(iter(prefixes), None),
         )
+        # A new node of another version may not join: it begins with other feature flags.
+        for node, prefix in zip(self.nodes, cycle(prefixes), strict=False):
+            if node.prefix != prefix:
+                self.cluster.wait_until_spare(node)
+                node.end()
+                node.prefix = prefix
+                node.start()
         self.traffic = [
             Traffic(
                 self.cluster,

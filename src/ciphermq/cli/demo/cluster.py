@@ -47,19 +47,26 @@ class LocalCluster:
         clients: Sequence[str] = (SENDER, RECEIVER),
         places: Mapping[str, Place] | None = None,
         settings: Mapping[str, str] | None = None,
+        prefix: Path | None = None,
     ) -> None:
         """Start everything in `directory`, and return when all of it serves. It ends with `stack`.
 
         `places`: where nodes (`NODES`) and servers (`server_name`) run, if not here. `settings`:
-        more of the nodes' configuration. `UsageError` when RabbitMQ, PostgreSQL or a package is not
-        installed.
+        more of the nodes' configuration. `prefix`: where another RabbitMQ than Debian's is
+        installed. `UsageError` when RabbitMQ, PostgreSQL or a package is not installed.
         """
         programs = _required_binaries()
         places = places or {}
 
         def launch(name: str, beside: RabbitNode | None = None) -> RabbitNode:
-            place = places.get(name, HERE)
-            node = RabbitNode(directory / name, name, beside=beside, settings=settings, place=place)
+            node = RabbitNode(
+                directory / name,
+                name,
+                beside=beside,
+                settings=settings,
+                place=places.get(name, HERE),
+                prefix=prefix,
+            )
             stack.callback(node.stop)
             node.launch()
             return node

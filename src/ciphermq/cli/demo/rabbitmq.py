@@ -41,11 +41,13 @@ class RabbitNode:
         beside: RabbitNode | None = None,
         settings: Mapping[str, str] | None = None,
         place: Place = HERE,
+        prefix: Path | None = None,
     ) -> None:
         """`directory` is new. `UsageError` when RabbitMQ is not installed.
 
         `beside`: a running node whose cluster it joins, in a directory and of a name of its own.
-        `settings`: more of its configuration.
+        `settings`: more of its configuration. `prefix`: where another RabbitMQ than Debian's is
+        installed, with its Erlang.
         """
         if not SERVER.exists():
             raise UsageError(
@@ -54,6 +56,8 @@ class RabbitNode:
             )
         self.name = name
         self.place = place
+        self.prefix = prefix
+        """Changed before a start, it upgrades the node."""
         self.port, self.management, self._distribution = (free_port() for _ in range(3))
         self._beside = beside
         self._settings = dict(settings or {})
@@ -111,7 +115,8 @@ class RabbitNode:
         self._write_files()
         if not self._processes and (self._beside is None or self.place is not self._beside.place):
             self._launch("epmd", "-port", str(self._mapper_port), "-address", self.place.address)
-        self._launch(str(SERVER))
+        own = self.prefix and self.prefix / "lib" / "rabbitmq" / "sbin" / SERVER.name
+        self._launch(str(own or SERVER))
 
     def wait_until_ready(self) -> None:
         """Return when it serves."""
@@ -199,7 +204,7 @@ class RabbitNode:
         here, address = self._directory, self.place.address
         interface = "{" + address.replace(".", ",") + "}"
         environment = {
-            "PATH": os.defpath,
+            "PATH": f"{self.prefix}/bin:{os.defpath}" if self.prefix else os.defpath,
             "LC_ALL": "C.UTF-8",
             "HOME": str(here / "home"),
             "ERL_EPMD_PORT": str(self._mapper_port),
