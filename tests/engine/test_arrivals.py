@@ -77,3 +77,16 @@ async def test_a_refused_publish_is_not_overtaken(monkeypatch: pytest.MonkeyPatc
         await asyncio.sleep(0.01)
     await found.publish("a1 again", "ann", "deep")
     assert found.gone == ["b1", "a1 again"]
+
+
+async def test_new_publishes_do_not_overtake_those_that_are_about_to_wake_up() -> None:
+    found = Publishes()
+    found.arrivals.expect("q", 1)
+    found.publish("a", "alice", "q")
+    await turns()
+    found.publish("b", "alice", "q")
+    found.arrivals.done("q")
+    found.publish("c", "alice", "q")
+    await turns()
+    assert found.gone == ["a", "b", "c"]
+    assert not found.arrivals

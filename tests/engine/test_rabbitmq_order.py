@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Coroutine
 from contextlib import suppress
+from typing import Any
 
 import aiormq
 import pytest
@@ -19,7 +20,7 @@ from rabbitmq_kit import (
     vhost,
 )
 
-from ciphermq.errors import AfterRefusal, QueueFull, Unavailable
+from ciphermq.errors import AfterRefusal, CatalogError, QueueFull, Unavailable
 from ciphermq.model.topology import QueueSpec
 from ciphermq.server.catalog.topology import PostgresTopology
 from ciphermq.server.engine.rabbitmq import RabbitEngine, publisher
@@ -82,6 +83,39 @@ async def test_a_queue_without_a_limit_is_never_full(
             await publish(engine, batch())
 
 
+@pytest.mark.sample
+@pytest.mark.parametrize("fails", [False, True])
+async def test_no_batch_overtakes_those_whose_queue_is_looked_up(
+    engine: RabbitEngine, topology: PostgresTopology, monkeypatch: pytest.MonkeyPatch, fails: bool
+) -> None:
+    """Another server has declared the queue, and its notice has not come yet."""
+    await engine._declarations.queue(await topology.add(QueueSpec("q")))
+    read, answer, answered = topology.read, asyncio.Semaphore(0), asyncio.Event()
+
+    async def read_slowly() -> object:
+        await answer.acquire()
+        found, first = await read(), not answered.is_set()
+        answered.set()
+        if fails and first:
+            raise CatalogError("the database is away")
+        return found
+
+    monkeypatch.setattr(topology, "read", read_slowly)
+    sent = [batch() for _ in range(3)]
+    publishes = [engine.publish(each) for each in sent[:2]]
+    answer.release()
+    await answered.wait()
+    publishes.append(engine.publish(sent[2]))
+    await asyncio.sleep(0.05)
+    for _ in range(10):
+        answer.release()
+    outcomes = await asyncio.gather(*publishes, return_exceptions=True)
+    if fails:
+        assert [type(each) for each in outcomes] == [Unavailable, AfterRefusal, AfterRefusal]
+        await publish(engine, *sent)
+    assert (await receive(engine, 3)).ids() == [each.header.batch_id for each in sent]
+
+
 # --- consumers of lost channels -----------------------------------------------------------------
 
 
@@ -130,6 +164,27 @@ async def test_a_batch_does_not_wait_long_for_one_that_nobody_has(engine: Rabbit
     await publish(engine, batch())
     await until(lambda: len(consumer.got) == 2, "the batch")
     assert reader.is_wary()
+
+
+async def test_a_gap_that_closes_just_at_the_time_out_leaves_the_next_one_watched(
+    engine: RabbitEngine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(intake, "_HELD", 0.3)
+    consumer, reader = await lose_channel(engine, 10)
+    take, start, late = reader._on_message, engine._tasks.start, []
+    reader._on_message = lambda _, each: take(reader, each) if late else late.append(each)
+
+    def start_and_deliver(work: Coroutine[Any, Any, None]) -> None:
+        start(work)
+        if work.__name__ == "_outlast_former_consumer" and len(consumer.got) == 1:
+            take(reader, late[0])
+
+    monkeypatch.setattr(engine._tasks, "start", start_and_deliver)
+    await publish(engine, batch(), batch())
+    await until(lambda: len(consumer.got) == 3, "both batches")
+    engine._publishes._last["sender", "q"] = "one that has expired"
+    await publish(engine, batch())
+    await until(lambda: len(consumer.got) == 4, "the one behind a gap")
 
 
 async def test_batches_whose_acks_were_lost_wait_for_nothing(

@@ -94,6 +94,8 @@ class Arrivals:
         if client in self._refused:
             raise self._why(*wanted)
         if self._may_go(client, wanted, self._held):
+            if self._going:
+                await self._go_last()
             return
         loop = asyncio.get_running_loop()
         held = _HeldPublish(client, wanted, loop.create_future())
@@ -105,6 +107,14 @@ class Arrivals:
             timer.cancel()
             self._held.pop(held, None)
             self._going -= held.goes
+
+    async def _go_last(self) -> None:
+        """Let those go first that were held, and are about to wake up."""
+        self._going += 1
+        try:
+            await asyncio.sleep(0)
+        finally:
+            self._going -= 1
 
     def _may_go(self, client: str, queues: frozenset[str], before: Iterable[_HeldPublish]) -> bool:
         """Whether a publish needn't wait for older messages, nor for an earlier one of its

@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from itertools import dropwhile
 from typing import Final
+from weakref import WeakValueDictionary
 
 from ciphermq.errors import (
     AfterRefusal,
@@ -66,6 +68,8 @@ class ClientPublishes:
         """For those behind a refused batch, or refused themselves: its queues, and the reason."""
         self._last: dict[tuple[str, ...], str] = {}
         """The id of the last batch from each client to the same queues."""
+        self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        """For the clients that have a batch whose queues are being looked up."""
         self._stopping = False
         self.counters: Counter[str] = Counter()
 
@@ -132,7 +136,7 @@ class ClientPublishes:
             _check_same(publish, known == fingerprint)
             self.counters["duplicate_batches"] += 1
             return Published(duplicate=True, queues=0)
-        names = to or [queue.spec.name for queue in await self._targets(header)]
+        names = to or [queue.spec.name for queue in await self._targets(client, header)]
         if self._arrivals:
             await self._arrivals.wait(client, names)
         self.counters["published_batches"] += 1
@@ -174,7 +178,7 @@ class ClientPublishes:
                 key=names[0] if exactly else header.routing_key,
                 sender=client,
                 limited=any(name not in queues or has_limit(queues[name].spec) for name in names),
-                check=partial(self._check_turn, key, names),
+                check=partial(self._check_turn, key, [*names, _route_of(header)]),
             )
         except Refused as error:
             if isinstance(error, _FOR_NOW):
@@ -194,13 +198,23 @@ class ClientPublishes:
         for name in refused.keys() & names:
             raise AfterRefusal(f"this batch must not overtake a refused one ({refused[name]})")
 
-    async def _targets(self, header: Header) -> tuple[Queue, ...]:
+    async def _targets(self, client: str, header: Header) -> tuple[Queue, ...]:
         """Return the queues that a batch goes to, those of other servers included."""
-        try:
+        # In turns, or a later batch finds what this one has looked up and overtakes those between.
+        async with self._turns.setdefault(client, asyncio.Lock()):
+            with suppress(NotFound, Unroutable):
+                return self._broker.targets(header)
+            try:
+                await self._topology.learn()
+            except Unavailable as error:
+                self._refuse_behind((client, header.batch_id), {_route_of(header): str(error)})
+                raise
             return self._broker.targets(header)
-        except (NotFound, Unroutable):
-            await self._topology.learn()
-            return self._broker.targets(header)
+
+
+def _route_of(header: Header) -> str:
+    """Return what stands for a batch's queues while they are unknown; no queue has such a name."""
+    return f"{header.exchange}\0{header.routing_key}"
 
 
 def _check_same(publish: PublishRequest, same: bool) -> None:

@@ -112,18 +112,18 @@ class DeliveryIntake:
             self._hold_until(end, reader, order)
         elif reader.is_wary():
             order.watched = True
-            self._tasks.start(self._outlast_former_consumer(reader, order))
+            self._tasks.start(self._outlast_former_consumer(reader, order, order.since))
         else:
             self._give_up(reader, order)
 
     async def _outlast_former_consumer(
-        self, reader: QueueReader, order: ArrivalOrder[_Delivered]
+        self, reader: QueueReader, order: ArrivalOrder[_Delivered], since: float
     ) -> None:
         """Hold back for as long as the earlier batch may be with a consumer of a lost channel.
 
         A node that hangs while it stops keeps such consumers for many seconds.
         """
-        since, patience = order.since, _LOOK
+        patience = _LOOK
 
         def waits() -> bool:
             return bool(order) and order.since == since and reader.order is order
