@@ -215,6 +215,16 @@ async def test_a_server_that_was_down_has_the_list_from_its_start_and_keeps_it(
     await late.refuses_alice_only()
 
 
+async def test_a_server_that_leaves_the_database_keeps_the_newer_list(fleet: Fleet) -> None:
+    first, leaving = fleet.add(), fleet.add()
+    first.give(fleet.revoke_alice())
+    for server in first, leaving:
+        await (await server.start()).stop()
+    leaving.config.write_text(leaving.config.read_text().split("[database]")[0])
+    await leaving.start()
+    await leaving.refuses_alice_only()
+
+
 async def test_garbage_in_the_database_is_not_used_and_keeps_no_list_out(
     fleet: Fleet, tmp_path: Path
 ) -> None:

@@ -30,7 +30,7 @@ from ciphermq.server.key_directory import KeyDirectory
 from ciphermq.server.list_sharing import ListSharing
 from ciphermq.server.reply_queues import ReplyQueues
 from ciphermq.server.session import Session
-from ciphermq.server.tls_reload import KEPT_LISTS, TlsReloader
+from ciphermq.server.tls_reload import TlsReloader, kept_lists
 from ciphermq.server.web import Web
 from ciphermq.settings import ServerSettings
 from ciphermq.telemetry import Refusals, get_logger
@@ -122,7 +122,7 @@ class Server:
             tls_1_2=settings.one_x.enabled and settings.one_x.tls_1_2,
             now_ms=now_ms,
             audit=self.audit,
-            kept=None if revocations is None else settings.storage.directory / KEPT_LISTS,
+            kept=kept_lists(settings, shared=revocations is not None),
         )
         self._sharing = (
             ListSharing(revocations, self._tls, now_ms, self._recheck_sessions)
@@ -258,6 +258,8 @@ class Server:
                 # Another server's list may replace an expired one, so dates are checked only now.
                 await self._sharing.compare()
                 self._tls.current.check_dates(self._settings.tls.cert_path, self._now_ms())
+            else:
+                await self._tls.keep_lists()  # those that it had from other servers, if any
             await engine.start()
             if move is not None:
                 await move.start(self._failed)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import shlex
 import ssl
 from abc import ABC, abstractmethod
@@ -30,7 +31,7 @@ from ciphermq.pki import authority, dates, list_file, names, pem
 from ciphermq.pki.names import UNREADABLE
 from ciphermq.pki.revocation import RevocationList
 from ciphermq.pki.verify import ChainVerifier
-from ciphermq.settings import TlsSection
+from ciphermq.settings import ServerSettings, TlsSection
 from ciphermq.telemetry import Counters, get_logger
 
 
@@ -296,7 +297,7 @@ class TlsReloader(Reloader):
         """Read the files; raise as `load` does.
 
         `audit`: the audit trail that records changes.
-        `kept`: the file for the revocation lists in use, if they are shared with other servers.
+        `kept`: the file for the revocation lists in use; see `kept_lists`.
         """
         super().__init__("the certificate files")
         self._audit = audit or NoTrail()
@@ -502,6 +503,16 @@ class TlsReloader(Reloader):
         files = self._files
         paths = (files.cert_path, files.key_path, files.ca_cert_path, files.crl_path)
         return tuple(stamp(path) for path in paths)
+
+
+def kept_lists(settings: ServerSettings, *, shared: bool) -> Path | None:
+    """Return the file for the lists in use, if they are `shared` with other servers, or once were.
+
+    A server that has left a cluster may have newer lists there than in its `crl_path`.
+    """
+    path = settings.storage.directory / KEPT_LISTS
+    needed = settings.tls.crl_path is not None and (shared or os.path.exists(path))  # noqa: PTH110
+    return path if needed else None
 
 
 def use_kept(verifier: ChainVerifier, kept: Path) -> None:
