@@ -115,6 +115,8 @@ def _one(stage: Stage, name: str, rng: random.Random, result: KindResult) -> str
     with kind.begin(stage, rng) as what:
         time.sleep(lasts)
     restarted = stage.recover()
+    if name == "disk-full":
+        restarted += stage.restart_nodes_if_silent()
     stage.wait_for_messages()
     pauses = [
         each.longest_pause_after(count)

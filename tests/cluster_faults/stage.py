@@ -18,7 +18,7 @@ from typing import Final
 from ciphermq.cli.demo.cluster import NODES, SERVERS, LocalCluster, server_name
 from ciphermq.cli.demo.rabbitmq import RabbitNode
 from ciphermq.cli.demo.traffic import Traffic
-from ciphermq.errors import Unfinished
+from ciphermq.errors import Unfinished, WaitTimeout
 from cluster_faults.disks import SmallDisk
 from cluster_faults.network import PrivateNetwork
 
@@ -115,10 +115,10 @@ class Stage:
             stdout=subprocess.DEVNULL,
         )
 
-    def wait_for_messages(self) -> None:
+    def wait_for_messages(self, patience: float = _MOST_SILENCE) -> None:
         """Return when each receiver has got some more."""
         for traffic in self.traffic:
-            traffic.wait_for(_BETWEEN, _MOST_SILENCE)
+            traffic.wait_for(_BETWEEN, patience)
 
     def recover(self) -> list[str]:
         """Return when all nodes serve, and every queue has all its replicas.
@@ -143,6 +143,20 @@ class Stage:
                 deadline = time.monotonic() + _PATIENCE
             time.sleep(0.2)
         return restarted
+
+    def restart_nodes_if_silent(self) -> list[str]:
+        """Kill and start each node in turn if a receiver gets nothing; return the names of those.
+
+        A full disk can leave replicas that count as online and store nothing. With two such nodes,
+        a queue has no majority.
+        """
+        with suppress(WaitTimeout):
+            self.wait_for_messages(_PATIENCE)
+            return []
+        for node in self.nodes:
+            node.kill()
+            node.start()
+        return [*NODES, *self.recover()]
 
     def note_queues(self) -> None:
         """Write down how the nodes see their queues, for the logs."""
