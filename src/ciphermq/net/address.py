@@ -26,7 +26,10 @@ HostPort = tuple[str, int]
 def split_url(url: str) -> list[str]:
     """The URL of each server in `url`."""
     scheme, mark, hosts = url.strip().partition("://")
-    return [f"{scheme}{mark}{host.strip()}" for host in hosts.split(",")] if mark else [url]
+    if not mark:
+        return [url]
+    start = scheme + mark  # which may stand before each host
+    return [start + host.strip().removeprefix(start) for host in hosts.split(",")]
 
 
 def parse_url(url: str) -> HostPort:

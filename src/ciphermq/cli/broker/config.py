@@ -14,9 +14,9 @@ def check(
 ) -> None:
     """Check whether a server would start with this configuration and this environment.
 
-    Reads the files that it names too, but connects to no database and opens no journal.
+    Reads the files that it names too, but connects to nothing and opens no journal.
     """
-    from ciphermq.cli.broker.serve import check_dates
+    from ciphermq.cli.broker.serve import check_dates, cluster_options
     from ciphermq.net.address import ZMQ_SCHEME
     from ciphermq.server.catalog.configured import configured_catalog
     from ciphermq.settings import check_files, load_server_settings
@@ -25,6 +25,8 @@ def check(
     settings = load_server_settings(path)
     check_files(settings, path)
     check_dates(settings)
+    if settings.engine.kind == "rabbitmq":
+        cluster_options(settings.engine)
     catalog = configured_catalog(settings, make_key=False).stats()["kind"]
     zmq = settings.server.zmq_address
     over_zmq = f"{ZMQ_SCHEME}://{zmq}" if zmq is not None else None
@@ -35,6 +37,8 @@ def check(
     where = " and ".join(filter(None, (str(settings.server.address), over_zmq)))
     queues = ", queues in RabbitMQ" if settings.engine.kind == "rabbitmq" else ""
     typer.echo(f"{path} is good: {where}, catalog in {catalog}{queues}")
+    if queues:
+        typer.echo("It was not tried whether RabbitMQ and PostgreSQL let the server in.")
     if settings.server.connection_type is not None:
         typer.echo(
             "It is a configuration of CipherMQ 1.x, so 1.x clients can connect, also with TLS "

@@ -105,7 +105,9 @@ class Declarations:
         except ChannelPreconditionFailed as error:
             raise PreconditionFailed(
                 f"{what} exists in RabbitMQ with other settings than a server gives it ({error}). "
-                "It was not changed: delete it there, or use another name or virtual host"
+                "Another program may have made it, as a classic queue for example, and may have "
+                "messages in it. It was not changed: use another name or virtual host, or delete "
+                "it there"
             ) from error
         except ChannelAccessRefused as error:
             raise BadRequest(f"RabbitMQ does not allow {what}: {error}") from error
