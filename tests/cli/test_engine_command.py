@@ -40,7 +40,7 @@ def test_a_move_that_stands_still_is_noticed(
     done = MoveNote(target="rabbitmq", step=MoveStep.DONE, moved=6)
     with server_present(tmp_path):
         notes = NotesInTurn(tmp_path / "note", moving, moving, done)
-        engine._follow(notes, as_json=False, vhost="/")
+        engine._follow(notes, "rabbitmq", as_json=False, vhost="/")
     said = capsys.readouterr()
     assert "nothing has changed for" in said.err
     assert "all are there" in said.out
@@ -51,7 +51,7 @@ def test_a_move_back_says_that_queues_stay(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     done = MoveNote(target="embedded", step=MoveStep.DONE, moved=6)
-    engine._follow(NotesInTurn(tmp_path, done), as_json=False, vhost="our queues")
+    engine._follow(NotesInTurn(tmp_path, done), "embedded", as_json=False, vhost="our queues")
     said = capsys.readouterr()
     assert "all are there, unless RabbitMQ still holds some" in said.out
     assert "`rabbitmqctl list_queues --vhost 'our queues' name messages`" in said.err
@@ -65,7 +65,13 @@ def test_a_move_that_no_server_notices_is_not_done(
     file = MoveFile(tmp_path / "note")
     file.write(MoveNote(target="rabbitmq"))
     with server_present(tmp_path), pytest.raises(Unfinished, match="no running server has noticed"):
-        engine._follow(file, as_json=False, vhost="/")
+        engine._follow(file, "rabbitmq", as_json=False, vhost="/")
+
+
+def test_a_move_that_cannot_be_turned_round_is_not_taken_for_the_one_asked(tmp_path: Path) -> None:
+    done = MoveNote(target="rabbitmq", step=MoveStep.DONE, not_turned="the port is in use")
+    with pytest.raises(PreconditionFailed, match="can't be turned round: the port is in use"):
+        engine._follow(NotesInTurn(tmp_path, done), "embedded", as_json=False, vhost="/")
 
 
 def test_a_server_without_the_database_of_a_move_warns(tmp_path: Path) -> None:
@@ -193,7 +199,7 @@ def test_any_failure_of_the_restart_leads_back_to_the_former_engine(
     if step is not None:
         failure = pytest.raises((PreconditionFailed, Unfinished), match="nobody expects this")
         with server_present(stopped.file.path.parent), failure:
-            engine._follow(stopped.file, as_json=False, vhost="/")
+            engine._follow(stopped.file, "rabbitmq", as_json=False, vhost="/")
 
 
 @pytest.mark.parametrize(
@@ -224,7 +230,7 @@ def test_the_command_ends_when_the_server_stays_away(
     file = MoveFile(tmp_path / "note")
     file.write(MoveNote(target="rabbitmq", step=MoveStep.MOVING, moved=2, left=1))
     with pytest.raises(Unfinished, match=r"no server runs: .* 2 messages moved to RabbitMQ so far"):
-        engine._follow(file, as_json=False, vhost="/")
+        engine._follow(file, "rabbitmq", as_json=False, vhost="/")
 
 
 def test_an_old_refusal_is_not_the_answer_to_a_new_command(

@@ -351,3 +351,27 @@ async def test_a_missing_permission_leaves_the_server_as_it_is(server: MovingSer
     server.configure("rabbitmq")
     assert "no server runs" in await ended(server.move(), 1)
     assert "no server runs" in await ended(server.move("--status"), 1)
+
+
+@pytest.mark.long
+async def test_a_server_left_over_from_a_move_back_does_not_start(
+    server: MovingServer, tmp_path: Path
+) -> None:
+    def start_other() -> CommandProcess:
+        config = server.stage.deployment.config
+        other = {
+            "CIPHERMQ_ENGINE__KIND": "rabbitmq",
+            "CIPHERMQ_SERVER__ADDRESS": f"127.0.0.1:{free_port()}",
+            "CIPHERMQ_STORAGE__DIRECTORY": str(tmp_path / "other"),
+        }
+        return server.stage.start("other", "server", "--config", str(config), settings=other)
+
+    async with server.client("bob") as bob:
+        await bob.register_key()
+    for kind in "rabbitmq", "embedded":
+        server.configure(kind)
+        await ended(server.move())
+    assert "another server has moved the queues" in await ended(start_other(), 1)
+    server.configure("rabbitmq")
+    await ended(server.move())
+    await asyncio.to_thread(start_other().wait_for, "ciphermq ready on")

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import threading
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from ciphermq.server.move.note import MoveFile, MoveNote, MoveStep
 from ciphermq.server.move.progress import LeftMessages, MoveProgress
@@ -44,3 +46,37 @@ def test_a_start_with_its_engine_takes_up_an_interrupted_move(file: MoveFile) ->
     assert (note.interrupted, note.reason) == (True, "the port is in use")
     file.server_starts("rabbitmq")
     assert file.read() == moving
+
+
+MOVING = MoveNote(target="rabbitmq", step=MoveStep.MOVING, moved=1, left=2)
+
+
+@pytest.mark.parametrize("killed", [False, True])
+def test_a_move_goes_on_if_it_cannot_be_turned_round(file: MoveFile, killed: bool) -> None:
+    file.write(MOVING)
+    file.ask("embedded")
+    file.ask("embedded")
+    file.noticed()
+    file.update(later := replace(MOVING, moved=2, left=1, roomy=["q"]))
+    if not killed:
+        file.give_up("another server runs")
+    file.server_starts("rabbitmq")
+    file.update(later)
+    note = file.read()
+    assert note.not_turned.startswith("the server was started" if killed else "another server")
+    assert replace(note, not_turned="") == later
+
+
+def test_a_request_waits_for_the_progress_that_is_being_written(file: MoveFile) -> None:
+    file.write(MOVING)
+    asking = threading.Thread(target=file.ask, args=["embedded"])
+
+    class SlowFile(MoveFile):
+        def write(self, note: MoveNote) -> None:
+            asking.start()
+            asking.join(0.3)
+            super().write(note)
+
+    SlowFile(file.path).update(later := replace(MOVING, moved=2))
+    asking.join()
+    assert file.read() == MoveNote(target="embedded", turns=later)

@@ -14,7 +14,7 @@ from ciphermq.cli.common.output import counted, print_json, printable
 from ciphermq.errors import PreconditionFailed, Unfinished, UsageError
 
 if TYPE_CHECKING:
-    from ciphermq.server.move.note import MoveFile, MoveNote
+    from ciphermq.server.move.note import EngineKind, MoveFile, MoveNote
     from ciphermq.settings import ServerSettings
 
 _LOOK: Final = 0.2
@@ -54,7 +54,7 @@ def move(
     it ends soon, with exit status 1, and the move begins when the broker is started. `--status`
     has exit status 1, too, if a move is under way and no broker works on it.
     """
-    from ciphermq.server.move.note import MoveFile, MoveNote, MoveStep
+    from ciphermq.server.move.note import MoveFile, MoveStep
     from ciphermq.server.move.presence import is_server_absent
     from ciphermq.settings import check_files, load_server_settings
 
@@ -82,8 +82,8 @@ def move(
             return
         # A server that was started during the checks may have taken up the pending move.
         if not pending or _must_ask_again(file.read(), absent=is_server_absent(file.path.parent)):
-            file.write(MoveNote(target=kind))
-    _follow(file, as_json=as_json, vhost=vhost)
+            file.ask(kind)
+    _follow(file, kind, as_json=as_json, vhost=vhost)
 
 
 def _must_ask_again(note: MoveNote | None, *, absent: bool) -> bool:
@@ -118,7 +118,7 @@ def _check(settings: ServerSettings, path: Path) -> bool:
     return not is_empty(journal)
 
 
-def _follow(file: MoveFile, *, as_json: bool, vhost: str) -> None:
+def _follow(file: MoveFile, target: EngineKind, *, as_json: bool, vhost: str) -> None:
     """Show the move's progress until it is complete."""
     import time
 
@@ -135,6 +135,8 @@ def _follow(file: MoveFile, *, as_json: bool, vhost: str) -> None:
             raise PreconditionFailed(
                 f"nothing has moved, and the server goes on as before: {reason}"
             )
+        if note.target != target:
+            raise PreconditionFailed(_not_turned(note))
         now = time.monotonic()
         if note.under_way and is_server_absent(file.path.parent):
             if now >= wait_until:
@@ -175,6 +177,16 @@ def _show_status(note: MoveNote | None, *, absent: bool, as_json: bool, vhost: s
     raise Unfinished(_without_server(note) if absent else describe(note))
 
 
+def _not_turned(note: MoveNote) -> str:
+    """Return why the note is that of a move in the other direction."""
+    if not note.not_turned:
+        return f'another command has asked for a move to engine.kind = "{note.target}"'
+    return (
+        f"the move under way can't be turned round: {note.not_turned}. Correct that and run this "
+        f'command again, or write engine.kind = "{note.target}" into config.toml again'
+    )
+
+
 def _without_server(note: MoveNote) -> str:
     """Return what becomes of a move that is under way while no server runs."""
     when = f'when the server is started with engine.kind = "{note.target}"'
@@ -193,7 +205,8 @@ def _show(note: MoveNote | None, *, as_json: bool, vhost: str | None = None) -> 
     import msgspec
 
     if as_json:
-        print_json(None if note is None else {**msgspec.structs.asdict(note)})
+        fields = None if note is None else msgspec.structs.asdict(note)
+        print_json(fields and {name: fields[name] for name in fields if name != "turns"})
         return
     print(printable("no move was asked for" if note is None else describe(note)), flush=True)
     if vhost is not None and note is not None and note.target == "embedded" and note.complete:

@@ -284,7 +284,8 @@ def assemble(settings: ServerSettings, logs: Logging, config: Path) -> Server:
     engine: Engine = embedded
     move: EngineMove | None = None
     if settings.engine.kind == "rabbitmq":
-        engine = cluster = _rabbit_engine(settings.engine, catalog, broker)
+        may_return = moves or (note is not None and note.has_moved_back)
+        engine = cluster = _rabbit_engine(settings.engine, catalog, broker, may_return=may_return)
         if note is not None and moves:
             move = _move_to_cluster(settings, file, note, catalog, embedded, cluster)
     elif note is not None and moves:
@@ -348,12 +349,14 @@ def _shared_by_servers(catalog: Catalog) -> PostgresTopology:
     return catalog.topology
 
 
-def _rabbit_engine(section: EngineSection, catalog: Catalog, broker: BrokerLimits) -> RabbitEngine:
+def _rabbit_engine(
+    section: EngineSection, catalog: Catalog, broker: BrokerLimits, *, may_return: bool
+) -> RabbitEngine:
     """Return the engine whose queues are in RabbitMQ."""
     options = cluster_options(section)
     from ciphermq.server.engine.rabbitmq import RabbitEngine
 
-    return RabbitEngine(options, _shared_by_servers(catalog), limits=broker)
+    return RabbitEngine(options, _shared_by_servers(catalog), limits=broker, may_return=may_return)
 
 
 def cluster_options(section: EngineSection) -> ClusterOptions:
@@ -380,8 +383,8 @@ def check_dates(settings: ServerSettings, *, lists: bool = True) -> None:
     """Refuse to start with a wrong clock or with expired certificates or `lists`: no client could
     connect."""
     state = tls_reload.load(settings.tls)
-    if lists and _shares_lists(settings):
-        tls_reload.use_kept(state.verifier, settings.storage.directory / tls_reload.KEPT_LISTS)
+    if lists and (kept := tls_reload.kept_lists(settings, shared=_shares_lists(settings))):
+        tls_reload.use_kept(state.verifier, kept)
     state.check_dates(settings.tls.cert_path, now_ms(), lists=lists)
 
 

@@ -35,6 +35,7 @@ _TABLES: Final = """
     CREATE TABLE IF NOT EXISTS ciphermq_leftovers (
         queue text PRIMARY KEY REFERENCES ciphermq_queues ON DELETE CASCADE
     );
+    CREATE TABLE IF NOT EXISTS ciphermq_moved_back (since timestamptz NOT NULL DEFAULT now());
 """
 _CREATED: Final = re.compile(r"CREATE (?:TABLE|INDEX) (?:IF NOT EXISTS )?(\w+)")
 _MISSING: Final = "SELECT bool_or(to_regclass(name) IS NULL) FROM unnest($1::text[]) AS name"
@@ -61,6 +62,11 @@ _FORGET: Final = """
     DELETE FROM ciphermq_queues
     WHERE name IN (SELECT queue FROM ciphermq_leftovers WHERE queue = ANY($1::text[]))
 """
+_MOVED_BACK: Final = "SELECT EXISTS (SELECT FROM ciphermq_moved_back)"
+_NOTE_MOVED_BACK: Final = """
+    INSERT INTO ciphermq_moved_back SELECT WHERE NOT EXISTS (SELECT FROM ciphermq_moved_back)
+"""
+FORGET_MOVED_BACK: Final = "DELETE FROM ciphermq_moved_back"
 
 _encode: Final = msgspec.json.Encoder().encode
 _TABLE_OF: Final = {QueueSpec: "queues", ExchangeSpec: "exchanges"}
@@ -175,3 +181,12 @@ class PostgresTopology:
     async def forget(self, queues: list[str]) -> None:
         """Remove those of these queues that are leftovers."""
         await self._pool.ask(lambda connection: connection.execute(_FORGET, queues))
+
+    async def has_moved_back(self) -> bool:
+        """Whether one server has taken the queues into its journal, or has begun to."""
+        return bool(await self._pool.ask(lambda connection: connection.fetchval(_MOVED_BACK)))
+
+    async def set_moved_back(self, *, moved: bool) -> None:
+        """Note what `has_moved_back` answers."""
+        statement = _NOTE_MOVED_BACK if moved else FORGET_MOVED_BACK
+        await self._pool.ask(lambda connection: connection.execute(statement))

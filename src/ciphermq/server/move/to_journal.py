@@ -143,6 +143,7 @@ class MoveToJournal:
     # --- moving -------------------------------------------------------------------------------
 
     async def _move(self) -> None:
+        await self._until_done(self._source.keep_servers_out)
         await self._until_done(self._require_alone)
         # Those that have least come first: their senders wait.
         names = sorted(self._batches, key=lambda name: self._batches[name])

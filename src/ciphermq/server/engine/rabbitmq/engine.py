@@ -26,6 +26,7 @@ import msgspec
 
 from ciphermq.clock import SteadyClock
 from ciphermq.errors import (
+    ClusterError,
     NotFound,
     PreconditionFailed,
     Refused,
@@ -39,7 +40,7 @@ from ciphermq.model.topology import Binding, ExchangeSpec, QueueInfo, QueueSpec
 from ciphermq.server.broker import Broker, BrokerLimits
 from ciphermq.server.broker.queues import Queue, QueueEntry
 from ciphermq.server.broker.records import DedupRecord
-from ciphermq.server.catalog.topology import PostgresTopology
+from ciphermq.server.catalog.topology import FORGET_MOVED_BACK, PostgresTopology
 from ciphermq.server.engine.arrivals import Arrivals
 from ciphermq.server.engine.dispatch import Dispatch, Event
 from ciphermq.server.engine.interface import (
@@ -110,8 +111,13 @@ class RabbitEngine:
         topology: PostgresTopology,
         *,
         limits: BrokerLimits | None = None,
+        may_return: bool = True,
     ) -> None:
-        """`topology`: what the servers of this cluster have declared."""
+        """`topology`: what the servers of this cluster have declared.
+
+        `may_return`: whether this server may use the cluster again after a move back.
+        """
+        self._may_return = may_return
         self._clock = SteadyClock()
         self._options = options
         self._shared = topology
@@ -225,6 +231,7 @@ class RabbitEngine:
         try:
             await self._reading.open()
             await self._shared.start()
+            await self._check_moved_back()
             await self._notices.start()
             await self._topology.learn()
             for name in _OWN:
@@ -243,6 +250,19 @@ class RabbitEngine:
         self._tasks.start(share_sealed(self._readers, self._contested, return_sealed))
         for name in _OWN:
             self._make_reader(Queue(0, QueueSpec(name)), name, _OWN_PREFETCH).adjust()
+
+    async def _check_moved_back(self) -> None:
+        """Keep out a server that was left over from a move back, and that a reboot has started."""
+        if not await self._shared.has_moved_back():
+            return
+        if not self._may_return:
+            raise ClusterError(
+                "another server has moved the queues from RabbitMQ to its journal, so its clients "
+                "would not get what is sent here. Leave this server stopped, or move the queues to "
+                "RabbitMQ again at that one. If that server is gone for good, run "
+                f"`{FORGET_MOVED_BACK}` in PostgreSQL"
+            )
+        await self._shared.set_moved_back(moved=False)
 
     async def stop(self) -> None:
         """Confirm what was accepted, and return to RabbitMQ what is not settled."""

@@ -139,6 +139,10 @@ class ClusterQueues:
             await self._declarations.delete_exchange(spec.name)
         await available(self._shared.remove(spec))
 
+    async def keep_servers_out(self) -> None:
+        """Let no other server start with these queues any more."""
+        await available(self._shared.set_moved_back(moved=True))
+
     async def leave(self, queues: list[str]) -> None:
         """Note that these queues are emptied, and are leftovers from now on."""
         await available(self._shared.leave(queues))
