@@ -13,7 +13,7 @@ import msgspec
 
 from ciphermq.cli.demo.traffic import Traffic
 from cluster_faults.kinds import KINDS
-from cluster_faults.stage import Stage
+from cluster_faults.stage import NoRecovery, Stage
 
 
 class KindResult(msgspec.Struct):
@@ -38,6 +38,7 @@ class Result(msgspec.Struct):
     lost: int = 0
     shown_twice: int = 0
     out_of_order: int = 0
+    recovered: bool = True
 
     @property
     def faults(self) -> int:
@@ -46,8 +47,8 @@ class Result(msgspec.Struct):
 
     @property
     def held(self) -> bool:
-        """Whether every confirmed message came once, and in order."""
-        return not (self.lost or self.shown_twice or self.out_of_order)
+        """Whether every confirmed message came once and in order, and the cluster is whole."""
+        return self.recovered and not (self.lost or self.shown_twice or self.out_of_order)
 
     def add(self, traffic: Traffic) -> None:
         """Count the messages of a pair of clients, which have ended."""
@@ -100,7 +101,13 @@ def run(
             for number, (name, rng) in enumerate(plan(seed, kinds), 1):
                 if number > faults or ending() or time.monotonic() - began > seconds:
                     break
-                say(f"{number}: {_one(stage, name, rng, result.kinds[name])}")
+                try:
+                    say(f"{number}: {_one(stage, name, rng, result.kinds[name])}")
+                except NoRecovery as error:
+                    say(f"{number}: {name} is the last fault, since {error}")
+                    result.kinds[name].faults += 1
+                    result.recovered = False
+                    break
         for traffic in stage.traffic:
             result.add(traffic)
     result.seconds = round(time.monotonic() - began)

@@ -46,6 +46,10 @@ _PATIENCE: Final = 60.0
 """Seconds within which a node recovers by itself."""
 
 
+class NoRecovery(Unfinished):
+    """No restart makes a node whole again: a full disk can damage a replica for good."""
+
+
 class Stage:
     """One cluster, which runs until `stack` ends."""
 
@@ -136,7 +140,7 @@ class Stage:
                 others = [node for node in self.nodes if node.name not in restarted]
                 node = next(iter([*ended, *ill, *others]), self.nodes[0])
                 if len(restarted) == len(self.nodes):
-                    raise Unfinished(f"the cluster does not recover: {node.name} is ill")
+                    raise NoRecovery(f"the cluster does not recover: {node.name} is ill")
                 node.kill()
                 node.start()
                 restarted.append(node.name)
