@@ -244,7 +244,7 @@ and little of a large batch has to be copied."""
 NETWORK_BUFFER: Final = 256 * KIB
 """Shared likewise, for one read of encrypted bytes from the network."""
 
-KEPT_MEMORY: Final = 4 * MIB
+KEPT_MEMORY: Final = 16 * MIB
 """Half of the freed memory that a process keeps for its next batches instead of giving it back to
 the system."""
 

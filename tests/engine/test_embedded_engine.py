@@ -627,3 +627,22 @@ async def test_many_consumers_and_queues(running: Open) -> None:
     await publish(engine, *[batch(name) for name in names for _ in range(4)])
     await until(lambda: engine.stats()["delivered_messages"] == 200, "everything to be delivered")
     assert all(len(consumer.got) == 2 for consumer in consumers.values())
+
+
+async def test_the_kernel_keeps_a_copy_of_the_journal_only_for_a_backlog(running: Open) -> None:
+    freed = []
+
+    class Watched(MoodyFiles):
+        def uncache(self, fd: int, size: int) -> None:
+            freed.append(size)
+            super().uncache(fd, size)
+
+    engine = await running(files=Watched())
+    count = limits.FRESH_PAYLOADS // 1_000_000 + 10
+    for _ in range(count):
+        await engine.publish(batch(size=1_000_000))
+    assert limits.FRESH_PAYLOADS - limits.MIB < max(freed) <= limits.FRESH_PAYLOADS + limits.MIB
+    assert await ack_all(engine) == count  # the oldest ones from the disk itself
+    await engine.publish(batch())
+    await engine.stop()
+    assert max(freed) >= (count - 1) * 1_000_000

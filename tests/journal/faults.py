@@ -167,6 +167,9 @@ class SimDisk:
         self._crash(number)
         return len(data)
 
+    def uncache(self, fd: int, size: int) -> None:
+        assert size <= len(self._inode(fd).durable)
+
     def sync(self, fd: int) -> None:
         inode = self._inode(fd)
         number = len(self.calls)

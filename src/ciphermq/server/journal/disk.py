@@ -6,6 +6,7 @@ Each method is one system call, and every call that changes the disk is made her
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import fcntl
 import os
@@ -51,6 +52,9 @@ class Files(Protocol):
 
     def sync(self, fd: int) -> None:
         """Call fdatasync: when it returns, the bytes and the size are on the device."""
+
+    def uncache(self, fd: int, size: int) -> None:
+        """Let the kernel free its copy of the first `size` bytes, which are synced; never fails."""
 
     def truncate(self, fd: int, size: int) -> None: ...
     def preallocate(self, fd: int, size: int) -> None:
@@ -108,6 +112,10 @@ class OsFiles:
     pwritev = staticmethod(os.pwritev)
     sync = staticmethod(os.fdatasync)
     truncate = staticmethod(os.ftruncate)
+
+    def uncache(self, fd: int, size: int) -> None:
+        with contextlib.suppress(OSError):
+            os.posix_fadvise(fd, 0, size, os.POSIX_FADV_DONTNEED)
 
     def preallocate(self, fd: int, size: int) -> None:
         if size <= 0:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import mmap
 import re
 import threading
 from collections import OrderedDict
@@ -62,6 +63,17 @@ class ActiveSegment:
         self.end = end
         """The offset after its last good group; any bytes beyond it are invalid."""
         self._written = 0
+        self._uncached = 0
+
+    @property
+    def cached(self) -> int:
+        """Bytes at its end that the kernel may have in memory."""
+        return self.end - self._uncached
+
+    def uncache(self) -> None:
+        """Let the kernel free all but the last page, which the next write would have to read."""
+        self._uncached = self.end - self.end % mmap.PAGESIZE
+        self._files.uncache(self.fd, self._uncached)
 
     def write(self, buffers: Sequence[Buffer], size: int) -> None:
         """Write a group of `size` bytes at the end. After an ``OSError`` call `cut` or give up."""
