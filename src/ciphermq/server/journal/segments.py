@@ -63,17 +63,13 @@ class ActiveSegment:
         self.end = end
         """The offset after its last good group; any bytes beyond it are invalid."""
         self._written = 0
-        self._uncached = 0
-
-    @property
-    def cached(self) -> int:
-        """Bytes at its end that the kernel may have in memory."""
-        return self.end - self._uncached
+        self.uncached = 0
+        """The offset up to which the kernel was told to keep no copy."""
 
     def uncache(self) -> None:
         """Let the kernel free all but the last page, which the next write would have to read."""
-        self._uncached = self.end - self.end % mmap.PAGESIZE
-        self._files.uncache(self.fd, self._uncached)
+        self.uncached = self.end - self.end % mmap.PAGESIZE
+        self._files.uncache(self.fd, self.uncached)
 
     def write(self, buffers: Sequence[Buffer], size: int) -> None:
         """Write a group of `size` bytes at the end. After an ``OSError`` call `cut` or give up."""

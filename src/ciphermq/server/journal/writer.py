@@ -216,7 +216,8 @@ class JournalWriter:
             )
             self._account(tail, size, group)
             self.on_durable(placed)
-            self._uncache(tail)
+            if tail.end - tail.uncached >= _UNCACHE_EVERY:
+                self._uncache(tail)
             return
 
     def _uncache(self, tail: ActiveSegment) -> None:
@@ -225,7 +226,7 @@ class JournalWriter:
         The next write then uses the same memory, which is still in the processor's cache. That
         saves a third of the CPU time of writing.
         """
-        if tail.cached >= _UNCACHE_EVERY and self._usage.totals()[2] <= limits.FRESH_PAYLOADS:
+        if self._usage.totals()[2] <= limits.FRESH_PAYLOADS:
             self.priority.in_system_call()
             tail.uncache()
             self.priority.running()
