@@ -61,7 +61,7 @@ def test_a_seed_repeats_the_faults() -> None:
 @pytest.mark.parametrize("fault", ["lost", "shown_twice", "out_of_order"])
 def test_what_did_not_hold_is_noticed(fault: str) -> None:
     def result(**faults: int) -> Result:
-        return Result(1, {"node-killed": KindResult(faults=2)}, **faults)
+        return Result(1, {"node-killed": KindResult(faults=2)}, recovered=True, **faults)
 
     assert result().as_dict()["held"]
     assert not result(**{fault: 1}).as_dict()["held"]
