@@ -311,8 +311,8 @@ async def test_nothing_listens_there(server, free_port: int, url: str) -> None:
 
 
 async def test_one_of_several_servers_is_enough(server, free_port: int) -> None:
-    for _ in range(6):  # in a random order
-        urls = f"cmq://127.0.0.1:{free_port}, cmq://127.0.0.1:{server.port}, nowhere.invalid"
+    for scheme in ["", " cmq://"] * 6:  # in a random order
+        urls = f"cmq://127.0.0.1:{free_port},{scheme}127.0.0.1:{server.port}, nowhere.invalid"
         await server.dial(url=urls)
     with pytest.raises(UsageError, match="no server's URL"):
         await server.dial(url=f"cmq://127.0.0.1:{server.port},,")
