@@ -9,7 +9,7 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, Final, Self
 
@@ -113,12 +113,13 @@ class NatsClient:
             "name": self._stream,
             "subjects": [self._stream],
             "storage": "file",
-            "retention": "interest",  # as in a queue, a message goes when it is acknowledged
+            "retention": "workqueue",  # a message goes when it is acknowledged
         }
         self._ask(f"STREAM.CREATE.{self._stream}", stream)
         consumer = {
             "durable_name": "bench",
-            "ack_policy": "all",
+            # An ack for each: with one for many, NATS removes messages far more slowly.
+            "ack_policy": "explicit",
             "max_ack_pending": pairs.window(size),
         }
         wanted = {"stream_name": self._stream, "config": consumer}
@@ -132,15 +133,14 @@ class NatsClient:
         self.sock.sendall(
             f"SUB {delivery} 3\r\nPUB {subject} {delivery} {len(wanted)}\r\n{wanted}\r\n".encode()
         )
-        acknowledged, step = 0, pairs.window(size) // 2
+        before = 0
         for came in pairs.counted(self.sock, f"MSG {self._stream} 3 ".encode()):
             yield came
+            self._acknowledge(range(before + 1, min(came + 1, count)))
+            before = came
             if came == count:
                 break
-            if came - acknowledged >= step:
-                self.sock.sendall(f"PUB {self._ack(came)} 0\r\n\r\n".encode())
-                acknowledged = came
-        self.sock.sendall(f"PUB {self._ack(count)} {self._answers} 0\r\n\r\n".encode())
+        self._acknowledge([count], answer=f" {self._answers}")
         answers = pairs.counted(self.sock, f"MSG {self._answers} ".encode())
         while not next(answers):
             pass
@@ -162,7 +162,8 @@ class NatsClient:
         if b'"error"' in answer:
             raise RuntimeError(f"nats-server refuses {call}: {answer.decode()}")
 
-    def _ack(self, number: int) -> str:
-        """Where the acknowledgement of a message, and of all before it, goes in a new stream: its
-        deliveries, number in the stream, number of the delivery, time, and how many wait."""
-        return f"$JS.ACK.{self._stream}.bench.1.{number}.{number}.0.0"
+    def _acknowledge(self, numbers: Iterable[int], answer: str = "") -> None:
+        """Acknowledge messages of a new stream. The subject of an ack has: deliveries, number in
+        the stream, number of the delivery, time, and how many wait."""
+        ack = f"PUB $JS.ACK.{self._stream}.bench.1.%d.%d.0.0{answer} 0\r\n\r\n".encode()
+        self.sock.sendall(b"".join([ack % (number, number) for number in numbers]))
