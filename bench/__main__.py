@@ -25,6 +25,7 @@ from bench import (
     peers,
     proxy,
     queue,
+    relay,
     requests,
     sealing,
     tables,
@@ -59,6 +60,7 @@ class Topic(NamedTuple):
 
 TOPICS: Final = {
     "queue": Topic(queue, "a minute or two"),
+    "relay": Topic(relay, "a minute"),
     "requests": Topic(requests, "a minute or two"),
     "clients": Topic(clients, "a minute", ("messages", "rounds", "pairs")),
     "payloads": Topic(payloads, "a minute"),

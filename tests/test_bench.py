@@ -137,6 +137,13 @@ def test_the_whole_path(tmp_path: Path) -> None:
     assert found["alone"]["p50_ms"] <= found["alone"]["p99_ms"]
 
 
+def test_the_relay(tmp_path: Path) -> None:
+    found = bench("relay", 3000, tmp_path)
+    (broker,), (relay,) = found["rounds"]["broker"], found["rounds"]["relay"]
+    assert relay > 0
+    assert found["broker_by_relay"] == round(broker / relay, 2)
+
+
 def test_requests(tmp_path: Path) -> None:
     found = bench("requests", 300, tmp_path)
     assert [each["at_once"] for each in found["results"]] == [1, 200]
