@@ -142,7 +142,8 @@ def test_dead_letters_are_listed_and_put_back(tmp_path: Path, capsys: Capture) -
     assert run(words) == 0
     as_admin = ["--identity", "admin", "--wait", "1"]
     assert run(["receive", "jobs", "--exec", "exit 3", *as_admin]) == 0
-    assert "ended with status 3; the message will be delivered again" in capsys.readouterr().err
+    said = capsys.readouterr().err
+    assert "status 3; the message will be delivered again, unless this was its last try" in said
     status, (row,) = run_json(capsys, "dead")
     assert (status, row["name"], row["messages_ready"]) == (0, "dead.jobs", 2)
     assert printed(capsys, "dead")[1][:2] == ["jobs", "2"]

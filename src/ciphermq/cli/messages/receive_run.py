@@ -227,7 +227,7 @@ class _ReceiveRun:
             try:
                 status = await self._answer(message, receiver)
             except BatchTooLarge as error:
-                said = f"no reply, and the message comes again: {error}"
+                said = f"no reply, and the message comes again if it has tries left: {error}"
                 print(f"ciphermq: message {message.id}: {said}", file=sys.stderr)
                 message.nack()
                 continue
@@ -241,7 +241,7 @@ class _ReceiveRun:
             else:
                 print(
                     f"ciphermq: message {message.id}: the command ended with status {status}; the "
-                    "message will be delivered again",
+                    "message will be delivered again, unless this was its last try",
                     file=sys.stderr,
                 )
                 message.nack()
