@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import json
+import socket
 import tomllib
 from pathlib import Path
 
@@ -54,6 +55,25 @@ def test_a_good_one(deployment: Deployment, capsys: pytest.CaptureFixture[str]) 
     assert "sqlite" in said
     assert "1.x" not in said
     assert not (deployment.server_dir / "data" / "catalog.db").exists()
+
+
+def test_one_of_a_cluster_is_checked_without_a_connection(
+    deployment: Deployment, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        port = listener.getsockname()[1]
+        engine = {"KIND": "rabbitmq", "ADDRESSES": f"127.0.0.1:{port}", "PASSWORD": "x"}
+        database = {"HOST": "127.0.0.1", "PORT": port, "USER": "u", "PASSWORD": "x", "DBNAME": "d"}
+        for section, values in (("ENGINE", engine), ("DATABASE", database)):
+            for key, value in values.items():
+                monkeypatch.setenv(f"CIPHERMQ_{section}__{key}", str(value))
+        assert run(["config", "check", "--home", str(deployment.home)]) == 0
+        listener.setblocking(False)
+        with pytest.raises(BlockingIOError):
+            listener.accept()
+    good, caveat = capsys.readouterr().out.splitlines()
+    assert good.endswith(", queues in RabbitMQ")
+    assert caveat.startswith("It was not tried whether RabbitMQ and PostgreSQL")
 
 
 def test_one_of_1x(one_x: Path, capsys: pytest.CaptureFixture[str]) -> None:

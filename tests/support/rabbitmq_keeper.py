@@ -34,7 +34,7 @@ import time
 from pathlib import Path
 from typing import Any, Final
 
-from ciphermq.cli.demo.processes import free_port
+from ciphermq.cli.demo.processes import descendants, free_port
 from support.certificates import Certificates
 
 SERVER: Final = Path("/usr/lib/rabbitmq/bin/rabbitmq-server")
@@ -259,7 +259,7 @@ class Node:
     def kill(self) -> None:
         """SIGKILL, for the server and the processes it has started. Its data stay."""
         if self._server is not None:
-            helpers = _descendants(self._server.pid)
+            helpers = descendants(self._server.pid)
             self._server.kill()
             self._server.wait()
             for pid in helpers:
@@ -272,15 +272,6 @@ class Node:
         if self._mapper is not None:
             self._mapper.kill()
             self._mapper.wait()
-
-
-def _descendants(pid: int) -> list[int]:
-    found = []
-    for children in Path(f"/proc/{pid}/task").glob("*/children"):
-        with contextlib.suppress(OSError):
-            for child in map(int, children.read_text().split()):
-                found += [child, *_descendants(child)]
-    return found
 
 
 class Keeper:
