@@ -2,7 +2,8 @@
 
 The relay does what no broker on Python's `ssl` can leave out: it reads a batch under TLS, computes
 its checksum, writes and syncs it, and sends it on under TLS. It knows no protocol, queue or ack.
-So the difference is the most that work on the broker's own code can save. Both take turns.
+So the difference is about what work on the broker's own code could save. Both take turns. The
+relay's clients seal and open nothing.
 """
 
 from __future__ import annotations
