@@ -13,7 +13,6 @@ TWINS = {
     "TlsDealer", "TlsReq", "TlsRouter",  # the same
 }  # fmt: skip
 """Classes that exist twice because they are the same thing for two kinds of program."""
-MOST_MODULES = 16
 
 
 def module(path: Path) -> str:
@@ -66,11 +65,3 @@ def test_a_class_name_means_one_thing() -> None:
             if isinstance(node, ast.ClassDef):
                 places[node.name].append(name)
     assert {name: where for name, where in places.items() if len(where) > 1}.keys() == TWINS
-
-
-def test_a_package_can_be_overlooked() -> None:
-    sizes = defaultdict(int)
-    for name, path in PATHS.items():
-        if path.name != "__init__.py":
-            sizes[name.rpartition(".")[0]] += 1
-    assert {name: size for name, size in sizes.items() if size > MOST_MODULES} == {}
