@@ -15,10 +15,18 @@
 
 from __future__ import annotations
 
+import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 
 from ciphermq.version import __version__
+
+if sys.platform == "win32":
+    # Keys are protected by POSIX file modes and locks. Without them, nothing may half work.
+    raise ImportError(
+        "CipherMQ does not run on Windows itself: install it in WSL 2 (`wsl --install`) or in a "
+        "Linux container"
+    )
 
 if TYPE_CHECKING:
     from ciphermq import errors, hsm, sync

@@ -13,6 +13,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
+from ciphermq import system
 from ciphermq.errors import IdentityError
 
 PRIVATE: Final = 0o600
@@ -51,7 +52,7 @@ def write_file(path: Path, data: bytes, *, mode: int = PRIVATE, replace: bool = 
             file.write(data)
             file.flush()
             if synced:
-                os.fsync(file.fileno())
+                system.sync(file.fileno())
         if replace:
             temporary.replace(path)
         else:
@@ -96,7 +97,7 @@ def _sync_all(directory: Path) -> None:
         for name in names:
             descriptor = os.open(Path(place, name), os.O_RDONLY | os.O_NOFOLLOW)
             try:
-                os.fsync(descriptor)
+                system.sync(descriptor)
             finally:
                 os.close(descriptor)
         sync_directory(Path(place))
@@ -112,7 +113,7 @@ def sync_directory(path: Path) -> None:
     """Make the file names in `path` durable."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        os.fsync(descriptor)
+        system.sync(descriptor)
     finally:
         os.close(descriptor)
 

@@ -31,6 +31,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 from zlib import crc32
 
+from ciphermq import system
 from ciphermq.errors import TableInUse, TableRefused, UsageError
 
 _MAGIC: Final = b"CMQTABL1"
@@ -112,7 +113,7 @@ class MappedFile:
         fd = os.open(new, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
         try:
             fcntl.flock(fd, fcntl.LOCK_EX)
-            os.posix_fallocate(fd, 0, shape.file_size)
+            system.allocate(fd, shape.file_size)
             fixed = _FIXED.pack(_MAGIC, _ORDER, *shape)
             os.pwrite(fd, fixed + _U32.pack(crc32(fixed)), 0)
             made = cls(fd, path, shape, write=True)
@@ -174,7 +175,7 @@ class MappedFile:
         self.map[_NOTE:HEADER] = (_U32.pack(len(note)) + note).ljust(HEADER - _NOTE, b"\0")
         self.map[HEADER - CRC : HEADER] = _U32.pack(self._header_crc())
         # In any order: only a file that has all of it fits its checksums.
-        os.fdatasync(self._fd)
+        system.sync_data(self._fd)
 
     def last_checkpoint(self) -> bytes:
         """Return the note of the last checkpoint; raise `TableRefused` if the file is not as that

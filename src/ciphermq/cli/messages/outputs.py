@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import msgspec
 
-from ciphermq import limits
+from ciphermq import limits, system
 from ciphermq.cli.common.output import moment, printable
 from ciphermq.errors import AlreadyDone, StoreError, UsageError
 from ciphermq.keystore import disk
@@ -198,7 +198,7 @@ class KeptFile:
 def sync_file(path: Path) -> None:
     """Wait until a file is on the disk."""
     with path.open("rb") as file:
-        os.fsync(file.fileno())
+        system.sync(file.fileno())
 
 
 class _LockedFile:
@@ -230,7 +230,7 @@ class _LockedFile:
                 written = os.pwrite(self._fd, view, at)
                 at += written
                 view = view[written:]
-            os.fdatasync(self._fd)
+            system.sync_data(self._fd)
         except OSError as error:
             raise StoreError(f"{self._path} can't be written: {error.strerror}") from error
 
@@ -244,7 +244,7 @@ class _LockedFile:
                     while view:
                         written = os.pwrite(self._fd, view, at)
                         at, view = at + written, view[written:]
-            os.fdatasync(self._fd)
+            system.sync_data(self._fd)
         except OSError as error:
             raise StoreError(f"{self._path} can't be written: {error.strerror}") from error
         return at - begin

@@ -22,6 +22,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Final, NamedTuple, Self
 
+from ciphermq import system
 from ciphermq.errors import StoreError
 from ciphermq.keystore import disk
 from ciphermq.v1.message import internal_id, is_message_id
@@ -129,7 +130,7 @@ class ReceivedFile:
         view = memoryview(data)
         while view:
             view = view[os.write(self._file, view) :]
-        os.fsync(self._file)
+        system.sync(self._file)
 
     def _cut(self, size: int) -> None:
         """Remove the partial data of a failed write, so that no line begins in the middle of
@@ -160,7 +161,7 @@ class ReceivedFile:
         self._remember(ids, end)
         if end < about.st_size:
             os.ftruncate(self._file, end)
-            os.fsync(self._file)
+            system.sync(self._file)
         return end
 
     def _remember(self, message_ids: Iterable[str], read: int) -> None:

@@ -1,0 +1,55 @@
+"""File operations that Linux and macOS spell differently. Each raises `OSError`."""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+from typing import Final
+
+_ZEROS: Final = 1 << 20
+"""Bytes written at a time where space can only be allocated by writing it."""
+
+_FULL_SYNC: Final[int | None] = getattr(fcntl, "F_FULLFSYNC", None)
+"""macOS's `fsync` leaves the bytes in the drive's cache, where a power failure loses them."""
+
+_UNSUPPORTED: Final = frozenset({errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOTTY})
+
+
+def sync(descriptor: int) -> None:
+    """Return when a file or a directory is on the device, with all its metadata."""
+    if _FULL_SYNC is not None:
+        try:
+            fcntl.fcntl(descriptor, _FULL_SYNC)
+        except OSError as error:
+            # Network file systems lack the call. Any other error means that bytes may be lost,
+            # and a second sync could hide that.
+            if error.errno not in _UNSUPPORTED:
+                raise
+        else:
+            return
+    os.fsync(descriptor)
+
+
+def sync_data(descriptor: int) -> None:
+    """Return when a file's bytes and size are on the device. Its times may not be."""
+    if _FULL_SYNC is None and hasattr(os, "fdatasync"):
+        os.fdatasync(descriptor)
+    else:
+        sync(descriptor)
+
+
+def allocate(descriptor: int, size: int) -> None:
+    """Extend a file to `size` bytes that have their space on the device."""
+    if hasattr(os, "posix_fallocate"):
+        os.posix_fallocate(descriptor, 0, size)
+        return
+    at = os.fstat(descriptor).st_size
+    while at < size:
+        at += os.pwrite(descriptor, bytes(min(_ZEROS, size - at)), at)
+
+
+def drop_cache(descriptor: int, size: int) -> None:
+    """Let the system free its copy of a file's first `size` bytes, where it can be told to."""
+    if hasattr(os, "posix_fadvise"):
+        os.posix_fadvise(descriptor, 0, size, os.POSIX_FADV_DONTNEED)
