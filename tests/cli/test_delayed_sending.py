@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import time
 from datetime import datetime, timedelta
 from pathlib import Path
@@ -12,23 +11,7 @@ from live import deployment  # noqa: F401
 
 from ciphermq.cli.demo.processes import CommandProcess, free_port
 from ciphermq.cli.main import run
-from ciphermq.cli.messages.send import parse_delay, parse_moment
-from ciphermq.errors import UsageError
 from support.deployment import Deployment
-
-
-def test_times_of_options() -> None:
-    assert [parse_delay(text) for text in ("90", "1.5s", "5m", "2h", "1d", None)] == [
-        *(90, 1.5, 300, 7200, 86_400),
-        None,
-    ]
-    assert parse_moment("2027-01-01T08:00") == datetime(2027, 1, 1, 8)  # noqa: DTZ001
-    assert parse_moment("2027-01-01T08:00Z") != parse_moment("2027-01-01T08:00+01:00")
-    for text in ("-5", "5 min", "", "inf", "m"):
-        with pytest.raises(UsageError, match=re.escape(f"--delay {text!r}: a number of seconds")):
-            parse_delay(text)
-    with pytest.raises(UsageError, match="--at 'tomorrow': a date and a time"):
-        parse_moment("tomorrow")
 
 
 def test_a_killed_broker_delivers_it_in_time(

@@ -11,6 +11,7 @@ import typer
 from ciphermq import limits
 from ciphermq.cli.common.connecting import ConnectionOptions, connected, load_identity, with_access
 from ciphermq.cli.common.options import JsonOption, run
+from ciphermq.cli.common.values import DurationParser
 from ciphermq.cli.messages.send import parse_headers
 from ciphermq.errors import UsageError
 
@@ -41,7 +42,11 @@ def request(
     wait: Annotated[
         float,
         typer.Option(
-            "--wait", "-w", min=0.001, metavar="SECONDS", help="Longest wait for the reply."
+            "--wait",
+            "-w",
+            parser=DurationParser(min=0.001, forever=True),
+            metavar="DURATION",
+            help="Longest wait for the reply.",
         ),
     ] = limits.REPLY_TIMEOUT,
     header: Annotated[

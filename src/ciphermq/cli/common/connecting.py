@@ -28,6 +28,7 @@ from ciphermq.cli.common.options import (
 )
 from ciphermq.cli.common.output import printable
 from ciphermq.cli.common.tokens import PinFileOption
+from ciphermq.cli.common.values import DurationParser
 from ciphermq.clock import now_ms
 from ciphermq.errors import CipherMQError
 
@@ -42,15 +43,18 @@ _DEFAULT_TIMEOUT: Final = 30.0
 TimeoutOption = Annotated[
     float,
     typer.Option(
-        "--timeout", min=0.1, metavar="SECONDS", help="Longest wait for the broker's answer."
+        "--timeout",
+        parser=DurationParser(min=0.1, forever=True),
+        metavar="DURATION",
+        help="Longest wait for the broker's answer.",
     ),
 ]
 BrokerWaitOption = Annotated[
     float | None,
     typer.Option(
         "--wait-for-broker",
-        min=0,
-        metavar="SECONDS",
+        parser=DurationParser(min=0, forever=True),
+        metavar="DURATION",
         help="Longest wait for a broker that can't be reached; 0: none.",
         show_default=False,
     ),

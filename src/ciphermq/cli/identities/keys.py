@@ -20,6 +20,7 @@ from ciphermq.cli.common.output import (
     print_table,
     report,
 )
+from ciphermq.cli.common.values import DurationParser
 from ciphermq.clock import now_ms
 from ciphermq.errors import (
     CertificateKeyChanged,
@@ -303,10 +304,10 @@ def export(
 def prune(
     access: ConnectionOptions,
     older_than: Annotated[
-        int,
+        float,
         typer.Option(
             "--older-than",
-            min=0,
+            parser=DurationParser(unit="d"),
             metavar="DAYS",
             help="Only keys that were replaced this long ago.",
             show_default=False,
@@ -323,7 +324,7 @@ def prune(
     identity = load_identity(access)
     # Without them this identity could not change its groups any more.
     keep = identity.groups.own_keys()
-    gone = identity.keys.prune(now_ms() - older_than * DAY * 1000, keep)
+    gone = identity.keys.prune(now_ms() - round(older_than * DAY * 1000), keep)
     said = f"Deleted {counted(len(gone), 'former sealing key')}."
     report(said, {"deleted": [key_id.hex() for key_id in gone]}, as_json=as_json)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import sys
 import time
 from contextlib import ExitStack
@@ -14,6 +13,7 @@ import typer
 
 from ciphermq.cli.common.connecting import BrokerWaitOption, ConnectionOptions, with_access
 from ciphermq.cli.common.options import JsonOption
+from ciphermq.cli.common.values import DurationParser, TimeParser
 from ciphermq.errors import UsageError
 
 if TYPE_CHECKING:
@@ -70,22 +70,24 @@ def send(
     ttl: Annotated[
         float | None,
         typer.Option(
-            min=0.001,
-            metavar="SECONDS",
+            parser=DurationParser(min=0.001, forever=True),
+            metavar="DURATION",
             help="How long to try to deliver it.  [default: for ever]",
         ),
     ] = None,
     delay: Annotated[
-        str | None,
+        float | None,
         typer.Option(
-            metavar="TIME",
-            help="Have the broker deliver it so much later: seconds, or 5m, 2h, 1d.",
+            parser=DurationParser(),
+            metavar="DURATION",
+            help="Have the broker deliver it so much later: 90 (seconds), 5m, 1h30m, 2d.",
             show_default=False,
         ),
     ] = None,
     at: Annotated[
-        str | None,
+        datetime | None,
         typer.Option(
+            parser=TimeParser(),
             metavar="TIME",
             help="Have the broker deliver it then: 2027-01-01T08:00 is local time, with Z it is "
             "UTC.",
@@ -102,7 +104,11 @@ def send(
     ] = None,
     confirm_timeout: Annotated[
         float,
-        typer.Option(min=0.1, metavar="SECONDS", help="Longest wait for a confirmation."),
+        typer.Option(
+            parser=DurationParser(min=0.1, forever=True),
+            metavar="DURATION",
+            help="Longest wait for a confirmation.",
+        ),
     ] = _CONFIRM_TIMEOUT,
     wait_for_broker: BrokerWaitOption = None,
     as_json: JsonOption = False,
@@ -128,8 +134,8 @@ def send(
         headers=parse_headers(header or []),
         content_type=content_type,
         ttl=ttl,
-        delay=parse_delay(delay),
-        at=parse_moment(at),
+        delay=delay,
+        at=at,
         outbox=outbox,
         patience=confirm_timeout,
         broker_wait=confirm_timeout if wait_for_broker is None else wait_for_broker,
@@ -189,8 +195,6 @@ def _show(run: SendRun | V1SendRun, seconds: float, *, as_json: bool) -> None:
 
 def parse_headers(given: list[str]) -> dict[str, str]:
     """Parse the headers of ``--header NAME=VALUE``; `UsageError` for a wrong one."""
-    from ciphermq.errors import UsageError
-
     headers: dict[str, str] = {}
     for text in given:
         name, equals, value = text.partition("=")
@@ -200,29 +204,3 @@ def parse_headers(given: list[str]) -> dict[str, str]:
             raise UsageError(f"--header {name!r} is there twice: a message has each name once")
         headers[name] = value
     return headers
-
-
-_UNITS: Final = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86_400}
-
-
-def parse_delay(text: str | None) -> float | None:
-    """Parse ``--delay``: seconds, or a number with the unit s, m, h or d."""
-    if text is None:
-        return None
-    found = re.fullmatch(r"(\d+(?:\.\d+)?)([smhd]?)", text.strip(), re.ASCII)
-    if found is None:
-        raise UsageError(f"--delay {text!r}: a number of seconds was expected, or 5m, 2h, 1d")
-    return float(found[1]) * _UNITS[found[2]]
-
-
-def parse_moment(text: str | None) -> datetime | None:
-    """Parse ``--at``: a date and a time, local unless it names a time zone."""
-    if text is None:
-        return None
-    try:
-        return datetime.fromisoformat(text.strip())
-    except ValueError:
-        raise UsageError(
-            f"--at {text!r}: a date and a time were expected, such as 2027-01-01T08:00, or "
-            "2027-01-01T08:00Z for UTC"
-        ) from None

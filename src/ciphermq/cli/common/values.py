@@ -1,0 +1,89 @@
+"""Parsers for options that take a duration, a size or a time: ``typer.Option(parser=…)``.
+
+Typer ignores its own ``min`` and ``max`` when an option has a parser, so the range is given here.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from datetime import datetime
+
+import typer
+
+from ciphermq.errors import UsageError
+from ciphermq.quantities import parse_duration, parse_size, parse_time
+
+
+@dataclass(frozen=True, kw_only=True)
+class DurationParser:
+    """Parses a duration into a number of `unit`, which is also the unit of a bare number."""
+
+    unit: str = "s"
+    min: float = 0
+    max: float = math.inf
+    whole: bool = False
+    """The result is an `int`, and a duration that is no whole number of `unit` is refused."""
+    forever: bool = False
+    """``inf`` and ``forever`` are allowed."""
+
+    __name__ = "duration"  # Typer reads a parser's name
+
+    def __call__(self, typed: str | float) -> float:
+        """Parse what was typed. Typer passes the option's default through here too."""
+        with _as_bad_parameter():
+            value = parse_duration(str(typed), self.unit, forever=self.forever)
+        _check_range(typed, value, self.min, self.max, self.unit)
+        if self.whole and not value.is_integer():
+            raise typer.BadParameter(f"{typed!r} is not a multiple of 1{self.unit}")
+        return int(value) if self.whole else value
+
+
+@dataclass(frozen=True, kw_only=True)
+class SizeParser:
+    """Parses a size into bytes, which are also the unit of a bare number."""
+
+    min: int = 0
+    max: int = 2**63 - 1  # the largest integer that the protocol and the catalog hold
+
+    __name__ = "size"
+
+    def __call__(self, typed: str | int) -> int:
+        """Parse what was typed, or the option's default."""
+        with _as_bad_parameter():
+            value = int(parse_size(str(typed)))
+        _check_range(typed, value, self.min, self.max, "B")
+        return value
+
+
+@dataclass(frozen=True, kw_only=True)
+class TimeParser:
+    """Parses a time into a `datetime` with a time zone."""
+
+    periods: bool = False
+    """``2027`` and ``2027-01`` are allowed, and mean the start of that period."""
+
+    __name__ = "time"
+
+    def __call__(self, typed: str | datetime) -> datetime:
+        """Parse what was typed, or the option's default."""
+        with _as_bad_parameter():
+            return parse_time(str(typed), periods=self.periods)
+
+
+@contextmanager
+def _as_bad_parameter() -> Iterator[None]:
+    """Raise a parser's error as Typer's, which adds the name of the option."""
+    try:
+        yield
+    except UsageError as error:
+        raise typer.BadParameter(str(error)) from None
+
+
+def _check_range(typed: object, value: float, least: float, most: float, unit: str) -> None:
+    if value < least:
+        raise typer.BadParameter(f"{typed!r} is less than the minimum, {least}{unit}")
+    if value > most:
+        raise typer.BadParameter(f"{typed!r} is more than the maximum, {most}{unit}")
