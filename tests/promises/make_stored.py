@@ -12,13 +12,14 @@ from __future__ import annotations
 
 import os
 import signal
-import socket
 import subprocess
 import sys
 import tarfile
 import tempfile
 import time
 from pathlib import Path
+
+from ciphermq.cli.demo.processes import free_port
 
 HERE = Path(__file__).parent
 LINES = 40
@@ -69,9 +70,7 @@ def main(commit: str) -> None:
         old.mkdir()
         source = subprocess.run(["git", "archive", commit, "src"], capture_output=True, check=True)
         subprocess.run(["tar", "-x", "-C", old], input=source.stdout, check=True)
-        with socket.socket() as probe:
-            probe.bind(("127.0.0.1", 0))
-            port = probe.getsockname()[1]
+        port = free_port()
         environment = {
             **os.environ,
             "PYTHONPATH": str(old / "src"),

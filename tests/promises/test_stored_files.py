@@ -10,7 +10,6 @@ import json
 import os
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import tarfile
@@ -18,6 +17,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+
+from ciphermq.cli.demo.processes import free_port
 
 HERE = Path(__file__).parent
 ARCHIVES = sorted(HERE.glob("stored-*.tar.xz"))
@@ -34,9 +35,7 @@ class Deployment:
         with tarfile.open(archive) as tar:
             day = max(member.mtime for member in tar.getmembers())
             tar.extractall(folder, filter="data")
-        with socket.socket() as probe:
-            probe.bind(("127.0.0.1", 0))
-            self.port = probe.getsockname()[1]
+        self.port = free_port()
         self.folder = folder
         self.start = ["faketime", "-f", f"@{_text(day + 60)}", sys.executable, "-m"]
         self.environment = {

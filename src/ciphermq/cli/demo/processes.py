@@ -9,10 +9,9 @@ kernel, even after SIGKILL.
 from __future__ import annotations
 
 import asyncio
+import atexit
 import os
 import re
-import secrets
-import socket
 import subprocess
 import sys
 import time
@@ -25,6 +24,7 @@ import ciphermq
 from ciphermq.cli.common import deployment
 from ciphermq.cli.common.deployment import ADMINISTRATOR
 from ciphermq.cli.common.options import HOME_VARIABLE
+from ciphermq.cli.demo.ports import PortPool
 from ciphermq.client.connecting import ConnectContext
 from ciphermq.client.identity import enrol
 from ciphermq.clock import now_ms
@@ -297,25 +297,10 @@ def descendants(pid: int) -> list[int]:
     return found
 
 
-_given: Final[set[int]] = set()
+_PORTS: Final = PortPool()
+atexit.register(_PORTS.close)
 
 
 def free_port() -> int:
-    """Find a free loopback port that the kernel gives to no other socket by itself, another one at
-    each call.
-
-    It is below the range for outgoing connections (32768 and up on Linux). Otherwise a client that
-    tries to reconnect while the broker is down could be given the broker's port.
-    """
-    while True:
-        port = 20_000 + secrets.randbelow(12_000)
-        if port in _given:
-            continue
-        with socket.socket() as probe:
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            try:
-                probe.bind(("127.0.0.1", port))
-            except OSError:
-                continue
-            _given.add(port)
-            return port
+    """Return a loopback port that stays free until this process ends, another one at each call."""
+    return _PORTS.take()

@@ -1,0 +1,107 @@
+"""Loopback ports for servers that bind them later, or again after a kill.
+
+A port that is free now can be taken before its server binds it, in two ways:
+
+- The kernel gives it to an outgoing connection, or to a socket that binds port 0. So ports come
+  from outside the ephemeral range.
+- Another demo, benchmark or test process finds it free too. So a process reserves a block of ports
+  before it hands one out, by keeping the block's first port bound. The kernel releases that port
+  however the process ends, and no file is left behind.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import secrets
+import socket
+import threading
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+from ciphermq.errors import Unfinished
+
+# A block costs one file descriptor. Every process must use the same size, or their blocks would
+# overlap.
+BLOCK_SIZE: Final = 32
+
+# Most well-known services listen below this port, and may start at any time.
+_LOWEST_PORT: Final = 10_240
+
+
+def ephemeral_range() -> tuple[int, int]:
+    """The first and the last port that the kernel chooses by itself."""
+    try:
+        first, last = Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split()
+    except OSError:
+        return 32_768, 65_535  # covers the defaults of Linux, macOS and the BSDs
+    return int(first), int(last)
+
+
+def usable_blocks(first_ephemeral: int, last_ephemeral: int) -> list[int]:
+    """The first port of each block outside the ephemeral range, or of all if it leaves none."""
+    blocks = range(_LOWEST_PORT, 2**16, BLOCK_SIZE)
+    outside = [
+        first for first in blocks if first + BLOCK_SIZE <= first_ephemeral or first > last_ephemeral
+    ]
+    return outside or list(blocks)
+
+
+class PortPool:
+    """Hands out ports that no other pool on this machine hands out while this process lives."""
+
+    def __init__(self, blocks: Sequence[int] | None = None) -> None:
+        """`blocks`: the first port of each block to choose from; by default, all usable ones."""
+        self._blocks = blocks
+        self._reservations: list[socket.socket] = []
+        self._ports: list[int] = []
+        self._lock = threading.Lock()
+        # A forked child would otherwise hand out the same ports as its parent.
+        os.register_at_fork(after_in_child=self._ports.clear)
+
+    def take(self) -> int:
+        """Return an unused port, another one at each call; `Unfinished` if none is left."""
+        with self._lock:
+            while True:
+                if not self._ports:
+                    self._reserve_block()
+                port = self._ports.pop()
+                if _is_unused(port):
+                    return port
+
+    def close(self) -> None:
+        """Release every block."""
+        with self._lock:
+            self._ports.clear()
+            while self._reservations:
+                self._reservations.pop().close()
+
+    def _reserve_block(self) -> None:
+        blocks = self._blocks or usable_blocks(*ephemeral_range())
+        # In random order, so that clients left over from an ended process seldom meet a new server.
+        for first in secrets.SystemRandom().sample(blocks, len(blocks)):
+            reservation = socket.socket()
+            if _bind(reservation, ("127.0.0.1", first)):
+                self._reservations.append(reservation)
+                self._ports.extend(range(first + 1, first + BLOCK_SIZE))
+                return
+            reservation.close()
+        raise Unfinished("no free port is left: running demos and tests have reserved all of them")
+
+
+def _is_unused(port: int) -> bool:
+    # The wildcard address without SO_REUSEADDR conflicts with every socket on the port, also with
+    # one that is bound but not yet listening. The probe itself never listens.
+    with socket.socket() as probe:
+        return _bind(probe, ("", port))
+
+
+def _bind(sock: socket.socket, address: tuple[str, int]) -> bool:
+    try:
+        sock.bind(address)
+    except OSError as error:
+        if error.errno != errno.EADDRINUSE:
+            raise
+        return False
+    return True
