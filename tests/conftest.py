@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import os
 import random
+import signal
 from collections.abc import Iterator
 
 import pytest
@@ -17,9 +18,10 @@ from hypothesis.internal.conjecture import providers
 
 from ciphermq.cli.demo.processes import free_port as find_free_port
 from support.certificates import certificates, certificates_template
+from support.released import each_release, latest_release
 from support.shuffle import shuffled
 
-__all__ = ["certificates", "certificates_template"]
+__all__ = ["certificates", "certificates_template", "each_release", "latest_release"]
 
 # The suite must give one answer for one tree, on a busy machine as on an idle one: the same
 # examples every time, and no verdict from a clock.
@@ -48,6 +50,16 @@ if settings().derandomize and hasattr(providers, "_get_local_constants"):
 # Nor may it depend on what is set for somebody's own deployment.
 for name in [each for each in os.environ if each.startswith("CIPHERMQ_")]:
     del os.environ[name]
+
+# Nor on how it was started. `nohup` and a script's `&` ignore these signals, and every process that
+# a test starts would inherit that. A handler is not inherited.
+for number, handler in {
+    signal.SIGINT: signal.default_int_handler,
+    signal.SIGHUP: lambda *_: None,
+    signal.SIGQUIT: lambda *_: None,
+}.items():
+    if signal.getsignal(number) is signal.SIG_IGN:
+        signal.signal(number, handler)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

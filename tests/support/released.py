@@ -1,7 +1,15 @@
-"""The code of a released commit, to be run beside today's on the packages installed here."""
+"""The code of the released commits, to be run beside today's on the packages installed here.
+
+Each fixture gives a `src` folder for PYTHONPATH::
+
+    subprocess.run([sys.executable, "-m", "ciphermq", ...], env=environment(latest_release))
+
+Without the repository's history there is no such code, and the test is skipped.
+"""
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
 from pathlib import Path
@@ -9,21 +17,48 @@ from pathlib import Path
 import pytest
 
 RELEASED = "4deef4c"
+LATEST_RELEASE = "79108110"
 TODAY = Path(__file__).resolve().parents[2] / "src"
+
+
+def source_of(commit: str, factory: pytest.TempPathFactory) -> Path:
+    """The `src` of a commit, unpacked once for each test process."""
+    source = factory.getbasetemp() / f"released-{commit}" / "src"
+    if source.exists():
+        return source
+    archive = subprocess.run(
+        ["git", "archive", commit, "src"], cwd=TODAY.parent, capture_output=True, check=False
+    )
+    if archive.returncode:
+        pytest.skip(f"commit {commit} is not in this copy of the repository")
+    source.parent.mkdir(exist_ok=True)
+    subprocess.run(["tar", "-x", "-C", source.parent], input=archive.stdout, check=True)
+    if commit == RELEASED:
+        # It logs through structlog, which is not installed; the next release does without.
+        logger = source_of(LATEST_RELEASE, factory) / "ciphermq/telemetry"
+        for module in ("logger.py", "record.py"):
+            shutil.copy(logger / module, source / "ciphermq/telemetry")
+    return source
+
+
+def environment(source: Path) -> dict[str, str]:
+    """The environment in which this interpreter imports `ciphermq` from `source`."""
+    return {**os.environ, "PYTHONPATH": str(source)}
 
 
 @pytest.fixture(scope="session")
 def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The released commit's `src`, for PYTHONPATH. Without the repository's history there is none
-    to be had, and the test is skipped."""
-    archive = subprocess.run(
-        ["git", "archive", RELEASED, "src"], cwd=TODAY.parent, capture_output=True, check=False
-    )
-    if archive.returncode:
-        pytest.skip(f"commit {RELEASED} is not in this copy of the repository")
-    directory = tmp_path_factory.mktemp("released")
-    subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
-    # It logs through structlog, which nothing needs any more and which is not installed.
-    for module in ("logger.py", "record.py"):
-        shutil.copy(TODAY / "ciphermq/telemetry" / module, directory / "src/ciphermq/telemetry")
-    return directory / "src"
+    """The first release."""
+    return source_of(RELEASED, tmp_path_factory)
+
+
+@pytest.fixture(scope="session")
+def latest_release(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The latest release."""
+    return source_of(LATEST_RELEASE, tmp_path_factory)
+
+
+@pytest.fixture(scope="session", params=[RELEASED, LATEST_RELEASE])
+def each_release(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Runs the test once for each release."""
+    return source_of(request.param, tmp_path_factory)
