@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Final, TypeVar
 import typer
 
 from ciphermq.cli.common.options import JsonOption, run
+from ciphermq.cli.common.values import DurationParser
 from ciphermq.errors import Unfinished, UsageError
 
 if TYPE_CHECKING:
@@ -103,8 +104,8 @@ def receiver(
         typer.Option(
             "--wait",
             "--idle-timeout",
-            min=0.001,
-            metavar="SECONDS",
+            parser=DurationParser(min=0.001, forever=True),
+            metavar="DURATION",
             help="Stop when no new message has come for this long.",
         ),
     ] = None,
