@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import base64
 import binascii
-import ipaddress
 from pathlib import Path
 from typing import Final, Literal
 
@@ -17,9 +16,9 @@ from pydantic import Field, SecretStr, field_validator
 
 from ciphermq.errors import ConfigError
 from ciphermq.settings.section import Section, none_when_empty, secret_of
+from ciphermq.settings.values import is_loopback
 
 _KEY_SIZE: Final = 32
-_LOCAL_NAMES: Final = frozenset({"localhost", "localhost.localdomain"})
 
 
 class DatabaseSection(Section):
@@ -69,12 +68,7 @@ class DatabaseSection(Section):
     @property
     def local(self) -> bool:
         """Whether the database is on this machine, so that nothing passes over a network."""
-        if self.host.startswith("/") or self.host.lower() in _LOCAL_NAMES:
-            return True
-        try:
-            return ipaddress.ip_address(self.host).is_loopback
-        except ValueError:
-            return False
+        return self.host.startswith("/") or is_loopback(self.host)
 
     def secret(self) -> str | None:
         """The password, from the setting or its file; `ConfigError` when the file can't be read."""

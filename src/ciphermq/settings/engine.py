@@ -17,7 +17,7 @@ from pydantic_settings import NoDecode
 
 from ciphermq.errors import ConfigError
 from ciphermq.settings.section import Section, none_when_empty, secret_of
-from ciphermq.settings.values import Address, parse_address, parse_names
+from ciphermq.settings.values import Address, SecondsValue, parse_address, parse_names
 
 _AMQP_PORT: Final = 5672
 
@@ -62,7 +62,7 @@ class EngineSection(Section):
         default=None,
         description="the authority of the nodes' certificates, a PEM file; \"\": the system's",
     )
-    confirm_seconds: float = Field(
+    confirm_seconds: SecondsValue = Field(
         default=30.0,
         ge=1,
         le=600,

@@ -51,12 +51,13 @@ def load_server_settings(path: Path, *, secrets: bool = True) -> ServerSettings:
     Without `secrets`, files with secrets may be missing, since a restore creates them."""
     path = path.absolute()
     text = _read(path)
-    values = _parse(path, text)
+    values = _with_lower_case_sections(_parse(path, text), path, text)
     left_out: tuple[str, ...] = ()
     v1.put_into_sections(values)
     if v1.is_v1_config(values):
         left_out = v1.set_aside(values)
         v1.imply(values)
+    _check_sections(values, path, text)
     _check_environment(os.environ)
     _resolve_paths(values, path.parent)
     try:
@@ -155,6 +156,41 @@ def _parse(path: Path, text: str) -> dict[str, Any]:
         raise ConfigError(f"{path}: not TOML: {error}{textfile.toml_slip(text, error)}") from None
 
 
+def _with_lower_case_sections(values: dict[str, Any], path: Path, text: str) -> dict[str, Any]:
+    """Read ``[HTTP]`` as ``[http]``. pydantic-settings would accept it and drop its keys."""
+    known = sections()
+    found: dict[str, Any] = {}
+    for written, keys in values.items():
+        name = written.lower() if written.lower() in known else written
+        earlier = found.setdefault(name, keys)
+        if earlier is keys:
+            continue
+        if not (isinstance(earlier, dict) and isinstance(keys, dict)) or earlier.keys() & keys:
+            raise ConfigError(
+                f"{_where([written], path, text)}: [{name}] is there already, in another case; put "
+                "each key into the first one, once"
+            )
+        earlier.update(keys)
+    return found
+
+
+def _check_sections(values: dict[str, Any], path: Path, text: str) -> None:
+    """Refuse names such as ``_env_file``, which pydantic-settings would take as its own options."""
+    for name in values:
+        if name.startswith("_"):
+            raise ConfigError(f"{_where([name], path, text)}: {_no_section(name)}")
+
+
+def _no_section(name: str) -> str:
+    return f"there is no section [{name}]{_homes(name) or _suggestion(name, sections())}"
+
+
+def _homes(key: str) -> str:
+    """``; it is a key of […]`` if other sections have `key`, else nothing."""
+    found = [f"[{name}]" for name, section in sections().items() if key in section.model_fields]
+    return f"; {key!r} is a key of {' and '.join(found)}" if found else ""
+
+
 def _is_path(field: FieldInfo) -> bool:
     return field.annotation in (Path, Path | None)
 
@@ -239,7 +275,7 @@ def _describe(fault: ErrorDetails, path: Path, text: str) -> str:
     where = _where(location[:2], path, text)
     known = sections()
     if location[0] not in known:
-        return f"{where}: there is no section [{location[0]}]{_suggestion(location[0], known)}"
+        return f"{where}: {_no_section(location[0])}"
     section = known[location[0]]
     if len(location) == 1 and fault["type"] == "value_error":
         return f"{where}: [{location[0]}]: {_reason(fault)}"
@@ -247,7 +283,7 @@ def _describe(fault: ErrorDetails, path: Path, text: str) -> str:
         shown = "(not shown)" if location[0] in _SECRET_SECTIONS else _shown(key, fault)
         return f"{where}: [{location[0]}] must be a section with keys, not {shown}"
     if location[1] not in section.model_fields:
-        hint = _suggestion(location[1], section.model_fields)
+        hint = _homes(location[1]) + _suggestion(location[1], section.model_fields)
         return f"{where}: [{location[0]}] has no key {location[1]!r}{hint}"
     if len(location) > 2 and issubclass(kind := _entry_kind(section, location[1]), Section):
         return _describe_entry(fault, kind, path, text)
@@ -319,19 +355,19 @@ def find_line(text: str, location: list[str]) -> int | None:
     for number, line in enumerate(text.splitlines(), 1):
         if header := _HEADER.match(line):
             section = header["name"]
-            if section == wanted:
+            if section.lower() == wanted.lower():
                 return number
         elif key := _KEY.match(line):
             name = f"{section}.{key['name']}" if section else key["name"]
             # A key in `server = { address = … }` is on the section's own line.
-            if name == wanted or (not section and name == location[0]):
+            if name.lower() == wanted.lower() or (not section and name == location[0]):
                 return number
     return None
 
 
 def _shown(key: str, fault: ErrorDetails) -> str:
     """The value as it is written in the configuration, but never one that may be a secret."""
-    if _SECRET.search(key):
+    if _SECRET.search(key) or re.search(r"://[^/]*@", str(fault["input"])):
         return "(not shown)"
     value = fault["input"]
     shown = f'"{value}"' if isinstance(value, str) else str(value)
@@ -346,7 +382,7 @@ def _reason(fault: ErrorDetails) -> str:
 
 def _suggestion(name: str, known: Mapping[str, object]) -> str:
     """``; did you mean …?``, or a list of all names."""
-    close = difflib.get_close_matches(name, known, n=1)
+    close = difflib.get_close_matches(name.lower(), known, n=1)
     if close:
         return f"; did you mean {close[0]!r}?"
     return f"; there are: {', '.join(known)}"
@@ -373,6 +409,7 @@ _HEAD: Final = """\
 # CipherMQ server. Relative paths are relative to this file; ~ and $NAME are replaced in them.
 # Any value can be overridden by the environment: CIPHERMQ_SECTION__KEY, such as
 # CIPHERMQ_SERVER__ADDRESS. Commented keys show their defaults; commented sections are absent.
+# A duration or size is a number in the unit of its key, or text such as "90s", "12h" or "2GiB".
 """
 
 

@@ -21,9 +21,12 @@ from ciphermq.settings.values import (
     DEFAULT_HTTP_PORT,
     Address,
     AddressValue,
+    DaysValue,
+    HostNames,
     HttpAddress,
-    Names,
+    MebibytesValue,
     OptionalAddress,
+    SecondsValue,
     parse_level,
 )
 from ciphermq.v1.settings import V1Section
@@ -69,7 +72,7 @@ class ServerSection(Section):
         le=1_000_000,
         description="connections of one client, 1 to 1000000",
     )
-    drain_seconds: float = Field(
+    drain_seconds: SecondsValue = Field(
         default=10.0,
         ge=0,
         le=3600,
@@ -103,7 +106,7 @@ class TlsSection(Section):
         "client can be revoked, and no batch of cmq/2 be verified",
     )
 
-    reload_seconds: float = Field(
+    reload_seconds: SecondsValue = Field(
         default=limits.TRUST_POLL,
         ge=0,
         le=3600,
@@ -137,13 +140,13 @@ class StorageSection(Section):
         'optionally wrapped by `ciphermq hsm wrap`; "": derived from '
         "encryption.aes_key",
     )
-    reserve_mb: float = Field(
+    reserve_mb: MebibytesValue = Field(
         default=limits.JOURNAL_RESERVE / limits.MIB,
         ge=0,
         le=1024 * 1024,
         description="MiB of disk for acknowledgements when the disk is full, 0 to 1048576",
     )
-    metadata_days: float = Field(
+    metadata_days: DaysValue = Field(
         default=30.0,
         ge=0,
         le=3650,
@@ -193,7 +196,7 @@ class LoggingSection(Section):
         default="never",
         description="never, hourly or daily (UTC): when to start a new file, besides by size",
     )
-    max_size_mb: float = Field(
+    max_size_mb: MebibytesValue = Field(
         default=64.0,
         gt=0,
         le=10_240,
@@ -224,13 +227,13 @@ class AuditSection(Section):
         description="true or false: record connections, refusals, changes and administrators' "
         "commands",
     )
-    keep_days: float = Field(
+    keep_days: DaysValue = Field(
         default=limits.AUDIT_DAYS,
         gt=0,
         le=36_500,
         description="days after which entries are removed, above 0 to 36500",
     )
-    max_size_mb: float = Field(
+    max_size_mb: MebibytesValue = Field(
         default=limits.AUDIT_BYTES / limits.MIB,
         ge=32,
         le=1024 * 1024,
@@ -251,7 +254,7 @@ class LimitsSection(Section):
         le=4096,
         description="batches a connection may have unconfirmed, 1 to 4096",
     )
-    max_payload_mb: float = Field(
+    max_payload_mb: MebibytesValue = Field(
         default=limits.MAX_PAYLOAD / limits.MIB,
         gt=0,
         le=limits.MAX_PAYLOAD / limits.MIB,
@@ -272,7 +275,7 @@ class HttpSection(Section):
         description="true or false: metrics name queues, and every user of this machine may read "
         "the page, which names clients too; with false it takes a login",
     )
-    hosts: Names = Field(
+    hosts: HostNames = Field(
         default=(),
         description="a list of names that browsers may ask by, besides localhost, this machine's "
         'own and addresses, such as ["queue.example.org"]; other names may be a hostile site\'s',
@@ -282,7 +285,7 @@ class HttpSection(Section):
 class DeliverySection(Section):
     """``[delivery]``: how long repeated batches are recognised and unfinished payloads kept."""
 
-    dedup_window_seconds: float = Field(
+    dedup_window_seconds: SecondsValue = Field(
         default=limits.DEDUP_WINDOW,
         gt=0,
         le=limits.DAY,
@@ -294,7 +297,7 @@ class DeliverySection(Section):
         le=100_000_000,
         description="batches remembered in that window, 1 to 100000000",
     )
-    unfinished_payload_days: float = Field(
+    unfinished_payload_days: DaysValue = Field(
         default=limits.PAYLOAD_IDLE / limits.DAY,
         gt=0,
         le=365,

@@ -29,6 +29,7 @@ from pydantic_core import ErrorDetails
 from ciphermq import limits, textfile
 from ciphermq.errors import ConfigError
 from ciphermq.settings.server import LoggingSection
+from ciphermq.settings.values import MillisecondsValue, SecondsValue
 
 FileT = TypeVar("FileT", bound="ClientFile")
 
@@ -137,10 +138,14 @@ class SenderPart(_Part):
     num_messages: int = Field(default=100, ge=0, description="messages, from 0")
     max_inflight: int = Field(default=20, ge=1, description="messages, from 1")
     max_retries: int = Field(default=3, ge=1, description="tries, from 1")
-    ack_timeout_secs: float = Field(default=30.0, gt=0, description="seconds, above 0")
-    tcp_connect_timeout_secs: float = Field(default=120.0, gt=0, description="seconds, above 0")
+    ack_timeout_secs: SecondsValue = Field(default=30.0, gt=0, description="seconds, above 0")
+    tcp_connect_timeout_secs: SecondsValue = Field(
+        default=120.0, gt=0, description="seconds, above 0"
+    )
     batch_size: int = Field(default=10, ge=1, description="messages, from 1")
-    batch_delay_ms: float = Field(default=10.0, ge=0, description="milliseconds, from 0")
+    batch_delay_ms: MillisecondsValue = Field(
+        default=10.0, ge=0, description="milliseconds, from 0"
+    )
     message: MessagePart = Field(default_factory=MessagePart, description="a section")
 
 

@@ -2,24 +2,37 @@
 
 from __future__ import annotations
 
+import os
+from typing import Annotated
+
 import typer
 
 from ciphermq.cli.broker.server import ConfigOption
 from ciphermq.cli.common.options import HomeOption, JsonOption, home_directory
-from ciphermq.cli.common.output import print_json
+from ciphermq.cli.common.output import print_json, printable
+from ciphermq.errors import ConfigError
 
 
 def check(
-    config: ConfigOption = None, home: HomeOption = None, as_json: JsonOption = False
+    config: ConfigOption = None,
+    home: HomeOption = None,
+    strict: Annotated[
+        bool, typer.Option("--strict", help="End with status 2 if there is a warning.")
+    ] = False,
+    as_json: JsonOption = False,
 ) -> None:
     """Check whether a server would start with this configuration and this environment.
 
-    Reads the files that it names too, but connects to nothing and opens no journal.
+    Reads the files that it names too, but connects to nothing and opens no journal. Warns of
+    settings that can have no effect, and if RabbitMQ or PostgreSQL is reached over a network
+    without verified TLS.
     """
     from ciphermq.cli.broker.serve import check_dates, cluster_options
     from ciphermq.net.address import ZMQ_SCHEME
     from ciphermq.server.catalog.configured import configured_catalog
     from ciphermq.settings import check_files, load_server_settings
+    from ciphermq.settings.connections import postgresql_warnings, rabbitmq_warnings
+    from ciphermq.settings.ineffective import ineffective_settings
 
     path = config if config is not None else home_directory(home) / "server" / "config.toml"
     settings = load_server_settings(path)
@@ -28,12 +41,28 @@ def check(
     if settings.engine.kind == "rabbitmq":
         cluster_options(settings.engine)
     catalog = configured_catalog(settings, make_key=False).stats()["kind"]
+    warnings = [
+        *rabbitmq_warnings(settings),
+        *postgresql_warnings(settings, os.environ),
+        *ineffective_settings(settings, os.environ),
+    ]
+    if strict and (faults := [*warnings, *settings.left_out]):
+        raise ConfigError(f"{path}: {'. '.join(faults)}")
     zmq = settings.server.zmq_address
     over_zmq = f"{ZMQ_SCHEME}://{zmq}" if zmq is not None else None
     if as_json:
-        facts = {"address": str(settings.server.address), "zmq_address": over_zmq}
-        print_json({"good": True, "config": str(path), **facts, "one_x": settings.one_x.enabled})
+        found = {
+            "good": True,
+            "config": str(path),
+            "address": str(settings.server.address),
+            "zmq_address": over_zmq,
+            "one_x": settings.one_x.enabled,
+        }
+        warnings += settings.left_out
+        print_json(found | ({"warnings": warnings} if warnings else {}))
         return
+    for warning in warnings:
+        typer.echo(printable(f"ciphermq: warning: {warning}"), err=True)
     where = " and ".join(filter(None, (str(settings.server.address), over_zmq)))
     queues = ", queues in RabbitMQ" if settings.engine.kind == "rabbitmq" else ""
     typer.echo(f"{path} is good: {where}, catalog in {catalog}{queues}")
