@@ -48,7 +48,7 @@ def test_what_is_backed_up_comes_back(
     assert done["records"] >= 40
     status, again = run_json(capsys, "restore", backup, restored)
     assert status == 0
-    assert again == {**done, "directory": str(restored)}
+    assert again == {**done, "directory": str(restored), "warnings": again["warnings"]}
     before, after = contents(deployment.server_dir), contents(restored)
     assert set(after) == set(before)
     del before["data/catalog.db"], after["data/catalog.db"]
@@ -64,6 +64,31 @@ def test_what_is_backed_up_comes_back(
         return found
 
     assert asyncio.run(keys()) == [b"record of alice", b"record of bob"]
+
+
+def test_a_restore_says_that_it_undoes_revocations_and_access_rules(
+    deployment: Deployment, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    backup, restored = backed_up(deployment, tmp_path / "backup"), tmp_path / "restored"
+    assert capsys.readouterr().err == ""
+    assert run(["restore", str(backup), str(restored)]) == 0
+    crl, rules, groups = capsys.readouterr().err.splitlines()
+    made = json.loads((backup / "MANIFEST.json").read_text())["made"]
+    assert all(made in line for line in (crl, rules, groups))
+    assert str(restored / "crl.pem") in crl
+    assert str(restored / "config.toml") in rules
+    status, done = run_json(capsys, "restore", backup, tmp_path / "again")
+    assert (status, len(done["warnings"])) == (0, 3)
+
+
+def test_a_backup_while_the_first_segment_is_made(tmp_path: Path) -> None:
+    deployment = make_deployment(tmp_path)
+    writer = Writer(deployment.server_dir / "data" / "journal")
+    (deployment.server_dir / "data" / "journal" / "segment-000000000001").touch()
+    backup = backed_up(deployment, tmp_path / "backup")
+    writer.journal.close()
+    assert list(backup.glob("journal/segment-*")) == []
+    assert run(["restore", str(backup), str(tmp_path / "restored")]) == 0
 
 
 def test_a_backup_is_private(deployment: Deployment, tmp_path: Path) -> None:

@@ -14,7 +14,7 @@ from test_journal_roundtrip import Owner
 
 from ciphermq.errors import JournalDamaged, JournalError
 from ciphermq.server.journal import OsFiles, tools
-from ciphermq.server.journal.format import BLOCK_SIZE
+from ciphermq.server.journal.format import BLOCK_SIZE, new_header
 from ciphermq.server.journal.segments import segment_path
 from ciphermq.server.journal.tools import verify
 
@@ -190,3 +190,20 @@ def test_more_segments_than_descriptors_raise_the_limit(tmp_path: Path) -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
         for each in others:
             os.close(each)
+
+
+@pytest.mark.parametrize("size", [0, 40, BLOCK_SIZE, BLOCK_SIZE + 30])
+def test_a_segment_that_is_just_being_made_is_left_out(tmp_path: Path, size: int) -> None:
+    """The broker has created the file, and has written nothing, its header, or part of a group."""
+    owner = Owner(tmp_path / "log")
+    owner.wait(owner.journal.append(1, b"meta", b"x" * 1000))
+    begun = new_header(2, owner.journal.stats().groups + 1).encode() + b"g" * 30
+    segment_path(tmp_path / "log", 2).write_bytes(begun[:size])
+    done = tools.copy(tmp_path / "log", tmp_path / "copy")
+    owner.journal.close()
+    assert (done.segments, done.records) == (1, 2)
+    assert not segment_path(tmp_path / "copy", 2).exists()
+    assert verify(tmp_path / "copy").torn is None
+    copied = Owner(tmp_path / "copy")
+    copied.journal.close()
+    assert copied.report.cut is None

@@ -28,6 +28,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from ciphermq import system
 from ciphermq.errors import StoreError, UsageError
 from ciphermq.keystore import disk
 from ciphermq.server.catalog.copying import check_catalog, copy_catalog
@@ -78,6 +79,8 @@ class Summary(msgspec.Struct, frozen=True):
     elsewhere: str = ""
     """What is not in the backup: the PostgreSQL database with the catalog, and queues in
     RabbitMQ."""
+    warnings: list[str] = msgspec.field(default_factory=list)
+    """What the operator must look at before a restored broker is started."""
 
 
 def back_up(config: Path, target: Path, *, progress: Progress | None = None) -> Summary:
@@ -141,7 +144,35 @@ def restore(backup: Path, target: Path, *, progress: Progress | None = None) -> 
                 progress(done, total)
         summary = _check(places.journal, places.catalog, manifest.files)
         undo.pop_all()
-    return msgspec.structs.replace(summary, directory=str(target), elsewhere=_elsewhere(settings))
+    return msgspec.structs.replace(
+        summary,
+        directory=str(target),
+        elsewhere=_elsewhere(settings),
+        warnings=_rolled_back(target / CONFIG, manifest.made),
+    )
+
+
+def _rolled_back(config: Path, made: str) -> list[str]:
+    """Return what a restore has undone of the decisions about who may do what."""
+    settings = load_server_settings(config, secrets=False)
+    found = []
+    if (crl := settings.tls.crl_path) is not None:
+        found.append(
+            f"the CRL (revocation list) is that of the backup, made {made}: a key that was revoked "
+            "since then is accepted again. Before you start the broker, copy the CA's current "
+            f"crl.pem to {crl}"
+        )
+    found.append(
+        f"the access rules, the administrators and the trusted CAs are those of {made}: a right "
+        "that was withdrawn since then is granted again. Before you start the broker, repeat "
+        f"later changes in {config} and {settings.tls.ca_cert_path}"
+    )
+    if settings.database is None:
+        found.append(
+            f"the key records and groups are those of {made}: have each group's owner check its "
+            "members (`ciphermq groups show`), and remove again whoever was removed since then"
+        )
+    return found
 
 
 class _Places:
@@ -216,7 +247,7 @@ def _read_manifest(backup: Path) -> Manifest:
 def _check(journal: Path, catalog: Path, files: dict[str, File]) -> Summary:
     """Read and check the copied journal and catalog."""
     records, damaged = 0, []
-    if journal.exists():
+    if any(journal.glob("segment-*")):
         found = tools.verify(journal)
         records = found.records
         damaged = [
@@ -240,7 +271,7 @@ def _copy(source: Path, target: Path) -> None:
     with os.fdopen(descriptor, "wb") as copy, source.open("rb") as original:
         shutil.copyfileobj(original, copy)
         copy.flush()
-        os.fsync(copy.fileno())
+        system.sync(copy.fileno())
     disk.sync_directory(target.parent)
 
 

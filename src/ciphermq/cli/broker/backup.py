@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -9,7 +10,7 @@ import typer
 
 from ciphermq.cli.common.errors import STORED
 from ciphermq.cli.common.options import JsonOption
-from ciphermq.cli.common.output import print_json
+from ciphermq.cli.common.output import print_json, printable
 
 if TYPE_CHECKING:
     from ciphermq.cli.broker.archive import Summary
@@ -58,6 +59,9 @@ def restore(
 
     A restored broker delivers messages again that were acknowledged after the backup; an Inbox
     recognises them. Restore a catalog in PostgreSQL with pg_restore.
+
+    The CRL and the access rules are those of the backup, too. Bring them up to date before you
+    start the broker, or keys that were revoked since then connect again.
     """
     from ciphermq.cli.broker.archive import restore as put_back
     from ciphermq.cli.common.output import bar
@@ -81,5 +85,7 @@ def _show(what: str, done: Summary, *, as_json: bool) -> None:
             print(f"not in it: {done.elsewhere}; use its own tools (pg_dump, pg_restore)")
         for problem in done.damaged:
             print(f"damaged before it was copied: {problem}")
+        for warning in done.warnings:
+            print(printable(f"warning: {warning}"), file=sys.stderr)
     if done.damaged:
         raise typer.Exit(STORED)

@@ -136,6 +136,8 @@ def install(
     if show:
         print(text, end="")
         return
+    if sys.platform != "linux" and directory == _UNITS:
+        raise UsageError("this system has no systemd: run `ciphermq server` in a terminal instead")
     path = directory / f"{name}.service"
     _write(path, text)
     print(f"Wrote {path}. Start it:\n")

@@ -15,6 +15,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, Protocol
 
+from ciphermq import system
+
 Buffer = bytes | bytearray | memoryview
 """Bytes to write. A memoryview has single bytes. Nobody may change them once they are passed on."""
 
@@ -51,7 +53,7 @@ class Files(Protocol):
         """Write at most `IOV_MAX` buffers; return the number of bytes written, maybe not all."""
 
     def sync(self, fd: int) -> None:
-        """Call fdatasync: when it returns, the bytes and the size are on the device."""
+        """Sync a file: when this returns, the bytes and the size are on the device."""
 
     def uncache(self, fd: int, size: int) -> None:
         """Let the kernel free its copy of the first `size` bytes, which are synced; never fails."""
@@ -109,23 +111,27 @@ class OsFiles:
             data += more
         return data
 
-    pwritev = staticmethod(os.pwritev)
-    sync = staticmethod(os.fdatasync)
+    def pwritev(self, fd: int, buffers: Sequence[Buffer], offset: int) -> int:
+        if hasattr(os, "pwritev"):  # macOS has it from version 11
+            return os.pwritev(fd, buffers, offset)
+        return os.pwrite(fd, b"".join(buffers), offset)
+
+    sync = staticmethod(system.sync_data)
     truncate = staticmethod(os.ftruncate)
 
     def uncache(self, fd: int, size: int) -> None:
         with contextlib.suppress(OSError):
-            os.posix_fadvise(fd, 0, size, os.POSIX_FADV_DONTNEED)
+            system.drop_cache(fd, size)
 
     def preallocate(self, fd: int, size: int) -> None:
         if size <= 0:
             return
         try:
-            os.posix_fallocate(fd, 0, size)
+            system.allocate(fd, size)
         except OSError as error:
             if error.errno not in (errno.EOPNOTSUPP, errno.EINVAL):
                 raise
-            for offset in range(0, size, len(_ZEROS)):  # slow, but works on every file system
+            for offset in range(self.size(fd), size, len(_ZEROS)):  # slow, but always works
                 write_all(self, fd, [_ZEROS[: size - offset]], offset)
 
     def names(self, directory: Path) -> list[str]:
@@ -149,7 +155,7 @@ class OsFiles:
     def sync_directory(self, directory: Path) -> None:
         fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
-            os.fsync(fd)
+            system.sync(fd)
         finally:
             os.close(fd)
 

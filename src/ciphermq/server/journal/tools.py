@@ -148,7 +148,7 @@ def extent(files: Files, directory: Path) -> tuple[int, int]:
 # The beginning of a log is a valid log too, so the copy need not show a single instant. All
 # segments are opened first, since one that is dropped afterwards can still be read, and then
 # copied, oldest first. The copy holds what the broker adds meanwhile up to some point. A group that
-# was only half written is cut off.
+# was only half written is cut off, and a segment that was just being made is left out.
 
 
 _CHUNK: Final = 4 * limits.MIB
@@ -165,6 +165,7 @@ class BackedUp(msgspec.Struct, frozen=True):
     records: int
     size: int
     last_lsn: int
+    last_segment: int
 
 
 def copy(directory: Path, target: Path, *, progress: Progress | None = None) -> BackedUp:
@@ -218,7 +219,9 @@ def _allow_descriptors(count: int) -> None:
     need = count + len(list(Path("/dev/fd").iterdir())) + _SPARE_DESCRIPTORS
     if soft != resource.RLIM_INFINITY and soft < need:
         most = need if hard == resource.RLIM_INFINITY else min(need, hard)
-        resource.setrlimit(resource.RLIMIT_NOFILE, (most, hard))
+        # macOS has a lower limit than it reports. Opening a segment then fails, and says why.
+        with contextlib.suppress(ValueError, OSError):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (most, hard))
 
 
 def _copy_file(files: OsFiles, source: int, path: Path) -> Iterator[int]:
@@ -247,14 +250,18 @@ def _check(files: OsFiles, directory: Path, target: Path, sources: dict[int, int
             pass
         files.sync_directory(target)
         copied, torn = _walk(files, directory, target)
-    if torn is not None:
+    for segment in sources:
+        if segment > copied.last_segment:  # the broker was just making it: it holds no group
+            files.unlink(segment_path(target, segment))
+            files.sync_directory(target)
+    if torn is not None and torn.path == segment_path(target, copied.last_segment):
         fd = files.open(torn.path)
         try:
             files.truncate(fd, torn.start)
             files.sync(fd)
         finally:
             files.close(fd)
-    size, segments = extent(files, target)
+    size, segments = extent(files, target) if copied.groups else (0, 0)
     return msgspec.structs.replace(copied, size=size, segments=segments)
 
 
@@ -267,10 +274,10 @@ def _walk(files: OsFiles, directory: Path, target: Path) -> tuple[BackedUp, Gap 
             raise damaged(directory, gap._replace(path=directory / gap.path.name))
         torn = gap
 
-    groups = records = last_lsn = 0
+    groups = records = last_lsn = last_segment = 0
     for _, group in walk(files, target, on_gap):
         groups += 1
         records += len(group.records)
-        last_lsn = group.records[-1][0]
-    copied = BackedUp(segments=0, groups=groups, records=records, size=0, last_lsn=last_lsn)
+        last_lsn, last_segment = group.records[-1][0], group.segment
+    copied = BackedUp(0, groups, records, 0, last_lsn, last_segment)
     return copied, torn
