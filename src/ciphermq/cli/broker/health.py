@@ -11,6 +11,7 @@ import typer
 from ciphermq.cli.broker.server import ConfigOption
 from ciphermq.cli.common.options import HomeOption, JsonOption, home_directory
 from ciphermq.cli.common.output import print_json
+from ciphermq.cli.common.values import DurationParser
 from ciphermq.errors import ConfigError, ConnectFailed, Unavailable, UsageError
 
 if TYPE_CHECKING:
@@ -37,7 +38,13 @@ def health(
         bool, typer.Option("--live", help="Only whether it answers, ready or not.")
     ] = False,
     timeout: Annotated[
-        float, typer.Option("--timeout", min=0.1, metavar="SECONDS", help="Longest wait.")
+        float,
+        typer.Option(
+            "--timeout",
+            parser=DurationParser(min=0.1, forever=True),
+            metavar="DURATION",
+            help="Longest wait.",
+        ),
     ] = 5.0,
     as_json: JsonOption = False,
 ) -> None:
