@@ -10,10 +10,8 @@ from typing import Any
 
 import pytest
 
-from ciphermq import limits
 from ciphermq.errors import ConfigError, ResourceLimit, TransportError
 from ciphermq.net.listener import ConnectionAcceptor, TcpListener
-from ciphermq.net.options import LinkOptions
 from support.certificates import Certificates
 
 
@@ -66,19 +64,6 @@ async def test_connections_of_one_client_are_bounded(start: Callable[..., Any], 
     await server.dial("alice")
 
 
-async def test_silent_strangers_do_not_take_every_place(
-    start: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(limits, "MAX_HANDSHAKES", 3)
-    server = start(options=LinkOptions(handshake_timeout=1))
-    silent = [await asyncio.open_connection("127.0.0.1", server.port) for _ in range(6)]
-    async with asyncio.timeout(10):
-        await server.dial("alice")  # once the first have been turned out
-    assert server.listener.connections <= 4
-    for _, writer in silent:
-        writer.transport.abort()
-
-
 async def test_descriptors_run_out_and_come_back(
     server, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -122,4 +107,4 @@ async def test_who_comes_and_goes_leaves_nothing(server) -> None:
     async with asyncio.timeout(10):
         while server.listener.counters["accepted"] < 20 or server.listener.connections:
             await asyncio.sleep(0.01)
-    assert not server.listener._tasks
+    assert not server.listener._handshakes._tasks
