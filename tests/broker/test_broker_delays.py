@@ -83,7 +83,7 @@ def test_it_waits_counts_and_can_be_purged() -> None:
     rig = Rig()
     rig.queue(max_messages=3)
     rig.publish(count=2, due_ms=in_minutes(1))
-    assert rig.info().messages_ready == 2
+    assert (rig.info().messages_ready, rig.info().messages_delayed) == (0, 2)
     with pytest.raises(QueueFull):
         rig.publish(count=2)
     (entry,) = rig.broker.peek("q", 10)

@@ -85,7 +85,7 @@ async def test_a_delay_outlives_the_broker(alice: Client, bob: Client, broker: B
     later = sender.send("later" * 300_000, delay=2)  # in pieces
     soon = sender.send("at a time", at=datetime.now(UTC) + timedelta(seconds=1.5))
     await asyncio.gather(later, soon, sender.send("now"), sender.send("past", at=BEFORE))
-    assert broker.queue("bob") == (4, 0)
+    assert broker.queue("bob") == (2, 0)
     await broker.crash()
     await broker.start()
     (now, past, soon_came, later_came) = await received(bob, 4)

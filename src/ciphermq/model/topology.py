@@ -72,6 +72,8 @@ class QueueInfo(msgspec.Struct, frozen=True):
     given: int = 0
     """Messages delivered since then; each delivery counts."""
     acked: int = 0
+    messages_delayed: int = 0
+    """Messages that were sent with a delay and are not due yet. They don't count as ready."""
 
 
 class DeadInfo(msgspec.Struct, frozen=True, omit_defaults=True):

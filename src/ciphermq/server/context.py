@@ -10,6 +10,7 @@ from ciphermq import limits
 from ciphermq.audit.trail import AuditTrail, NoTrail
 from ciphermq.errors import AccessRefused, Refused
 from ciphermq.model.envelope import Header
+from ciphermq.model.ids import DEAD_PREFIX
 from ciphermq.model.payload import parse_queue
 from ciphermq.model.topology import ExchangeSpec, QueueSpec
 from ciphermq.server.access.policy import (
@@ -68,11 +69,16 @@ class ServerContext:
             self.refusals.count(error.code)
 
     def queue(self, name: str) -> Resource:
-        """Return the queue as a resource for `access`; if it doesn't exist, without an owner."""
+        """Return the queue as a resource for `access`; an unknown one has no owner."""
         if (payload := parse_queue(name)) is not None:
             return Resource(ResourceKind.PAYLOAD, name, payload[0])
         info = self.engine.queue(name)
-        return Resource(ResourceKind.QUEUE, name) if info is None else self.resource(info.spec)
+        if info is not None:
+            return self.resource(info.spec)
+        # A dead-letter queue is made with its first dead letter. Its future owner is told so,
+        # instead of being refused.
+        source = self.engine.queue(name.removeprefix(DEAD_PREFIX))
+        return Resource(ResourceKind.QUEUE, name, "" if source is None else source.spec.owner)
 
     def resource(self, spec: QueueSpec) -> Resource:
         """Return an existing queue as a resource for `access`."""

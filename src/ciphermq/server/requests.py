@@ -30,7 +30,7 @@ from ciphermq.server.access.policy import (
 )
 from ciphermq.server.context import ServerContext, exchange_resource
 from ciphermq.server.engine.interface import Peeked
-from ciphermq.settings.access_rules import ACTIONS, APPLICABLE, ObjectPattern, parse_object
+from ciphermq.settings.access_rules import ObjectPattern, parse_question
 from ciphermq.v1 import message
 from ciphermq.wire.cmq2.frames import (
     AuditHead,
@@ -416,15 +416,9 @@ async def check_access(context: ServerContext, client: str, frame: CheckAccess) 
     )
     try:
         check_client_id(frame.client)
-        wanted = parse_object(frame.object)
+        wanted = parse_question(frame.action, frame.object)
     except (UsageError, ValueError) as error:
         raise BadRequest(str(error)) from error
-    possible = [each for each in ACTIONS if each in APPLICABLE[wanted.kind]]
-    if frame.action not in possible:
-        raise BadRequest(
-            f"{frame.action!r} is nothing that can be done with {wanted}; possible: "
-            f"{', '.join(possible)}"
-        )
     decision = await _decide(context, frame.client, frame.action, wanted)
     if decision.rule:
         rule = format_rule((frame.client,), (frame.action,), (str(wanted),))

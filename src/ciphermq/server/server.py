@@ -498,16 +498,32 @@ def connections_possible(wanted: int) -> int:
 
     Logs a warning if that is fewer than `wanted`.
     """
-    needed = wanted + limits.DESCRIPTOR_RESERVE
+    reserve = limits.DESCRIPTOR_RESERVE + limits.HTTP_CONNECTIONS
+    needed = wanted + reserve
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft != resource.RLIM_INFINITY and soft < needed:
-        soft = needed if hard == resource.RLIM_INFINITY else max(soft, min(needed, hard))
-        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+        most = needed if hard == resource.RLIM_INFINITY else min(needed, hard)
+        soft = _raise_open_files(soft, most, hard)
     if soft == resource.RLIM_INFINITY or soft >= needed:
         return wanted
-    possible = max(1, soft - limits.DESCRIPTOR_RESERVE, soft // 4)
+    possible = max(1, soft - reserve, soft // 4)
     _log.warning(
         f"{possible} connections are possible, not server.max_connections = {wanted}: this process "
         f"may have {soft} open files; raise that limit (ulimit -Hn, or LimitNOFILE of systemd)"
     )
     return min(possible, wanted)
+
+
+def _raise_open_files(soft: int, wanted: int, hard: int) -> int:
+    """Raise the soft limit of open files towards `wanted`; return the new limit.
+
+    macOS reports no hard limit, and yet refuses values above one of its own.
+    """
+    while wanted > soft:
+        try:
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+        except (ValueError, OSError):
+            wanted //= 2
+        else:
+            return wanted
+    return soft

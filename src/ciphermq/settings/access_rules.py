@@ -61,6 +61,17 @@ def parse_object(text: str) -> ObjectPattern:
     return ObjectPattern("queue" if kind == "queue" else "exchange", name)
 
 
+def parse_question(action: str, text: str) -> ObjectPattern:
+    """Parse an object as `parse_object` does; `ValueError` also if it has no such action."""
+    wanted = parse_object(text)
+    possible = [each for each in ACTIONS if each in APPLICABLE[wanted.kind]]
+    if action not in possible:
+        raise ValueError(
+            f"{action!r} is nothing that can be done with {wanted}; possible: {', '.join(possible)}"
+        )
+    return wanted
+
+
 def parse_objects(text: str) -> tuple[ObjectPattern, ...]:
     """Parse an object as `parse_object` does, or ``*`` for all objects."""
     if text == _EVERYTHING:

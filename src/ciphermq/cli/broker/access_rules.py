@@ -41,8 +41,17 @@ def check(
     The broker answers by the rules that count at this moment. The status is 0 if it is allowed,
     else 3. A client may ask about itself, an administrator about everybody.
     """
+    from ciphermq.errors import UsageError
+    from ciphermq.model.ids import check_client_id
+    from ciphermq.settings.access_rules import parse_question
     from ciphermq.wire.cmq2 import frames
 
+    # The broker's refusal of a typing error would end with the same status as "no".
+    check_client_id(client)
+    try:
+        parse_question(action.value, wanted)
+    except ValueError as error:
+        raise UsageError(str(error)) from None
     found = ask(access, frames.CheckAccess, client=client, action=action.value, object=wanted)
     said = f"{'yes' if found['allowed'] else 'no'}: {found['reason']}"
     report(said, found, as_json=as_json)

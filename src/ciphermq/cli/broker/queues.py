@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -10,6 +10,11 @@ from ciphermq import limits
 from ciphermq.cli.common.connecting import ConnectionOptions, ask, list_rows, with_administration
 from ciphermq.cli.common.options import DefaultsToList, JsonOption, YesOption, confirm
 from ciphermq.cli.common.output import counted, moment, print_json, print_table, report
+from ciphermq.cli.common.values import DurationParser, SizeParser
+from ciphermq.errors import NotFound
+
+if TYPE_CHECKING:
+    from ciphermq.client.client import Client
 
 group = typer.Typer(name="queues", cls=DefaultsToList, help="List, declare and delete queues.")
 
@@ -28,15 +33,17 @@ def list_queues(
     if as_json:
         print_json(rows)
         return
+    counts = {"messages_ready": "ready", "messages_unacked": "unacked"}
+    if any(row.get("messages_delayed") for row in rows):
+        counts["messages_delayed"] = "delayed"
     print_table(
-        ("queue", "kind", "owner", "ready", "unacked", "batches", "bytes", "consumers"),
+        ("queue", "kind", "owner", *counts.values(), "batches", "bytes", "consumers"),
         (
             (
                 row["name"],
                 _kind(row["name"], inbox=row["inbox"]),
                 row["owner"] or None,
-                row["messages_ready"],
-                row["messages_unacked"],
+                *(row[member] for member in counts),
                 row["batches"],
                 row["bytes"],
                 row["consumers"],
@@ -68,13 +75,18 @@ def declare(
     ] = None,
     max_bytes: Annotated[
         int | None,
-        typer.Option(min=1, help="Most sealed bytes in it. More are refused.", show_default=False),
+        typer.Option(
+            parser=SizeParser(min=1),
+            metavar="SIZE",
+            help="Most sealed bytes in it. More are refused.",
+            show_default=False,
+        ),
     ] = None,
     ttl: Annotated[
         float | None,
         typer.Option(
-            min=0.001,
-            metavar="SECONDS",
+            parser=DurationParser(min=0.001),
+            metavar="DURATION",
             help="Longest time a message waits here before it goes to the dead letters.",
             show_default=False,
         ),
@@ -94,8 +106,8 @@ def declare(
     ack_timeout: Annotated[
         float | None,
         typer.Option(
-            min=0.001,
-            metavar="SECONDS",
+            parser=DurationParser(min=0.001),
+            metavar="DURATION",
             help="How long a receiver may hold a batch without acknowledging any of it.",
             show_default=False,
         ),
@@ -246,7 +258,12 @@ def redrive(
 
     async def put_back() -> tuple[int, int]:
         async with connected(access, identity) as client:
-            moved = await client.redrive(dead, count)
+            try:
+                moved = await client.redrive(dead, count)
+            except NotFound:
+                if not await _has_no_dead_letters(client, dead):
+                    raise
+                return 0, 0
             rows = [row async for row in client.rows("queues", dead) if row["name"] == dead]
             return moved, sum(row["messages_ready"] for row in rows)
 
@@ -264,12 +281,34 @@ def dead_queue(queue: str) -> str:
     return queue if queue.startswith(DEAD_PREFIX) else DEAD_PREFIX + queue
 
 
+async def _has_no_dead_letters(client: Client, dead: str) -> bool:
+    """Whether `dead` is the dead-letter queue of an existing queue, and was not made yet."""
+    from ciphermq.model.ids import DEAD_PREFIX
+
+    async def exists(name: str) -> bool:
+        return name in [row["name"] async for row in client.rows("queues", name)]
+
+    return await exists(dead.removeprefix(DEAD_PREFIX)) and not await exists(dead)
+
+
 def _peeked(access: ConnectionOptions, queue: str, count: int) -> list[dict[str, Any]]:
     """The first batches of a queue, with ids and times formatted for people."""
+    from ciphermq.cli.common.connecting import connected, load_identity
+    from ciphermq.cli.common.options import run
     from ciphermq.model.ids import message_id
-    from ciphermq.wire.cmq2 import frames
 
-    rows = ask(access, frames.Peek, queue=queue, batches=count)
+    identity = load_identity(access, administers=True)
+
+    async def look() -> list[dict[str, Any]]:
+        async with connected(access, identity) as client:
+            try:
+                return await client.peek(queue, count)
+            except NotFound:
+                if await _has_no_dead_letters(client, queue):
+                    return []
+                raise
+
+    rows = run(look())
     for row in rows:
         row["batch_id"] = message_id(row["batch_id"], 0)
         for name in ("created", "expires", "published"):

@@ -9,7 +9,9 @@ replay.
 `broker`          publishes, consumers, acks and nacks, time-outs, purging and peeking
 `topology`        declaring, binding and deleting queues and exchanges
 `exchanges`       which queues a routing key is routed to
-`queues`          batches, a queue's entries in order, its consumers in rotation
+`queues`          queues, batches, entries and consumers
+`ready`           the order of a queue's ready entries
+`rotation`        round-robin over a queue's consumers
 `assignment`      which messages go to which consumer, and how a batch is shared out
 `deliveries`      what each connection has unacked, and until when
 `retries`         tries, back-off, time-outs, lost consumers

@@ -473,6 +473,7 @@ class Broker:
             state.deliveries.timeouts.deadline,
             state.deliveries.watches.deadline,
             state.backoffs.deadline,
+            state.delays.deadline,
             state.expiries.deadline,
             math.inf if state.pager is None else state.pager.expiries.deadline,
         )
@@ -495,6 +496,8 @@ class Broker:
         state.deliveries.stop_watching(now, _SWEEP)
         for entry, until_ms in state.backoffs.due(now, _SWEEP):
             self._retries.backed_off(entry, until_ms, now)
+        for entry in state.delays.due(now, _SWEEP):
+            state.end_delay(entry, now)
         for entry in self._expired(now):
             if entry.pos <= state.durable:
                 self.dead_letters.expire(entry, now)
@@ -656,6 +659,7 @@ class Broker:
         state = self.state
         queues = state.queues.values()
         pieces, payload_bytes = state.payloads.totals()
+        timers = len(state.expiries) + len(state.backoffs) + len(state.delays)
         return {
             "queues": len(queues) - len(state.payloads),
             "exchanges": len(state.exchanges),
@@ -664,6 +668,7 @@ class Broker:
             "deliveries": len(state.deliveries),
             "messages": sum(queue.messages for queue in queues) - pieces,
             "messages_unacked": sum(queue.unacked for queue in queues),
+            "messages_delayed": sum(queue.delayed for queue in queues),
             "messages_onex": sum(queue.v1_messages for queue in queues),
             # Sealed messages in queues whose consumers all speak 1.x.
             "messages_nobody_takes": sum(
@@ -675,5 +680,5 @@ class Broker:
             "payloads": len(state.payloads),
             "payload_bytes": payload_bytes,
             "payloads_abandoned": state.payloads.abandoned,
-            "timers": len(state.expiries) + len(state.backoffs) + len(state.deliveries.timeouts),
+            "timers": timers + len(state.deliveries.timeouts),
         }

@@ -1,4 +1,4 @@
-"""Queues: their entries in order, their unacked messages, and their consumers in rotation.
+"""Queues, and the objects that refer to each other in them: batches, entries, pages, consumers.
 
 Sealed batches and messages of CipherMQ 1.x have a `ReadyQueue` each, since some consumers take only
 1.x messages. For all other consumers, the older of both heads is next.
@@ -7,11 +7,8 @@ Sealed batches and messages of CipherMQ 1.x have a `ReadyQueue` each, since some
 from __future__ import annotations
 
 import heapq
-import sys
-from bisect import bisect_left, insort
-from collections import deque
-from collections.abc import Callable, Iterable, Iterator
-from itertools import chain, count
+from collections.abc import Iterable, Iterator
+from itertools import chain
 from typing import Final, NamedTuple, Protocol
 
 import msgspec
@@ -22,6 +19,11 @@ from ciphermq.model import bitmap
 from ciphermq.model.bitmap import Bitmap, Levels
 from ciphermq.model.ids import DEAD_PREFIX
 from ciphermq.model.topology import DeadInfo, QueueInfo, QueueSpec
+from ciphermq.server.broker.ready import ReadyQueue
+from ciphermq.server.broker.rotation import ConsumerRotation
+
+UNTIL_DUE: Final = -1
+"""Stands in `Queue.parked` for the entry's `due_ms`, which is a time of day."""
 
 
 class Queue:
@@ -46,22 +48,25 @@ class Queue:
         self.received = self.given = self.acked = 0
         """Messages received, delivered and acknowledged since the start. They never decrease, so a
         message is received when it is durable."""
-        self.consumers = ConsumerRotation()
+        self.consumers: ConsumerRotation[Consumer] = ConsumerRotation()
         self.held: dict[int, Unacked] = {}
         """The unacked deliveries, by tag."""
         self.parked: dict[QueueEntry, dict[int, Bitmap]] = {}
-        """Messages that are not delivered before a time in ms; 0: never, since they are damaged."""
+        """Messages that are not delivered before a steady time in ms, or `UNTIL_DUE`; 0: never,
+        since they are damaged."""
         self.parked_messages = 0
-        self.sealed = ReadyQueue()
+        self.delayed = 0
+        """How many of the parked messages were sent with a delay and are not due yet."""
+        self.sealed: ReadyQueue[QueueEntry, QueuePage] = ReadyQueue()
         """The sealed batches that are ready. Only they can be in pages."""
-        self._v1 = ReadyQueue()
+        self._v1: ReadyQueue[QueueEntry, QueuePage] = ReadyQueue()
 
     @property
     def info(self) -> QueueInfo:
         """The queue's settings and present counts."""
         return QueueInfo(
             spec=self.spec,
-            messages_ready=self.messages - self.unacked,
+            messages_ready=self.messages - self.unacked - self.delayed,
             messages_unacked=self.unacked,
             batches=self.batches,
             bytes=self.bytes,
@@ -71,6 +76,7 @@ class Queue:
             received=self.received,
             given=self.given,
             acked=self.acked,
+            messages_delayed=self.delayed,
         )
 
     def _oldest_ms(self) -> int:
@@ -170,7 +176,7 @@ class Queue:
         """Note that a ready entry stopped being ready without being delivered."""
         self._ready_queue(entry).note_stale()
 
-    def _ready_queue(self, entry: QueueEntry) -> ReadyQueue:
+    def _ready_queue(self, entry: QueueEntry) -> ReadyQueue[QueueEntry, QueuePage]:
         return self._v1 if entry.batch.v1 else self.sealed
 
     def put_back(self, entry: QueueEntry, bits: Bitmap) -> None:
@@ -189,6 +195,8 @@ class Queue:
         first = until_ms not in parked
         parked[until_ms] = parked.get(until_ms, 0) | bits
         self.parked_messages += bits.bit_count()
+        if until_ms == UNTIL_DUE:
+            self.delayed += bits.bit_count()
         return first
 
     def unpark(self, entry: QueueEntry, bits: Bitmap) -> list[int]:
@@ -199,7 +207,10 @@ class Queue:
         parked = self.parked.get(entry, {})
         over = []
         for until_ms, those in list(parked.items()):
-            self.parked_messages -= (those & bits).bit_count()
+            messages = (those & bits).bit_count()
+            self.parked_messages -= messages
+            if until_ms == UNTIL_DUE:
+                self.delayed -= messages
             if left := those & ~bits:
                 parked[until_ms] = left
             else:
@@ -352,226 +363,6 @@ class QueuePage:
         """The entries while they are in memory, and the page only keeps their place."""
         self.facts: PageFacts | None = None
         """The same for a checkpoint, unless it has changed since the last one."""
-
-
-# New entries are appended to a deque, which is thus in the order of `pos`. Entries that are put
-# back go into a heap beside it, also ordered by `pos`, and the lower of both heads is next. So a
-# returned batch keeps its old place, and no entry has to move.
-#
-# An entry that is removed otherwise (expired, undone) stays where it is and is skipped later. When
-# half of the entries are stale, all stale ones are removed.
-#
-# A long queue is divided: new entries go to a second deque, and from there into pages::
-#
-#     head ── fresh ──┬── pages ──┬── newest ── end
-#                     │ (on disk) │
-#
-# `head` reads the first page when everything before it is gone. When no page is left, both deques
-# are one again.
-
-
-_SWEEP_FROM: Final = 64
-"""How many stale entries there must be before they are removed."""
-
-
-class ReadyQueue:
-    """A queue's ready entries, either the sealed ones or those of 1.x."""
-
-    def __init__(self) -> None:
-        self._fresh: deque[QueueEntry] = deque()
-        self._returned: list[tuple[int, int, QueueEntry]] = []
-        self._ties = count()
-        self._stale_entries = 0
-        self.pages: list[QueuePage] = []
-        """In order. Use `add_page` and `remove_page` to change it."""
-        self.newest = self._fresh
-        """Where new entries are appended: behind all pages, if there are any."""
-        self.most = sys.maxsize
-        """With how many `newest` entries some should go into pages."""
-        self.pageable = False
-        """Whether entries may go into pages."""
-        self.read: Callable[[QueuePage], list[QueueEntry]] = _no_pages
-        """Reads a page's entries into memory; the page is not stored any more then."""
-        self._edge = 0
-        """All `newest` entries are at this `pos` or behind it, if the queue is divided."""
-        self._behind: int | None = None
-        """Where the entries begin that are neither `fresh` nor returned; None: there are none."""
-
-    @property
-    def fresh(self) -> Iterator[QueueEntry]:
-        """Entries in memory that were never delivered, in order."""
-        if self._behind is None:
-            return iter(self._fresh)
-        opened = chain.from_iterable(page.entries for page in self.pages if page.entries)
-        return heapq.merge(self._fresh, opened, self.newest, key=_pos)
-
-    @property
-    def returned(self) -> Iterator[QueueEntry]:
-        """Entries that were put back, in no particular order."""
-        return (entry for _, _, entry in self._returned)
-
-    def insert(self, entry: QueueEntry) -> None:
-        """Add a new entry, at the end unless there are newer ones."""
-        last = self.newest[-1].pos if self.newest else self._edge - 1
-        if last < entry.pos:
-            self.newest.append(entry)
-        else:
-            self.put_back(entry)
-
-    def put_back(self, entry: QueueEntry) -> None:
-        """Put an entry that was taken out back in its old place."""
-        heapq.heappush(self._returned, (entry.pos, next(self._ties), entry))
-
-    def head(self) -> QueueEntry | None:
-        """Return the oldest ready entry, without removing it."""
-        while True:
-            first = self._head_in_memory()
-            behind = self._behind
-            if behind is None or (first is not None and first.pos < behind) or not self._advance():
-                return first
-
-    def _head_in_memory(self) -> QueueEntry | None:
-        fresh, returned = self._fresh, self._returned
-        while fresh and not fresh[0].ready:
-            fresh.popleft()
-        while returned and not returned[0][2].ready:
-            heapq.heappop(returned)
-        first = fresh[0] if fresh else None
-        if returned and (first is None or returned[0][0] < first.pos):
-            first = returned[0][2]
-        return first
-
-    def oldest_ms(self) -> int:
-        """Return when the oldest ready entry came into the queue, without reading a page."""
-        first = self._head_in_memory()
-        if self.pages and (first is None or first.pos > self.pages[0].first):
-            page = self.pages[0]
-            if page.entries is None:
-                return page.since_ms
-            first = next((entry for entry in page.entries if entry.ready), first)
-        if first is None:
-            first = next((entry for entry in self.newest if entry.ready), None)
-        return first.placed_ms if first is not None else 0
-
-    def take(self, entry: QueueEntry) -> None:
-        """Remove the `head`."""
-        if self._fresh and self._fresh[0] is entry:
-            self._fresh.popleft()
-        else:
-            heapq.heappop(self._returned)
-
-    def note_stale(self) -> None:
-        """Note that an entry is not ready any more; remove stale entries if there are many."""
-        self._stale_entries += 1
-        if self._stale_entries <= _SWEEP_FROM:
-            return
-        if self._stale_entries * 2 > len(self._fresh) + len(self._returned):
-            whole = self.newest is self._fresh
-            self._fresh = deque(entry for entry in self._fresh if entry.ready)
-            if whole:
-                self.newest = self._fresh
-            self._returned = [each for each in self._returned if each[2].ready]
-            heapq.heapify(self._returned)
-            self._stale_entries = 0
-
-    def restore(self, entries: list[QueueEntry]) -> None:
-        """Replace all entries in memory by these, sorted by `pos`."""
-        ordered = sorted(entries, key=_pos)
-        self._returned.clear()
-        self._stale_entries = 0
-        self._fresh = self.newest = deque(ordered)
-        if self.pages:
-            self._edge = self.pages[-1].last + 1
-            end = bisect_left(ordered, self._edge, key=_pos)
-            self._fresh, self.newest = deque(ordered[:end]), deque(ordered[end:])
-        self._look_behind()
-
-    # --- pages --------------------------------------------------------------------------------
-
-    @property
-    def divided(self) -> bool:
-        """Whether `newest` entries are apart from those at the head."""
-        return self.newest is not self._fresh
-
-    def divide(self) -> None:
-        """Append new entries apart from those that are there, so that they can go into pages."""
-        self._edge = self._fresh[-1].pos + 1 if self._fresh else 0
-        self.newest = deque()
-        self._look_behind()
-
-    def keep(self, entries: list[QueueEntry]) -> None:
-        """Take back the oldest of the `newest` entries, which can't go into a page."""
-        if not self.pages:
-            self._fresh.extend(entries)
-            self._edge = entries[-1].pos + 1
-            self._look_behind()
-            return
-        for entry in entries:
-            if entry.ready:
-                self.put_back(entry)
-
-    def add_page(self, page: QueuePage) -> None:
-        """Add a page, in its place between the others."""
-        insort(self.pages, page, key=_first)
-        self._look_behind()
-
-    def remove_page(self, page: QueuePage) -> None:
-        """Remove a page."""
-        self.pages.remove(page)
-        self._edge = max(self._edge, page.last + 1)
-        self._look_behind()
-
-    def clear_pages(self) -> list[QueuePage]:
-        """Remove all pages; return them."""
-        pages, self.pages = self.pages, []
-        self._look_behind()
-        return pages
-
-    def _look_behind(self) -> None:
-        if self.pages:
-            self._behind = self.pages[0].first
-        else:
-            self._behind = self._edge if self.divided else None
-
-    def _advance(self) -> bool:
-        """Get the next entries that are not at the head yet; return whether there may be any."""
-        if self.pages:
-            page = self.pages[0]
-            entries = self.read(page) if page.entries is None else page.entries
-            page.entries = None
-            self.remove_page(page)
-            # Entries that could not go into a page may lie between those that did.
-            while self._fresh and self._fresh[0].pos < page.last:
-                self.put_back(self._fresh.popleft())
-            self._fresh.extendleft(reversed(entries))
-            return True
-        if self.divided:
-            self._fresh.extend(self.newest)
-            self.newest = self._fresh
-            self._look_behind()
-            return True
-        return False
-
-    def reaches_pages(self, found: list[QueueEntry], most: int) -> bool:
-        """Whether some of the first `most` entries were in a page, and not among those `found`.
-
-        Then the page was read, and they can be found now.
-        """
-        if not self.pages or (len(found) >= most and found[-1].pos < self.pages[0].first):
-            return False
-        return self._advance()
-
-
-def _pos(entry: QueueEntry) -> int:
-    return entry.pos
-
-
-def _first(page: QueuePage) -> int:
-    return page.first
-
-
-def _no_pages(_page: QueuePage) -> list[QueueEntry]:
-    raise LookupError("this queue has no pages")
 
 
 class Unacked(msgspec.Struct, eq=False, weakref=False):
@@ -819,12 +610,6 @@ class QueueEntry(msgspec.Struct, gc=False, eq=False, weakref=False):
 
 # Credit counts messages. A batch is delivered while credit is above zero, so a consumer may exceed
 # its credit by less than one batch; its credit is negative then.
-#
-# Consumers take turns. A consumer that has no credit or whose connection is full leaves the
-# rotation until it can take more, so a thousand idle consumers don't slow down a busy one.
-#
-# Consumers that take only messages of CipherMQ 1.x have a rotation of their own, so that the search
-# for a consumer of a sealed batch need not skip them.
 
 
 class ConsumerSink(Protocol):
@@ -909,88 +694,3 @@ class Consumer:
         """Add credit for more messages, up to `limits.MAX_CREDIT`."""
         self.credit = min(self.credit + messages, limits.MAX_CREDIT)
         self.most_credit = max(self.most_credit, self.credit)
-
-
-Eligible = Callable[[Consumer], bool]
-
-
-class ConsumerRotation:
-    """A queue's consumers, which take turns."""
-
-    def __init__(self) -> None:
-        self._consumers: dict[int, Consumer] = {}
-        self._round: deque[Consumer] = deque()
-        self._v1_round: deque[Consumer] = deque()
-        self._v1 = 0
-        self._v1_next = False
-
-    def __len__(self) -> int:
-        return len(self._consumers)
-
-    def __iter__(self) -> Iterator[Consumer]:
-        return iter(list(self._consumers.values()))
-
-    @property
-    def waits(self) -> bool:
-        """Whether any consumer may be able to take something."""
-        return bool(self._round or self._v1_round)
-
-    @property
-    def only_v1(self) -> bool:
-        """Whether there are consumers, but none that takes sealed batches."""
-        return 0 < self._v1 == len(self._consumers)
-
-    def add(self, consumer: Consumer) -> None:
-        """Add a consumer, as the last in the rotation."""
-        self._consumers[consumer.number] = consumer
-        self._v1 += consumer.v1
-        self.ready(consumer)
-
-    def remove(self, consumer: Consumer) -> None:
-        """Remove a consumer."""
-        if self._consumers.pop(consumer.number, None) is not None:
-            self._v1 -= consumer.v1
-        if consumer.waiting:
-            consumer.waiting = False
-            self._round_of(consumer).remove(consumer)
-
-    def ready(self, consumer: Consumer) -> None:
-        """Put a consumer that may be able to take more into the rotation."""
-        if not consumer.waiting and consumer.number in self._consumers:
-            consumer.waiting = True
-            self._round_of(consumer).append(consumer)
-
-    def _round_of(self, consumer: Consumer) -> deque[Consumer]:
-        return self._v1_round if consumer.v1 else self._round
-
-    @property
-    def sharing(self) -> int:
-        """How many consumers share the sealed batches."""
-        return len(self._consumers) - self._v1
-
-    def next(self, *, v1: bool, eligible: Eligible | None = None) -> Consumer | None:
-        """Return the next consumer that can take a message; None if there is none now.
-
-        `v1`: the message is of 1.x. All consumers take those, so both rotations take turns.
-        `eligible`: whether a consumer may have the message at all.
-        """
-        if not v1:
-            return _next(self._round, eligible)
-        rounds = (self._round, self._v1_round)
-        first, second = reversed(rounds) if self._v1_next else rounds
-        consumer = _next(first, eligible) or _next(second, eligible)
-        if consumer is not None:
-            self._v1_next = not consumer.v1
-        return consumer
-
-
-def _next(waiting: deque[Consumer], eligible: Eligible | None) -> Consumer | None:
-    for _ in range(len(waiting)):
-        consumer = waiting.popleft()
-        if consumer.can_take:
-            waiting.append(consumer)
-            if eligible is None or eligible(consumer):
-                return consumer
-        else:
-            consumer.waiting = False
-    return None

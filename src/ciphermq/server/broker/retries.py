@@ -189,7 +189,5 @@ class Retries:
     def backed_off(self, entry: QueueEntry, until_ms: int, now: int) -> None:
         """Make messages ready whose parking time, `until_ms`, is over."""
         bits = entry.queue.parked[entry][until_ms]
-        if entry.history is not None and entry.due_ms <= now:
-            entry.history.due_ms = 0
         entry.queue.unpark(entry, bits)
         self._state.put_back(entry, bits, now)

@@ -22,7 +22,7 @@ from ciphermq.server.broker.deliveries import Deliveries
 from ciphermq.server.broker.exchanges import Exchange
 from ciphermq.server.broker.pages import Pager, PageStore, PagingOptions, Witness
 from ciphermq.server.broker.payloads import Payloads, UnfinishedPayload
-from ciphermq.server.broker.queues import DeliveryHistory, Queue, QueueEntry, StoredBatch
+from ciphermq.server.broker.queues import UNTIL_DUE, DeliveryHistory, Queue, QueueEntry, StoredBatch
 from ciphermq.server.broker.records import RecordKind, encode
 from ciphermq.server.broker.timers import TimerWheel
 from ciphermq.v1.message_index import V1MessageIndex
@@ -89,6 +89,8 @@ class BrokerState:
             _BACKOFF_QUANTUM_MS, _still_parked
         )
         """Entries with messages that are parked until a certain time."""
+        self.delays: TimerWheel[QueueEntry] = TimerWheel(_BACKOFF_QUANTUM_MS, _still_delayed)
+        """Entries that are not due yet."""
         self.durable = 0
         """The last record on disk. Only entries placed up to it are delivered."""
         self.recovered = 0
@@ -216,10 +218,17 @@ class BrokerState:
 
     def delay(self, entry: QueueEntry) -> None:
         """Hold back all messages of an entry that is in no ready queue, until they are due."""
-        due_ms = entry.due_ms
         entry.held = entry.live
-        entry.queue.park(entry, entry.live, due_ms)
-        self.backoffs.add(due_ms, (entry, due_ms))
+        entry.queue.park(entry, entry.live, UNTIL_DUE)
+        self.delays.add(entry.due_ms, entry)
+
+    def end_delay(self, entry: QueueEntry, now: int) -> None:
+        """Make the messages of an entry ready that is due."""
+        bits = entry.queue.parked[entry][UNTIL_DUE]
+        if entry.history is not None:
+            entry.history.due_ms = 0
+        entry.queue.unpark(entry, bits)
+        self.put_back(entry, bits, now)
 
     def remove(self, entry: QueueEntry, bits: Bitmap) -> bool:
         """Remove messages, which are not unacked, from an entry.
@@ -231,7 +240,10 @@ class BrokerState:
         queue = entry.queue
         if queue.parked:
             for until_ms in queue.unpark(entry, bits):
-                self.backoffs.drop(until_ms)
+                if until_ms == UNTIL_DUE:
+                    self.delays.drop(entry.due_ms)
+                else:
+                    self.backoffs.drop(until_ms)
         if not queue.remove(entry, bits):
             return False
         expires_ms = entry.expires_ms
@@ -280,3 +292,7 @@ def _in_memory(entry: QueueEntry) -> bool:
 def _still_parked(parked: tuple[QueueEntry, int]) -> bool:
     entry, until_ms = parked
     return until_ms in entry.queue.parked.get(entry, ())
+
+
+def _still_delayed(entry: QueueEntry) -> bool:
+    return UNTIL_DUE in entry.queue.parked.get(entry, ())

@@ -325,6 +325,9 @@ class Engine(Protocol):
     def sync_times(self) -> Histogram | None:
         """How long the disk took to make records durable; None if the engine doesn't know."""
 
+    def unavailable(self) -> str | None:
+        """Return why the engine can store nothing now, apart from a full disk; None if it can."""
+
     def disk(self) -> Disk | None:
         """Return the disk's present state, waiting for the disk; None if unknown."""
 

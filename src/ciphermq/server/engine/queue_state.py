@@ -65,6 +65,7 @@ def sum_of(
         received=sum(each.received for each in here),
         given=sum(each.given for each in here),
         acked=sum(each.acked for each in here),
+        messages_delayed=sum(each.messages_delayed for each in here),
     )
 
 
@@ -81,7 +82,7 @@ def log_abandoned(payload: UnfinishedPayload) -> None:
 
 def _held_up_by(queue: Queue) -> str:
     info, spec = queue.info, queue.spec
-    reason = _why_waiting(queue) if info.messages_ready else ""
+    reason = _why_waiting(queue) if info.messages_ready or info.messages_delayed else ""
     if queue.messages >= spec.max_messages or info.bytes >= spec.max_bytes:
         return f"full, so that senders must wait{reason and f'; {reason}'}"
     return reason

@@ -541,6 +541,10 @@ class EmbeddedEngine:
         """How long the journal's writer took to sync."""
         return self._store.journal.sync_times
 
+    def unavailable(self) -> str | None:
+        """Return None: a journal that fails stops the server."""
+        return None
+
     def disk(self) -> Disk:
         """Return the size and free space of the disk that holds the journal."""
         needed = self._store.journal.space_needed + _LEAST_FREE

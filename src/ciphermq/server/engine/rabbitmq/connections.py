@@ -93,6 +93,8 @@ class ClusterConnection:
         self._opening = asyncio.Lock()
         self._discarded: set[asyncio.Task[Any]] = set()
         self._closed = False
+        self.failure: str | None = None
+        """Why the last attempt to connect failed; None if it didn't."""
         self.channel_max = 0
         """How many channels the last node has allowed on it; 0: any number, or not known."""
 
@@ -120,7 +122,12 @@ class ClusterConnection:
                 if not self._connection.is_closed:
                     return self._connection
                 self._next += 1  # that node may be gone
-            self._connection = await self._connect_to_any()
+            try:
+                self._connection = await self._connect_to_any()
+            except ClusterError as error:
+                self.failure = str(error)
+                raise
+            self.failure = None
             self.channel_max = self._connection.connection_tune.channel_max
             return self._connection
 

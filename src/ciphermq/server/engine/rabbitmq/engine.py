@@ -761,6 +761,12 @@ class RabbitEngine:
         """None: RabbitMQ syncs."""
         return None
 
+    def unavailable(self) -> str | None:
+        """Return why RabbitMQ takes no messages now; None if it does."""
+        if self._reading.failure is not None:
+            return self._reading.failure
+        return "RabbitMQ has an alarm and accepts no messages" if self._writing.blocked() else None
+
     def disk(self) -> Disk | None:
         """Return None: the disks are RabbitMQ's."""
         return None

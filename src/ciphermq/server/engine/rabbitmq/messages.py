@@ -20,7 +20,7 @@ from ciphermq.model import bitmap
 from ciphermq.model.bitmap import Levels
 from ciphermq.model.envelope import MAX_TIME_MS
 from ciphermq.model.topology import DeadInfo
-from ciphermq.server.broker.queues import DeliveryHistory, QueueEntry, pack
+from ciphermq.server.broker.queues import UNTIL_DUE, DeliveryHistory, QueueEntry, pack
 from ciphermq.server.engine.interface import PublishRequest
 
 HEADER: Final = "ciphermq"
@@ -79,6 +79,7 @@ def state_of(entry: QueueEntry) -> BatchState:
     batch, history = entry.batch, entry.history
     parked = entry.queue.parked.get(entry, {})
     all_parked = sum(bits.bit_count() for bits in parked.values()) == entry.live.bit_count()
+    until_ms = entry.due_ms if UNTIL_DUE in parked else min(parked, default=0)
     return BatchState(
         id=batch.batch_id.hex(),
         sender=batch.sender,
@@ -91,7 +92,7 @@ def state_of(entry: QueueEntry) -> BatchState:
         tries=_levels(history.tries if history else {}, entry),
         losses=_levels(entry.losses, entry),
         dead=entry.dead,
-        due_ms=min(parked, default=0) if all_parked else 0,
+        due_ms=until_ms if all_parked else 0,
     )
 
 

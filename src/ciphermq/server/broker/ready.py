@@ -1,0 +1,256 @@
+"""The order of a queue's ready entries.
+
+New entries are appended to a deque, which is thus in the order of `pos`. Entries that are put
+back go into a heap beside it, also ordered by `pos`, and the lower of both heads is next. So a
+returned batch keeps its old place, and no entry has to move.
+
+An entry that is removed otherwise (expired, undone) stays where it is and is skipped later. When
+half of the entries are stale, all stale ones are removed.
+
+A long queue is divided: new entries go to a second deque, and from there into pages::
+
+    head ── fresh ──┬── pages ──┬── newest ── end
+                    │ (on disk) │
+
+`head` reads the first page when everything before it is gone. When no page is left, both deques
+are one again.
+"""
+
+from __future__ import annotations
+
+import heapq
+import sys
+from bisect import bisect_left, insort
+from collections import deque
+from collections.abc import Callable, Iterator
+from itertools import chain, count
+from typing import Any, Final, Generic, NoReturn, Protocol, TypeVar
+
+from ciphermq.model.bitmap import Bitmap
+
+_SWEEP_FROM: Final = 64
+"""How many stale entries there must be before they are removed."""
+
+
+class OrderedEntry(Protocol):
+    """What the order needs of a `QueueEntry`."""
+
+    pos: int
+
+    @property
+    def ready(self) -> Bitmap: ...
+    @property
+    def placed_ms(self) -> int: ...
+
+
+class OrderedPage(Protocol):
+    """What the order needs of a `QueuePage`."""
+
+    first: int
+    last: int
+    since_ms: int
+    entries: list[Any] | None
+
+
+E = TypeVar("E", bound=OrderedEntry)
+P = TypeVar("P", bound=OrderedPage)
+
+
+class ReadyQueue(Generic[E, P]):
+    """A queue's ready entries, either the sealed ones or those of 1.x."""
+
+    def __init__(self) -> None:
+        self._fresh: deque[E] = deque()
+        self._returned: list[tuple[int, int, E]] = []
+        self._ties = count()
+        self._stale_entries = 0
+        self.pages: list[P] = []
+        """In order. Use `add_page` and `remove_page` to change it."""
+        self.newest = self._fresh
+        """Where new entries are appended: behind all pages, if there are any."""
+        self.most = sys.maxsize
+        """With how many `newest` entries some should go into pages."""
+        self.pageable = False
+        """Whether entries may go into pages."""
+        self.read: Callable[[P], list[E]] = _no_pages
+        """Reads a page's entries into memory; the page is not stored any more then."""
+        self._edge = 0
+        """All `newest` entries are at this `pos` or behind it, if the queue is divided."""
+        self._behind: int | None = None
+        """Where the entries begin that are neither `fresh` nor returned; None: there are none."""
+
+    @property
+    def fresh(self) -> Iterator[E]:
+        """Entries in memory that were never delivered, in order."""
+        if self._behind is None:
+            return iter(self._fresh)
+        opened = chain.from_iterable(page.entries for page in self.pages if page.entries)
+        return heapq.merge(self._fresh, opened, self.newest, key=_pos)
+
+    @property
+    def returned(self) -> Iterator[E]:
+        """Entries that were put back, in no particular order."""
+        return (entry for _, _, entry in self._returned)
+
+    def insert(self, entry: E) -> None:
+        """Add a new entry, at the end unless there are newer ones."""
+        last = self.newest[-1].pos if self.newest else self._edge - 1
+        if last < entry.pos:
+            self.newest.append(entry)
+        else:
+            self.put_back(entry)
+
+    def put_back(self, entry: E) -> None:
+        """Put an entry that was taken out back in its old place."""
+        heapq.heappush(self._returned, (entry.pos, next(self._ties), entry))
+
+    def head(self) -> E | None:
+        """Return the oldest ready entry, without removing it."""
+        while True:
+            first = self._head_in_memory()
+            behind = self._behind
+            if behind is None or (first is not None and first.pos < behind) or not self._advance():
+                return first
+
+    def _head_in_memory(self) -> E | None:
+        fresh, returned = self._fresh, self._returned
+        while fresh and not fresh[0].ready:
+            fresh.popleft()
+        while returned and not returned[0][2].ready:
+            heapq.heappop(returned)
+        first = fresh[0] if fresh else None
+        if returned and (first is None or returned[0][0] < first.pos):
+            first = returned[0][2]
+        return first
+
+    def oldest_ms(self) -> int:
+        """Return when the oldest ready entry came into the queue, without reading a page."""
+        first = self._head_in_memory()
+        if self.pages and (first is None or first.pos > self.pages[0].first):
+            page = self.pages[0]
+            if page.entries is None:
+                return page.since_ms
+            first = next((entry for entry in page.entries if entry.ready), first)
+        if first is None:
+            first = next((entry for entry in self.newest if entry.ready), None)
+        return first.placed_ms if first is not None else 0
+
+    def take(self, entry: E) -> None:
+        """Remove the `head`."""
+        if self._fresh and self._fresh[0] is entry:
+            self._fresh.popleft()
+        else:
+            heapq.heappop(self._returned)
+
+    def note_stale(self) -> None:
+        """Note that an entry is not ready any more; remove stale entries if there are many."""
+        self._stale_entries += 1
+        if self._stale_entries <= _SWEEP_FROM:
+            return
+        if self._stale_entries * 2 > len(self._fresh) + len(self._returned):
+            whole = self.newest is self._fresh
+            self._fresh = deque(entry for entry in self._fresh if entry.ready)
+            if whole:
+                self.newest = self._fresh
+            self._returned = [each for each in self._returned if each[2].ready]
+            heapq.heapify(self._returned)
+            self._stale_entries = 0
+
+    def restore(self, entries: list[E]) -> None:
+        """Replace all entries in memory by these, sorted by `pos`."""
+        ordered = sorted(entries, key=_pos)
+        self._returned.clear()
+        self._stale_entries = 0
+        self._fresh = self.newest = deque(ordered)
+        if self.pages:
+            self._edge = self.pages[-1].last + 1
+            end = bisect_left(ordered, self._edge, key=_pos)
+            self._fresh, self.newest = deque(ordered[:end]), deque(ordered[end:])
+        self._look_behind()
+
+    # --- pages --------------------------------------------------------------------------------
+
+    @property
+    def divided(self) -> bool:
+        """Whether `newest` entries are apart from those at the head."""
+        return self.newest is not self._fresh
+
+    def divide(self) -> None:
+        """Append new entries apart from those that are there, so that they can go into pages."""
+        self._edge = self._fresh[-1].pos + 1 if self._fresh else 0
+        self.newest = deque()
+        self._look_behind()
+
+    def keep(self, entries: list[E]) -> None:
+        """Take back the oldest of the `newest` entries, which can't go into a page."""
+        if not self.pages:
+            self._fresh.extend(entries)
+            self._edge = entries[-1].pos + 1
+            self._look_behind()
+            return
+        for entry in entries:
+            if entry.ready:
+                self.put_back(entry)
+
+    def add_page(self, page: P) -> None:
+        """Add a page, in its place between the others."""
+        insort(self.pages, page, key=_first)
+        self._look_behind()
+
+    def remove_page(self, page: P) -> None:
+        """Remove a page."""
+        self.pages.remove(page)
+        self._edge = max(self._edge, page.last + 1)
+        self._look_behind()
+
+    def clear_pages(self) -> list[P]:
+        """Remove all pages; return them."""
+        pages, self.pages = self.pages, []
+        self._look_behind()
+        return pages
+
+    def _look_behind(self) -> None:
+        if self.pages:
+            self._behind = self.pages[0].first
+        else:
+            self._behind = self._edge if self.divided else None
+
+    def _advance(self) -> bool:
+        """Get the next entries that are not at the head yet; return whether there may be any."""
+        if self.pages:
+            page = self.pages[0]
+            entries = self.read(page) if page.entries is None else page.entries
+            page.entries = None
+            self.remove_page(page)
+            # Entries that could not go into a page may lie between those that did.
+            while self._fresh and self._fresh[0].pos < page.last:
+                self.put_back(self._fresh.popleft())
+            self._fresh.extendleft(reversed(entries))
+            return True
+        if self.divided:
+            self._fresh.extend(self.newest)
+            self.newest = self._fresh
+            self._look_behind()
+            return True
+        return False
+
+    def reaches_pages(self, found: list[E], most: int) -> bool:
+        """Whether some of the first `most` entries were in a page, and not among those `found`.
+
+        Then the page was read, and they can be found now.
+        """
+        if not self.pages or (len(found) >= most and found[-1].pos < self.pages[0].first):
+            return False
+        return self._advance()
+
+
+def _pos(entry: OrderedEntry) -> int:
+    return entry.pos
+
+
+def _first(page: OrderedPage) -> int:
+    return page.first
+
+
+def _no_pages(_page: OrderedPage) -> NoReturn:
+    raise LookupError("this queue has no pages")

@@ -1,0 +1,110 @@
+"""Round-robin over a queue's consumers.
+
+A consumer that has no credit or whose connection is full leaves the rotation until it can take
+more, so a thousand idle consumers don't slow down a busy one.
+
+Consumers that take only messages of CipherMQ 1.x have a rotation of their own, so that the search
+for a consumer of a sealed batch need not skip them.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterator
+from typing import Generic, Protocol, TypeVar
+
+
+class RotationMember(Protocol):
+    """What the rotation needs of a `Consumer`."""
+
+    number: int
+    v1: bool
+    waiting: bool
+
+    @property
+    def can_take(self) -> bool: ...
+
+
+C = TypeVar("C", bound=RotationMember)
+
+
+class ConsumerRotation(Generic[C]):
+    """A queue's consumers, which take turns."""
+
+    def __init__(self) -> None:
+        self._consumers: dict[int, C] = {}
+        self._round: deque[C] = deque()
+        self._v1_round: deque[C] = deque()
+        self._v1 = 0
+        self._v1_next = False
+
+    def __len__(self) -> int:
+        return len(self._consumers)
+
+    def __iter__(self) -> Iterator[C]:
+        return iter(list(self._consumers.values()))
+
+    @property
+    def waits(self) -> bool:
+        """Whether any consumer may be able to take something."""
+        return bool(self._round or self._v1_round)
+
+    @property
+    def only_v1(self) -> bool:
+        """Whether there are consumers, but none that takes sealed batches."""
+        return 0 < self._v1 == len(self._consumers)
+
+    def add(self, consumer: C) -> None:
+        """Add a consumer, as the last in the rotation."""
+        self._consumers[consumer.number] = consumer
+        self._v1 += consumer.v1
+        self.ready(consumer)
+
+    def remove(self, consumer: C) -> None:
+        """Remove a consumer."""
+        if self._consumers.pop(consumer.number, None) is not None:
+            self._v1 -= consumer.v1
+        if consumer.waiting:
+            consumer.waiting = False
+            self._round_of(consumer).remove(consumer)
+
+    def ready(self, consumer: C) -> None:
+        """Put a consumer that may be able to take more into the rotation."""
+        if not consumer.waiting and consumer.number in self._consumers:
+            consumer.waiting = True
+            self._round_of(consumer).append(consumer)
+
+    def _round_of(self, consumer: C) -> deque[C]:
+        return self._v1_round if consumer.v1 else self._round
+
+    @property
+    def sharing(self) -> int:
+        """How many consumers share the sealed batches."""
+        return len(self._consumers) - self._v1
+
+    def next(self, *, v1: bool, eligible: Callable[[C], bool] | None = None) -> C | None:
+        """Return the next consumer that can take a message; None if there is none now.
+
+        `v1`: the message is of 1.x. All consumers take those, so both rotations take turns.
+        `eligible`: whether a consumer may have the message at all.
+        """
+        if not v1:
+            return _next(self._round, eligible)
+        rounds = (self._round, self._v1_round)
+        first, second = reversed(rounds) if self._v1_next else rounds
+        consumer = _next(first, eligible) or _next(second, eligible)
+        if consumer is not None:
+            self._v1_next = not consumer.v1
+        return consumer
+
+
+def _next(waiting: deque[C], eligible: Callable[[C], bool] | None) -> C | None:
+    for _ in range(len(waiting)):
+        consumer = waiting.popleft()
+        if consumer.can_take:
+            waiting.append(consumer)
+            if eligible is None or eligible(consumer):
+                return consumer
+        else:
+            consumer.waiting = False
+    return None
