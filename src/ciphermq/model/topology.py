@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from enum import StrEnum
+from typing import Final
 
 import msgspec
 
@@ -36,6 +37,21 @@ class QueueSpec(msgspec.Struct, frozen=True, omit_defaults=True):
     """None: the batch's own routing key."""
     max_tries: int = limits.MAX_TRIES
     ack_timeout_ms: int = int(limits.ACK_TIMEOUT * 1000)
+    declared: QueueSpec | None = None
+    """The settings before the first update; None: there was none. A declaration may still name
+    them, so that an update doesn't stop the programs that declare the queue at each start."""
+
+
+QUEUE_PROPERTIES: Final = (
+    "max_messages",
+    "max_bytes",
+    "ttl_ms",
+    "dead_letter_exchange",
+    "dead_letter_key",
+    "max_tries",
+    "ack_timeout_ms",
+)
+"""The members of `QueueSpec` that clients declare and update."""
 
 
 class ExchangeSpec(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -76,6 +92,16 @@ class QueueInfo(msgspec.Struct, frozen=True):
     """Messages that were sent with a delay and are not due yet. They don't count as ready."""
 
 
+class DeadPart(msgspec.Struct, frozen=True, array_like=True):
+    """Why some messages of a batch are dead letters. The members are those of `DeadInfo`."""
+
+    messages: tuple[int, ...]
+    """Their indexes in the batch."""
+    reason: str
+    detail: str
+    at_ms: int
+
+
 class DeadInfo(msgspec.Struct, frozen=True, omit_defaults=True):
     """Why a message is in a dead-letter queue, and the queue that it comes from."""
 
@@ -84,3 +110,6 @@ class DeadInfo(msgspec.Struct, frozen=True, omit_defaults=True):
     """``rejected``, ``tries``, ``timeout``, ``expired``, or the `code` of a `BatchError`."""
     detail: str = ""
     at_ms: int = 0
+    parts: tuple[DeadPart, ...] = ()
+    """Inside the broker: the messages of the same batch that have another reason, detail or time.
+    Clients get each part as a delivery of its own."""

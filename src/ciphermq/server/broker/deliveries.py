@@ -47,7 +47,7 @@ class Deliveries:
         self._wake = wake
         self.consumers: dict[int, Consumer] = {}
         self.timeouts: TimerWheel[Unacked] = TimerWheel(
-            _TIMEOUT_QUANTUM_MS, lambda held: held.bits != 0
+            _TIMEOUT_QUANTUM_MS, lambda held: held.bits != 0 and held.deadline_ms != 0
         )
         self.watches: TimerWheel[Unacked] = TimerWheel(
             _TIMEOUT_QUANTUM_MS, lambda held: held.watched
@@ -119,7 +119,7 @@ class Deliveries:
         tag = self._last_tag
         queue = entry.queue
         redeliveries = entry.times_given(bits) if entry.history else 0
-        timeout_ms = 0 if untimed else queue.spec.ack_timeout_ms
+        timeout_ms = 0 if untimed else (consumer or queue.spec).ack_timeout_ms
         deadline_ms = now + timeout_ms if timeout_ms else 0
         held = Unacked(
             tag,
@@ -160,15 +160,28 @@ class Deliveries:
 
     def touch(self, held: Unacked, now: int, *, settles: bool) -> None:
         """Restart the ack time-out: the consumer is alive, and may have settled something."""
-        timeout_ms = held.entry.queue.spec.ack_timeout_ms
-        if timeout_ms and held.deadline_ms:
-            held.deadline_ms = now + timeout_ms
+        if held.deadline_ms:
+            held.deadline_ms = now + held.timeout_ms
         consumer = held.consumer
         if consumer is not None:
             consumer.heard_ms = now
             if settles:
                 consumer.settled_tag = max(consumer.settled_tag, held.tag)
                 consumer.stalled_tag = 0
+
+    def follow_timeout(self, queue: Queue, before_ms: int) -> None:
+        """Apply a queue's new ack timeout to its consumers and deliveries, if it is longer."""
+        new_ms = queue.spec.ack_timeout_ms
+        for held in queue.held.values():
+            if not new_ms:
+                held.deadline_ms = 0
+            elif held.deadline_ms:
+                old_ms = before_ms if held.consumer is None else held.timeout_ms
+                held.deadline_ms += max(0, new_ms - old_ms)
+        cancelled = (held.consumer for held in queue.held.values() if held.consumer is not None)
+        for consumer in {*queue.consumers, *cancelled}:
+            if consumer.ack_timeout_ms:
+                consumer.ack_timeout_ms = new_ms and max(new_ms, consumer.ack_timeout_ms)
 
     def take_back(self, held: Unacked, bits: Bitmap) -> None:
         """Remove messages from a delivery, because they are not unacked any more.
@@ -201,8 +214,7 @@ class Deliveries:
             if held.deadline_ms <= now and consumer is not None and held.tag > consumer.settled_tag:
                 # This delivery waited behind an older one, so its time-out runs from when the
                 # consumer was last active.
-                timeout_ms = held.entry.queue.spec.ack_timeout_ms
-                held.deadline_ms = max(held.deadline_ms, consumer.heard_ms + timeout_ms)
+                held.deadline_ms = max(held.deadline_ms, consumer.heard_ms + held.timeout_ms)
             if held.deadline_ms <= now:
                 held.filed_ms = 0
                 found.append(held)

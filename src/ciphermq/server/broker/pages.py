@@ -363,6 +363,21 @@ class Pager:
                 self.expiries.add(next_ms, page)
         return found
 
+    def follow_ttl(self, queue: Queue) -> None:
+        """Set the timers of a queue's pages for its new time to live, without reading them.
+
+        A timer may be early: `expired` looks at each row, and sets the next one.
+        """
+        ttl_ms = queue.spec.ttl_ms
+        if not ttl_ms:
+            return
+        self.expiries.discard(lambda page: page.queue is queue)
+        for page in queue.sealed.pages:
+            if page.entries is None:
+                page.expires_ms = _earlier(page.expires_ms, page.since_ms + ttl_ms)
+                page.facts = None
+                self.expiries.add(page.expires_ms, page)
+
     # --- compaction ---------------------------------------------------------------------------
 
     def in_segment(self, segment: int) -> tuple[int, QueuePage | None]:

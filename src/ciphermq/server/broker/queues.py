@@ -387,6 +387,11 @@ class Unacked(msgspec.Struct, eq=False, weakref=False):
     """Whether nothing else may be delivered beside it for now."""
 
     @property
+    def timeout_ms(self) -> int:
+        """Its ack timeout; 0: none."""
+        return (self.consumer or self.entry.queue.spec).ack_timeout_ms
+
+    @property
     def waits(self) -> bool:
         """Whether its consumer has probably not begun with it.
 
@@ -628,6 +633,7 @@ class Consumer:
     """A consumer of a queue."""
 
     __slots__ = (
+        "ack_timeout_ms",
         "client",
         "credit",
         "heard_ms",
@@ -667,6 +673,9 @@ class Consumer:
         self.v1 = v1
         """Whether the consumer speaks 1.x. It takes only 1.x messages and has no ack time-out.
         Redeliveries cost it no credit, since a 1.x client doesn't ack what it has seen before."""
+        self.ack_timeout_ms = queue.spec.ack_timeout_ms
+        """The longest that the queue has had since the consumer began; 0: none. Its client was
+        told the first one, and renews its deliveries too seldom for a shorter one."""
         self.credit = 0
         self.most_credit = 0
         """The highest credit that it ever had, which shows how many messages it wants at once."""

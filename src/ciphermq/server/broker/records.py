@@ -44,6 +44,8 @@ class RecordKind(IntEnum):
     REDRIVE = 13
     PURGE = 14
     DEDUP = 15
+    UPDATE_QUEUE = 16
+    MERGE = 17
 
 
 class TopologyRecord(msgspec.Struct, frozen=True, array_like=True):
@@ -54,6 +56,13 @@ class TopologyRecord(msgspec.Struct, frozen=True, array_like=True):
     queues: list[tuple[int, QueueSpec]]
     exchanges: list[ExchangeSpec]
     bindings: list[Binding]
+
+
+class UpdateRecord(msgspec.Struct, frozen=True, array_like=True):
+    """The queue has these settings from now on."""
+
+    queue: int
+    spec: QueueSpec
 
 
 class BatchRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -129,6 +138,17 @@ class RedriveRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     at_ms: int
 
 
+class MergeRecord(msgspec.Struct, frozen=True, array_like=True):
+    """The entry takes over all messages of other entries of its batch and queue."""
+
+    queue: int
+    pos: int
+    others: list[int]
+    """The `pos` of each."""
+    dead: DeadInfo | None
+    """Why the entry's messages are dead letters, those of the others included."""
+
+
 class PurgeRecord(msgspec.Struct, frozen=True, array_like=True):
     """All messages of the queue were removed except `kept`, which were unacked."""
 
@@ -190,6 +210,7 @@ encode: Final = msgspec.msgpack.Encoder().encode
 
 decode_snapshot: Final = msgspec.msgpack.Decoder(TopologyRecord).decode
 decode_queue: Final = msgspec.msgpack.Decoder(QueueSpec).decode
+decode_update: Final = msgspec.msgpack.Decoder(UpdateRecord).decode
 decode_exchange: Final = msgspec.msgpack.Decoder(ExchangeSpec).decode
 decode_binding: Final = msgspec.msgpack.Decoder(Binding).decode
 decode_int: Final = msgspec.msgpack.Decoder(int).decode
@@ -202,5 +223,6 @@ decode_try: Final = msgspec.msgpack.Decoder(LossRecord).decode
 """Decodes both `TryRecord` and `LossRecord`."""
 decode_dead: Final = msgspec.msgpack.Decoder(DeadRecord).decode
 decode_redrive: Final = msgspec.msgpack.Decoder(RedriveRecord).decode
+decode_merge: Final = msgspec.msgpack.Decoder(MergeRecord).decode
 decode_purge: Final = msgspec.msgpack.Decoder(PurgeRecord).decode
 decode_dedup: Final = msgspec.msgpack.Decoder(DedupRecord).decode

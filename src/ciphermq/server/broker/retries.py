@@ -140,7 +140,7 @@ class Retries:
         if not _alone(held) and not entry.queue.is_dead:
             self._count_loss(held, now)
             return
-        timeout = entry.queue.spec.ack_timeout_ms / 1000
+        timeout = held.timeout_ms / 1000
         left = self._try_again(held, held.bits, "timeout", f"no ack within {timeout:g} s", now)
         if left:
             self._state.put_back(entry, left, now)

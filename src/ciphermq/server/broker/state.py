@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sys
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final, Protocol
 
 import msgspec
@@ -17,6 +17,7 @@ from ciphermq import limits
 from ciphermq.errors import NotFound
 from ciphermq.model.bitmap import Bitmap
 from ciphermq.model.ids import DEAD_PREFIX
+from ciphermq.model.topology import DeadInfo
 from ciphermq.server.broker.dedup import Dedup
 from ciphermq.server.broker.deliveries import Deliveries
 from ciphermq.server.broker.exchanges import Exchange
@@ -260,6 +261,17 @@ class BrokerState:
         self.remove(entry, bits)
         if was_ready and not entry.ready:
             entry.queue.note_stale(entry)
+
+    def merge(self, entry: QueueEntry, others: Iterable[QueueEntry], dead: DeadInfo | None) -> None:
+        """Apply a MERGE record. All messages of these entries are ready."""
+        if self.witness is not None:
+            self.witness.keep(entry.batch)
+        if entry.history is not None:
+            entry.history.dead = dead
+        for other in others:
+            entry.queue.messages += (other.live & ~entry.live).bit_count()
+            entry.live |= other.live
+            self.remove_ready(other, other.live)
 
     def put_back(self, entry: QueueEntry, bits: Bitmap, now: int) -> None:
         """Make messages ready again, in their old place."""

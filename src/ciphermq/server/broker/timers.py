@@ -66,6 +66,16 @@ class TimerWheel(Generic[T]):
                 self._ticks = sorted(self._buckets)
             self._find_deadline()
 
+    def discard(self, unwanted: Callable[[T], bool]) -> None:
+        """Remove items whose times have changed. This looks at every item."""
+        self._due = [item for item in self._due if not unwanted(item)]
+        for tick, bucket in list(self._buckets.items()):
+            bucket[:] = (item for item in bucket if not unwanted(item))
+            if not bucket:
+                del self._buckets[tick]
+                self._stale.pop(tick, None)
+        self._find_deadline()
+
     def due(self, now_ms: int, most: int) -> list[T]:
         """Remove and return up to `most` items that are due and still wanted.
 

@@ -1,4 +1,4 @@
-"""Declares, binds and deletes queues and exchanges.
+"""Declares, updates, binds and deletes queues and exchanges.
 
 Declaring an existing queue or exchange succeeds if everything but the owner is the same; otherwise
 the error names the differences. The broker itself creates the queues named ``dead.<queue>``, with
@@ -9,16 +9,20 @@ only with the settings that the broker would use, and the queue gets its source'
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable, Mapping
 from enum import Enum
-from typing import Final
+from typing import Any, Final
+
+import msgspec
 
 from ciphermq import limits
 from ciphermq.errors import BadRequest, NotFound, PreconditionFailed, ResourceLimit
 from ciphermq.model.ids import DEAD_PREFIX
+from ciphermq.model.payload import parse_queue
 from ciphermq.model.topology import Binding, ExchangeSpec, QueueInfo, QueueSpec
 from ciphermq.server.broker.exchanges import Exchange
-from ciphermq.server.broker.queues import Consumer, Queue
-from ciphermq.server.broker.records import RecordKind, TopologyRecord, encode
+from ciphermq.server.broker.queues import Consumer, Queue, QueueEntry
+from ciphermq.server.broker.records import RecordKind, TopologyRecord, UpdateRecord, encode
 from ciphermq.server.broker.state import BrokerState
 
 _CONTROL: Final = re.compile(r"[\x00-\x1f\x7f-\x9f]")
@@ -62,7 +66,9 @@ class Topology:
         _check_queue(spec)
         queue = state.queues.get(spec.name)
         if queue is not None:
-            _check_same("queue", queue.spec, spec)
+            declared = queue.spec.declared
+            if declared is None or _differences(declared, spec):
+                _check_same("queue", queue.spec, spec)
             return queue.spec
         if len(state.queues) >= state.bounds.max_queues:
             raise ResourceLimit(
@@ -103,6 +109,30 @@ class Topology:
         state.payloads.add_queue(queue)
         state.forget_routes()
         return queue
+
+    def update_queue(self, name: str, changes: Mapping[str, Any]) -> Queue:
+        """Change properties of a queue, see `updated_spec`."""
+        queue = self._state.queue(name)
+        spec = updated_spec(queue.spec, changes)
+        if spec != queue.spec:
+            self._state.append(RecordKind.UPDATE_QUEUE, UpdateRecord(queue.id, spec))
+            self.change_queue(queue, spec, queue.entries())
+        return queue
+
+    def change_queue(self, queue: Queue, spec: QueueSpec, entries: Iterable[QueueEntry]) -> None:
+        """Apply an UPDATE_QUEUE record. `entries`: all of the queue that are in memory."""
+        state = self._state
+        before, queue.spec = queue.spec, spec
+        if spec.ack_timeout_ms != before.ack_timeout_ms:
+            state.deliveries.follow_timeout(queue, before.ack_timeout_ms)
+        if spec.ttl_ms == before.ttl_ms:
+            return
+        state.expiries.discard(lambda entry: entry.queue is queue)
+        for entry in entries:
+            if expires_ms := entry.expires_ms:
+                state.expiries.add(expires_ms, entry)
+        if state.pager is not None:
+            state.pager.follow_ttl(queue)
 
     def delete_queue(
         self, name: str, *, if_empty: bool, if_unused: bool
@@ -280,6 +310,23 @@ def dead_queue_spec(source: Queue) -> QueueSpec:
     return QueueSpec(name=DEAD_PREFIX + source.spec.name, owner=source.spec.owner)
 
 
+def updated_spec(spec: QueueSpec, changes: Mapping[str, Any]) -> QueueSpec:
+    """Return a queue's settings with other values for some of `QUEUE_PROPERTIES`.
+
+    Raises `BadRequest` for a value out of bounds, and for a queue without properties.
+    """
+    if spec.name.startswith(DEAD_PREFIX) or parse_queue(spec.name) is not None:
+        raise BadRequest(
+            f"{spec.name!r} can't be updated: a queue of dead letters or of a payload's chunks has "
+            "no properties"
+        )
+    changed = msgspec.structs.replace(spec, **changes)
+    _check_queue(changed)
+    if changed == spec:
+        return spec
+    return msgspec.structs.replace(changed, declared=spec.declared or spec)
+
+
 def _check_queue(spec: QueueSpec) -> None:
     _check_name("queue", spec.name, _MAX_QUEUE_NAME)
     for member, least, most in _BOUNDS:
@@ -307,13 +354,16 @@ def _check_text(what: str, text: str, most: int) -> None:
 
 
 def _check_same(what: str, old: QueueSpec | ExchangeSpec, new: QueueSpec | ExchangeSpec) -> None:
-    different = [
+    if different := _differences(old, new):
+        raise PreconditionFailed(f"{what} {old.name!r} exists with {', '.join(different)}")
+
+
+def _differences(old: QueueSpec | ExchangeSpec, new: QueueSpec | ExchangeSpec) -> list[str]:
+    return [
         f"{member} {_format(getattr(old, member))}, not {_format(getattr(new, member))}"
         for member in old.__struct_fields__
-        if member != "owner" and getattr(old, member) != getattr(new, member)
+        if member not in ("owner", "declared") and getattr(old, member) != getattr(new, member)
     ]
-    if different:
-        raise PreconditionFailed(f"{what} {old.name!r} exists with {', '.join(different)}")
 
 
 def _format(value: object) -> str:
