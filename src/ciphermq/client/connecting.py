@@ -16,6 +16,7 @@ from ciphermq import limits
 from ciphermq.errors import UsageError
 from ciphermq.net.options import LinkOptions
 from ciphermq.net.threads import in_thread
+from ciphermq.quantities import Seconds, to_seconds
 
 if TYPE_CHECKING:
     from ciphermq.client.client import Client
@@ -52,11 +53,11 @@ def connect(
     *,
     identity: Identity | str | Path | None = None,
     passphrase: str | None = None,
-    wait: float = 0.0,
-    connect_timeout: float = limits.CONNECT_TIMEOUT,
-    request_timeout: float = limits.REQUEST_TIMEOUT,
-    send_timeout: float = limits.SEND_TIMEOUT,
-    close_timeout: float = limits.CLOSE_TIMEOUT,
+    wait: Seconds = 0.0,
+    connect_timeout: Seconds = limits.CONNECT_TIMEOUT,
+    request_timeout: Seconds = limits.REQUEST_TIMEOUT,
+    send_timeout: Seconds = limits.SEND_TIMEOUT,
+    close_timeout: Seconds = limits.CLOSE_TIMEOUT,
     send_window: int = limits.SEND_WINDOW,
     options: LinkOptions | None = None,
 ) -> ConnectContext:
@@ -66,7 +67,9 @@ def connect(
     the user's own; by default $CIPHERMQ_IDENTITY, else the only one there is. `url`: by default
     $CIPHERMQ_URL, else the identity's. `passphrase`: by default $CIPHERMQ_PASSPHRASE.
 
-    Times are in seconds. `wait`: how long to retry while the broker can't be reached, `math.inf`
+    Durations are seconds or a `timedelta`.
+
+    `wait`: how long to retry while the broker can't be reached, `math.inf`
     for ever; by default the first failure is raised. Errors that waiting can't fix, such as a name
     without an address or a refused certificate, are raised at once. `connect_timeout`: for each
     step of one try. `request_timeout`: for an answer, `send_timeout`: for a confirmation, both with
@@ -88,14 +91,18 @@ def connect(
         if not where:
             raise UsageError(f"{who.path} has no url of a broker: give one")
         link = options or LinkOptions(
-            connect_timeout=connect_timeout, handshake_timeout=connect_timeout
+            connect_timeout=to_seconds(connect_timeout),
+            handshake_timeout=to_seconds(connect_timeout),
         )
         patience = ClientTimeouts(
-            connect=connect_timeout, request=request_timeout, send=send_timeout, close=close_timeout
+            connect=to_seconds(connect_timeout),
+            request=to_seconds(request_timeout),
+            send=to_seconds(send_timeout),
+            close=to_seconds(close_timeout),
         )
         context = ClientContext(who, where, patience, link)
         client = Client(context, send_window)
-        await context.start(wait)
+        await context.start(to_seconds(wait))
         return client
 
     return ConnectContext(open_client)

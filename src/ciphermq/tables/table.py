@@ -12,6 +12,7 @@ from typing import Final, Self, TypeVar
 
 from ciphermq import limits
 from ciphermq.errors import TableError, TableFull, TableRefused, UsageError
+from ciphermq.quantities import Seconds, to_seconds
 from ciphermq.tables.cuckoo import Cuckoo
 from ciphermq.tables.hashing import KeyHash
 from ciphermq.tables.hopscotch import Hopscotch
@@ -80,7 +81,7 @@ def open_table(path: Path) -> tuple[HashTable, bytes]:
     return HashTable(file), note
 
 
-def read_table(path: Path, patience: float = limits.TABLE_TIMEOUT) -> TableReader:
+def read_table(path: Path, patience: Seconds = limits.TABLE_TIMEOUT) -> TableReader:
     """Open a table that another process writes to.
 
     `patience`: for how many seconds to wait when its writer is in the middle of a change.
@@ -250,9 +251,9 @@ class TableReader(_Table):
     """A table that another process writes to. Methods raise `TableRefused` if that process stays in
     the middle of a change, as one that was killed there, or a record is damaged."""
 
-    def __init__(self, file: MappedFile, patience: float) -> None:
+    def __init__(self, file: MappedFile, patience: Seconds) -> None:
         super().__init__(file)
-        self._tries = _TRIES + round(patience / _PAUSE)
+        self._tries = _TRIES + round(to_seconds(patience) / _PAUSE)
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of a key."""

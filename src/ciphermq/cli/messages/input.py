@@ -18,6 +18,7 @@ from hashlib import sha256
 from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 
 from ciphermq import limits, textfile
+from ciphermq.client.payloads.reader import SourceReader
 from ciphermq.errors import BatchTooLarge, StoreError, UsageError
 from ciphermq.model.body import HEAD_SIZE, MESSAGE_OVERHEAD
 from ciphermq.net.threads import in_daemon_thread
@@ -143,11 +144,18 @@ class Input:
         self.name = os.path.realpath(name) if self._owned else STANDARD_INPUT
         self.regular = stat.S_ISREG(status.st_mode)
         """Whether this is a regular file, so that no read waits for a writer."""
-        self.size = status.st_size if self.regular else None
+        # Files under /proc state a size of 0.
+        self.size = (status.st_size or None) if self.regular else None
+        self._reader = self._new_reader()
+
+    def _new_reader(self) -> SourceReader:
+        file = io.FileIO(self._fd, closefd=False)
+        return SourceReader(file, self.name if self._owned else "standard input")
 
     def read1(self, size: int, /) -> bytes:
-        """Return the bytes of one read; none at the end."""
-        return os.read(self._fd, size)
+        """Return the bytes of one read; none at the end. `UsageError` if the file was truncated or
+        rewritten meanwhile."""
+        return self._reader.read_some(size)
 
     def read(self, size: int, /) -> bytes:
         """The same, as a file object's."""
@@ -156,6 +164,7 @@ class Input:
     def seek(self, offset: int) -> None:
         """Continue at byte `offset`; only for a regular file."""
         os.lseek(self._fd, offset, os.SEEK_SET)
+        self._reader = self._new_reader()
 
     async def reading(self, read: Callable[[], T]) -> T:
         """Call `read`, which reads from this input, without blocking the event loop for long."""

@@ -76,10 +76,12 @@ class SendRun:
         """Send all of the input as one message, of any size."""
         plan, source = self._plan, self._source
         await sender.send_file(
-            source.name if source.regular and source.name != STANDARD_INPUT else source,
+            plan.file if source.regular and plan.file != STANDARD_INPUT else source,
             headers=plan.headers,
             content_type=plan.content_type,
             progress=self._advance,
+            delay=plan.delay,
+            at=plan.at,
         )
         self.confirmed = self.total = 1
 

@@ -7,6 +7,7 @@ sealing them.
 
 from __future__ import annotations
 
+import io
 import os
 import stat
 import threading
@@ -15,6 +16,8 @@ from pathlib import Path
 from typing import Final, NamedTuple, Protocol, TypeVar
 
 from ciphermq import limits
+from ciphermq.client.payloads.reader import Readable as Readable  # noqa: PLC0414
+from ciphermq.client.payloads.reader import SourceReader, version_of
 from ciphermq.errors import UsageError
 from ciphermq.net.threads import in_daemon_thread, in_thread
 
@@ -23,12 +26,6 @@ T = TypeVar("T")
 FEW_BYTES: Final = 4 * limits.MIB
 """Payloads up to this size are hashed in the event loop, a piece at a time: to pass them to another
 thread and back would cost more."""
-
-
-class Readable(Protocol):
-    """A file object that is open for reading bytes."""
-
-    def read(self, size: int, /) -> bytes: ...
 
 
 class Content(Protocol):
@@ -73,9 +70,9 @@ class BytesContent:
 class StreamContent:
     """What a file object gives, after what was read of it already."""
 
-    def __init__(self, file: Readable, read_already: bytes = b"") -> None:
+    def __init__(self, source: SourceReader, read_already: bytes = b"") -> None:
         self.size: int | None = None
-        self._file = file
+        self._source = source
         self._rest = read_already
 
     def read(self, size: int) -> bytes:
@@ -83,13 +80,13 @@ class StreamContent:
         enough."""
         parts, left = [self._rest[:size]], size - len(self._rest[:size])
         self._rest = self._rest[size:]
-        while left and (part := self._file.read(left)):
+        while left and (part := self._source.read_some(left)):
             parts.append(part)
             left -= len(part)
         return b"".join(parts)
 
     def changed(self) -> bool:
-        """A stream has no earlier state."""
+        """A stream can't be sent again, so its reader raises instead."""
         return False
 
     async def reading(self, read: Callable[[], T]) -> T:
@@ -114,7 +111,7 @@ class FileContent:
         """`UsageError` when it can't be read."""
         self.path: Final = Path(os.path.realpath(path))
         try:
-            self._fd = os.open(self.path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
+            self._fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
         except OSError as error:
             raise UsageError(f"{path} can't be read: {error.strerror}") from error
         if not stat.S_ISREG(os.fstat(self._fd).st_mode):
@@ -127,6 +124,7 @@ class FileContent:
 
     def reopen(self) -> None:
         """Begin again, with the file as it is now."""
+        self._version = version_of(self._fd)
         self.state = self._state()
         self.size: int | None = self.state.size
         self._at = 0
@@ -147,8 +145,25 @@ class FileContent:
         return parts[0] if len(parts) == 1 else b"".join(parts)
 
     def changed(self) -> bool:
-        """Whether the file was written to since it was opened."""
-        return self._state() != self.state
+        """Whether the file was written to since it was opened, or doesn't end where its size
+        says. Call it after the last `read`."""
+        return self._written_to() or self._at != self.state.size or not self._ends_at_size()
+
+    def has_size_above(self, size: int) -> bool:
+        """Whether the file states a size above `size` that can be relied on. Files under /proc and
+        /sys, and some on FUSE mounts, state a size that is not that of their content."""
+        return self.state.size > size and (self._ends_at_size() or self._written_to())
+
+    def _written_to(self) -> bool:
+        return version_of(self._fd) != self._version
+
+    def _ends_at_size(self) -> bool:
+        last = min(1, self.state.size)
+        return len(os.pread(self._fd, last + 1, self.state.size - last)) == last
+
+    def as_file_object(self) -> io.FileIO:
+        """The file as an object that the caller closes, to be read to its end whatever its size."""
+        return io.FileIO(os.dup(self._fd))
 
     def close(self) -> None:
         """Close the file, after a read that another thread has begun."""

@@ -14,6 +14,7 @@ from ciphermq.client.payloads.content import BytesContent
 from ciphermq.client.payloads.sending import PayloadSender
 from ciphermq.client.sending.publisher import PublishStream
 from ciphermq.model.message import OutgoingMessage
+from ciphermq.quantities import Seconds
 
 
 class PayloadPoster:
@@ -40,7 +41,7 @@ class PayloadPoster:
                 self._ended.clear()
                 await self._ended.wait()
 
-    def post(self, message: OutgoingMessage, ttl: float | None, due_ms: int) -> asyncio.Task[str]:
+    def post(self, message: OutgoingMessage, ttl: Seconds | None, due_ms: int) -> asyncio.Task[str]:
         """Begin to send a payload, and return the task that ends when it is announced."""
         sending = asyncio.get_running_loop().create_task(
             self._payloads.send(

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 import msgspec
 
-from ciphermq import limits
+from ciphermq import limits, system
 from ciphermq.client.payloads.content import FileContent, FileState
 from ciphermq.keystore import disk
 from ciphermq.model import payload as naming
@@ -115,7 +115,7 @@ class FileRecord(UploadRecord):
             data = msgspec.json.encode(self._saved)
             os.pwrite(self._fd, data, 0)
             os.ftruncate(self._fd, len(data))
-            os.fdatasync(self._fd)
+            system.sync_data(self._fd)
 
     def close(self, *, done: bool) -> None:
         """See `UploadRecord`."""

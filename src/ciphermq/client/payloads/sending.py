@@ -38,6 +38,7 @@ from ciphermq.model import payload as naming
 from ciphermq.model.body import ANNOUNCING, Body, encoded_size
 from ciphermq.model.message import OutgoingMessage
 from ciphermq.net.threads import in_thread
+from ciphermq.quantities import Seconds
 from ciphermq.telemetry import get_logger
 from ciphermq.wire.cmq2 import frames
 
@@ -87,12 +88,14 @@ class PayloadSender:
         self,
         content: FileContent,
         message: OutgoingMessage,
-        ttl: float | None,
+        ttl: Seconds | None,
         announce: PublishStream,
         progress: ByteProgress | None,
         due_ms: int = 0,
-    ) -> str:
-        """Send a file with the properties of `message`, or go on with it after another process."""
+    ) -> str | None:
+        """Send a file with the properties of `message`, or go on with it after another process.
+
+        Returns None, and has sent no message, if the file has become too small for chunks."""
         route = self._route
         for _ in range(_CHANGES):
             await self._check_all(content, message, ttl)
@@ -114,6 +117,8 @@ class PayloadSender:
             except _Changed:
                 done = True
                 content.reopen()
+                if content.state.size < limits.PAYLOAD_PIECE:
+                    return None
             except Refused:
                 done = not (record.begun or record.resumed)
                 raise
@@ -127,7 +132,7 @@ class PayloadSender:
         self,
         content: Content,
         message: OutgoingMessage,
-        ttl: float | None,
+        ttl: Seconds | None,
         announce: PublishStream,
         progress: ByteProgress | None,
         due_ms: int = 0,
@@ -143,7 +148,7 @@ class PayloadSender:
         self,
         content: Content,
         message: OutgoingMessage,
-        ttl: float | None,
+        ttl: Seconds | None,
         announce: PublishStream,
         progress: ByteProgress | None,
         record: UploadRecord,
@@ -180,7 +185,7 @@ class PayloadSender:
     # --- the broker ---------------------------------------------------------------------------
 
     async def _check_all(
-        self, content: Content, message: OutgoingMessage, ttl: float | None
+        self, content: Content, message: OutgoingMessage, ttl: Seconds | None
     ) -> None:
         """Raise now what would otherwise be raised after hours of sending."""
         expiry_ms(0, ttl)
@@ -271,7 +276,7 @@ class PayloadSender:
         self,
         message: OutgoingMessage,
         record: UploadRecord,
-        ttl: float | None,
+        ttl: Seconds | None,
         stream: PublishStream,
         due_ms: int,
     ) -> str:

@@ -25,6 +25,7 @@ from ciphermq.clock import now_ms
 from ciphermq.errors import BatchTooLarge, UsageError
 from ciphermq.model.body import HEAD_SIZE, MESSAGE_OVERHEAD, Body, encoded_size
 from ciphermq.model.message import NO_HEADERS, OutgoingMessage, Payload
+from ciphermq.quantities import Seconds, to_seconds
 
 CHUNK: Final = limits.MAX_BATCH_MESSAGES
 """Messages handled in one step."""
@@ -62,10 +63,11 @@ def outgoing_message(
     )
 
 
-def expiry_ms(sent_ms: int, ttl: float | None) -> int:
+def expiry_ms(sent_ms: int, ttl: Seconds | None) -> int:
     """When a message that lives `ttl` seconds expires; 0: never."""
     if ttl is None:
         return 0
+    ttl = to_seconds(ttl)
     try:
         valid = 0 < ttl < float("inf")
     except TypeError:
@@ -75,7 +77,7 @@ def expiry_ms(sent_ms: int, ttl: float | None) -> int:
     return sent_ms + max(1, round(ttl * 1000))
 
 
-def due_ms(sent_ms: int, delay: float | None, at: datetime | None, expires_ms: int = 0) -> int:
+def due_ms(sent_ms: int, delay: Seconds | None, at: datetime | None, expires_ms: int = 0) -> int:
     """When a message sent at `sent_ms` is due that waits for `delay` seconds or until `at`.
 
     0 if it may be delivered at once, as when `at` is in the past. A time without a time zone is
@@ -86,7 +88,9 @@ def due_ms(sent_ms: int, delay: float | None, at: datetime | None, expires_ms: i
         return 0
     if delay is not None and at is not None:
         raise UsageError("a message has a delay or a time at which it is delivered, not both")
-    wait_ms = max(0, _timestamp(at) - sent_ms) if at is not None else _milliseconds(delay)
+    wait_ms = (
+        max(0, _timestamp(at) - sent_ms) if at is not None else _milliseconds(to_seconds(delay))
+    )
     if wait_ms > _MOST_MS:
         raise UsageError(
             f"a message can be delayed by {limits.MAX_DELAY // limits.DAY} days, not by "

@@ -23,6 +23,7 @@ from ciphermq.client.sending.sealing import Route, Sealer
 from ciphermq.clock import now_ms
 from ciphermq.model.body import Body
 from ciphermq.model.message import OutgoingMessage, Payload
+from ciphermq.quantities import Seconds
 
 Messages = Iterable[Payload | OutgoingMessage] | AsyncIterable[Payload | OutgoingMessage]
 Chunk = list[Payload | OutgoingMessage]
@@ -42,12 +43,12 @@ class BulkSend:
         sealer: Sealer,
         route: Route,
         *,
-        ttl: float | None,
+        ttl: Seconds | None,
         timeout: float,
         batch_bytes: int,
         progress: Progress | None,
         prompt: bool = False,
-        delay: float | None = None,
+        delay: Seconds | None = None,
         at: datetime | None = None,
     ) -> None:
         """`prompt`: a message waits for others only while more are unconfirmed."""

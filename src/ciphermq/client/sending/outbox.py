@@ -51,6 +51,7 @@ from ciphermq.errors import StoreError, UsageError
 from ciphermq.model import body
 from ciphermq.model.body import Body
 from ciphermq.model.message import OutgoingMessage, Payload
+from ciphermq.quantities import Seconds, to_seconds
 
 _TABLES: Final = """
     CREATE TABLE ciphermq_outbox_route (
@@ -118,7 +119,7 @@ class Outbox:
         self,
         where: str | Path | sqlite3.Connection,
         *,
-        timeout: float = limits.STORE_TIMEOUT,
+        timeout: Seconds = limits.STORE_TIMEOUT,
         clock: Callable[[], float] = time.time,
     ) -> None:
         """`where`: a file for the Outbox alone, created if needed, or the application's own
@@ -129,7 +130,7 @@ class Outbox:
         """
         self._clock = clock
         self._store = SqliteStore(
-            where, name="outbox", schema=SCHEMA, failure=StoreError, timeout=timeout
+            where, name="outbox", schema=SCHEMA, failure=StoreError, timeout=to_seconds(timeout)
         )
 
     def close(self) -> None:
@@ -164,8 +165,8 @@ class Outbox:
         routing_key: str = "",
         headers: Mapping[str, str] | None = None,
         content_type: str | None = None,
-        ttl: float | None = None,
-        delay: float | None = None,
+        ttl: Seconds | None = None,
+        delay: Seconds | None = None,
         at: datetime | None = None,
     ) -> None:
         """Store one message to be sent, in the open transaction or one of its own.
@@ -192,10 +193,10 @@ class Outbox:
         queue: str | None = None,
         exchange: str = "",
         routing_key: str = "",
-        ttl: float | None = None,
+        ttl: Seconds | None = None,
         source: str | None = None,
         position: int = 0,
-        delay: float | None = None,
+        delay: Seconds | None = None,
         at: datetime | None = None,
     ) -> int:
         """Store many messages, all or none of them, and return how many.

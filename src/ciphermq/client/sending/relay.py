@@ -47,6 +47,7 @@ from ciphermq.errors import (
 )
 from ciphermq.keystore import disk
 from ciphermq.net.threads import Threads
+from ciphermq.quantities import Seconds, to_seconds
 from ciphermq.telemetry import get_logger
 
 P = ParamSpec("P")
@@ -129,7 +130,7 @@ class Relay:
         refusals = map(self._publisher.refusal, self._streams.values())
         return next((refusal for refusal in refusals if refusal is not None), None)
 
-    async def drained(self, limit: float | None = None) -> None:
+    async def drained(self, limit: Seconds | None = None) -> None:
         """Wait until all stored messages have been confirmed (or are in `Outbox.failed`).
 
         Raises the error that stops a message, unless the relay is patient. After `limit` seconds it
@@ -137,6 +138,7 @@ class Relay:
         """
         if self._task is None:
             raise UsageError("the relay has not begun: use it as `async with`")
+        limit = to_seconds(limit)
         empty: asyncio.Future[None] = self._loop.create_future()
         # The next round, because the current one may have looked before the last message was added.
         self._waiters.append((self._round + 1, empty))

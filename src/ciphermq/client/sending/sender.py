@@ -13,14 +13,16 @@ import asyncio
 import os
 from asyncio import _get_running_loop  # None where there is no loop
 from collections.abc import AsyncIterable, Iterable, Mapping
+from contextlib import ExitStack
 from datetime import datetime
 from functools import partial
 from typing import Final, Self
 
 from ciphermq import limits
 from ciphermq.client.affinity import Affinity
-from ciphermq.client.payloads.content import FileContent, Readable, StreamContent
+from ciphermq.client.payloads.content import FileContent, StreamContent
 from ciphermq.client.payloads.posting import PayloadPoster
+from ciphermq.client.payloads.reader import Readable, SourceReader
 from ciphermq.client.payloads.sending import ByteProgress, PayloadSender
 from ciphermq.client.sending.batching import (
     Batcher,
@@ -38,6 +40,7 @@ from ciphermq.model import ids
 from ciphermq.model.body import HEAD_SIZE, MESSAGE_OVERHEAD, Body, encoded_size
 from ciphermq.model.message import OutgoingMessage, Payload
 from ciphermq.net.threads import in_thread
+from ciphermq.quantities import Seconds, to_seconds
 
 _SURELY_LARGE: Final = limits.MAX_PLAINTEXT - HEAD_SIZE - MESSAGE_OVERHEAD
 """A larger payload doesn't fit a batch, even without headers."""
@@ -108,8 +111,8 @@ class Sender:
         sealer: Sealer,
         route: Route,
         *,
-        timeout: float,
-        ttl: float | None,
+        timeout: Seconds,
+        ttl: Seconds | None,
         window: int,
         batch_bytes: int,
         payloads: PayloadSender,
@@ -119,7 +122,7 @@ class Sender:
         self._sealer = sealer
         self._publisher = publisher
         self._payloads = payloads
-        self._timeout = timeout
+        self._timeout = to_seconds(timeout)
         self._ttl = ttl
         self._batch_bytes = min(batch_bytes, limits.COMMON_PLAINTEXT)
         self._loop = asyncio.get_running_loop()
@@ -145,8 +148,8 @@ class Sender:
         *,
         headers: Mapping[str, str] | None = None,
         content_type: str | None = None,
-        ttl: float | None = None,
-        delay: float | None = None,
+        ttl: Seconds | None = None,
+        delay: Seconds | None = None,
         at: datetime | None = None,
     ) -> str:
         """Send one message, wait until the broker has it on disk, and return the message's id.
@@ -170,8 +173,8 @@ class Sender:
         *,
         headers: Mapping[str, str] | None = None,
         content_type: str | None = None,
-        ttl: float | None = None,
-        delay: float | None = None,
+        ttl: Seconds | None = None,
+        delay: Seconds | None = None,
         at: datetime | None = None,
     ) -> asyncio.Future[str]:
         """The first half of `send`: waits only until there is room for the message, and returns a
@@ -257,7 +260,7 @@ class Sender:
     # --- large payloads ---------------------------------------------------------------------
 
     async def _post_large(
-        self, message: OutgoingMessage, ttl: float | None, due: int
+        self, message: OutgoingMessage, ttl: Seconds | None, due: int
     ) -> asyncio.Future[str]:
         self._payloads.check(message)
         await self._poster.wait_for_room(len(message.payload))
@@ -277,9 +280,9 @@ class Sender:
         *,
         headers: Mapping[str, str] | None = None,
         content_type: str | None = None,
-        ttl: float | None = None,
+        ttl: Seconds | None = None,
         progress: ByteProgress | None = None,
-        delay: float | None = None,
+        delay: Seconds | None = None,
         at: datetime | None = None,
     ) -> str:
         """Send a file of any size as one message, and return the message's id.
@@ -295,30 +298,34 @@ class Sender:
         `progress` is called with the bytes that the broker has, and with those of the whole, or
         None for a file object.
 
-        Raises what `send` does. The sender's time-out is for each confirmation, not for the whole.
+        The source is read to its end, whatever size it states; a non-blocking one is waited for.
+
+        Raises what `send` does, and `UsageError` if the file is truncated or rewritten meanwhile
+        and can't be sent again from the beginning; no message is sent then. The sender's timeout is
+        for each confirmation, not for the whole.
         """
         self._check_open()
         message = outgoing_message(b"", headers, content_type)
         ttl = self._ttl if ttl is None else ttl
         due = due_ms(message.sent_ms, delay, at, expiry_ms(message.sent_ms, ttl))
-        if not isinstance(file, str | os.PathLike):
-            begin = StreamContent(file)
+        with ExitStack() as stack:
+            if isinstance(file, str | os.PathLike):
+                content = await in_thread(FileContent, file)
+                stack.callback(content.close)
+                if await content.reading(partial(content.has_size_above, _SURELY_LARGE)):
+                    sent = await self._payloads.send_file(
+                        content, message, ttl, self._stream, progress, due
+                    )
+                    if sent is not None:
+                        return sent
+                source = SourceReader(stack.enter_context(content.as_file_object()), str(file))
+            else:
+                source = SourceReader(file)
+            begin = StreamContent(source)
             data = await begin.reading(partial(begin.read, _SURELY_LARGE + 1))
-            stream = StreamContent(file, data)
             if len(data) > _SURELY_LARGE:
+                stream = StreamContent(source, data)
                 return await self._payloads.send(stream, message, ttl, self._stream, progress, due)
-            return await self.send(
-                data, headers=headers, content_type=content_type, ttl=ttl, delay=delay, at=at
-            )
-        content = await in_thread(FileContent, file)
-        try:
-            if content.state.size > _SURELY_LARGE:
-                return await self._payloads.send_file(
-                    content, message, ttl, self._stream, progress, due
-                )
-            data = await content.reading(partial(content.read, _SURELY_LARGE))
-        finally:
-            content.close()
         return await self.send(
             data, headers=headers, content_type=content_type, ttl=ttl, delay=delay, at=at
         )
@@ -329,9 +336,9 @@ class Sender:
         self,
         messages: Messages,
         *,
-        ttl: float | None = None,
+        ttl: Seconds | None = None,
         progress: Progress | None = None,
-        delay: float | None = None,
+        delay: Seconds | None = None,
         at: datetime | None = None,
     ) -> int:
         """Send all of `messages` in order, wait until the broker has them, and return how many.
@@ -348,10 +355,10 @@ class Sender:
         self,
         chunks: AsyncIterable[Chunk],
         *,
-        ttl: float | None = None,
+        ttl: Seconds | None = None,
         progress: Progress | None = None,
         prompt: bool = False,
-        delay: float | None = None,
+        delay: Seconds | None = None,
         at: datetime | None = None,
     ) -> int:
         """`send_many` for messages that come in chunks.

@@ -25,6 +25,7 @@ from ciphermq.net.zmq.socket_io import (
     size_buffer,
     socket_type,
 )
+from ciphermq.quantities import Seconds, to_seconds
 from ciphermq.telemetry.logger import get_logger
 from ciphermq.wire.tlszmq.blocks import Parts
 from ciphermq.wire.tlszmq.dealer import Timeouts
@@ -81,7 +82,7 @@ class BlockingSocket(BackgroundSocket):
         with self._socket_lock:
             self._push_on()
 
-    def close(self, timeout: float = limits.LINGER) -> None:
+    def close(self, timeout: Seconds = limits.LINGER) -> None:
         """Send the queued messages, for `timeout` seconds at most (a session may have to begin
         first, or a window to open), end the sessions, and close the socket. ZeroMQ goes on sending
         for as long as its LINGER says. Unsent messages are logged as a warning. Raises nothing: an
@@ -91,6 +92,7 @@ class BlockingSocket(BackgroundSocket):
         `UsageError` ("this socket is closed"). So does the call that a signal handler interrupts to
         close the socket.
         """
+        timeout = to_seconds(timeout)
         if threading.get_ident() in self._waiting:
             self._close_within = timeout
             self._closed.set()
@@ -271,7 +273,7 @@ class TlsDealer(DealerSessions, BlockingSocket):
         with self._socket_lock:
             self._machine.renew(tls)
 
-    def send_multipart(self, parts: Sequence[Buffer], *, timeout: float | None = None) -> None:
+    def send_multipart(self, parts: Sequence[Buffer], *, timeout: Seconds | None = None) -> None:
         """Send a message of one or more parts; waits while too much is under way.
 
         `WaitTimeout` after `timeout` seconds, or an error that ended the session: the message is
@@ -284,7 +286,7 @@ class TlsDealer(DealerSessions, BlockingSocket):
             self._socket_lock.enter()
         try:
             if self._full or machine.error is not None:
-                self._wait_for_room(timeout)
+                self._wait_for_room(to_seconds(timeout))
             if size := machine.send(parts):
                 if size < limits.ZMQ_COALESCE:
                     self._tail()
@@ -294,11 +296,11 @@ class TlsDealer(DealerSessions, BlockingSocket):
         finally:
             lock.release()
 
-    def send(self, data: Buffer, *, timeout: float | None = None) -> None:
+    def send(self, data: Buffer, *, timeout: Seconds | None = None) -> None:
         """Send a message of one part."""
         self.send_multipart([data], timeout=timeout)
 
-    def recv_multipart(self, *, timeout: float | None = None) -> Parts:
+    def recv_multipart(self, *, timeout: Seconds | None = None) -> Parts:
         """The next message's parts; `WaitTimeout` after `timeout` seconds."""
         inbox = self._inbox
         if inbox:
@@ -306,9 +308,9 @@ class TlsDealer(DealerSessions, BlockingSocket):
                 return inbox.popleft()
             except IndexError:  # another thread has taken it, or has closed the socket
                 pass
-        return self._wait_for_message(timeout)
+        return self._wait_for_message(to_seconds(timeout))
 
-    def recv(self, *, timeout: float | None = None) -> bytes:
+    def recv(self, *, timeout: Seconds | None = None) -> bytes:
         """The next message with its parts joined."""
         parts = self.recv_multipart(timeout=timeout)
         return parts[0] if len(parts) == 1 else b"".join(parts)
@@ -438,7 +440,7 @@ class TlsRouter(RouterSessions, BlockingSocket):
             self._push()
 
     def send_multipart(
-        self, peer: Peer, parts: Sequence[Buffer], *, timeout: float | None = None
+        self, peer: Peer, parts: Sequence[Buffer], *, timeout: Seconds | None = None
     ) -> None:
         """Send a message to `peer`; waits while too much is under way to it.
 
@@ -450,7 +452,7 @@ class TlsRouter(RouterSessions, BlockingSocket):
             self._socket_lock.enter()
         try:
             if peer.full:
-                self._wait_for_room(peer, timeout)
+                self._wait_for_room(peer, to_seconds(timeout))
             try:
                 size = self._machine.send(peer, parts)
             except ConnectionLost:
@@ -466,11 +468,11 @@ class TlsRouter(RouterSessions, BlockingSocket):
         finally:
             lock.release()
 
-    def send(self, peer: Peer, data: Buffer, *, timeout: float | None = None) -> None:
+    def send(self, peer: Peer, data: Buffer, *, timeout: Seconds | None = None) -> None:
         """Send a message of one part to `peer`."""
         self.send_multipart(peer, [data], timeout=timeout)
 
-    def recv_multipart(self, *, timeout: float | None = None) -> tuple[Peer, Parts]:
+    def recv_multipart(self, *, timeout: Seconds | None = None) -> tuple[Peer, Parts]:
         """The next message: its sender and its parts; `WaitTimeout` after `timeout` seconds."""
         inbox = self._inbox
         if inbox:
@@ -478,9 +480,9 @@ class TlsRouter(RouterSessions, BlockingSocket):
                 return inbox.popleft()
             except IndexError:  # another thread has taken it, or has closed the socket
                 pass
-        return self._wait_for_message(timeout)
+        return self._wait_for_message(to_seconds(timeout))
 
-    def recv(self, *, timeout: float | None = None) -> tuple[Peer, bytes]:
+    def recv(self, *, timeout: Seconds | None = None) -> tuple[Peer, bytes]:
         """The next message: its sender, and its parts joined."""
         peer, parts = self.recv_multipart(timeout=timeout)
         return peer, parts[0] if len(parts) == 1 else b"".join(parts)

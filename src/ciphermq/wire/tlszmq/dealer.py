@@ -25,6 +25,7 @@ from ciphermq.errors import (
     UsageError,
     WaitTimeout,
 )
+from ciphermq.quantities import Seconds, to_seconds
 from ciphermq.wire.cmq2.machine import Role
 from ciphermq.wire.tls import TlsPump
 from ciphermq.wire.tlszmq.blocks import ALPN, Parts
@@ -37,16 +38,32 @@ _FIRST_TRY: Final = 1.0
 within half of it."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, init=False, match_args=False)
 class Timeouts:
     """Times in seconds, and a record count, which tests make small."""
 
-    handshake: float = limits.HANDSHAKE_TIMEOUT
-    keepalive: float = limits.ZMQ_KEEPALIVE
-    idle: float = limits.ZMQ_IDLE
-    retire: float = limits.ZMQ_RETIRE
-    tls_records: int = limits.TLS_RECORDS_BEFORE_RECONNECT
+    handshake: float
+    keepalive: float
+    idle: float
+    retire: float
+    tls_records: int
     """Records in one direction after which a session is replaced."""
+
+    def __init__(
+        self,
+        *,
+        handshake: Seconds = limits.HANDSHAKE_TIMEOUT,
+        keepalive: Seconds = limits.ZMQ_KEEPALIVE,
+        idle: Seconds = limits.ZMQ_IDLE,
+        retire: Seconds = limits.ZMQ_RETIRE,
+        tls_records: int = limits.TLS_RECORDS_BEFORE_RECONNECT,
+    ) -> None:
+        """Each time is a number of seconds or a `timedelta`."""
+        object.__setattr__(self, "handshake", to_seconds(handshake))
+        object.__setattr__(self, "keepalive", to_seconds(keepalive))
+        object.__setattr__(self, "idle", to_seconds(idle))
+        object.__setattr__(self, "retire", to_seconds(retire))
+        object.__setattr__(self, "tls_records", tls_records)
 
 
 class DealerMachine:
