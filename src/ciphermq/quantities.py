@@ -24,9 +24,15 @@ _LONGEST: Final = 100
 
 
 @overload
-def to_seconds(duration: Seconds) -> float: ...
+def to_seconds(duration: Seconds) -> float:
+    """A duration gives seconds."""
+
+
 @overload
-def to_seconds(duration: Seconds | None) -> float | None: ...
+def to_seconds(duration: Seconds | None) -> float | None:
+    """None stays None."""
+
+
 def to_seconds(duration: Seconds | None) -> float | None:
     """The seconds of a `timedelta`. Any other value is returned as it is, for the caller's own
     checks."""

@@ -38,7 +38,7 @@ from ciphermq.model import payload as naming
 from ciphermq.model.body import ANNOUNCING, Body, encoded_size
 from ciphermq.model.message import OutgoingMessage
 from ciphermq.net.threads import in_thread
-from ciphermq.quantities import Seconds
+from ciphermq.quantities import Seconds, to_seconds
 from ciphermq.telemetry import get_logger
 from ciphermq.wire.cmq2 import frames
 
@@ -69,7 +69,7 @@ class PayloadSender:
         sealer: Sealer,
         route: Route,
         *,
-        timeout: float,
+        timeout: Seconds,
         window: int,
     ) -> None:
         """`timeout`: seconds without a confirmation after which sending fails."""
@@ -77,7 +77,7 @@ class PayloadSender:
         self._publisher = publisher
         self._sealer = sealer
         self._route = route
-        self._patience = Patience(timeout)
+        self._patience = Patience(to_seconds(timeout))
         self._window = window
 
     def check(self, message: OutgoingMessage) -> None:
