@@ -11,6 +11,7 @@ import contextlib
 import ssl
 from collections import defaultdict
 
+from ciphermq.cli.demo.processes import free_port
 from ciphermq.errors import BatchError
 from ciphermq.v1 import message
 from ciphermq.v1.protocol import messages
@@ -35,7 +36,7 @@ class LittleServer:
         self._connections: set[asyncio.StreamWriter] = set()
         self._consumers: defaultdict[str, set[asyncio.StreamWriter]] = defaultdict(set)
         self._bindings: defaultdict[tuple[str, str], set[str]] = defaultdict(set)
-        self.port = 0
+        self.port = free_port()
         self.keys: dict[str, str] = {}
         self.queues: defaultdict[str, dict[str, bytes]] = defaultdict(dict)
         self.stored: list[str] = []
@@ -52,7 +53,6 @@ class LittleServer:
         self._listener = await asyncio.start_server(
             self._serve, "127.0.0.1", self.port, ssl=self._context
         )
-        self.port = self._listener.sockets[0].getsockname()[1]
 
     async def stop(self) -> None:
         """Cut every connection, and take no more."""
