@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
+import signal
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack, asynccontextmanager
@@ -26,7 +28,8 @@ __all__ = ["blue", "rabbitmq", "rabbitmq_shared"]
 pytestmark = pytest.mark.crash
 
 WAIT = 100.0
-MOST_KILLS = 4
+KILL_DELAYS = (0.1, 0.0, 0.02, 0.005)
+"""Seconds from a server's 100th moved message to its kill, so that kills hit different steps."""
 
 
 class MovingServer:
@@ -73,6 +76,18 @@ class MovingServer:
 
     def start(self) -> None:
         self.process = self.stage.broker()
+
+    def start_interrupted(self, number: signal.Signals, delay: float = 0.0) -> None:
+        """Start a server that gets the signal when it has moved from 100 to under 600 messages.
+
+        Messages move up to 256 at a time, so the signal is due at 300 at the latest.
+        """
+        settings = {
+            "PYTHONPATH": str(Path(__file__).with_name("interrupting")),
+            "INTERRUPT_MOVE": f"{number.name} 100 {delay} 300",
+        }
+        config = str(self.stage.deployment.config)
+        self.process = self.stage.start("broker", "server", "--config", config, settings=settings)
 
     def restart(self) -> None:
         """Kill it, and start it again."""
@@ -193,18 +208,15 @@ async def test_queues_move_there_and_back_while_clients_go_on(
     assert (status["target"], status["step"], status["left"]) == ("embedded", "done", 0)
 
 
-async def kill_while_it_moves(server: MovingServer) -> int:
-    """Kill the server when it has moved something more, some times; return how often that was."""
-    kills, before = 0, 0
-    while True:
-        note = server.note
-        if note.step is MoveStep.DONE or kills == MOST_KILLS:
-            return kills
-        if note.step is MoveStep.MOVING and note.left and note.moved > before:
-            before = note.moved
-            await asyncio.to_thread(server.restart)
-            kills += 1
-        await asyncio.sleep(0.005)
+async def kill_while_it_moves(server: MovingServer) -> None:
+    """Start the server again after each kill. Four servers can't move 2,500 messages."""
+    for delay in (*KILL_DELAYS[1:], None):
+        await ended(server.process, -signal.SIGKILL)
+        assert server.note.step is MoveStep.MOVING
+        if delay is None:
+            await asyncio.to_thread(server.start)
+        else:
+            server.start_interrupted(signal.SIGKILL, delay)
 
 
 @pytest.mark.long
@@ -216,8 +228,9 @@ async def test_a_killed_server_goes_on_with_the_move(
 ) -> None:
     if back:
         server.configure("rabbitmq")
-        server.process.stop()
-        await asyncio.to_thread(server.start)
+    server.process.stop()
+    server.start_interrupted(signal.SIGKILL, KILL_DELAYS[0])
+    await asyncio.to_thread(server.process.wait_for, "ciphermq ready on")
     async with server.client("bob") as bob, server.client("alice") as alice:
         await bob.register_key()
         traffic = Traffic(alice, bob, tmp_path)
@@ -227,7 +240,7 @@ async def test_a_killed_server_goes_on_with_the_move(
             command = server.move()
             await asyncio.to_thread(server.process.wait_for, "the server starts again")
             receiving = asyncio.create_task(traffic.receive(2500 if receives else 0))
-            assert await kill_while_it_moves(server) > 1
+            await kill_while_it_moves(server)
             assert "all are there" in await ended(command)
             await receiving
         # What a killed server's client had, RabbitMQ may deliver after later messages.
@@ -237,6 +250,9 @@ async def test_a_killed_server_goes_on_with_the_move(
 @pytest.mark.long
 @pytest.mark.timeout(300)
 async def test_a_move_can_be_turned_round(server: MovingServer, tmp_path: Path) -> None:
+    server.process.stop()
+    server.start_interrupted(signal.SIGSTOP)
+    await asyncio.to_thread(server.process.wait_for, "ciphermq ready on")
     async with server.client("bob") as bob, server.client("alice") as alice:
         await bob.register_key()
         traffic = Traffic(alice, bob, tmp_path)
@@ -245,11 +261,17 @@ async def test_a_move_can_be_turned_round(server: MovingServer, tmp_path: Path) 
             server.configure("rabbitmq")
             forth = server.move()
             async with asyncio.timeout(WAIT):
-                while not (server.note_file.path.exists() and server.note.moved):
+                while not os.waitid(os.P_PID, server.process.pid, os.WSTOPPED | os.WNOHANG):
                     await asyncio.sleep(0.01)
             assert server.note.left
             server.configure("embedded")
-            assert "all are there" in await ended(server.move())
+            back = server.move()
+            async with asyncio.timeout(WAIT):
+                while server.note.target != "embedded":
+                    assert back.running, back.output
+                    await asyncio.sleep(0.01)
+            os.kill(server.process.pid, signal.SIGCONT)
+            assert "all are there" in await ended(back)
             forth.kill()
         await traffic.receive_all(in_order=True)
     assert server.vhost.counts()["bob"] == 0

@@ -89,14 +89,15 @@ def test_server_and_receiver_are_killed(deployment: ClassicDeployment, protocol:
         else:
             receiver.kill()
             receiver = deployment.receiver("1.5")
+            receiver.wait_for("Subscribed to queue")  # or the next kill could find nobody connected
     assert sender.wait(60) == 0, sender.output[-2000:]
     until(lambda: len(deployment.received("1.5")) >= 2000)
+    receiver.wait_for("Connection lost")
     assert receiver.stop() == 0
     ids = [each["message_id"] for each in deployment.received("1.5")]
     assert len(ids) == len(set(ids)) == 2000
     version = "TLSv1.2" if protocol == "PROTOCOL_TLSv1_2" else "TLSv1.3"
     assert version in sender.output
-    assert "Connection lost" in sender.output + receiver.output
 
 
 def test_bad_files_and_no_files(deployment: ClassicDeployment) -> None:

@@ -130,10 +130,13 @@ async def test_none_is_lost_and_none_shown_twice_when_all_goes_wrong(
         sending = asyncio.create_task(sender.run(TEXTS))
         await until(lambda: len(receiver.received) > 20)
         for _ in range(2):
+            # A connection that is still in its handshake would survive the stop.
+            await until(lambda: receiver._lines is not None)
+            before = receiver.connections
             await server.stop()
             await asyncio.sleep(0.02)
             await server.start()
-            await asyncio.sleep(0.05)
+            await until(lambda before=before: receiver.connections > before)  # type: ignore[misc]
         await sending
         await until(lambda: len(receiver.received) == len(TEXTS))
     assert sorted(text for _, text in receiver.received) == sorted(TEXTS)
