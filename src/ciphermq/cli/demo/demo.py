@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from ciphermq.cli.common.options import JsonOption
+from ciphermq.cli.common.values import DurationParser
 from ciphermq.errors import UsageError
 
 if TYPE_CHECKING:
@@ -69,7 +70,8 @@ def demo(
         int,
         typer.Option(
             "--seconds",
-            min=0,
+            parser=DurationParser(whole=True),
+            metavar="DURATION",
             help="With --cluster: the time for kills. A server and a node are killed in any case.",
         ),
     ] = _SECONDS,
