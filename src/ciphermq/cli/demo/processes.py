@@ -2,8 +2,8 @@
 benchmarks.
 
 The processes run the `ciphermq` command itself, over mutual TLS on loopback, each with its output
-in a file. They all end with the program that started them: after an error, after Ctrl-C and, by the
-kernel, even after SIGKILL.
+in a file. They all end with the program that started them: after an error, after Ctrl-C and even
+after SIGKILL.
 """
 
 from __future__ import annotations
@@ -40,11 +40,23 @@ STOP_TIMEOUT: Final = 20.0
 
 # Calls prctl(PR_SET_PDEATHSIG, SIGKILL) and then executes the command. This is not done between
 # fork and exec of this process, which may have threads. The parent may end before prctl is called,
-# so its process id is checked afterwards.
+# so its process id is checked afterwards. Only Linux has prctl; elsewhere a watchdog process polls
+# the parent for as long as the command runs.
 LAUNCH: Final = """\
-import ctypes, os, sys
-ctypes.CDLL(None).prctl(1, 9)
-os.getppid() == int(sys.argv[1]) or sys.exit("its parent is gone")
+import ctypes, os, sys, time
+parent, command, libc = int(sys.argv[1]), os.getpid(), ctypes.CDLL(None)
+if hasattr(libc, "prctl"):
+    libc.prctl(1, 9)
+elif not os.fork():
+    os.closerange(0, 1024)
+    while os.getppid() == command:
+        try:
+            os.kill(parent, 0)
+        except OSError:
+            os.kill(command, 9)
+        time.sleep(0.1)
+    os._exit(0)
+os.getppid() == parent or sys.exit("its parent is gone")
 os.execvp(sys.argv[2], sys.argv[2:])
 """
 
@@ -288,7 +300,10 @@ class TemporaryDeployment:
 
 
 def descendants(pid: int) -> list[int]:
-    """The processes that this one has started, and those that they have started."""
+    """The processes that this one has started, and those that they have started.
+
+    Empty on a system without /proc. Callers use it only to clean up what a killed server leaves.
+    """
     found = []
     for children in Path(f"/proc/{pid}/task").glob("*/children"):
         with suppress(OSError):
