@@ -15,6 +15,7 @@ import zmq
 from zmq_kit import SOON, client, server
 
 from ciphermq import limits
+from ciphermq.cli.demo.processes import free_port
 from ciphermq.errors import ConnectionLost, TlsFailed, UsageError, WaitTimeout
 from ciphermq.zmq import Timeouts, TlsDealer, TlsReq, TlsRouter, client_context
 from support.certificates import Certificates
@@ -133,7 +134,8 @@ def test_who_only_sends_tries_a_lost_handshake_again(
 ) -> None:
     with zmq.Context.instance().socket(zmq.ROUTER) as silent:
         silent.linger, silent.rcvtimeo = 0, int(SOON * 1000)
-        port = silent.bind_to_random_port("tcp://127.0.0.1")
+        port = free_port()
+        silent.bind(f"tcp://127.0.0.1:{port}")
         alice = dealer(f"tcp://127.0.0.1:{port}", times=Timeouts(handshake=0.3))
         alice.send(bytes(size))
         silent.recv_multipart()

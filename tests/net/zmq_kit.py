@@ -12,6 +12,7 @@ from typing import Any
 import zmq
 import zmq.asyncio
 
+from ciphermq.cli.demo.processes import free_port
 from ciphermq.errors import CipherMQError, ConnectionLost, WaitTimeout
 from ciphermq.wire.tlszmq.packet import PacketKind
 from ciphermq.zmq import Peer, TlsDealer, TlsRouter, client_context, server_context
@@ -117,8 +118,8 @@ class Echo:
         elif at:
             bind(self.router, at)
         else:
-            port = self.router.socket.bind_to_random_port("tcp://127.0.0.1")
-            self.address = f"tcp://127.0.0.1:{port}"
+            self.address = f"tcp://127.0.0.1:{free_port()}"  # a successor may bind it again
+            bind(self.router, self.address)
         self.heard: list[tuple[Peer, list[bytes]]] = []
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run)

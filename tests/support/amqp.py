@@ -14,6 +14,8 @@ from typing import Any, Self
 
 from pamqp import commands, frame, header, heartbeat
 
+from ciphermq.cli.demo.processes import free_port
+
 HEADER = b"AMQP\x00\x00\x09\x01"
 Connection = commands.Connection
 
@@ -127,7 +129,7 @@ class Broker:
     """A broker that lets everybody in, sends body frames back, and closes in order."""
 
     def __init__(self, port: int = 0) -> None:
-        self.port = port
+        self.port = port or free_port()
         self.opened: list[tuple[str, dict[str, Any], str, str]] = []
         """Vhost, client-properties, mechanism and response of every connection."""
         self.refuse: Callable[[str], tuple[int, str] | None] = lambda vhost: None
@@ -136,7 +138,6 @@ class Broker:
 
     async def __aenter__(self) -> Self:
         self._server = await asyncio.start_server(self._serve, "127.0.0.1", self.port, backlog=4096)
-        self.port = self._server.sockets[0].getsockname()[1]
         return self
 
     async def __aexit__(
