@@ -16,6 +16,7 @@ times are milliseconds since 1970 (at most the last of the year 9999)::
                 | u16 count                   messages in the body, 1 to 1024
                 | 32 bytes                    K_commit
                 | u8 n | n * receiver         1 to 32, ascending by name, each once
+                                              4,096 bytes at most in all
     receiver  = str name | 16 bytes key id | u8 suite       a client id or a group's name
     str       = u16 length | UTF-8
 
@@ -36,6 +37,7 @@ from __future__ import annotations
 
 import re
 import struct
+from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final
 
@@ -70,6 +72,9 @@ _BATCH: Final = struct.Struct(">16sQQ")
 _CONTENT: Final = struct.Struct(">H32s")
 """The start of `_TAIL`."""
 _U16: Final = struct.Struct(">H")
+_HEADER_OVERHEAD: Final = 1 + 3 * _U16.size + _MIDDLE.size + _TAIL.size
+"""Bytes of P beside its receivers and the text of its three names."""
+_RECEIVER_OVERHEAD: Final = _U16.size + _KEY.size
 _EXAMPLE_ID: Final = bytes.fromhex("00000000000070008000000000000000")
 _CONTROL: Final = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 _SUITES: Final = {int(suite): suite for suite in Suite}
@@ -138,8 +143,26 @@ class Envelope:
 # --- the header P -----------------------------------------------------------------------------
 
 
+def check_header_size(
+    receivers: Sequence[str], *, sender: str = "", exchange: str = "", routing_key: str = ""
+) -> None:
+    """Raise `BatchTooLarge` if a header with these names would be over its limit.
+
+    32 client ids always fit. A group's name can be twice as long, and only 23 of those always do.
+    The limit can't be raised, because released brokers and receivers enforce it.
+    """
+    names = "".join((sender, exchange, routing_key, *receivers)).encode(errors="replace")
+    size = _HEADER_OVERHEAD + _RECEIVER_OVERHEAD * len(receivers) + len(names)
+    if size > limits.MAX_HEADER_P:
+        raise BatchTooLarge(
+            f"the names of the sender, the route and {len(receivers)} receivers need a header of "
+            f"{size} bytes; {limits.MAX_HEADER_P} at most. Use shorter names, or several senders "
+            "with fewer receivers each"
+        )
+
+
 def encode_header(header: Header) -> bytes:
-    """Encode the header P. Raises `BatchTooLarge` for too many messages or receivers, and
+    """Encode the header P. Raises `BatchTooLarge` for too many messages, receivers or bytes, and
     `UsageError` for any other header that `decode_header` would not return unchanged."""
     if len(header.receivers) > limits.MAX_RECEIVERS:
         raise _count_error("receivers", len(header.receivers), limits.MAX_RECEIVERS)
@@ -164,6 +187,12 @@ def encode_header(header: Header) -> bytes:
                 _TAIL.pack(header.count, header.commitment, len(header.receivers)),
                 *receivers,
             ]
+        )
+        check_header_size(
+            [ref.client for ref in header.receivers],
+            sender=header.sender,
+            exchange=header.exchange,
+            routing_key=header.routing_key,
         )
         # Decoding the result is the check: no header is sent that a broker would refuse.
         if decode_header(encoded) != header:
