@@ -10,6 +10,7 @@ import codecs
 import io
 import os
 import re
+import unicodedata
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
@@ -63,6 +64,14 @@ def toml_slip(text: str, error: ValueError) -> str:
         return ": it is there already; remove one of the two"
     place = re.search(r"at line (\d+)", str(error))
     line = text.split("\n")[int(place[1]) - 1] if place else text.rstrip().rpartition("\n")[2]
+    if "\r" in line.removesuffix("\r"):
+        return ": its lines end with a carriage return alone; save the file with LF or CRLF"
+    if line.lstrip().startswith("```"):
+        return ": that line is the fence of a Markdown code block; remove it and the closing one"
+    bare = re.sub(r"\"[^\"]*\"|'[^']*'|#.*", "", line)
+    for each in bare:
+        if not each.isascii() and unicodedata.category(each) in {"Zs", "Cf"}:
+            return f": that line has an invisible {unicodedata.name(each)}; type the line again"
     value = line.partition("=")[2].strip()
     if re.search("[\u2018-\u201f]", value):
         return ": the quotes in that line are typographic; write \" or '"

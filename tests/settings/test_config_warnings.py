@@ -168,6 +168,10 @@ def test_a_section_in_capitals_counts(tmp_path: Path) -> None:
         ("\n[HTTP]\nNAMES = false", "line 3: .*did you mean 'names'"),
         ("[server]\nallow_all = false", r"a key of \[access\]"),
         ("allow_all = false", r"a key of \[access\]"),
+        ("# mine\r[http]\rnames = false\r", "carriage return"),
+        ("```toml\n[http]\n```\n", "Markdown"),
+        ("[http]\nnames =\N{NO-BREAK SPACE}false", "NO-BREAK SPACE"),
+        ("[http]\n\N{ZERO WIDTH SPACE}names = false", "ZERO WIDTH SPACE"),
         ('_env_prefix = "X_"', "no section"),
     ],
 )
