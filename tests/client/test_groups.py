@@ -209,7 +209,8 @@ async def test_what_a_hostile_broker_serves_is_refused(
     serve(monkeypatch, broker, old)
     with pytest.raises(PreconditionFailed, match="has changed meanwhile"):
         await alice.groups.renew(GROUP)
-    assert alice.identity.groups.read(GROUP) == new
+    own = grouprecord.parse(alice.identity.groups.read(GROUP)).record
+    assert own.members == grouprecord.parse(new).record.members
 
 
 async def test_members_answer_requests_and_strangers_do_not(

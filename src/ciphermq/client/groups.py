@@ -1,10 +1,15 @@
 """The groups that a client owns: it makes and changes them by signing their records.
 
-Every change begins with the newest record. That is the one in the identity's directory, unless the
-broker has a later one that this identity has signed on another machine. The broker stores the next
-record only in the place of the one that it was made from, so no change undoes another.
+Every record that was ever signed counts as published, whatever the broker answered: it is stored
+before it is sent (`ciphermq.client.group_log`), the next change begins with it, and the client
+signs successors until the broker has confirmed one.
 
-A new member gets the present secret. When a member leaves, or a certificate is revoked that a
+Another machine with this identity may have signed records too. The broker stores a record only in
+the place of the one that the owner has last seen there, so an honest broker lets no change undo
+another. When the records of two machines have diverged, the next one has the members of the
+broker's record without those that were removed here, and the keys of both.
+
+A new member gets the present secret. Whenever a member leaves, or a certificate is revoked that a
 member has had since the last new secret, the group gets a new secret for those who stay. If one of
 them has no valid key record at that moment, it stays a member and gets the secret with a later
 record. The client makes a new record every day.
@@ -13,20 +18,26 @@ record. The client makes a new record every day.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
+from datetime import timedelta
 from typing import Final, NamedTuple
 
 from ciphermq import group_records, key_records, limits
 from ciphermq.client.connection.records import client_record, group_record
 from ciphermq.client.context import ClientContext
+from ciphermq.client.group_log import MAX_REMOVED, GroupLog, SigningState
 from ciphermq.clock import now_ms
 from ciphermq.errors import (
+    AccessRefused,
+    BadRequest,
     CipherMQError,
     KeyRecordError,
     KeyRecordRevoked,
     KeyRecordRolledBack,
     NotFound,
     PreconditionFailed,
+    ResourceLimit,
     UnknownReceiver,
     UsageError,
 )
@@ -43,6 +54,8 @@ from ciphermq.wire.cmq2 import frames
 _DAY_MS: Final = limits.DAY * 1000
 _ATTEMPTS: Final = 5
 """How often a change is made again because another machine has changed the group meanwhile."""
+_FINAL_REFUSALS: Final = (AccessRefused, BadRequest, PreconditionFailed, ResourceLimit)
+"""Answers after which an honest broker doesn't have the record, and won't take it later."""
 
 _log = get_logger("client")
 
@@ -57,11 +70,45 @@ MemberKeys = Mapping[str, _MemberKey | KeyRecordError]
 """The members' sealing keys, or why one can't be used now."""
 
 
-class _Newest(NamedTuple):
+class _Basis(NamedTuple):
+    """What a group's next record is made from."""
+
     record: GroupRecord | None
     """None: there is no such group."""
+    state: SigningState
     registered: int
     """The version that the broker has; 0: none."""
+    diverged: GroupRecord | None = None
+    """A record of this machine that `record`, which is another machine's, may not follow from."""
+
+    @property
+    def records(self) -> tuple[GroupRecord, ...]:
+        return tuple(each for each in (self.diverged, self.record) if each is not None)
+
+    @property
+    def holders(self) -> set[str]:
+        """The clients that may have the secret of one of the `records`."""
+        return {client for record in self.records for client in record.clients}
+
+    @property
+    def has_two_keys(self) -> bool:
+        return len({record.public_key for record in self.records}) > 1
+
+    @property
+    def clients(self) -> set[str]:
+        """The members. A removal changes the key, so a record with that key includes it."""
+        clients = set[str]() if self.record is None else {*self.record.clients}
+        return clients - {*self.state.removed} if self.has_two_keys else clients
+
+    @property
+    def settled(self) -> bool:
+        """Whether the broker's record says all that was signed."""
+        return (
+            self.record is not None
+            and self.registered == self.record.version
+            and not (self.state.pending or self.has_two_keys)
+            and self.holders == self.clients
+        )
 
 
 class Groups:
@@ -72,8 +119,7 @@ class Groups:
         not go on sealing to the key of the last one."""
         self._context = context
         self._discard_key = discard_key
-        self._changing = asyncio.Lock()
-        """Otherwise a renewal at the same time could make a group again that is being deleted."""
+        self._signed = GroupLog(context.identity)
 
     # --- for everybody --------------------------------------------------------------------------
 
@@ -94,7 +140,11 @@ class Groups:
         return await in_thread(self._context.identity.groups.names)
 
     async def create(
-        self, name: str, members: Iterable[str] = (), *, days: int = limits.GROUP_RECORD_DAYS
+        self,
+        name: str,
+        members: Iterable[str] = (),
+        *,
+        days: int | timedelta = limits.GROUP_RECORD_DAYS,
     ) -> VerifiedGroup:
         """Make a group with these clients and this one, and its queue, which has the same name.
 
@@ -107,8 +157,9 @@ class Groups:
         self._check_owned(name)
         wanted = {*members, self._context.name}
 
-        def first(before: GroupRecord | None) -> set[str]:
-            if before is not None:
+        def first(basis: _Basis) -> set[str]:
+            repeated = basis.state.creating and basis.clients == wanted and not basis.registered
+            if basis.record is not None and not repeated:
                 raise UsageError(f"there is a group {name!r} already: add members, or remove some")
             return wanted
 
@@ -118,20 +169,23 @@ class Groups:
         """Add members. They can open everything that was ever sent to the group.
 
         Raises `UnknownReceiver` for an unknown group or client, or another `KeyRecordError` for a
-        client whose key can't be used.
+        client whose key can't be used. If the broker fails after the record was signed, they are
+        members all the same: repeat the call, or `remove` them.
         """
-        return await self._change(name, lambda before: {*_clients(name, before), *members})
+        return await self._change(name, lambda basis: {*_clients(name, basis), *members})
 
     async def remove(self, name: str, *members: str) -> VerifiedGroup:
         """Remove members. The broker ends their receivers, and they can't open what is sealed for
         the group from its new record on; they keep the keys for everything before.
 
-        Raises `UsageError` for a client that is no member, or the owner.
+        Raises `UsageError` for a client that is no member, or the owner. If the broker fails after
+        the record was signed, they stay removed, but senders don't know yet: repeat the call.
         """
 
-        def less(before: GroupRecord | None) -> set[str]:
-            clients = _clients(name, before)
-            if strangers := {*members} - clients:
+        def less(basis: _Basis) -> set[str]:
+            clients = _clients(name, basis)
+            unconfirmed = basis.state.removed if basis.state.new_key else ()
+            if strangers := {*members} - basis.holders - {*unconfirmed}:
                 raise UsageError(f"{min(strangers)!r} is not a member of {name!r}")
             if self._context.name in members:
                 raise UsageError(f"{self._context.name!r} owns {name!r}, and can't be removed")
@@ -139,12 +193,12 @@ class Groups:
 
         return await self._change(name, less)
 
-    async def renew(self, name: str, *, days: int | None = None) -> VerifiedGroup:
+    async def renew(self, name: str, *, days: int | timedelta | None = None) -> VerifiedGroup:
         """Sign a new record with the same members. A connected client does so every day.
 
         `days`: how long records are valid from now on; None: as long as before.
         """
-        return await self._change(name, lambda before: _clients(name, before), days)
+        return await self._change(name, lambda basis: _clients(name, basis), days)
 
     async def delete(self, name: str) -> int:
         """Delete the group and its queue with its messages. Returns how many there were.
@@ -152,12 +206,12 @@ class Groups:
         `create` can make another group of that name. Nobody gets the keys of this one from it.
         """
         self._check_owned(name)
-        async with self._changing:
+        async with self._changing(name):
             try:
                 lost: int = await self._context.request(frames.Delete, queue=name)
             except NotFound:
                 lost = 0
-            await in_thread(self._context.identity.groups.remove, name)
+            await in_thread(self._signed.remove, name)
         return lost
 
     async def keep(self, *, starting: bool = False) -> None:
@@ -167,15 +221,19 @@ class Groups:
         """
         for name in await self.names():
             try:
-                if starting and not self._is_due(await in_thread(self._stored, name)):
-                    continue
-                newest = await self._newest(name)
-                record = newest.record
-                registered = record is not None and newest.registered == record.version
-                if not registered or self._is_due(record):
-                    await self.renew(name)
+                own, state = await in_thread(self._signed.read, name)
+                if not starting or state.pending or self._is_due(own):
+                    await self._renew_if_due(name)
             except (CipherMQError, OSError) as error:
                 _log.warning("a group's record was not renewed", group=name, reason=str(error))
+
+    async def _renew_if_due(self, name: str) -> None:
+        async with self._changing(name):
+            if name not in await self.names():
+                return  # deleted while this task waited for the lock
+            basis = await self._basis(name)
+            if not basis.settled or self._is_due(basis.record):
+                await self._publish(name, basis, lambda basis: _clients(name, basis), None)
 
     def _is_due(self, record: GroupRecord | None) -> bool:
         identity = self._context.identity
@@ -198,82 +256,134 @@ class Groups:
                 f"the group {name!r} is that of {owner!r}: this is {self._context.name!r}"
             )
 
+    @asynccontextmanager
+    async def _changing(self, name: str) -> AsyncIterator[None]:
+        async with self._signed.locked(self._context.timeouts.send):
+            try:
+                yield
+            except CipherMQError:
+                await in_thread(self._retire_former_key, name)
+                self._discard_key(name)
+                raise
+
     async def _change(
-        self,
-        name: str,
-        change: Callable[[GroupRecord | None], set[str]],
-        days: int | None = None,
+        self, name: str, change: Callable[[_Basis], set[str]], days: int | timedelta | None = None
     ) -> VerifiedGroup:
         """Make and register the record with the members that `change` returns."""
         self._check_owned(name)
+        if isinstance(days, timedelta):
+            if days != timedelta(days.days):
+                raise UsageError(f"a group's record is valid for whole days, not for {days}")
+            days = days.days
         if days is not None and not 0 < days * limits.DAY <= limits.MAX_KEY_RECORD_LIFETIME:
             raise UsageError(f"a group's record is valid for 1 to 365 days, not {days}")
-        async with self._changing:
-            return await self._make_next(name, change, days)
+        async with self._changing(name):
+            return await self._publish(name, await self._basis(name), change, days)
 
-    async def _make_next(
-        self, name: str, change: Callable[[GroupRecord | None], set[str]], days: int | None
+    async def _publish(
+        self, name: str, basis: _Basis, change: Callable[[_Basis], set[str]], days: int | None
     ) -> VerifiedGroup:
         attempt = 0
         while True:
             attempt += 1
-            newest = await self._newest(name)
-            clients = change(newest.record)
-            keys = await self._keys(clients, newest.record)
-            record = await in_thread(self._next, name, newest.record, keys, days)
+            keys = await self._keys(change(basis), basis.record)
+            record, state = await in_thread(self._sign, name, basis, keys, days)
             try:
                 await self._context.request(
-                    frames.KeyPut,
-                    again=True,
-                    record=record,
-                    group=name,
-                    replaces=newest.registered,
+                    frames.KeyPut, again=True, record=record, group=name, replaces=basis.registered
                 )
-            except PreconditionFailed:
-                if attempt == _ATTEMPTS or (await self._newest(name)) == newest:
-                    raise
-            else:
-                verified = await in_thread(self._store, name, record)
-                self._discard_key(name)
-                return verified
+            except CipherMQError as error:
+                withdrawn = state.creating and isinstance(error, _FINAL_REFUSALS)
+                if withdrawn:
+                    # No later group of this name gets this key, or has a lower version.
+                    await in_thread(self._signed.remove, name)
+                if isinstance(error, PreconditionFailed) and attempt < _ATTEMPTS:
+                    replaced, basis = basis.registered, await self._basis(name)
+                    if basis.registered != replaced:
+                        continue
+                if not withdrawn:
+                    _log.warning(
+                        "the broker has not confirmed a group's record: the change counts, and is "
+                        "sent again within an hour, at the next start, or by `groups renew`",
+                        group=name,
+                    )
+                raise
+            verified = await in_thread(self._confirm, name, record, state)
+            self._discard_key(name)
+            return verified
 
-    async def _newest(self, name: str) -> _Newest:
-        identity = self._context.identity
-        own = await in_thread(self._stored, name)
-        try:
-            found: bytes = await self._context.request(frames.KeyGet, again=True, client=name)
-        except NotFound:
-            return _Newest(own, 0)
-        registered = grouprecord.parse(found).record.version
-        if own is not None and registered <= own.version:
-            return _Newest(own, registered)
-        accept = identity.accept_group
-        return _Newest(
-            await in_thread(lambda: accept(found, name, now_ms(), ended=True)), registered
-        )
+    def _retire_former_key(self, name: str) -> None:
+        """After an unconfirmed change of the key, stop this identity's own senders from using the
+        former one, which a removed member has."""
+        _, state = self._signed.read(name)
+        if state.new_key and (record := self._context.identity.groups.read(name)) is not None:
+            with suppress(KeyRecordError):  # its certificate is void, and so is the record
+                self._verify(name, record)
 
-    def _stored(self, name: str) -> GroupRecord | None:
-        """The record in this identity's directory, which needs no check: it may be signed with a
-        former certificate key. None when this identity has seen a later one."""
-        identity = self._context.identity
-        data = identity.groups.read(name)
-        if data is None:
-            return None
-        record = grouprecord.parse(data).record
-        seen = identity.trust.known(name)
-        return None if seen is not None and record.version < seen.version else record
-
-    def _store(self, name: str, record: bytes) -> VerifiedGroup:
-        identity = self._context.identity
-        try:
-            verified = identity.accept_group(record, name, now_ms())
-        except KeyRecordRolledBack:
-            # Another process has changed the group since, and has stored that record.
-            return group_records.verify(
-                record, expected_group=name, verifier=identity.verifier, now_ms=now_ms()
-            )
-        identity.groups.write(name, record)
+    def _confirm(self, name: str, record: bytes, state: SigningState) -> VerifiedGroup:
+        verified = self._verify(name, record)
+        self._signed.confirm(name, state)
         return verified
+
+    def _verify(self, name: str, record: bytes) -> VerifiedGroup:
+        """Verify an own group's record, and remember its version unless a higher one was seen."""
+        identity, now = self._context.identity, now_ms()
+        try:
+            return identity.accept_group(record, name, now, ended=True)
+        except KeyRecordRolledBack:  # the last check, so the certificate key is this identity's
+            return group_records.verify(
+                record, expected_group=name, verifier=identity.verifier, now_ms=now, ended=True
+            )
+
+    # --- what the next record is made from --------------------------------------------------------
+
+    async def _basis(self, name: str) -> _Basis:
+        own, state = await in_thread(self._signed.read, name)
+        try:
+            found: bytes | None = await self._context.request(
+                frames.KeyGet, again=True, client=name
+            )
+        except NotFound:
+            found = None
+        return await in_thread(self._reconcile, name, own, state, found)
+
+    def _reconcile(
+        self, name: str, own: GroupRecord | None, state: SigningState, found: bytes | None
+    ) -> _Basis:
+        """Compare the newest record that was signed here with the broker's, `found`."""
+        identity = self._context.identity
+        seen = identity.trust.known(name)
+        outdated = own is None or (seen is not None and own.version < seen.version)
+        if found is None:
+            return _Basis(None if outdated else own, state, 0)
+        registered = grouprecord.parse(found).record.version
+        if own is None or outdated or registered > own.version:
+            theirs = identity.accept_group(found, name, now_ms(), ended=True)
+        elif found == identity.groups.read(name):
+            if state.pending:  # only the answer was lost
+                with suppress(KeyRecordError):
+                    self._verify(name, found)
+                state = self._signed.confirm(name, state)
+            return _Basis(own, state, registered)
+        elif registered <= state.confirmed:
+            return _Basis(own, state, registered)
+        else:
+            try:
+                theirs = self._verify(name, found)
+            except KeyRecordError:
+                return _Basis(own, state, registered)
+        diverged = own if own is not None and self._may_diverge(own, theirs) else None
+        return _Basis(theirs, state, registered, diverged)
+
+    def _may_diverge(self, own: GroupRecord, theirs: GroupRecord) -> bool:
+        """False if `theirs` has replaced the key of `own`, or is of a group that was made after
+        this one was deleted."""
+        if own.public_key == theirs.public_key:
+            return True
+        own_keys, their_keys = self._open(own), self._open(theirs)
+        return own_keys[0] not in their_keys and not {*own_keys}.isdisjoint(their_keys)
+
+    # --- the next record --------------------------------------------------------------------------
 
     async def _keys(self, clients: set[str], before: GroupRecord | None) -> MemberKeys:
         """The present keys of these clients. Raises why one can't be used only for new members."""
@@ -300,18 +410,48 @@ class Groups:
         key = ReceiverKey(client, record.key_id, record.suite, record.public_key)
         return _MemberKey(key, record.certificate_serial)
 
+    def _sign(
+        self, name: str, basis: _Basis, keys: MemberKeys, days: int | None
+    ) -> tuple[bytes, SigningState]:
+        """Sign and store the next record, with these members. It may wait for a token."""
+        identity, before = self._context.identity, basis.state
+        seen = identity.trust.known(name)
+        known = max(seen.version if seen else 0, basis.record.version if basis.record else 0)
+        record = self._next(name, basis, keys, days, after=max(known, before.signed))
+        if basis.record is None:
+            floor = max(known, before.signed)
+            state = SigningState(signed=record.version, confirmed=floor, creating=True)
+        else:
+            removed = dict.fromkeys((*before.removed, *sorted(basis.holders)))
+            new_key = before.new_key or record.public_key != basis.record.public_key
+            is_registered = basis.registered == basis.record.version
+            state = SigningState(
+                signed=record.version,
+                confirmed=max(before.confirmed, basis.registered if is_registered else 0),
+                removed=tuple(each for each in removed if each not in keys)[-MAX_REMOVED:],
+                new_key=new_key,
+                creating=before.creating and not (new_key or basis.registered),
+            )
+        signed = group_records.make(identity.signer, record)
+        self._signed.write_ahead(name, signed, state)
+        return signed, state
+
     def _next(
-        self, name: str, before: GroupRecord | None, keys: MemberKeys, days: int | None
-    ) -> bytes:
-        """Make the record that follows `before`, with these members. It may wait for a token."""
-        identity, now = self._context.identity, now_ms()
-        former = () if before is None else self._open(before)
+        self, name: str, basis: _Basis, keys: MemberKeys, days: int | None, *, after: int
+    ) -> GroupRecord:
+        """The record that follows `basis` and the version `after`."""
+        identity, now, before = self._context.identity, now_ms(), basis.record
+        former = list(dict.fromkeys(key for each in basis.records for key in self._open(each)))
         known = {} if before is None else {member.client: member for member in before.members}
         certificates = {key.certificate for key in keys.values() if isinstance(key, _MemberKey)}
-        earlier = set[int]() if before is None else {*before.certificates}
+        earlier = {serial for each in basis.records for serial in each.certificates}
         if (
-            _rotates(known, keys)
-            or (before is not None and before.suite is not identity.suite)
+            before is None
+            or basis.has_two_keys
+            # Also for a member that the record lists without the secret: another record may not.
+            or not basis.holders <= keys.keys()
+            or _is_holder_revoked(basis, keys)
+            or before.suite is not identity.suite
             or not earlier  # the record doesn't say who had it
             or len(earlier | certificates) > limits.MAX_GROUP_CERTIFICATES
             or self._has_revoked(earlier - certificates)
@@ -322,16 +462,13 @@ class Groups:
             known = {}
             earlier = set()
         else:
-            present = former[0]
-            former_keys = before.former_keys if before is not None else b""
-        seen = identity.trust.known(name)
-        version = max(before.version if before else 0, seen.version if seen else 0)
+            present, former_keys = former[0], before.former_keys
         lifetime = days or (limits.GROUP_RECORD_DAYS if before is None else _days(before))
-        record = GroupRecord(
+        return GroupRecord(
             group=name,
             suite=present.suite,
             public_key=present.opener().public_key,
-            version=key_records.next_version(version, now),
+            version=key_records.next_version(after, now),
             not_before_ms=now,
             not_after_ms=now + lifetime * _DAY_MS,
             certificate_sha256=identity.signer.certificate_sha256,
@@ -342,7 +479,6 @@ class Groups:
             former_keys=former_keys,
             certificates=tuple(sorted(earlier | certificates)),
         )
-        return group_records.make(identity.signer, record)
 
     def _has_revoked(self, certificates: Collection[int]) -> bool:
         """Whether one of these serial numbers is on a revocation list. The broker can't hide that
@@ -359,23 +495,22 @@ class Groups:
         return groups.open_keys(record, identity.name, own.secret, opener)
 
 
-def _clients(name: str, before: GroupRecord | None) -> set[str]:
-    if before is None:
+def _clients(name: str, basis: _Basis) -> set[str]:
+    if basis.record is None:
         raise UnknownReceiver(f"there is no group {name!r}: make it with `ciphermq groups create`")
-    return {*before.clients}
+    return basis.clients
 
 
 def _days(record: GroupRecord) -> int:
     return max(1, (record.not_after_ms - record.not_before_ms) // _DAY_MS)
 
 
-def _rotates(known: Mapping[str, GroupMember], keys: MemberKeys) -> bool:
-    """Whether the group needs a new secret: it is new, or somebody has the present one who must not
-    have the next messages."""
-    return not known or any(
-        member.secret is not None
-        and (client not in keys or isinstance(keys[client], KeyRecordRevoked))
-        for client, member in known.items()
+def _is_holder_revoked(basis: _Basis, keys: MemberKeys) -> bool:
+    """Whether the key record of a member that has the present secret is revoked."""
+    return any(
+        member.secret is not None and isinstance(keys.get(member.client), KeyRecordRevoked)
+        for record in basis.records
+        for member in record.members
     )
 
 

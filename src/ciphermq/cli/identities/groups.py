@@ -12,6 +12,7 @@ from ciphermq import limits
 from ciphermq.cli.common.connecting import ConnectionOptions, connected, load_identity, with_access
 from ciphermq.cli.common.options import DefaultsToList, JsonOption, YesOption, home_directory, run
 from ciphermq.cli.common.output import moment, print_fields, print_json, print_table, report
+from ciphermq.cli.common.values import DurationParser
 
 if TYPE_CHECKING:
     from ciphermq.client.groups import Groups
@@ -87,8 +88,10 @@ def create(
         int,
         typer.Option(
             "--days",
-            min=1,
-            max=limits.MAX_KEY_RECORD_LIFETIME // limits.DAY,
+            parser=DurationParser(
+                unit="d", min=1, max=limits.MAX_KEY_RECORD_LIFETIME // limits.DAY, whole=True
+            ),
+            metavar="DAYS",
             help="How long each record is valid: so long a hostile broker can hide from senders "
             "that a member was removed, and so long they can send while you are away.",
         ),
@@ -137,8 +140,10 @@ def renew(
         int | None,
         typer.Option(
             "--days",
-            min=1,
-            max=limits.MAX_KEY_RECORD_LIFETIME // limits.DAY,
+            parser=DurationParser(
+                unit="d", min=1, max=limits.MAX_KEY_RECORD_LIFETIME // limits.DAY, whole=True
+            ),
+            metavar="DAYS",
             help="How long records are valid from now on.  [default: as before]",
             show_default=False,
         ),

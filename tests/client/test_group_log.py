@@ -1,0 +1,278 @@
+"""Every group record that was ever signed counts as published, whatever the broker answered."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+
+from ciphermq import connect
+from ciphermq.client import Client
+from ciphermq.client.group_log import GroupLog
+from ciphermq.errors import (
+    KeyRecordRolledBack,
+    NotFound,
+    PreconditionFailed,
+    Unavailable,
+    UsageError,
+    WaitTimeout,
+)
+from ciphermq.model import grouprecord
+from ciphermq.model.grouprecord import GroupRecord
+from ciphermq.sealing.groups import open_keys
+from support.broker import Broker
+from support.deployment import Deployment
+
+Join = Callable[..., Awaitable[Client]]
+GROUP = "alice/jobs"
+
+
+@pytest.fixture
+async def carol(deployment: Deployment, join: Join) -> Client:
+    deployment.add("carol")
+    client = await join("carol")
+    await client.register_key()
+    return client
+
+
+@contextmanager
+def refusing(
+    broker: Broker, error: type[Exception] = Unavailable, *, stores: bool = False
+) -> Iterator[list[GroupRecord]]:
+    """The broker answers each group record with `error`, and keeps it in the list."""
+    keys, kept = broker.server.context.keys, []
+    honest = keys.put_group
+
+    async def put_group(group: str, record: bytes, *rest: int) -> bool:
+        kept.append(grouprecord.parse(record).record)
+        if stores:
+            await honest(group, record, *rest)
+        raise error("says the broker")
+
+    with pytest.MonkeyPatch.context() as patch, pytest.raises(error):
+        patch.setattr(keys, "put_group", put_group)
+        yield kept
+
+
+def keys_of(client: Client, *records: GroupRecord) -> set[bytes]:
+    """The public keys whose private keys `client` gets from these records."""
+    found = set()
+    for record in records:
+        member = record.member(client.name)
+        if member is not None and member.secret is not None:
+            opener = client.identity.keyring.find(member.secret.key_id)
+            keys = open_keys(record, client.name, member.secret, opener)
+            found |= {key.opener().public_key for key in keys}
+    return found
+
+
+async def test_a_member_without_the_secret_is_removed(
+    broker: Broker, alice: Client, bob: Client, carol: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await alice.groups.create(GROUP, ["bob", "carol"])
+    get = broker.server.context.keys.get
+
+    async def hide_bob(name: str) -> bytes:
+        if name == "bob":
+            raise NotFound("says the broker")
+        return await get(name)
+
+    monkeypatch.setattr(broker.server.context.keys, "get", hide_bob)
+    before = await alice.groups.remove(GROUP, "carol")
+    assert before.member("bob").secret is None
+    assert (await alice.groups.remove(GROUP, "bob")).key_id != before.key_id
+
+
+@pytest.mark.parametrize("stores", [False, True])
+@pytest.mark.parametrize("error", [Unavailable, PreconditionFailed])
+async def test_an_unconfirmed_addition_can_be_undone_after_a_restart(
+    broker: Broker, alice: Client, bob: Client, join: Join, error: type[Exception], stores: bool
+) -> None:
+    first = await alice.groups.create(GROUP)
+    with refusing(broker, error, stores=stores) as kept:
+        await alice.groups.add(GROUP, "bob")
+    assert first.public_key in keys_of(bob, *kept)
+    await alice.close()
+    last = await (await join("alice")).groups.remove(GROUP, "bob")
+    assert last.clients == ("alice",)
+    assert last.public_key not in keys_of(bob, *kept)
+
+
+@pytest.mark.parametrize("stores", [False, True])
+async def test_an_unconfirmed_removal_is_not_undone_by_a_renewal(
+    broker: Broker, alice: Client, bob: Client, carol: Client, stores: bool
+) -> None:
+    first = await alice.groups.create(GROUP, ["bob", "carol"])
+    with refusing(broker, stores=stores) as kept:
+        await alice.groups.remove(GROUP, "bob")
+    last = await alice.groups.renew(GROUP)
+    assert last.clients == ("alice", "carol")
+    assert last.version > kept[0].version
+    assert last.public_key == kept[0].public_key not in keys_of(bob, first)
+
+
+async def test_the_owner_seals_nothing_to_the_key_of_an_unconfirmed_removal(
+    broker: Broker, alice: Client, bob: Client
+) -> None:
+    await alice.groups.create(GROUP, ["bob"])
+    with refusing(broker):
+        await alice.groups.renew(GROUP)
+    await alice.sender(GROUP).send("a renewal that failed stops nothing")
+    with refusing(broker):
+        await alice.groups.remove(GROUP, "bob")
+    with pytest.raises(KeyRecordRolledBack):
+        await alice.sender(GROUP).send("not for bob")
+    await alice.groups.keep()
+    await alice.sender(GROUP).send("to the new key")
+
+
+async def test_an_owner_that_dies_before_the_answer_publishes_at_its_next_start(
+    deployment: Deployment, broker: Broker, alice: Client, bob: Client, tmp_path: Path
+) -> None:
+    first = await alice.groups.create(GROUP, ["bob"])
+
+    async def put_group(*_: object) -> bool:
+        # All that a kill at this moment leaves of the owner.
+        shutil.copytree(deployment.identity("alice"), tmp_path / "after the kill")
+        raise Unavailable("says the broker")
+
+    with pytest.MonkeyPatch.context() as patch, pytest.raises(Unavailable):
+        patch.setattr(broker.server.context.keys, "put_group", put_group)
+        await alice.groups.remove(GROUP, "bob")
+    async with connect(broker.url, identity=tmp_path / "after the kill"):
+        pass
+    last = await bob.groups.show(GROUP)
+    assert (last.clients, last.key_id == first.key_id) == (("alice",), False)
+
+
+async def test_a_failed_call_can_be_repeated(broker: Broker, alice: Client, bob: Client) -> None:
+    for call in (
+        lambda: alice.groups.create(GROUP),
+        lambda: alice.groups.add(GROUP, "bob"),
+        lambda: alice.groups.remove(GROUP, "bob"),
+    ):
+        for _ in range(2):
+            with refusing(broker) as kept:
+                await call()
+        assert (await call()).clients == kept[0].clients
+    for call in (alice.groups.create(GROUP), alice.groups.remove(GROUP, "bob")):
+        with pytest.raises(UsageError):
+            await call
+
+
+async def test_a_refused_group_is_not_made_later(
+    broker: Broker, alice: Client, bob: Client
+) -> None:
+    with refusing(broker, PreconditionFailed) as kept:
+        await alice.groups.create(GROUP, ["bob"])
+    assert await alice.groups.names() == []
+    last = await alice.groups.create(GROUP)
+    assert last.version > kept[0].version
+    assert keys_of(bob, *kept).isdisjoint(keys_of(alice, last))
+
+
+async def test_an_earlier_unconfirmed_record_brings_nobody_back(
+    broker: Broker, alice: Client, bob: Client
+) -> None:
+    first = await alice.groups.create(GROUP)
+    with refusing(broker) as kept:
+        await alice.groups.add(GROUP, "bob")
+    with_bob = alice.identity.groups.read(GROUP)
+    with refusing(broker):
+        await alice.groups.remove(GROUP, "bob")
+    await broker.server.context.keys.put_group(GROUP, with_bob, first.version, first.not_before_ms)
+    last = await alice.groups.renew(GROUP)
+    assert last.clients == ("alice",)
+    assert last.public_key not in keys_of(bob, *kept)
+
+
+@pytest.mark.parametrize("later", ["here", "there"])
+@pytest.mark.parametrize(
+    ("here", "there", "members"),
+    [
+        (("remove", "bob"), ("add", "carol"), ("alice", "carol")),
+        (("add", "carol"), ("remove", "bob"), ("alice",)),
+        (("add", "carol"), ("renew",), ("alice", "bob")),
+    ],
+)
+async def test_two_machines_whose_records_have_diverged(
+    deployment: Deployment,
+    broker: Broker,
+    alice: Client,
+    bob: Client,
+    carol: Client,
+    tmp_path: Path,
+    here: tuple[str, ...],
+    there: tuple[str, ...],
+    members: tuple[str, ...],
+    later: str,
+) -> None:
+    first = await alice.groups.create(GROUP, ["bob"])
+    copy = shutil.copytree(deployment.identity("alice"), tmp_path / "other machine")
+    keys = broker.server.context.keys
+    old = await keys.get(GROUP)
+    get = keys.get
+
+    async def not_yet_changed(name: str) -> bytes:
+        return old if name == GROUP else await get(name)
+
+    async with connect(broker.url, identity=copy) as twin:
+        if later == "here":
+            theirs = await getattr(twin.groups, there[0])(GROUP, *there[1:])
+        with pytest.MonkeyPatch.context() as patch, refusing(broker) as kept:
+            patch.setattr(keys, "get", not_yet_changed)
+            await getattr(alice.groups, here[0])(GROUP, *here[1:])
+        if later == "there":
+            theirs = await getattr(twin.groups, there[0])(GROUP, *there[1:])
+    await alice.groups.keep()
+    last = await bob.groups.show(GROUP)
+    signed = (first, theirs, *kept)
+    assert last.clients == members
+    assert last.version > max(record.version for record in signed)
+    assert keys_of(alice, last) >= {record.public_key for record in signed}
+    for client in (bob, carol):
+        assert (last.public_key in keys_of(client, last, *signed)) == (client.name in members)
+
+
+async def test_a_group_that_another_machine_made_anew_gets_no_former_key(
+    deployment: Deployment, broker: Broker, alice: Client, bob: Client, tmp_path: Path
+) -> None:
+    first = await alice.groups.create(GROUP)
+    copy = shutil.copytree(deployment.identity("alice"), tmp_path / "other machine")
+    async with connect(broker.url, identity=copy) as twin:
+        await twin.groups.delete(GROUP)
+        await twin.groups.create(GROUP, ["bob"])
+    assert first.public_key not in keys_of(bob, await alice.groups.renew(GROUP))
+
+
+async def test_a_directory_without_states(
+    deployment: Deployment, alice: Client, bob: Client
+) -> None:
+    """Earlier releases write none, and an exported identity has none."""
+    first = await alice.groups.create(GROUP, ["bob"])
+    (deployment.identity("alice") / "groups" / "jobs.json").unlink()
+    await alice.groups.keep()
+    assert await bob.groups.show(GROUP) == first
+    assert (await alice.groups.remove(GROUP, "bob")).key_id != first.key_id
+
+
+async def test_one_process_at_a_time_changes_the_groups(deployment: Deployment) -> None:
+    one, other = GroupLog(deployment.load("alice")), GroupLog(deployment.load("alice"))
+    async with one.locked(1):
+        with pytest.raises(WaitTimeout):
+            async with other.locked(0):
+                pass
+    async with asyncio.timeout(20), other.locked(0):
+        pass
+
+
+async def test_days_as_a_timedelta(alice: Client) -> None:
+    record = await alice.groups.create(GROUP, days=timedelta(weeks=1))
+    assert record.not_after_ms - record.not_before_ms == 7 * 86_400_000
+    with pytest.raises(UsageError):
+        await alice.groups.renew(GROUP, days=timedelta(hours=36))
