@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from ciphermq import limits
+from ciphermq import limits, system
 from ciphermq.audit.entries import (
     FILE_NAME,
     FIRST_EVENT,
@@ -174,7 +174,7 @@ def _write(end: _End, events: Sequence[Event]) -> _End:
             disk.sync_directory(end.path.parent)
         while data:
             data = data[os.write(descriptor, data) :]
-        os.fdatasync(descriptor)
+        system.sync_data(descriptor)
     except OSError:
         with suppress(OSError):
             os.ftruncate(descriptor, end.size)

@@ -1,23 +1,34 @@
-"""Keeps the newest head of each broker's audit trail, for a client, in one JSON file.
+"""Keeps the heads of brokers' audit trails that a client has seen, in one JSON file.
 
 A broker sends each client the head of its trail and can't take it back: a trail that is shortened
-or rewritten later lacks that entry or has another one in its place. So the client keeps the head
-with the highest number, and reports a broker that shows a lower one later."""
+or rewritten later lacks that entry or has another one in its place. A client can't tell whether a
+later head follows from an earlier one, since it doesn't see the entries between them. So a later
+head must not erase an earlier one, which may be the only evidence of a rewrite. The file has the
+newest head of each trail whole, and the earlier ones in a `HeadRun`, at a few bytes each."""
 
 from __future__ import annotations
 
-import secrets
+import hashlib
+from itertools import accumulate
 from pathlib import Path
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
 
-from ciphermq import limits
+from ciphermq import clock, limits
 from ciphermq.audit.entries import TrailHead
 from ciphermq.errors import AuditError
 from ciphermq.keystore import disk
 
 _FORMAT: Final = 1
+_RUN_HEADS: Final = 1024
+_RUN_MS: Final = limits.DAY * 1000
+"""A run ends after a day or `_RUN_HEADS` heads. A mismatch shows only which run is affected, and a
+run can't be checked once its first entry is removed."""
+MAX_RUNS: Final = 2048
+MAX_EARLIER_HEADS: Final = 2**18
+"""Beyond either the oldest runs are dropped: the file is written at each connection, and has about
+1 MB then. That is five years of hourly heads, or half a year of one connection a minute."""
 
 
 class KeptHead(TrailHead, frozen=True):
@@ -34,60 +45,136 @@ class KeptHead(TrailHead, frozen=True):
         return "," in self.broker
 
 
-class _HeadFile(msgspec.Struct):
+class HeadRun(msgspec.Struct, frozen=True):
+    """Successive heads of one trail: their numbers, and one digest of all their hashes."""
+
+    trail: str
+    broker: str
+    since_ms: int
+    until_ms: int
+    """When the first and the last of them were seen."""
+    steps: Annotated[str, msgspec.Meta(pattern=r"^[0-9]{1,19}(?: [0-9]{1,19})*\Z")]
+    """The first head's number, then how much higher each next one is; separated by spaces."""
+    digest: str
+    """The result of `fold` over their hashes."""
+
+    @property
+    def count(self) -> int:
+        return self.steps.count(" ") + 1
+
+    @property
+    def numbers(self) -> list[int]:
+        """The numbers of the heads' entries, ascending."""
+        return list(accumulate(map(int, self.steps.split())))
+
+
+class HeadFile(msgspec.Struct):
+    """The content of a file of heads."""
+
     format: int = _FORMAT
     heads: list[KeptHead] = []
+    """The newest head of each trail, the one that was stored last at the end."""
+    earlier: list[HeadRun] = []
+    """The heads that later ones have replaced, the oldest run first."""
+    dropped_until_ms: int = 0
+    """When the last head was seen that was dropped for the file's size; 0: none was."""
 
 
-def read_heads(path: Path) -> list[KeptHead]:
-    """Read the heads in a file; none when there is no file. `AuditError` when it can't be read."""
+def fold(digest: str, entry_hash: str) -> str:
+    """Add an entry's hash to the digest of a run, which is empty at first."""
+    return hashlib.sha256(f"{digest}{entry_hash}".encode()).hexdigest()
+
+
+def read_witness(path: Path) -> HeadFile:
+    """Read a file of heads; an empty one when there is none. `AuditError` when it can't be read."""
     try:
-        return msgspec.json.decode(path.read_bytes(), type=_HeadFile).heads
+        return msgspec.json.decode(path.read_bytes(), type=HeadFile)
     except FileNotFoundError:
-        return []
+        return HeadFile()
     except (OSError, msgspec.DecodeError) as error:
         raise AuditError(f"the kept heads in {path} can't be read: {error}") from error
 
 
+def read_heads(path: Path) -> list[KeptHead]:
+    """The newest head of each trail in a file. Raises as `read_witness` does."""
+    return read_witness(path).heads
+
+
 def dump(heads: list[KeptHead]) -> bytes:
     """Encode heads as the content of a file."""
-    return msgspec.json.format(msgspec.json.encode(_HeadFile(heads=heads)), indent=1) + b"\n"
+    return _encode({"format": _FORMAT, "heads": heads})
 
 
-def keep_head(path: Path, head: TrailHead, broker: str, now_ms: int) -> str:
+def keep_head(
+    path: Path, head: TrailHead, broker: str, now_ms: int, *, asked_ms: int | None = None
+) -> str:
     """Keep a head that `broker`, the URL of one server, has shown. Returns what is wrong with it,
     in words, or nothing.
 
-    Raises `AuditError` or `OSError` when the head can't be kept."""
+    `now_ms` is a time after the head arrived, and `asked_ms` one before the broker was asked. A
+    higher head that another connection got since `asked_ms` may be the later one, and is no sign of
+    a shortened trail.
+
+    Raises `AuditError`, `IdentityError` or `OSError` when the head can't be kept."""
     new = KeptHead(head.trail, head.number, head.hash, broker, now_ms)
     with disk.locked(path.with_name(f"{path.name}.lock")):
-        heads = read_heads(path)
+        witness = read_witness(path)
         before = [
             each
-            for each in heads
+            for each in witness.heads
             if each.trail == new.trail and (each.broker == broker or each.of_several)
         ]
         newest = max(before, key=lambda each: each.number, default=None)
         if newest is not None and newest.number > head.number:
+            # A time that is still to come was taken from a wrong clock, and excuses nothing.
+            if asked_ms is not None and asked_ms <= newest.seen_ms <= clock.now_ms():
+                return ""
             return f"it ends with entry {head.number}, and had entry {newest.number} before"
-        if newest is not None and newest.number == head.number and newest.hash != head.hash:
-            return f"its entry {head.number} is not the one it had before"
-        rest = [each for each in heads if each not in before]
-        # The newest head is last; the one that was not seen for the longest time is dropped first.
-        _write(path, [*rest, new][-limits.AUDIT_HEADS :])
+        if newest is not None and newest.number == head.number:
+            if newest.hash != head.hash:
+                return f"its entry {head.number} is not the one it had before"
+            if not newest.of_several:
+                return ""
+        rest = [each for each in witness.heads if each not in before]
+        witness.heads = [*rest, new][-limits.AUDIT_HEADS :]
+        # Also the heads of other trails: a broker could invent trails to push its own out.
+        for each in (*before, *rest[: max(0, len(rest) + 1 - limits.AUDIT_HEADS)]):
+            _add_to_run(witness.earlier, each)
+        _drop_oldest_runs(witness)
+        disk.write_file(path, _encode(witness), replace=True)
         replaced = [each for each in rest if each.broker == broker]
         if newest is None and replaced:
             return f"it is a new one; before there was {replaced[-1].trail}"
     return ""
 
 
-def _write(path: Path, heads: list[KeptHead]) -> None:
-    # The file is not synced, since it is written at each connection: after a power failure it may
-    # have the previous heads, which prove nearly as much.
-    temporary = path.with_name(f".{path.name}.{secrets.token_hex(8)}")
-    try:
-        temporary.write_bytes(dump(heads))
-        temporary.chmod(disk.PRIVATE)
-        temporary.replace(path)
-    finally:
-        temporary.unlink(missing_ok=True)
+def _add_to_run(runs: list[HeadRun], head: KeptHead) -> None:
+    for at in reversed(range(len(runs))):
+        run = runs[at]
+        if (run.trail, run.broker) != (head.trail, head.broker):
+            continue
+        step = head.number - run.numbers[-1]
+        if step <= 0 or run.count >= _RUN_HEADS or not 0 <= head.seen_ms - run.since_ms < _RUN_MS:
+            break
+        runs[at] = msgspec.structs.replace(
+            run,
+            until_ms=head.seen_ms,
+            steps=f"{run.steps} {step}",
+            digest=fold(run.digest, head.hash),
+        )
+        return
+    seen_ms, digest = head.seen_ms, fold("", head.hash)
+    runs.append(HeadRun(head.trail, head.broker, seen_ms, seen_ms, str(head.number), digest))
+
+
+def _drop_oldest_runs(witness: HeadFile) -> None:
+    runs = witness.earlier
+    count = sum(run.count for run in runs)
+    while len(runs) > MAX_RUNS or count > MAX_EARLIER_HEADS:
+        run = runs.pop(0)
+        count -= run.count
+        witness.dropped_until_ms = max(witness.dropped_until_ms, run.until_ms)
+
+
+def _encode(content: object) -> bytes:
+    return msgspec.json.format(msgspec.json.encode(content), indent=1) + b"\n"

@@ -2,19 +2,21 @@
 
 A trail alone proves little, because whoever may write the files can rewrite all of them. A head
 that a client has kept names one entry, and so all before it: if the trail has that entry with that
-hash, nothing before it was changed, added or removed. Entries after the last kept head are not
+hash, nothing before it was changed, added or removed since the client saw it. Every head must fit:
+one that was seen after a rewrite fits the rewritten trail. Entries after the last kept head are not
 proved."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
+from functools import reduce
 from pathlib import Path
 
 import msgspec
 
 from ciphermq.audit.entries import REMOVED_EVENT, Entry, format_time
 from ciphermq.audit.files import Chain, Read, files_in, read_lines
-from ciphermq.audit.heads import KeptHead
+from ciphermq.audit.heads import HeadFile, HeadRun, KeptHead, fold
 from ciphermq.errors import AuditError
 
 _MOST_PROBLEMS = 100
@@ -45,6 +47,9 @@ class Verdict(msgspec.Struct, kw_only=True):
     moment, leaves one. It is no entry yet, so no head names it."""
     other_trails: int = 0
     """Kept heads of other brokers' trails."""
+    unchecked_until: str = ""
+    """The time up to which some heads that clients saw could not be compared, so that a rewrite
+    before it may not show; empty: all were."""
 
     @property
     def sound(self) -> bool:
@@ -66,13 +71,29 @@ def read_trail(directory: Path) -> Iterator[tuple[Path, Read]]:
         raise AuditError(f"the audit trail in {directory} can't be read: {error}") from error
 
 
-def verify(directory: Path, heads: Iterable[KeptHead] = ()) -> Verdict:
-    """Read a whole trail and compare it with the heads that clients have kept."""
+def verify(
+    directory: Path, heads: Iterable[KeptHead] = (), *, witnesses: Sequence[HeadFile] = ()
+) -> Verdict:
+    """Read a whole trail and compare it with single `heads`, and with all heads of `witnesses`."""
     found = Verdict()
-    heads = set(heads)
-    wanted: dict[tuple[str, int], set[KeptHead]] = {}
-    for head in heads:
-        wanted.setdefault((head.trail, head.number), set()).add(head)
+    heads = {*heads, *(head for witness in witnesses for head in witness.heads)}
+    runs = {run for witness in witnesses for run in witness.earlier}
+    hashes = dict.fromkeys((number for run in runs for number in run.numbers), "")
+    hashes |= dict.fromkeys((head.number for head in heads), "")
+    _follow(found, directory, hashes)
+    for head in sorted(heads, key=lambda head: head.number):
+        if head.trail == found.trail and found.first <= head.number <= found.last:
+            _compare(found, head, hashes[head.number])
+    _judge_the_rest(found, heads, runs)
+    _compare_runs(found, runs, hashes)
+    for witness in witnesses:
+        if witness.dropped_until_ms:
+            _leave_unchecked(found, witness.dropped_until_ms)
+    return found
+
+
+def _follow(found: Verdict, directory: Path, hashes: dict[int, str]) -> None:
+    """Check the chain, and fill in the `hashes` of the entries with these numbers."""
     chain: Chain | None = None
     before: tuple[int, str] = (0, "")
     removed: dict[tuple[int, str], Entry] = {}
@@ -96,16 +117,14 @@ def verify(directory: Path, heads: Iterable[KeptHead] = ()) -> Verdict:
             continue
         if entry.event == REMOVED_EVENT:
             removed[entry.last, entry.hash] = entry
-        for head in wanted.pop((found.trail, entry.number), ()):
-            _compare(found, head, chain.hash or "")
+        if entry.number in hashes:
+            hashes[entry.number] = chain.hash or ""
         found.last, found.last_hash, found.until = entry.number, chain.hash or "", entry.time
     if told := removed.get(before):
         found.removed_by, found.removed_at = told.number, told.time
     elif found.first > 1:
         _say(found, f"entries 1 to {found.first - 1} are missing, and no entry says why")
-    _judge_the_rest(found, heads)
     found.files = len(files)
-    return found
 
 
 def _compare(found: Verdict, head: KeptHead, own_hash: str) -> None:
@@ -118,9 +137,39 @@ def _compare(found: Verdict, head: KeptHead, own_hash: str) -> None:
     )
 
 
-def _judge_the_rest(found: Verdict, heads: set[KeptHead]) -> None:
+def _compare_runs(found: Verdict, runs: set[HeadRun], hashes: dict[int, str]) -> None:
+    for run in sorted(runs, key=lambda run: run.since_ms):
+        numbers = run.numbers
+        first, last = numbers[0], numbers[-1]
+        if run.trail != found.trail or last < found.first:
+            continue
+        since, until = format_time(run.since_ms), format_time(run.until_ms)
+        seen = f"at {since}" if since == until else f"from {since} to {until}"
+        if last > found.last:
+            ending = f"the trail ends with {found.last}: it was shortened"
+            _say(found, f"{seen} {run.broker} showed entry {last}, and {ending}")
+        elif first < found.first:
+            _leave_unchecked(found, run.until_ms)
+        elif reduce(fold, (hashes[number] for number in numbers), "") == run.digest:
+            found.proved = max(found.proved, last)
+        else:
+            which = f"entry {last}" if first == last else f"one of the entries {first} to {last}"
+            ending = "the trail was rewritten, there or before it"
+            _say(found, f"{seen} {run.broker} showed another {which}: {ending}")
+
+
+def _leave_unchecked(found: Verdict, until_ms: int) -> None:
+    found.unchecked_until = max(found.unchecked_until, format_time(until_ms))
+
+
+def _judge_the_rest(found: Verdict, heads: set[KeptHead], runs: set[HeadRun]) -> None:
     """Report the kept heads whose entries are not in the trail."""
     here = {head.broker for head in heads if head.trail == found.trail and not head.of_several}
+    here |= {run.broker for run in runs if run.trail == found.trail and "," not in run.broker}
+    newest = {(head.broker, head.trail) for head in heads}
+    for broker, trail in sorted({(run.broker, run.trail) for run in runs} - newest):
+        if trail != found.trail and broker in here:
+            _say(found, f"{broker} showed another trail, {trail}: it was replaced")
     for head in sorted(heads, key=lambda head: head.number):
         if head.trail == found.trail and head.number > found.last:
             _say(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -11,12 +12,13 @@ import typer
 from ciphermq.cli.common.errors import STORED
 from ciphermq.cli.common.options import HomeOption, JsonOption, home_directory
 from ciphermq.cli.common.output import counted, print_json, printable
+from ciphermq.cli.common.values import TimeParser
 from ciphermq.errors import UsageError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from ciphermq.audit.heads import KeptHead
+    from ciphermq.audit.heads import HeadFile
     from ciphermq.audit.verify import Verdict
 
 group = typer.Typer(
@@ -40,8 +42,8 @@ def verify(
         list[Path] | None,
         typer.Option(
             "--heads",
-            help="The audit-heads.json of an identity that used the broker; may be repeated. "
-            "Default: those of all identities here.",
+            help="The audit-heads.json of an identity that used the broker, or a folder of such "
+            "files; may be repeated. Default: those of all identities here.",
             show_default=False,
         ),
     ] = None,
@@ -59,7 +61,7 @@ def verify(
 
     there = home_directory(home)
     kept = list(_given_heads(heads) if heads else _heads_here(there))
-    found = verify_trail(_trail_in(directory, there), kept)
+    found = verify_trail(_trail_in(directory, there), witnesses=kept)
     if heads and not found.proved and found.sound:
         found.problems.append("none of the heads given is of this trail: it may have been replaced")
     if as_json:
@@ -87,6 +89,11 @@ def _print(found: Verdict) -> None:
             f"after it stand {counted(found.incomplete, 'byte')} of an incomplete entry: a broker "
             "that is writing, or crashed while it wrote, leaves them"
         )
+    if found.unchecked_until:
+        print(
+            f"some heads that clients saw until {found.unchecked_until} can't be compared any "
+            "more: a rewrite before that time may not show"
+        )
     for problem in found.problems:
         print(printable(problem))
     if found.problems:
@@ -112,10 +119,13 @@ def show(
         typer.Option("--event", help="Only events with this text in them.", show_default=False),
     ] = None,
     since: Annotated[
-        str | None,
+        datetime | None,
         typer.Option(
             "--since",
-            help="Only from this time on (2026-12-21, or with T08:00).",
+            parser=TimeParser(periods=True),
+            metavar="TIME",
+            help="Only from this time on: 2026-12-21, 2026-12-21T08:00 (local time), with Z or "
+            "+02:00, yesterday, '2h ago'.",
             show_default=False,
         ),
     ] = None,
@@ -136,7 +146,7 @@ def show(
             continue
         if event is not None and event.lower() not in read.entry.event.lower():
             continue
-        if since is not None and read.entry.time < since:
+        if since is not None and _is_before(read.entry.time, since):
             continue
         if as_json:
             print(read.line.decode())
@@ -145,6 +155,14 @@ def show(
             members.pop(name)
         details = "".join(f"  {key}={printable(_text(value))}" for key, value in members.items())
         print(f"{printable(read.entry.time)}  {printable(read.entry.event)}{printable(details)}")
+
+
+def _is_before(time: str, since: datetime) -> bool:
+    """False for a time that is unreadable or has no zone: no filter may hide such an entry."""
+    try:
+        return datetime.fromisoformat(time) < since
+    except (ValueError, TypeError):
+        return False
 
 
 def _text(value: object) -> str:
@@ -162,19 +180,20 @@ def _trail_in(directory: Path | None, home: Path) -> Path:
     return start
 
 
-def _given_heads(paths: list[Path]) -> Iterator[KeptHead]:
-    from ciphermq.audit.heads import read_heads
+def _given_heads(paths: list[Path]) -> Iterator[HeadFile]:
+    from ciphermq.audit.heads import read_witness
 
     for path in paths:
-        if not path.is_file():
-            raise UsageError(f"--heads {path}: there is no such file")
-        yield from read_heads(path)
+        found = sorted(path.glob("*.json")) if path.is_dir() else [path]
+        if not found or not found[0].is_file():
+            raise UsageError(f"--heads {path}: there is no such file, or no *.json in the folder")
+        yield from map(read_witness, found)
 
 
-def _heads_here(home: Path) -> Iterator[KeptHead]:
-    from ciphermq.audit.heads import read_heads
+def _heads_here(home: Path) -> Iterator[HeadFile]:
+    from ciphermq.audit.heads import read_witness
     from ciphermq.client.identity import files
     from ciphermq.client.identity.files import AUDIT_HEADS
 
     for identity in files.known(home):
-        yield from read_heads(identity / AUDIT_HEADS)
+        yield read_witness(identity / AUDIT_HEADS)

@@ -1,0 +1,66 @@
+"""A client as a witness of its broker's audit trail: it keeps the heads that it is shown."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from ciphermq.audit.entries import TrailHead
+from ciphermq.audit.heads import keep_head
+from ciphermq.client.connection.broker_connection import BrokerConnection
+from ciphermq.clock import now_ms
+from ciphermq.errors import AuditError, CipherMQError
+from ciphermq.net.threads import in_thread
+from ciphermq.telemetry import get_logger
+from ciphermq.wire.cmq2 import frames
+
+_log = get_logger("client")
+
+
+class AuditWitness:
+    """Keeps heads in the file at `path`, and warns of a head that contradicts the newest one."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._saving: dict[asyncio.Task[None], int] = {}
+        """Each with the process in which it began."""
+
+    def note_hello(self, connection: BrokerConnection, asked_ms: int) -> None:
+        """Keep the head of a new connection's HELLO, in the background. `asked_ms`: a time before
+        the connection was opened."""
+        head = connection.hello.audit_head
+        if head is not None:
+            saving = self._save(head, connection.url, asked_ms)
+            task = asyncio.get_running_loop().create_task(saving)
+            self._saving[task] = os.getpid()
+            task.add_done_callback(self._saving.pop)
+
+    async def refresh(self, connection: BrokerConnection) -> None:
+        """Ask for the present head, and keep it. Raises what the request raises."""
+        if connection.hello.audit_head is not None:
+            asked_ms = now_ms()
+            found = await connection.request(frames.AuditHead)
+            with suppress(msgspec.ValidationError):
+                await self._save(msgspec.convert(found, TrailHead), connection.url, asked_ms)
+
+    async def close(self) -> None:
+        """Wait until the heads are stored."""
+        # Tasks from before a fork wait for a thread of the parent.
+        saving = [task for task, process in self._saving.items() if process == os.getpid()]
+        await asyncio.gather(*saving, return_exceptions=True)
+
+    async def _save(self, head: TrailHead, url: str, asked_ms: int) -> None:
+        """`url` is that of this server alone, since each server has a trail of its own."""
+        try:
+            wrong = await in_thread(keep_head, self._path, head, url, now_ms(), asked_ms=asked_ms)
+        except (CipherMQError, OSError) as error:
+            # A directory that is mounted read-only is the operator's choice; a damaged file is not.
+            log = _log.warning if isinstance(error, AuditError) else _log.info
+            log("the head of the broker's audit trail is not kept", reason=str(error))
+            return
+        if wrong:
+            _log.warning("the broker's audit trail was changed", broker=url, reason=wrong)
