@@ -189,7 +189,7 @@ def test_a_size_is_exact(number: int, power: int) -> None:
 @given(
     TIMES,
     ZONES,
-    st.sampled_from("T _"),
+    st.sampled_from("T _-./x"),
     st.sampled_from(["hours", "minutes", "seconds", "milliseconds", "microseconds"]),
 )
 def test_iso_8601_is_read_as_python_reads_it(

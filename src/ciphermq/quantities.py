@@ -209,7 +209,7 @@ _DATE: Final = re.compile(
     re.ASCII | re.IGNORECASE,
 )
 _CLOCK: Final = re.compile(
-    r"(?:, | at |[T _@/,:-])"
+    r"(?:, | at |[^\d+])"
     r"(?:(?P<compact>\d{4}|\d{6})|(?P<clock>\d\d?(?::\d\d){0,2}))(?![\d:])"
     r"(?:[.,](?P<fraction>\d+))?(?: ?(?P<half>[ap]m)\b)?",
     re.ASCII | re.IGNORECASE,
