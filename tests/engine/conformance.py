@@ -76,6 +76,24 @@ class EngineConformance:
         with pytest.raises(PreconditionFailed, match="max_tries"):
             await engine.declare_queue(QueueSpec("q", max_tries=3))
 
+    async def test_a_guard_keeps_dead_letters_out_of_a_queue(self, engine: Engine) -> None:
+        def refuse(_target: QueueSpec) -> None:
+            raise AccessRefused("no")
+
+        engine.guard_dead_letters(lambda source, target: source.owner == target.owner)
+        await engine.declare_queue(
+            QueueSpec("p", owner="ann", dead_letter_exchange="", dead_letter_key="q")
+        )
+        await publish(engine, batch("p"))
+        _, consumer = await consume(engine, "p")
+        await until(lambda: len(consumer.got) == 1, "a delivery")
+        await engine.nack(consumer, consumer.got[0].tag, None, requeue=False)
+        assert await fetch(engine, "q") == []
+        with pytest.raises(AccessRefused):
+            await engine.redrive("dead.p", check=refuse)
+        assert (await fetch_soon(engine, "dead.p")).batch_id == consumer.got[0].batch_id
+        assert len(consumer.got) == 1
+
     async def test_what_is_unknown_is_not_found(self, engine: Engine) -> None:
         for attempt in (
             engine.delete_queue("x"),

@@ -13,6 +13,7 @@ from ciphermq.model.envelope import Header
 from ciphermq.model.ids import DEAD_PREFIX
 from ciphermq.model.payload import parse_queue
 from ciphermq.model.topology import ExchangeSpec, QueueSpec
+from ciphermq.server.access.dead_letters import DeadLetterPolicy
 from ciphermq.server.access.policy import (
     DEFAULT_EXCHANGE,
     Access,
@@ -37,6 +38,7 @@ class ServerContext:
     engine: Engine
     catalog: Catalog
     access: Access
+    dead_letters: DeadLetterPolicy
     keys: KeyDirectory
     backpressure: Backpressure
     now_ms: Callable[[], int]

@@ -13,7 +13,7 @@ from ciphermq import limits
 from ciphermq.errors import AccessRefused, BadRequest, NotFound, UsageError
 from ciphermq.model import bitmap
 from ciphermq.model.envelope import Header, ReceiverRef
-from ciphermq.model.ids import check_client_id, group_owner, is_batch_id
+from ciphermq.model.ids import DEAD_PREFIX, check_client_id, group_owner, is_batch_id
 from ciphermq.model.payload import parse_queue
 from ciphermq.model.suites import Suite
 from ciphermq.model.topology import Binding, ExchangeSpec, QueueInfo, QueueSpec
@@ -98,6 +98,11 @@ async def _declare_queue(context: ServerContext, client: str, members: dict[str,
     )
     if spec.dead_letter_exchange is not None:
         _check_dead_letters(context, client, spec)
+    if context.engine.queue(spec.name) is None:
+        # An earlier queue of this name may have left its dead-letter queue, with its own owner.
+        left = context.engine.queue(DEAD_PREFIX + spec.name)
+        if left is not None:
+            context.dead_letters.require(client, spec.name, left.spec)
     await context.engine.declare_queue(spec)
     context.reply_queues.note(spec.name)
 
@@ -105,7 +110,8 @@ async def _declare_queue(context: ServerContext, client: str, members: dict[str,
 def _check_dead_letters(context: ServerContext, client: str, spec: QueueSpec) -> None:
     """Check that the client may publish where its queue's dead letters go.
 
-    The broker publishes them there on the client's behalf.
+    The broker publishes them there on the client's behalf. `DeadLetterPolicy` decides later which
+    queues take them.
     """
     name = spec.dead_letter_exchange or ""
     if name or context.access.default_exchange_open:
@@ -133,7 +139,7 @@ def _spec(
 
     Unlike in frames, an unknown member is an error: a misspelt limit must not be ignored.
     """
-    known = _MEMBERS[kind] - decided
+    known = _MEMBERS[kind] - decided - {"declared"}
     unknown = sorted(set(members) - known)
     if unknown:
         raise BadRequest(f"a {what} has no {unknown[0]!r}; it has: {', '.join(sorted(known))}")
@@ -385,10 +391,17 @@ def _peeked(found: Peeked) -> Row:
 
 async def redrive(context: ServerContext, client: str, frame: Redrive) -> int:
     """Move dead letters back to their original queues; return how many messages."""
-    context.access.require(client, Action.REDRIVE, context.queue(frame.queue))
+    dead = context.queue(frame.queue)
+    context.access.require(client, Action.REDRIVE, dead)
     if frame.messages is not None and frame.messages < 1:
         raise BadRequest(f"can't redrive {frame.messages} messages; at least one, or all")
-    return await context.engine.redrive(frame.queue, messages=frame.messages)
+
+    def check(target: QueueSpec) -> None:
+        # A dead letter knows its queue by name only, and another client may have that name by now.
+        if target.owner != dead.owner:
+            context.dead_letters.require(client, frame.queue, target)
+
+    return await context.engine.redrive(frame.queue, messages=frame.messages, check=check)
 
 
 _NEEDED: Final = {
@@ -401,6 +414,7 @@ _NEEDED: Final = {
     ("queue", "configure"): (Action.BIND, Action.DELETE),
     ("queue", "purge"): (Action.PURGE,),
     ("queue", "peek"): (Action.PEEK,),
+    ("queue", "dead-letter"): (Action.DEAD_LETTER,),
     ("queue", "administer"): (Action.PURGE, Action.PEEK, Action.BIND, Action.DELETE),
 }
 """What must be allowed for each action of a rule, on an object that exists."""

@@ -19,6 +19,7 @@ from ciphermq.net.options import LinkOptions
 from ciphermq.net.threads import in_thread
 from ciphermq.net.tls_connection import TlsConnection
 from ciphermq.net.zmq.listener import ZmqListener
+from ciphermq.server.access.dead_letters import DeadLetterPolicy
 from ciphermq.server.access.policy import Access
 from ciphermq.server.access.reload import AccessReloader, describe
 from ciphermq.server.catalog.interface import Catalog
@@ -130,10 +131,12 @@ class Server:
             else None
         )
         refusals = Refusals(now_ms)
+        access = Access(settings.access)
         self.context = ServerContext(
             engine=engine,
             catalog=catalog,
-            access=Access(settings.access),
+            access=access,
+            dead_letters=DeadLetterPolicy(access, self.audit),
             keys=KeyDirectory(engine, catalog, self._tls.verifier),
             backpressure=Backpressure(engine),
             now_ms=now_ms,
@@ -206,6 +209,7 @@ class Server:
         engine.on_failure(self._failed)
         engine.on_event(catalog.note_event, published=False)  # `note_published` says more
         engine.on_group_change(self._reload_groups)
+        engine.guard_dead_letters(self.context.dead_letters.allows)
         for sentence in self._settings.left_out:
             _log.warning(sentence)
         if (stray := self._tls.current.stray_key) is not None:

@@ -16,7 +16,9 @@ from ciphermq import limits
 from ciphermq.settings.section import Section
 from ciphermq.settings.values import Names
 
-GrantedAction = Literal["publish", "consume", "configure", "purge", "peek", "administer"]
+GrantedAction = Literal[
+    "publish", "consume", "configure", "purge", "peek", "dead-letter", "administer"
+]
 """The actions that a rule can grant."""
 ObjectKind = Literal["queue", "exchange", "broker"]
 """The kinds of object that actions are granted on."""
@@ -147,6 +149,11 @@ class AccessSection(Section):
         default="open",
         description="open: every client may publish to every queue by its name; closed: only to "
         "its own queues, and where a rule grants publish",
+    )
+    foreign_dead_letters: Literal["warn", "refuse"] = Field(
+        default="warn",
+        description="warn or refuse: when a client's dead letters would go into another client's "
+        "queue, and no rule grants it dead-letter there",
     )
     groups: dict[str, tuple[str, ...]] = Field(
         default={},

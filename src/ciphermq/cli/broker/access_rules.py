@@ -21,6 +21,7 @@ class ActionName(StrEnum):
     CONFIGURE = "configure"
     PURGE = "purge"
     PEEK = "peek"
+    DEAD_LETTER = "dead-letter"
     ADMINISTER = "administer"
 
 

@@ -249,7 +249,7 @@ def redrive(
 ) -> None:
     """Put a queue's dead letters back where they were, unchanged, after the cause is corrected.
 
-    Those whose queue is full or deleted stay.
+    Those stay whose queue is full or deleted, or is another client's by now.
     """
     from ciphermq.cli.common.connecting import connected, load_identity
     from ciphermq.cli.common.options import run
@@ -270,7 +270,7 @@ def redrive(
     moved, left = run(put_back())
     said = f"{counted(moved, 'message')} put back from {dead!r}"
     if left and count is None:
-        said += f"; {left:,} still there: the queue is full or deleted"
+        said += f"; {left:,} still there: the queue is full or deleted, or another client's"
     report(said, {"queue": queue, "messages": moved, "left": left}, as_json=as_json)
 
 

@@ -7,7 +7,8 @@ may, because acking messages that one can't decrypt destroys them.
 
 For clients with rules in ``[access]``, the rules replace ownership: such a client may only do with
 queues and exchanges what a rule grants. It keeps its inbox, its reply queues, its key, its groups
-and the batches that it published. No rule restricts administrators.
+and the batches that it published. No rule restricts administrators, and a rule that only grants
+``dead-letter`` restricts nobody.
 
 The queue of a group is an inbox with several clients: the members in the newest record that the
 group's owner has signed. Rules neither add nor remove members.
@@ -45,6 +46,8 @@ class Action(Enum):
     PURGE = "purge"
     PEEK = "look into"
     REDRIVE = "redrive"
+    DEAD_LETTER = "send dead letters into"
+    UPDATE = "update"
     SEE = "see"
     RESEND = "have sent again"
     READ = "read"
@@ -143,6 +146,13 @@ RIGHTS: Final[Mapping[tuple[Action, ResourceKind], Right]] = {
     (Action.PEEK, ResourceKind.INBOX): Right(_MANAGER, ()),
     (Action.PEEK, ResourceKind.GROUP): Right(_MANAGER, ()),
     (Action.REDRIVE, ResourceKind.QUEUE): Right(_MANAGER, ()),
+    # `publish` is not enough: a dead letter is a message that another client has signed.
+    (Action.DEAD_LETTER, ResourceKind.QUEUE): Right(_MANAGER, ("dead-letter",)),
+    (Action.DEAD_LETTER, ResourceKind.INBOX): Right(_MANAGER, ("dead-letter",)),
+    (Action.DEAD_LETTER, ResourceKind.GROUP): Right(_MANAGER, ("dead-letter",)),
+    (Action.UPDATE, ResourceKind.QUEUE): Right(_MANAGER, ("configure",)),
+    (Action.UPDATE, ResourceKind.INBOX): Right(_MANAGER, ()),
+    (Action.UPDATE, ResourceKind.GROUP): Right(_MANAGER, ()),
     (Action.SEE, ResourceKind.QUEUE): Right(
         _MANAGER, ("peek", "publish", "consume", "configure", "purge")
     ),
@@ -218,6 +228,8 @@ class Access:
         """Use this configuration from now on."""
         self.default_exchange_open = section.default_exchange == "open"
         """Whether every client may publish to each queue by its name."""
+        self.refuses_foreign_dead_letters = section.foreign_dead_letters == "refuse"
+        """Whether a missing right to `Action.DEAD_LETTER` is enforced, or only logged."""
         self._administrators = frozenset(section.administrators)
         self._allow_all = section.allow_all
         self._rules = [
@@ -250,6 +262,11 @@ class Access:
         right, actions = found
         relation = self._relation(client, resource)
         rules = self._rules_for(client)
+        if action is not Action.DEAD_LETTER:
+            # A rule that only grants dead-letter takes no rights away.
+            rules = tuple(rule for rule in rules if rule.actions != {"dead-letter"})
+        elif Relation.OWNER in relation:
+            rules = ()
         if (
             actions is None
             or not rules

@@ -30,6 +30,7 @@ def describe(section: AccessSection) -> dict[str, object]:
         "administrators": section.administrators,
         "everyone_is_administrator": section.allow_all,
         "default_exchange": section.default_exchange,
+        "foreign_dead_letters": section.foreign_dead_letters,
         "rules": [format_rule(each.clients, each.actions, each.objects) for each in section.rules],
     }
 

@@ -1,8 +1,8 @@
 """Moves messages to dead-letter queues and back.
 
 A dead letter goes to the queue's dead-letter exchange, with the dead-letter key or else its own
-routing key. If there is no such exchange, or none of its queues has room, it goes to
-``dead.<queue>``. The exchange is used only once for a message: one that is a dead letter already
+routing key. If there is no such exchange, or none of its queues has room and may take it, it goes
+to ``dead.<queue>``. The exchange is used only once for a message: one that is a dead letter already
 goes to ``dead.<queue>`` of the queue it is in, and from there nowhere. So messages can't circulate,
 however exchanges are bound.
 
@@ -13,13 +13,15 @@ it, as a nack does, because no later queue would keep it for inspection.
 from __future__ import annotations
 
 from collections import Counter, deque
+from collections.abc import Callable
 
 from ciphermq import limits
-from ciphermq.errors import BadRequest, NotFound, QueueFull
+from ciphermq.errors import AccessRefused, BadRequest, NotFound, QueueFull
 from ciphermq.model import bitmap
 from ciphermq.model.bitmap import Bitmap
 from ciphermq.model.ids import DEAD_PREFIX
-from ciphermq.model.topology import DeadInfo
+from ciphermq.model.payload import parse_queue
+from ciphermq.model.topology import DeadInfo, QueueSpec
 from ciphermq.server.broker.queues import DeliveryHistory, Queue, QueueEntry
 from ciphermq.server.broker.records import DeadRecord, RecordKind, RedriveRecord
 from ciphermq.server.broker.state import BrokerState
@@ -30,6 +32,11 @@ DAMAGED = "payload-damaged"
 OTHER = "other"
 """The counter for all reasons beyond `limits.MAX_DEAD_REASONS`."""
 
+DeadLetterGuard = Callable[[QueueSpec, QueueSpec], bool]
+"""Whether the dead letters of the first queue may go into the second."""
+RedriveCheck = Callable[[QueueSpec], None]
+"""Raises `AccessRefused` for a queue into which a redrive may not move messages."""
+
 
 class DeadLetters:
     """Moves messages to dead-letter queues and back."""
@@ -37,6 +44,7 @@ class DeadLetters:
     def __init__(self, state: BrokerState, topology: Topology) -> None:
         self._state = state
         self._topology = topology
+        self.guard: DeadLetterGuard = lambda _source, _target: True
         self.by_reason: Counter[str] = Counter()
         """How many messages were dead-lettered since the start, by reason."""
 
@@ -93,12 +101,20 @@ class DeadLetters:
             except NotFound:
                 found = ()
             for target in found[: self._state.bounds.max_targets]:
+                # A restart would take a dead letter in a payload's queue for one of its chunks.
+                if parse_queue(target.spec.name) is not None or not self.guard(spec, target.spec):
+                    continue
                 try:
                     target.check_room(bits.bit_count(), self._state.size_of(batch))
                 except QueueFull:
                     continue
                 targets.append(target)
-        return targets or [self._topology.dead_queue(queue)]
+        if targets:
+            return targets
+        dead = self._topology.dead_queue(queue)
+        if dead.spec.owner != spec.owner:
+            self.guard(spec, dead.spec)  # it reports this; the messages have no other place
+        return [dead]
 
     def expire(self, entry: QueueEntry, now: int) -> None:
         """Dead-letter all messages of an expired entry that are not unacked."""
@@ -116,7 +132,9 @@ class DeadLetters:
 
     # --- redriving ----------------------------------------------------------------------------
 
-    def redrive(self, name: str, most: int | None) -> RunningRedrive:
+    def redrive(
+        self, name: str, most: int | None, check: RedriveCheck | None = None
+    ) -> RunningRedrive:
         """Return a redrive of up to `most` dead letters to their original queues; None: all."""
         queue = self._state.queue(name)
         entries = [
@@ -130,9 +148,11 @@ class DeadLetters:
                 f"queue {queue.spec.name!r} holds no dead letters; "
                 f"its own are in {DEAD_PREFIX + queue.spec.name!r}"
             )
-        return RunningRedrive(self, entries, most)
+        return RunningRedrive(self, entries, most, check)
 
-    def redrive_entry(self, entry: QueueEntry, most: int, now: int) -> int:
+    def redrive_entry(
+        self, entry: QueueEntry, most: int, now: int, check: RedriveCheck | None
+    ) -> int:
         """Move up to `most` of the entry's ready messages back; return how many were moved."""
         state, batch, info = self._state, entry.batch, entry.dead
         bits = bitmap.lowest(entry.ready, most)
@@ -144,6 +164,8 @@ class DeadLetters:
                 f"there is no queue {info.queue!r} to bring dead letters back to; "
                 "declare it again, then redrive"
             )
+        if check is not None:
+            check(target.spec)
         target.check_room(bits.bit_count(), self._state.size_of(batch))
         record = RedriveRecord(
             entry.queue.id, entry.pos, bitmap.encode(bits, batch.count), target.id, now
@@ -163,25 +185,33 @@ class RunningRedrive:
     """A running redrive. It works in steps, since there may be millions of entries."""
 
     def __init__(
-        self, dead_letters: DeadLetters, entries: list[QueueEntry], most: int | None
+        self,
+        dead_letters: DeadLetters,
+        entries: list[QueueEntry],
+        most: int | None,
+        check: RedriveCheck | None,
     ) -> None:
         self._dead_letters = dead_letters
         self._entries = deque(entries)
         self._left = most
-        self._problem: NotFound | QueueFull | None = None
+        self._check = check
+        self._problem: AccessRefused | NotFound | QueueFull | None = None
         self.moved = 0
 
     def step(self, entries: int, now: int) -> bool:
         """Try to move the next `entries` entries back; return whether there is more to do.
 
         Messages that can't go back stay where they are, and the redrive goes on. If nothing could
-        be moved at all, the last step raises `NotFound` for a deleted queue, or `QueueFull`.
+        be moved at all, the last step raises `NotFound` for a deleted queue, `QueueFull`, or
+        `AccessRefused`.
         """
         for _ in range(min(entries, len(self._entries))):
             most = limits.MAX_BATCH_MESSAGES if self._left is None else self._left
             try:
-                moved = self._dead_letters.redrive_entry(self._entries.popleft(), most, now)
-            except (NotFound, QueueFull) as problem:
+                moved = self._dead_letters.redrive_entry(
+                    self._entries.popleft(), most, now, self._check
+                )
+            except (AccessRefused, NotFound, QueueFull) as problem:
                 self._problem = problem
                 continue
             self.moved += moved

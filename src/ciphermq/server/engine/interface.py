@@ -15,6 +15,7 @@ import msgspec
 from ciphermq.model.bitmap import Bitmap
 from ciphermq.model.envelope import Header
 from ciphermq.model.topology import Binding, DeadInfo, ExchangeSpec, QueueInfo, QueueSpec
+from ciphermq.server.broker.dead_letters import DeadLetterGuard, RedriveCheck
 from ciphermq.telemetry import Histogram
 
 Sealed = bytes | bytearray | memoryview
@@ -288,8 +289,13 @@ class Engine(Protocol):
         """Do as `peek`, but without reading from disk; receivers and exchange are left out."""
 
     async def peek(self, queue: str, *, batches: int) -> list[Peeked]: ...
-    async def redrive(self, queue: str, *, messages: int | None = None) -> int:
-        """Move messages from the dead-letter queue `queue` back to their original queues."""
+    async def redrive(
+        self, queue: str, *, messages: int | None = None, check: RedriveCheck | None = None
+    ) -> int:
+        """Move messages from the dead-letter queue `queue` back to their original queues.
+
+        `check` is called with each of these queues; messages stay if it raises `AccessRefused`.
+        """
 
     def resume(self, sink: EngineSink) -> None:
         """Go on delivering: the buffer of the sink's connection has drained."""
@@ -316,6 +322,12 @@ class Engine(Protocol):
         """Call `callback` with the name of a group that has changed at another server.
 
         An empty name means that any group may have changed.
+        """
+
+    def guard_dead_letters(self, guard: DeadLetterGuard) -> None:
+        """Let dead letters go only into the queues that `guard` allows; call this before `start`.
+
+        Those that no queue may take go to ``dead.<queue>``.
         """
 
     def dead_by_reason(self) -> dict[str, int]:

@@ -401,7 +401,8 @@ class CheckAccess(Packed, frozen=True):
     request: int
     client: str
     action: str
-    """``publish``, ``consume``, ``configure``, ``purge``, ``peek`` or ``administer``."""
+    """``publish``, ``consume``, ``configure``, ``purge``, ``peek``, ``dead-letter`` or
+    ``administer``."""
     object: str
     """``queue:NAME``, ``exchange:NAME`` or ``broker``."""
 

@@ -34,6 +34,7 @@ from ciphermq.model.envelope import Header
 from ciphermq.model.payload import number_of, parse_queue
 from ciphermq.model.topology import Binding, ExchangeSpec, QueueInfo, QueueSpec
 from ciphermq.server.broker import Broker, BrokerLimits
+from ciphermq.server.broker.dead_letters import DeadLetterGuard, RedriveCheck
 from ciphermq.server.broker.pages import PagingOptions
 from ciphermq.server.engine.arrivals import Arrivals
 from ciphermq.server.engine.dispatch import Dispatch, Event
@@ -497,10 +498,12 @@ class EmbeddedEngine:
             if entry.live
         ]
 
-    async def redrive(self, queue: str, *, messages: int | None = None) -> int:
+    async def redrive(
+        self, queue: str, *, messages: int | None = None, check: RedriveCheck | None = None
+    ) -> int:
         """Move dead letters back to their original queues; return how many messages."""
         self.arrivals.require(queue)
-        work = self._broker.dead_letters.redrive(queue, messages)
+        work = self._broker.dead_letters.redrive(queue, messages, check)
         while work.step(_REDRIVE_STEP, self._clock()):
             await self._synced()
         await self._synced()
@@ -531,6 +534,10 @@ class EmbeddedEngine:
 
     def on_group_change(self, callback: Callable[[str], None]) -> None:
         """Do nothing: no other server has these queues."""
+
+    def guard_dead_letters(self, guard: DeadLetterGuard) -> None:
+        """Let dead letters go only into the queues that `guard` allows."""
+        self._broker.dead_letters.guard = guard
 
     def dead_by_reason(self) -> dict[str, int]:
         """Return how many messages were dead-lettered since the start, by reason."""

@@ -15,9 +15,18 @@ import msgspec
 from aiormq import Channel
 from aiormq.abc import DeliveredMessage
 
-from ciphermq.errors import BadRequest, NotFound, QueueFull, Refused, Unavailable, Unroutable
+from ciphermq.errors import (
+    AccessRefused,
+    BadRequest,
+    NotFound,
+    QueueFull,
+    Refused,
+    Unavailable,
+    Unroutable,
+)
 from ciphermq.model import bitmap
 from ciphermq.model.ids import DEAD_PREFIX
+from ciphermq.server.broker.dead_letters import RedriveCheck
 from ciphermq.server.broker.queues import Queue, QueueEntry, StoredBatch
 from ciphermq.server.engine.interface import Peeked
 from ciphermq.server.engine.queue_state import peeked
@@ -108,7 +117,9 @@ class QueueBrowser:
                 removed += len(some)
         return removed
 
-    async def redrive(self, queue: Queue, most: int | None, *, at_least: int) -> int:
+    async def redrive(
+        self, queue: Queue, most: int | None, *, at_least: int, check: RedriveCheck | None = None
+    ) -> int:
         """Move up to `most` dead letters back to their queues; return how many messages.
 
         `at_least`: how many batches are there for certain, though RabbitMQ may still be putting
@@ -128,8 +139,8 @@ class QueueBrowser:
                     continue
                 seen += 1
                 try:
-                    moved += await self._bring_back(queue, message, most and most - moved)
-                except (NotFound, QueueFull, Unroutable) as error:
+                    moved += await self._bring_back(queue, message, most and most - moved, check)
+                except (AccessRefused, NotFound, QueueFull, Unroutable) as error:
                     problem = error
                 else:
                     await channel.basic_ack(message.delivery_tag)
@@ -142,7 +153,9 @@ class QueueBrowser:
             )
         return moved
 
-    async def _bring_back(self, queue: Queue, message: DeliveredMessage, most: int | None) -> int:
+    async def _bring_back(
+        self, queue: Queue, message: DeliveredMessage, most: int | None, check: RedriveCheck | None
+    ) -> int:
         """Publish a dead letter to its original queue; return how many messages it has."""
         state = messages.read(message.header.properties)
         if state is None or state.dead is None:
@@ -153,6 +166,8 @@ class QueueBrowser:
                 f"there is no queue {target!r} to bring dead letters back to; "
                 "declare it again, then redrive"
             )
+        if check is not None:
+            check(self._queues[target].spec)
         live = bitmap.decode(state.live, state.messages)
         bits = live if most is None else bitmap.lowest(live, most)
         fresh = msgspec.structs.replace(

@@ -38,6 +38,7 @@ from ciphermq.model.envelope import Header
 from ciphermq.model.payload import parse_queue
 from ciphermq.model.topology import Binding, ExchangeSpec, QueueInfo, QueueSpec
 from ciphermq.server.broker import Broker, BrokerLimits
+from ciphermq.server.broker.dead_letters import DeadLetterGuard, RedriveCheck
 from ciphermq.server.broker.queues import Queue, QueueEntry
 from ciphermq.server.broker.records import DedupRecord
 from ciphermq.server.catalog.topology import FORGET_MOVED_BACK, PostgresTopology
@@ -714,7 +715,9 @@ class RabbitEngine:
         left = min(batches, MAX_PEEK) - len(here)
         return here[:batches] + (await self._browser.peek(found, left) if left > 0 else [])
 
-    async def redrive(self, queue: str, *, messages: int | None = None) -> int:
+    async def redrive(
+        self, queue: str, *, messages: int | None = None, check: RedriveCheck | None = None
+    ) -> int:
         """Move dead letters back to their original queues; return how many messages."""
         found = await self._find(queue)
         self.arrivals.require(queue)
@@ -723,7 +726,7 @@ class RabbitEngine:
         for reader in self._readers.of(queue):
             returned += len(ready_entries(reader.queue))
             await self._returns.return_ready(reader)
-        return await self._browser.redrive(found, messages, at_least=returned)
+        return await self._browser.redrive(found, messages, at_least=returned, check=check)
 
     # --- monitoring ---------------------------------------------------------------------------
 
@@ -751,6 +754,10 @@ class RabbitEngine:
     def on_group_change(self, callback: Callable[[str], None]) -> None:
         """Call `callback` with the name of a group that has changed; empty: any."""
         self._on_group_change.append(callback)
+
+    def guard_dead_letters(self, guard: DeadLetterGuard) -> None:
+        """Let dead letters go only into the queues that `guard` allows."""
+        self._broker.dead_letters.guard = guard
 
     def dead_by_reason(self) -> dict[str, int]:
         """Return how many messages this server dead-lettered since its start, by reason."""

@@ -88,8 +88,9 @@ class Returns:
             await until_done(lambda: self._send_to(queue, entry))
         except (QueueFull, Unroutable, NotFound):
             # A dead-letter queue takes everything. It is missing only if somebody deleted it in
-            # RabbitMQ.
-            dead = queue if queue.is_dead else self._broker.topology.dead_queue(queue)
+            # RabbitMQ. It is the source's: the target's may be another client's.
+            source = self._broker.state.queues.get(entry.dead.queue if entry.dead else "", queue)
+            dead = source if source.is_dead else self._broker.topology.dead_queue(source)
             await until_done(lambda: self._declarations.queue(dead.spec))
             await until_done(lambda: self._send_to(dead, entry))
         self._intake.remove(entry)

@@ -1,0 +1,82 @@
+"""Decides whether dead letters may go into a queue of another client.
+
+A dead letter keeps its sender's signature. A client that could move one into another client's queue
+could have any message that it was sent delivered there again, as coming from that sender.
+
+Queues, bindings and rules change after a declaration, so the decision is made each time that
+messages move. It thus holds for every route, and for queues of any age.
+"""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from typing import Final
+
+from ciphermq.audit.trail import AuditTrail
+from ciphermq.model.ids import DEAD_PREFIX
+from ciphermq.model.topology import QueueSpec
+from ciphermq.server.access.policy import Access, Action, Resource, ResourceKind
+from ciphermq.telemetry import get_logger
+
+_MOST_REPORTED: Final = 1024
+"""So many routes are remembered as reported: each dead letter would repeat the warning."""
+_ALLOWED: Final = (
+    "dead letters go into another client's queue without a rule that allows it: add the rule, "
+    'and set access.foreign_dead_letters = "refuse"'
+)
+_DIVERTED: Final = (
+    "dead letters may not go into another client's queue without a rule that allows it, and are "
+    "kept out of it"
+)
+_LEFT_OVER: Final = (
+    "a queue's dead letters go into the dead-letter queue of an earlier queue of that name, which "
+    "another client owns: delete that dead-letter queue"
+)
+
+_log = get_logger("server")
+
+
+class DeadLetterPolicy:
+    """Applies `Action.DEAD_LETTER` and the setting ``access.foreign_dead_letters``."""
+
+    def __init__(self, access: Access, audit: AuditTrail) -> None:
+        self._access = access
+        self._audit = audit
+        self._report_once = lru_cache(_MOST_REPORTED)(self._report)
+
+    def allows(self, source: QueueSpec, target: QueueSpec) -> bool:
+        """Whether the dead letters of `source` may go into `target`.
+
+        They go on behalf of the source's owner, who has chosen their route.
+        """
+        client = source.owner
+        if not client or self._may(client, target):
+            return True
+        if target.name == DEAD_PREFIX + source.name:  # they have no other place
+            self._report_once(_LEFT_OVER, client, source.name, _resource(target))
+            return True
+        refuses = self._access.refuses_foreign_dead_letters
+        warning = _DIVERTED if refuses else _ALLOWED
+        self._report_once(warning, client, source.name, _resource(target))
+        return not refuses
+
+    def require(self, client: str, source: str, target: QueueSpec) -> None:
+        """Raise `AccessRefused` if `client` may not move dead letters from `source` to `target`."""
+        if self._may(client, target):
+            return
+        if self._access.refuses_foreign_dead_letters:
+            self._access.require(client, Action.DEAD_LETTER, _resource(target))
+        self._report_once(_ALLOWED, client, source, _resource(target))
+
+    def _may(self, client: str, target: QueueSpec) -> bool:
+        return self._access.decide(client, Action.DEAD_LETTER, _resource(target))
+
+    def _report(self, warning: str, client: str, source: str, target: Resource) -> None:
+        rule = self._access.explain(client, Action.DEAD_LETTER, target).rule
+        _log.warning(warning, client=client, queue=source, to=target.name, rule=rule)
+        event = "foreign dead letters " + ("refused" if warning == _DIVERTED else "allowed")
+        self._audit.note_client(event, client, queue=source, to=target.name)
+
+
+def _resource(spec: QueueSpec) -> Resource:
+    return Resource(ResourceKind.QUEUE, spec.name, spec.owner)
