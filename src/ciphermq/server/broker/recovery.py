@@ -80,6 +80,8 @@ class Recovery:
             RecordKind.REDRIVE: self._redrive,
             RecordKind.PURGE: self._purge,
             RecordKind.DEDUP: self._dedup,
+            RecordKind.UPDATE_QUEUE: self._update_queue,
+            RecordKind.MERGE: self._merge,
         }
 
     def begin(self, now: int) -> None:
@@ -152,8 +154,11 @@ class Recovery:
         state.fingerprint_key = snapshot.fingerprint_key
         wanted = dict(snapshot.queues)
         for queue_id, queue in list(state.queues_by_id.items()):
-            if wanted.get(queue_id) != queue.spec:
+            spec = wanted.get(queue_id)
+            if spec is None or spec.name != queue.spec.name:
                 self._forget_queue(queue)
+            elif spec != queue.spec:
+                topology.change_queue(queue, spec, self._entries.get(queue_id, {}).values())
         for queue_id, spec in wanted.items():
             if queue_id not in state.queues_by_id:
                 topology.add_queue(queue_id, spec)
@@ -166,6 +171,13 @@ class Recovery:
 
     def _declare_queue(self, lsn: int, meta: bytes, size: int, place: int) -> None:
         self._topology.add_queue(lsn, records.decode_queue(meta))
+
+    def _update_queue(self, lsn: int, meta: bytes, size: int, place: int) -> None:
+        record = records.decode_update(meta)
+        queue = self._state.queues_by_id.get(record.queue)
+        if queue is not None:
+            entries = self._entries.get(queue.id, {}).values()
+            self._topology.change_queue(queue, record.spec, entries)
 
     def _declare_exchange(self, lsn: int, meta: bytes, size: int, place: int) -> None:
         self._topology.add_exchange(records.decode_exchange(meta))
@@ -353,6 +365,13 @@ class Recovery:
                 entry.batch, record.target, lsn, bits, DeliveryHistory(placed_ms=record.at_ms)
             )
             self._remove(entry, bits)
+
+    def _merge(self, lsn: int, meta: bytes, size: int, place: int) -> None:
+        record = records.decode_merge(meta)
+        entries = self._entries.get(record.queue, {})
+        if (entry := entries.get(record.pos)) is not None:
+            others = [entries.pop(pos) for pos in record.others if pos in entries]
+            self._state.merge(entry, others, record.dead)
 
     def _purge(self, lsn: int, meta: bytes, size: int, place: int) -> None:
         record = records.decode_purge(meta)

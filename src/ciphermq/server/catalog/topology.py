@@ -7,6 +7,7 @@ Settings are JSON, so that an operator can read them.
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from typing import Any, Final, NamedTuple, TypeVar
 
 import asyncpg
@@ -47,6 +48,8 @@ _READ: Final = """
 """One statement, so that it sees the topology of one moment."""
 _ADD: Final = "INSERT INTO ciphermq_{} VALUES ($1, $2) ON CONFLICT DO NOTHING"
 _GET: Final = "SELECT settings FROM ciphermq_{} WHERE name = $1"
+_LOCK_QUEUE: Final = "SELECT settings FROM ciphermq_queues WHERE name = $1 FOR UPDATE"
+_UPDATE_QUEUE: Final = "UPDATE ciphermq_queues SET settings = $2 WHERE name = $1"
 _REMOVE: Final = "DELETE FROM ciphermq_{} WHERE name = $1"
 _BIND: Final = "INSERT INTO ciphermq_bindings VALUES ($1, $2, $3) ON CONFLICT DO NOTHING"
 _UNBIND: Final = """
@@ -68,8 +71,27 @@ _NOTE_MOVED_BACK: Final = """
 """
 FORGET_MOVED_BACK: Final = "DELETE FROM ciphermq_moved_back"
 
-_encode: Final = msgspec.json.Encoder().encode
 _TABLE_OF: Final = {QueueSpec: "queues", ExchangeSpec: "exchanges"}
+
+
+def _encode(spec: QueueSpec | ExchangeSpec) -> str:
+    """Return a row's settings.
+
+    An updated queue is stored as it was declared, with its present settings under ``updated``. A
+    server of an older version ignores these; it would take other settings for another queue.
+    """
+    stored: object = spec
+    if isinstance(spec, QueueSpec) and spec.declared is not None:
+        present = msgspec.structs.replace(spec, declared=None)
+        stored = {**msgspec.to_builtins(spec.declared), "updated": present}
+    return msgspec.json.encode(stored).decode()
+
+
+def _decode(text: str, kind: type[Spec]) -> Spec:
+    members = msgspec.json.decode(text)
+    if (updated := members.pop("updated", None)) is not None:
+        members = {**updated, "declared": members}
+    return msgspec.convert(members, kind)
 
 
 class SharedTopology(NamedTuple):
@@ -112,9 +134,9 @@ class PostgresTopology:
         found = SharedTopology([], [], [])
         for kind, first, queue, key in await self._pool.ask(lambda each: each.fetch(_READ)):
             if kind == "queue":
-                found.queues.append(msgspec.json.decode(first, type=QueueSpec))
+                found.queues.append(_decode(first, QueueSpec))
             elif kind == "exchange":
-                found.exchanges.append(msgspec.json.decode(first, type=ExchangeSpec))
+                found.exchanges.append(_decode(first, ExchangeSpec))
             else:
                 found.bindings.append(Binding(first, queue, key))
         return found
@@ -127,14 +149,14 @@ class PostgresTopology:
         """Return the queue or exchange that has the name of `spec`, or None."""
         query = _GET.format(_TABLE_OF[type(spec)])
         found = await self._pool.ask(lambda connection: connection.fetchval(query, spec.name))
-        return None if found is None else msgspec.json.decode(found, type=type(spec))
+        return None if found is None else _decode(found, type(spec))
 
     async def add(self, spec: Spec) -> Spec:
         """Add a queue or an exchange unless there is one of that name; return the one there is.
 
         A queue is no leftover after this.
         """
-        table, text = _TABLE_OF[type(spec)], _encode(spec).decode()
+        table, text = _TABLE_OF[type(spec)], _encode(spec)
 
         async def add(connection: Any) -> str | None:
             await connection.execute(_ADD.format(table), spec.name, text)
@@ -144,7 +166,24 @@ class PostgresTopology:
             return found
 
         found = await self._pool.ask(add)
-        return spec if found is None else msgspec.json.decode(found, type=type(spec))
+        return spec if found is None else _decode(found, type(spec))
+
+    async def update(self, name: str, change: Callable[[QueueSpec], QueueSpec]) -> QueueSpec | None:
+        """Replace a queue's settings by what `change` makes of them, while no other server can.
+
+        Returns the new settings; None if there is no such queue.
+        """
+
+        async def update(connection: Any) -> QueueSpec | None:
+            async with connection.transaction():
+                found = await connection.fetchval(_LOCK_QUEUE, name)
+                if found is None:
+                    return None
+                spec = change(_decode(found, QueueSpec))
+                await connection.execute(_UPDATE_QUEUE, name, _encode(spec))
+                return spec
+
+        return await self._pool.ask(update)
 
     async def remove(self, spec: QueueSpec | ExchangeSpec) -> None:
         """Remove a queue or an exchange, and its bindings."""

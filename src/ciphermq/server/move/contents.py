@@ -22,6 +22,7 @@ _TOPOLOGY: Final = frozenset(
     {
         RecordKind.SNAPSHOT,
         RecordKind.DECLARE_QUEUE,
+        RecordKind.UPDATE_QUEUE,
         RecordKind.DECLARE_EXCHANGE,
         RecordKind.DELETE_QUEUE,
         RecordKind.DELETE_EXCHANGE,
@@ -72,7 +73,7 @@ async def count_messages(directory: Path) -> int:
     engine = EmbeddedEngine(directory, options=EmbeddedOptions(store=StoreOptions(reserve=0)))
     try:
         await engine.start()
-        return sum(info.messages_ready for info in engine.queues())
+        return sum(info.messages_ready + info.messages_delayed for info in engine.queues())
     finally:
         await engine.stop()
 
