@@ -402,6 +402,12 @@ _ALWAYS: Final = {
 """The keys that are set in the file. The others are comments, so that a new default of a later
 release applies."""
 
+_STRICT: Final[Mapping[tuple[str, str], object]] = {
+    ("access", "foreign_dead_letters"): "refuse",
+}
+"""The values of a new deployment that are stricter than the defaults, which must keep older
+deployments working."""
+
 _BARE_KEY: Final = re.compile(r"[A-Za-z0-9_-]+")
 """Matches a key that needs no quotes in TOML."""
 
@@ -416,12 +422,13 @@ _HEAD: Final = """\
 def render_config(*, address: str = "127.0.0.1:7443") -> str:
     """A complete, commented configuration that listens on `address`."""
     lines = [_HEAD]
+    chosen = {("server", "address"): address, **_STRICT}
     for name, section in sections().items():
         absent = name in optional_sections()
         lines.append(f"#[{name}]" if absent else f"[{name}]")
         for key, member in section.model_fields.items():
-            value = address if (name, key) == ("server", "address") else member.default
-            mark = "#" if absent else "" if (name, key) in _ALWAYS else "# "
+            value = chosen.get((name, key), member.default)
+            mark = "#" if absent else "" if (name, key) in {*_ALWAYS, *chosen} else "# "
             lines.append(f"{mark}{key} = {_toml(value)}  # {member.description}")
         lines.append("")
     return "\n".join(lines)

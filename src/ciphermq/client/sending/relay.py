@@ -82,7 +82,7 @@ class Relay:
         *,
         patient: bool,
         window: int,
-        close_timeout: float,
+        close_timeout: Seconds,
         progress: Callable[[int], object] | None,
     ) -> None:
         """See `Client.relay`."""
@@ -94,7 +94,7 @@ class Relay:
         self._path = path
         self._patient = patient
         self._window = window
-        self._close_timeout = close_timeout
+        self._close_timeout = to_seconds(close_timeout)
         self._progress = progress
         self._loop = asyncio.get_running_loop()
         self._thread = Threads(1, "ciphermq outbox")
