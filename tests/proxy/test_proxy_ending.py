@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from ciphermq import limits
+from ciphermq.proxy import worker
 from ciphermq.proxy.admission.controller import Hostnames
 from ciphermq.proxy.messages import Drain
 from ciphermq.proxy.worker import drain_sessions
@@ -65,22 +66,18 @@ async def test_who_goes_in_time_is_told_nothing() -> None:
     assert guests.told == []
 
 
-async def test_closes_are_spread() -> None:
+async def test_closes_are_spread(monkeypatch: pytest.MonkeyPatch) -> None:
     guests = Guests(answering=10, stubborn=0)
-    seen = []
-    loop = asyncio.get_running_loop()
-    guests_told = guests.told
+    pauses, within = [], worker._within
 
-    async def watch() -> None:
-        while guests.left:
-            seen.append(len(guests_told))
-            await asyncio.sleep(limits.PROXY_DRAIN_STEP / 4)
+    async def record(emptied: asyncio.Event, seconds: float) -> bool:
+        pauses.append((len(guests.told), seconds))
+        return await within(emptied, seconds)
 
-    watching = loop.create_task(watch())
-    assert await guests.drain(spread=0.5, close=60) == 0
-    await watching
-    assert len(set(seen)) >= 3  # some at a time, not all at once
-    assert len(guests.told) == 10
+    monkeypatch.setattr(worker, "_within", record)
+    assert await guests.drain(spread=5 * limits.PROXY_DRAIN_STEP, close=60) == 0
+    step = pytest.approx(limits.PROXY_DRAIN_STEP)
+    assert pauses[1:6] == [(told, step) for told in (2, 4, 6, 8, 10)]
 
 
 async def test_nobody_there_is_done_at_once() -> None:

@@ -12,6 +12,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from ciphermq import limits
+from ciphermq.cli.demo.processes import free_port
 from ciphermq.errors import ConnectFailed, ConnectionLost, HostUnknown, WaitTimeout
 from ciphermq.proxy.admission.requests import Admission, Credentials, Refusal
 from ciphermq.proxy.amqp import handshake, methods
@@ -62,9 +63,7 @@ async def closed_with(rig: Rig, *said: bytes) -> tuple[int, str]:
 
 def nobody_there() -> Backend:
     """A backend whose port refuses."""
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        port = taken.getsockname()[1]
-    return Backend(name="refuses", datacenter="", host="127.0.0.1", port=port)
+    return Backend(name="refuses", datacenter="", host="127.0.0.1", port=free_port())
 
 
 # --- the ordinary path --------------------------------------------------------------------------

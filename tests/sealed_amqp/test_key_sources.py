@@ -15,6 +15,7 @@ import ciphermq.sync
 from ciphermq import amqp
 from ciphermq.amqp.directory import open_directory
 from ciphermq.amqp.records import export_records
+from ciphermq.cli.demo.processes import free_port
 from ciphermq.errors import (
     CertificateError,
     ConnectFailed,
@@ -55,8 +56,7 @@ def test_records_from_a_web_server(company: Company, web: str) -> None:
 
 
 def test_a_web_server_that_is_away(company: Company) -> None:
-    with ThreadingHTTPServer(("127.0.0.1", 0), _Quiet) as server:
-        gone = f"http://127.0.0.1:{server.server_port}"
+    gone = f"http://127.0.0.1:{free_port()}"
     with pytest.raises(ConnectFailed):
         amqp.AmqpSealer("o", company.deployment.identity("shop"), "billing", keys=gone).renew()
 
