@@ -220,6 +220,9 @@ _TABLES = {
     "auth": model.AuthService,
     "external.CERTIFICATE": model.ExternalUser,
     "statsd": model.Destination,
+    "sealing": model.SealingSettings,
+    "sealing.publish": model.PublishRule,
+    "sealing.consume": model.ConsumeRule,
 }
 _TYPES = {
     "str": "text",

@@ -33,7 +33,7 @@ class RecordingProxy:
     async def sessions(self) -> list[Mapping[str, object]]:
         return self.known_sessions
 
-    async def session(self, number: int, act: SessionAct) -> bool:
+    async def session(self, number: int, act: SessionAct, reply: int | None = None) -> bool:
         self.acts.append((number, act))
         return any(one["id"] == number for one in self.known_sessions)
 
@@ -52,6 +52,9 @@ class RecordingProxy:
 
     async def health(self) -> Mapping[str, Mapping[str, object]]:
         return self.known_health
+
+    async def sealed(self) -> Mapping[str, Mapping[str, Mapping[str, int]]]:
+        return {}
 
     async def restart(self) -> None:
         self.restarted = True

@@ -59,9 +59,11 @@ def test_methods_that_end_too_early(company: Company) -> None:
             cut = frames.method(1, name, b"\xff" * size)
             billing = Session(company, "billing")
             billing.consume("billing")
-            for answer in billing.broker(cut), billing.client(cut):
-                # It passes, or closes the channel; the session goes on.
-                assert answer in (b"", cut) or frames.CHANNEL_CLOSE in answer
+            billing.client(cut)
+            assert billing.sealed.fault is None  # at most the client's channel is closed
+            answer = billing.broker(cut)
+            if billing.sealed.fault is not None:
+                assert cut not in answer
     publish = frames.method(1, frames.PUBLISH, b"\0\0\xff")
     assert b"secret" not in Session(company, "shop").client(publish, content(b"", b"secret", 4096))
 
@@ -199,15 +201,7 @@ def test_a_fault_of_this_machine_leaves_the_queue_alone(company: Company) -> Non
 def test_a_broker_chooses_no_consumer_tag(company: Company) -> None:
     billing = Session(company, "billing")
     consume = frames.method(1, frames.CONSUME, b"\0\0" + text("billing") + text("") + b"\0" * 5)
-    assert re.search(rb"ciphermq-1-1", billing.client(consume))
-
-
-def test_frames_that_are_none_reach_what_judges_them(company: Company) -> None:
-    billing = Session(company, "billing")
-    billing.consume("billing")
-    assert billing.broker(b"garbage " * 10) == b"garbage " * 10
-    long = b"\x03\0\1" + (limits.AMQP_FRAME + 1).to_bytes(4, "big") + b"x" * 10
-    assert Session(company, "billing").broker(long) == long
+    assert re.search(rb"ciphermq-[\w-]{22}", billing.client(consume))
 
 
 @pytest.mark.parametrize("size", [limits.AMQP_MESSAGE + 1, 2**63])

@@ -8,16 +8,18 @@ import pytest
 from ciphermq import limits
 from ciphermq.amqp import format as amqp_format
 from ciphermq.amqp import property_list
-from ciphermq.proxy.sealing import frames
+from ciphermq.proxy.sealing import frames, refused
 from support.sealed_amqp import Company
 from support.sealed_session import (
     OWN_CHANNEL,
     Session,
+    acknowledge,
     body_of,
-    content,
     deliver,
     properties_of,
+    publish,
     reason,
+    returned,
     sealed,
     text,
 )
@@ -27,22 +29,8 @@ CLOSE_OK = frames.method(1, frames.CHANNEL_CLOSE_OK)
 CONFIRM = frames.method(OWN_CHANNEL, frames.ACK, b"\0" * 7 + b"\1\0")
 
 
-def publish(exchange: str = "orders", key: str = "eu", body: bytes = b"1 chair") -> bytes:
-    arguments = b"\0\0" + text(exchange) + text(key) + b"\1"
-    return frames.method(1, frames.PUBLISH, arguments) + content(b"\0\0", body, 4096)
-
-
-def returned(exchange: str, key: str, body: bytes) -> bytes:
-    arguments = b"\x01\x38" + text("NO_ROUTE") + text(exchange) + text(key)
-    return frames.method(1, frames.RETURN, arguments) + content(b"\0\0", body, 4096)
-
-
 def consume_ok(tag: str) -> bytes:
     return frames.method(1, frames.CONSUME_OK, text(tag))
-
-
-def acknowledge(tag: int, *, multiple: bool = False) -> bytes:
-    return frames.method(1, frames.ACK, tag.to_bytes(8, "big") + bytes([multiple]))
 
 
 @pytest.mark.parametrize("sent", [20, 60, 5000])
@@ -128,11 +116,18 @@ def test_refused_messages_that_nothing_confirms(
     monkeypatch.setattr(limits, "AMQP_MESSAGE", 50_000)
     billing = Session(company, "billing")
     billing.consume("billing")
-    for tag in range(1, 20):
-        if answer := billing.broker(deliver(b"x" * 10_000, tag=tag)):
-            break
+    for tag in range(1, 9):
+        assert billing.broker(deliver(b"x" * 10_000, tag=tag)) == b""
+    # Five are kept in memory. The others are requeued when those are stored.
+    assert billing.broker(CONFIRM * 5) == b""
+    sent = billing.to_broker()
+    assert sent.count(b"not-sealed") == 5
+    requeues = (frames.method(1, frames.REJECT, tag.to_bytes(8) + b"\1") for tag in (6, 7, 8))
+    assert sent.endswith(acknowledge(5) + b"".join(requeues))
+
+    monkeypatch.setattr(refused, "MOST_WAITING", 3)
+    answer = billing.broker(*(deliver(b"x", tag=tag) for tag in range(9, 14)))
     assert reason(answer).startswith("406 ")
-    assert tag == 7
 
 
 def test_a_broker_answers_a_declare_that_nobody_sent(company: Company) -> None:

@@ -3,8 +3,11 @@ broker."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from msgspec.structs import replace
 
+from ciphermq.amqp import property_list
 from ciphermq.amqp.directory import open_directory
 from ciphermq.errors import CipherMQError
 from ciphermq.proxy.model import ConsumeRule, PublishRule
@@ -31,10 +34,26 @@ def text(value: bytes | str) -> bytes:
 class Session:
     """A connection through the proxy, with an application and a broker that the test plays."""
 
-    def __init__(self, company: Company, name: str, *, signed: bool = False) -> None:
-        directory = open_directory(company.deployment.identity(name), company.keys)
-        self.rules = VhostRules("/", [OPEN, replace(ORDERS, signed=signed)], [BILLING], directory)
-        self.sealed = SealedConnection(self.rules, 4096, OWN_CHANNEL)
+    def __init__(
+        self,
+        company: Company,
+        name: str,
+        *,
+        signed: bool = False,
+        publish: Sequence[PublishRule] | None = None,
+        consume: Sequence[ConsumeRule] = (BILLING,),
+        strict: bool = False,
+        channel_max: int = OWN_CHANNEL,
+    ) -> None:
+        self.directory = open_directory(company.deployment.identity(name), company.keys)
+        publish = [OPEN, replace(ORDERS, signed=signed)] if publish is None else publish
+        self.rules = VhostRules("/", publish, consume, self.directory, strict=strict)
+        self.channel_max = channel_max
+        self.reconnect()
+
+    def reconnect(self) -> None:
+        """Begin another connection through the same proxy."""
+        self.sealed = SealedConnection(self.rules, 4096, self.channel_max)
 
     def client(self, *sent: bytes) -> bytes:
         """The application sends this; returns what the broker gets."""
@@ -92,10 +111,35 @@ def content(properties: bytes, body: bytes, frame_max: int) -> bytes:
 
 
 def deliver(
-    body: bytes, properties: bytes = b"\0\0", *, tag: int = 1, consumer: str = "t"
+    body: bytes,
+    properties: bytes = b"\0\0",
+    *,
+    tag: int = 1,
+    consumer: str = "t",
+    route: tuple[str, str] = ("orders", "eu"),
 ) -> bytes:
-    arguments = text(consumer) + tag.to_bytes(8, "big") + b"\0" + text("orders") + text("eu")
+    arguments = text(consumer) + tag.to_bytes(8, "big") + b"\0" + b"".join(map(text, route))
     return frames.method(1, frames.DELIVER, arguments) + content(properties, body, 4096)
+
+
+def publish(
+    exchange: str = "orders", key: str = "eu", body: bytes = b"1 chair", properties: bytes = b"\0\0"
+) -> bytes:
+    arguments = b"\0\0" + text(exchange) + text(key) + b"\1"
+    return frames.method(1, frames.PUBLISH, arguments) + content(properties, body, 4096)
+
+
+def returned(exchange: str, key: str, body: bytes) -> bytes:
+    arguments = b"\x01\x38" + text("NO_ROUTE") + text(exchange) + text(key)
+    return frames.method(1, frames.RETURN, arguments) + content(b"\0\0", body, 4096)
+
+
+def acknowledge(tag: int, *, multiple: bool = False, channel: int = 1) -> bytes:
+    return frames.method(channel, frames.ACK, tag.to_bytes(8, "big") + bytes([multiple]))
+
+
+def frame(kind: int, channel: int, payload: bytes) -> bytes:
+    return bytes([kind]) + channel.to_bytes(2) + len(payload).to_bytes(4) + payload + b"\xce"
 
 
 def sealed(company: Company, body: bytes = b"1 chair", **options) -> bytes:
@@ -111,7 +155,8 @@ def reason(data: bytes) -> str:
     return f"{int.from_bytes(data[11:13], 'big')} {data[14 : 14 + data[13]].decode()}"
 
 
-def _contents(data: bytes) -> list[tuple[int, bytes]]:
+def frames_of(data: bytes) -> list[tuple[int, bytes]]:
+    """The type and payload of each frame."""
     found, at = [], 0
     while at < len(data):
         size = int.from_bytes(data[at + 3 : at + 7], "big")
@@ -121,8 +166,14 @@ def _contents(data: bytes) -> list[tuple[int, bytes]]:
 
 
 def body_of(data: bytes) -> bytes:
-    return b"".join(payload for kind, payload in _contents(data) if kind == 3)
+    return b"".join(payload for kind, payload in frames_of(data) if kind == 3)
+
+
+def refusal(session: Session) -> str:
+    """The error code in the copy that the proxy has made of a refused message."""
+    headers = property_list.decode(properties_of(session.to_broker()))["headers"]
+    return headers["x-ciphermq-reason"]
 
 
 def properties_of(data: bytes) -> bytes:
-    return next(payload[12:] for kind, payload in _contents(data) if kind == 2)
+    return next(payload[12:] for kind, payload in frames_of(data) if kind == 2)

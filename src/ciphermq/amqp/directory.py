@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable
-from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -18,12 +17,14 @@ from ciphermq.errors import (
     CipherMQError,
     KeyMissing,
     KeyRecordError,
+    KeyRecordRevoked,
     NotForThisReceiver,
     RevocationListStale,
     UnknownKey,
+    UnknownReceiver,
 )
 from ciphermq.keystore.keyring import Keyring
-from ciphermq.model import ids
+from ciphermq.model import grouprecord, ids
 from ciphermq.model.envelope import ReceiverRef
 from ciphermq.sealing.groups import open_keys
 from ciphermq.sealing.seal import ReceiverKey
@@ -34,12 +35,16 @@ _log = get_logger("amqp")
 
 class _Known(NamedTuple):
     key: ReceiverKey
-    ends_ms: int
+    record: bytes
     members: tuple[str, ...]
     """Of a group; else the client itself."""
     keyring: Keyring | None
     """A group's keys, if this identity is a member."""
+    certificates: tuple[int, ...]
+    """The serial numbers of the members' certificates that have had a group's present key."""
     fetched: float
+    state: object
+    """The directory's, when the record was verified."""
 
 
 class Directory:
@@ -49,30 +54,57 @@ class Directory:
     def __init__(self, identity: Identity, source: RecordSource) -> None:
         self.identity = identity
         self.generation = 0
-        """How often something was renewed: certificates, a revocation list. What was checked before
-        needs a new check."""
+        """How often `refresh` has found something new: see `state`."""
         self._source = source
         self._known: dict[str, _Known] = {}
 
-    def refresh(self) -> None:
-        """Use what was renewed: the identity's files, and newer revocation lists from the source.
+    @property
+    def state(self) -> object:
+        """Differs from an earlier value when what was checked then needs a new check.
 
-        Raises as `Identity.refresh` does. A source that is away is only logged."""
-        if self.identity.refresh():
-            self.generation += 1
+        It has the CRLs themselves, because others install them too: a client or another directory
+        with the same identity, or the connection that fetches records from a broker."""
+        return self.generation, self.identity.verifier.revocation_lists
+
+    def refresh(self) -> None:
+        """Use what was renewed: the identity's files, and newer CRLs from the source.
+
+        Raises as `Identity.refresh` does. An unavailable source is only logged."""
+        try:
+            if self.identity.refresh():
+                self.generation += 1
+        finally:  # a half-copied certificate must not delay a revocation
+            self._install_crls()
+
+    def _install_crls(self) -> None:
         try:
             found = self._source.revocation_lists()
         except CipherMQError as error:
             _log.warning("no newer revocation list can be had", reason=str(error))
             return
         for der in found:
-            with suppress(RevocationListStale):  # an older one, or of another authority
-                if self.identity.install_crl(der):
-                    self.generation += 1
+            try:
+                self.identity.install_crl(der)
+            except RevocationListStale:
+                continue  # an older one, or of another CA
+            except Exception:
+                # A newer CRL can't be stored: no data key may be used until it can.
+                self.generation += 1
+                raise
 
     def keys(self, names: Iterable[str]) -> list[ReceiverKey]:
         """The keys to seal to. Raises `KeyRecordError`, or what the source raises."""
-        return [self._get(name).key for name in names]
+        found = [self._get(name) for name in names]
+        crls = self.identity.verifier.revocation_lists
+        for known in found:
+            if any(not crl.serials.isdisjoint(known.certificates) for crl in crls):
+                group = known.key.client
+                raise KeyRecordRevoked(
+                    f"a revoked certificate has had the present key of the group {group!r}: "
+                    f"nothing is sealed to it until {ids.group_owner(group)!r} has run `ciphermq "
+                    "groups renew`, and the new record is among the keys"
+                )
+        return [known.key for known in found]
 
     def may_send(self, sender: str, allowed: Iterable[str]) -> bool:
         """Whether `sender` is one of the clients, or a member of one of the groups."""
@@ -94,7 +126,13 @@ class Directory:
         for name, ref in refs.items():
             if ids.group_owner(name) is None:
                 continue
-            known = self._get(name)
+            try:
+                known = self._get(name)
+            except KeyRecordError:
+                # RabbitMQ can bring any group's message here, and must not stop the consumer so.
+                if self._may_be_member(name):
+                    raise
+                continue
             if known.keyring is not None and ref.key_id not in known.keyring:
                 known = self._fetch(name)
             if known.keyring is None:
@@ -106,6 +144,17 @@ class Directory:
                 )
             return name, known.keyring
         raise NotForThisReceiver(f"the message was sealed for {', '.join(refs)}; this is {own}")
+
+    def _may_be_member(self, group: str) -> bool:
+        """Whether a group whose record can't be used may be one of this identity's. The answer only
+        chooses between stopping and refusing, so an unverified record is enough."""
+        if (known := self._known.get(group)) is not None and known.keyring is not None:
+            return True
+        try:
+            record = grouprecord.parse(self._source.record(group)).record
+        except UnknownReceiver:
+            return known is None and self.identity.trust.known(group) is not None
+        return record.member(self.identity.name) is not None
 
     def _own_keyring(self, ref: ReceiverRef) -> Keyring:
         keys = self.identity.keys
@@ -124,25 +173,32 @@ class Directory:
 
     def _get(self, name: str) -> _Known:
         known = self._known.get(name)
-        if known is None or time.monotonic() - known.fetched > limits.KEY_CACHE_LIFETIME:
-            try:
-                return self._fetch(name)
-            except KeyRecordError:
-                raise
-            except CipherMQError as error:
-                # The source is away. What it served before is signed, and holds to its end.
-                if known is None or now_ms() > known.ends_ms:
-                    raise
-                _log.warning("a key record can't be renewed", name=name, reason=str(error))
-        return known
+        if known is None:
+            return self._fetch(name)
+        fresh = time.monotonic() - known.fetched <= limits.KEY_CACHE_LIFETIME
+        if fresh and known.state == self.state:
+            return known
+        try:
+            record = self._source.record(name)
+        except KeyRecordError:
+            raise
+        except CipherMQError as error:
+            # The source is unavailable. Its last record holds if it passes today's checks: whoever
+            # can block the source must not keep a revoked key in use.
+            _log.warning("a key record can't be renewed", name=name, reason=str(error))
+            return self._accept(name, known.record, known.fetched)
+        return self._accept(name, record, time.monotonic())
 
     def _fetch(self, name: str) -> _Known:
-        identity = self.identity
-        data = self._source.record(name)
+        return self._accept(name, self._source.record(name), time.monotonic())
+
+    def _accept(self, name: str, data: bytes, fetched: float) -> _Known:
+        """Verify a record, and cache it."""
+        identity, state = self.identity, self.state
         if ids.group_owner(name) is None:
             record = identity.accept(data, name, now_ms())
             key = ReceiverKey(name, record.key_id, record.suite, record.public_key)
-            found = _Known(key, record.not_after_ms, (name,), None, time.monotonic())
+            found = _Known(key, data, (name,), None, (), fetched, state)
         else:
             group = identity.accept_group(data, name, now_ms())
             key = ReceiverKey(name, group.key_id, group.suite, group.public_key)
@@ -152,7 +208,7 @@ class Directory:
                 own = identity.keyring.find(member.secret.key_id)
                 opened = open_keys(group, identity.name, member.secret, own)
                 keyring = Keyring(each.opener() for each in opened if fips.allows(each.suite))
-            found = _Known(key, group.not_after_ms, group.clients, keyring, time.monotonic())
+            found = _Known(key, data, group.clients, keyring, group.certificates, fetched, state)
         self._known[name] = found
         return found
 

@@ -34,6 +34,11 @@ VERSION: Final = 1
 SIGNED: Final = 1
 """The flag of messages with a signature of their own."""
 
+SERVER_NAMED: Final = "amq.gen-"
+"""How RabbitMQ's names for queues begin. No client can declare such a queue."""
+DIRECT_REPLY: Final = "amq.rabbitmq.reply-to"
+"""RabbitMQ's queue for direct replies. It adds two words to make a connection's address."""
+
 _LABEL: Final = b"CipherMQ/2 amqp\0"
 _SIGNATURE_LABEL: Final = b"\x20" * 64 + b"CipherMQ/2 amqp message\0"
 _HEAD: Final = struct.Struct(">4sBBI")
@@ -224,6 +229,16 @@ def signed_bytes(sealed: bytes) -> bytes:
 def route(exchange: bytes, routing_key: bytes) -> bytes:
     """Exchange and routing key, as `DataKey.seal` takes them. Raises `ValueError`."""
     return b"".join(bytes([len(part)]) + part for part in (exchange, routing_key))
+
+
+def without_chosen_part(name: str) -> str:
+    """A queue's name or a reply address, with a placeholder for each word that RabbitMQ chooses.
+    Only a wildcard matches the placeholder."""
+    if name.startswith(SERVER_NAMED):
+        return f"{SERVER_NAMED}\0"
+    if name == DIRECT_REPLY or name.startswith(f"{DIRECT_REPLY}."):
+        return f"{DIRECT_REPLY}.\0.\0"
+    return name
 
 
 def split_route(route: bytes) -> tuple[str, str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from binascii import hexlify
 from collections.abc import Iterable, Mapping
@@ -27,11 +28,17 @@ from ciphermq.errors import (
 )
 from ciphermq.model import envelope
 from ciphermq.pki.verify import SignerInfo
+from ciphermq.quantities import Seconds, to_seconds
 from ciphermq.sealing import derivation
 from ciphermq.sealing.open import SessionKeys, VerifiedBatch, verify_batch
+from ciphermq.telemetry import get_logger
 
 _SKEW_MS: Final = limits.CLOCK_SKEW * 1000
 _SPAN_MS: Final = limits.AMQP_KEY_SPAN * 1000
+_MOST_WARNED: Final = 64
+"""Other queues that an opener warns about. A queue for dead letters can have messages of many."""
+
+_log = get_logger("amqp")
 
 
 class ReceivedAmqp(NamedTuple):
@@ -41,7 +48,7 @@ class ReceivedAmqp(NamedTuple):
     properties: dict[str, Any]
     """As published, with RabbitMQ's own headers, ``x-ciphermq-id`` and ``x-ciphermq-sender``."""
     id: str
-    """Equal for repetitions only; empty if the message was not sealed."""
+    """Equal for duplicates only, whoever the senders are. Empty if the message was not sealed."""
     sender: str
     """Empty if the message was not sealed."""
     exchange: str
@@ -71,6 +78,19 @@ class KnownKey(NamedTuple):
     """The header with the sender, and the beginning of the one with the id."""
 
 
+class _KeyCache:
+    """The data keys that were checked in one state of the directory. It is replaced as a whole, so
+    that a thread whose checks began before a revocation can't add its key to the next cache."""
+
+    __slots__ = ("expires", "keys", "last", "state")
+
+    def __init__(self, state: object, expires: float) -> None:
+        self.state = state
+        self.expires = expires
+        self.keys: dict[bytes, KnownKey] = {}
+        self.last: tuple[bytes, KnownKey] | None = None
+
+
 class AmqpOpener:
     """Opens the messages of one queue, or of several with the same rule.
 
@@ -89,28 +109,47 @@ class AmqpOpener:
         required: bool = False,
         signed: bool = False,
         unchanged: bool = False,
-        max_age: float | None = limits.AMQP_MAX_AGE,
+        max_age: Seconds | None = limits.AMQP_MAX_AGE,
+        queue: str | None = None,
+        other_vhosts: str | Iterable[str] = (),
     ) -> None:
-        """`rules`: names of the publish rules whose messages are taken. `senders`: the clients and
-        groups that may send them. `keys`, `vhost`: see `AmqpSealer`.
+        """Make an opener.
 
-        `required`: refuse messages that are not sealed. `signed`: refuse messages without a
-        signature of their own. `unchanged`: refuse those that RabbitMQ delivers with another
-        exchange or routing key than the sealed one. `max_age`: refuse older ones; in seconds, None:
-        take any."""
+        Args:
+            identity: The consumer's identity, its name, or its directory.
+            rules: The names of the publish rules whose messages are taken.
+            senders: The clients and groups that may send them.
+            keys: Where key records come from: see `AmqpSealer`.
+            vhost: The virtual host that the messages were published in.
+            required: Refuse messages that are not sealed.
+            signed: Refuse sealed messages without a signature of their own.
+            unchanged: Refuse messages that RabbitMQ reports with another exchange or routing key
+                than the sealed one, and those that were sent directly to another `queue`.
+            max_age: Refuse older messages; in seconds. None takes any age.
+            queue: The queue that the messages come from. Without it, RabbitMQ can bring a message
+                of the same rule from another queue unnoticed.
+            other_vhosts: Further virtual hosts whose messages a shovel or federation brings here.
+
+        Raises:
+            IdentityError: The identity can't be loaded.
+            UsageError: `keys` is neither a folder nor an address.
+        """
         self.rules = frozenset((rules,) if isinstance(rules, str) else rules)
         self.senders = (senders,) if isinstance(senders, str) else tuple(senders)
-        self._vhost = vhost
+        others = (other_vhosts,) if isinstance(other_vhosts, str) else other_vhosts
+        self._vhosts = frozenset((vhost, *others))
+        self._queue = queue
+        self._direct_route = None if queue is None else b"\0" + _route_part(queue)
+        self._warned: set[bytes] = set()
+        self._took_plain = False
         self._required = required
         self._signed = signed
         self._unchanged = unchanged
-        self._max_age_ms = None if max_age is None else round(max_age * 1000)
+        seconds = to_seconds(max_age)
+        self._max_age_ms = None if seconds is None else round(seconds * 1000)
         self._directory = open_directory(identity, keys)
-        self._known: dict[bytes, KnownKey] = {}
-        self._last: tuple[bytes, KnownKey] | None = None
+        self._cache = _KeyCache(None, -math.inf)
         self._session_keys = SessionKeys()
-        self._forget_at = 0.0
-        self._generation = -1
 
     def open(
         self,
@@ -125,12 +164,12 @@ class AmqpOpener:
         Raises a `BatchError` when the message is at fault: put it aside, and acknowledge it. Raises
         a `ReceiverFault`, or what the source of key records raises, when this machine can't judge
         it now: stop, and leave the queue as it is."""
-        outer = property_list.encode(properties or {})
+        outer = property_list.encode_delivered(properties or {})
         if not amqp_format.is_sealed(body):
             given = property_list.decode(self.take_plain(outer))
             return ReceivedAmqp(body, given, "", "", exchange, routing_key)
         known = self.find(body) or self.learn(body)
-        reported = amqp_format.route(exchange.encode(), routing_key.encode())
+        reported = _route_part(exchange) + _route_part(routing_key)
         opened = self.open_encoded(known, body, outer, reported)
         found = property_list.decode(opened.properties)
         return ReceivedAmqp(
@@ -147,24 +186,33 @@ class AmqpOpener:
         """The properties of a message that is not sealed. Raises `NotSealed` if that is refused."""
         if self._required:
             raise NotSealed("the message is not sealed, and the rule of this queue requires it")
+        if not self._took_plain:
+            self._took_plain = True
+            _log.warning(
+                "a message that is not sealed was taken: RabbitMQ may have written it",
+                queue=self._queue,
+                remedy="require sealed messages",
+            )
         return property_list.plain(outer)
 
     def find(self, body: bytes) -> KnownKey | None:
         """The data key of a sealed body, if `learn` has seen one with the same not long ago. Raises
         `MalformedBatch`."""
-        if self._is_stale():
+        cache = self._cache
+        if self._is_stale(cache):
             return None
-        if (last := self._last) is not None and body.startswith(last[0]):
+        if (last := cache.last) is not None and body.startswith(last[0]):
             return last[1]
         head = amqp_format.head_of(body)
-        known = self._known.get(head)
+        known = cache.keys.get(head)
         if known is not None:
-            self._last = head, known
+            cache.last = head, known
         return known
 
     def knows(self, head: bytes, known: KnownKey) -> bool:
         """Whether `find` would still return `known` for the messages with this head."""
-        return not self._is_stale() and self._known.get(head) is known
+        cache = self._cache
+        return not self._is_stale(cache) and cache.keys.get(head) is known
 
     def times(self, known: KnownKey) -> tuple[int, int]:
         """The earliest and the latest time in ms that a message under this key can have now."""
@@ -178,12 +226,11 @@ class AmqpOpener:
         """Check and open a body's data key, and keep it for some minutes: then certificates, lists,
         records and groups may have changed. It may wait for records, or for a token. Raises as
         `open` does."""
-        if self._is_stale():
+        cache = self._cache
+        if self._is_stale(cache):
             self._directory.refresh()
-            self._known.clear()
-            self._last = None
-            self._generation = self._directory.generation
-            self._forget_at = time.monotonic() + limits.KEY_CACHE_LIFETIME
+            expires = time.monotonic() + limits.KEY_CACHE_LIFETIME
+            cache = self._cache = _KeyCache(self._directory.state, expires)
         head = amqp_format.head_of(body)
         signed = amqp_format.is_signed(head)
         if self._signed and not signed:
@@ -206,7 +253,7 @@ class AmqpOpener:
         opened = verified.open(session_key)
         headers = opened.messages.properties(0).headers
         rule, vhost = headers.get(RULE_HEADER, ""), headers.get(VHOST_HEADER, "")
-        if rule not in self.rules or vhost != self._vhost:
+        if rule not in self.rules or vhost not in self._vhosts:
             raise RuleNotTaken(
                 f"this queue takes no messages of the rule {rule!r} in the virtual host {vhost!r}"
             )
@@ -220,9 +267,9 @@ class AmqpOpener:
             header.created_ms,
             added + property_list.id_field(key.key_id),
         )
-        while len(self._known) >= limits.AMQP_KNOWN_KEYS:
-            self._known.pop(next(iter(self._known)), None)
-        self._known[head] = known
+        while len(cache.keys) >= limits.AMQP_KNOWN_KEYS:
+            cache.keys.pop(next(iter(cache.keys)), None)
+        cache.keys[head] = known
         return known
 
     def open_encoded(
@@ -244,7 +291,33 @@ class AmqpOpener:
         if plain.route != reported:
             added += self._note_moved(plain.route, reported)
         properties = property_list.delivered(plain.properties, outer, added)
+        self.check_queue(plain.route, plain.properties)
         return OpenedEncoded(plain.content, properties, plain.route)
+
+    def check_queue(self, route: bytes, properties: bytes) -> None:
+        """Warn once, or with `unchanged` raise `MessageMoved`, if the sealed `route` and valid
+        `properties` send a message directly to other queues only.
+
+        The route that RabbitMQ reports proves nothing, since RabbitMQ can report the sealed one."""
+        queue = self._queue
+        if queue is None or route[0] or route == self._direct_route or route in self._warned:
+            return
+        _, addressee = amqp_format.split_route(route)
+        # A name that RabbitMQ chooses says which kind of queue was meant, and nothing else.
+        if amqp_format.without_chosen_part(addressee) == amqp_format.without_chosen_part(queue):
+            return
+        if property_list.copied_to(properties, queue.encode()):
+            return
+        if self._unchanged:
+            raise MessageMoved(f"the message was sent to the queue {addressee!r}, not to {queue!r}")
+        if len(self._warned) < _MOST_WARNED:
+            self._warned.add(route)
+            _log.warning(
+                "a message that was sent to another queue was taken",
+                queue=queue,
+                sent_to=addressee,
+                remedy="require unchanged routes, unless this queue is for dead letters",
+            )
 
     def _note_moved(self, route: bytes, reported: bytes) -> bytes:
         """The headers for a message that comes by another route. Raises `MessageMoved`."""
@@ -256,9 +329,9 @@ class AmqpOpener:
             )
         return property_list.reported_routing(*said)
 
-    def _is_stale(self) -> bool:
+    def _is_stale(self, cache: _KeyCache) -> bool:
         """Whether each data key needs a new check before it is used."""
-        return self._generation != self._directory.generation or time.monotonic() > self._forget_at
+        return time.monotonic() > cache.expires or cache.state != self._directory.state
 
     def _verify(self, batch: bytes, receiver: str) -> VerifiedBatch:
         return verify_batch(
@@ -287,3 +360,10 @@ class AmqpOpener:
                 f"the message is {(now - sent_ms) // 1000} s old, and the rule takes none over "
                 f"{self._max_age_ms // 1000} s"
             )
+
+
+def _route_part(name: str | bytes) -> bytes:
+    """An exchange or a routing key as a short string. pika gives bytes for what is not UTF-8."""
+    data = name.encode(errors="surrogateescape") if isinstance(name, str) else name
+    data = data[:255]
+    return bytes([len(data)]) + data

@@ -10,10 +10,10 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from functools import lru_cache
+from itertools import accumulate
 from typing import Any, Final, NamedTuple
 
-from pamqp.commands import Basic
-
+from ciphermq.amqp.property_values import MOST_DEPTH, flag_of, from_encoded, to_encoded
 from ciphermq.errors import AmqpFault, BodyRefused, UsageError
 from ciphermq.proxy.amqp.handshake import FIXED_FIELDS, LONG_FIELDS, Field, fields
 
@@ -23,8 +23,11 @@ CONTENT_TYPE: Final = "application/vnd.ciphermq.amqp"
 ID: Final = b"x-ciphermq-id"
 SENDER: Final = b"x-ciphermq-sender"
 REASON: Final = b"x-ciphermq-reason"
-OWN: Final = b"x-ciphermq-"
-"""The headers with this prefix come from the program that opens a message, and from nobody else."""
+UNPROVED: Final = b"x-ciphermq-unproved"
+"""Names the stamps of RabbitMQ that a delivery has, joined by commas."""
+_OWN: Final = re.compile(rb"x-ciphermq-", re.IGNORECASE)
+"""The headers with this prefix come from the program that opens a message, and from nobody else.
+Some frameworks ignore the case of header names."""
 
 WORKING_HEADERS: Final = frozenset(
     {b"CC", b"BCC", b"x-delay", b"x-stream-filter-value", b"x-deduplication-header"}
@@ -38,7 +41,12 @@ _REPORTED: Final = re.compile(
 )
 """RabbitMQ's own headers: the consumer gets them as RabbitMQ reports them. They are outside the
 seal when an application publishes a message again, since RabbitMQ notices cycles by them."""
-_SPECIAL: Final = re.compile(rb"x-(death|first-|last-|deliv|acqui|strea|recei|shove|ciph)|BCC")
+_STAMPS: Final = frozenset({b"timestamp_in_ms", b"x-routed-by"})
+"""Headers that RabbitMQ's interceptors add, together with the timestamp property."""
+_FILTER: Final = b"x-stream-filter-value"
+_SPECIAL: Final = re.compile(
+    rb"x-(death|first-|last-|deliv|acqui|strea|recei|shove)|(?i:x-ciph)|BCC"
+)
 """Whether a table may have a field that a delivery must not have from the seal."""
 
 _CONTENT_TYPE: Final = 0x8000
@@ -48,10 +56,11 @@ _DELIVERY_MODE: Final = 0x1000
 _PRIORITY: Final = 0x0800
 _REPLY_TO: Final = 0x0200
 _EXPIRATION: Final = 0x0100
+_TIMESTAMP: Final = 0x0040
 _USER_ID: Final = 0x0010
 _ORDER: Final = tuple(1 << bit for bit in range(15, 1, -1))
-_SIZES: Final = {_DELIVERY_MODE: 1, _PRIORITY: 1, 0x0040: 8}
-"""The sizes of the values that are no strings and no table; 0x0040 is the timestamp."""
+_SIZES: Final = {_DELIVERY_MODE: 1, _PRIORITY: 1, _TIMESTAMP: 8}
+"""The sizes of the values that are no strings and no table."""
 _OUTSIDE: Final = _DELIVERY_MODE | _PRIORITY | _EXPIRATION | _USER_ID
 _DIRECT_REPLY: Final = b"amq.rabbitmq.reply-to"
 _TABLE: Final = ord("F")
@@ -158,7 +167,8 @@ one again and again."""
 
 
 def outside(encoded: bytes, open_headers: frozenset[bytes] = WORKING_HEADERS) -> bytes:
-    """What RabbitMQ gets of the properties that an application publishes. Raises `ValueError`.
+    """What RabbitMQ gets of the properties that an application publishes. Raises `ValueError`
+    for all that `delivered` would refuse.
 
     `open_headers`: names of the headers that stay readable.
     """
@@ -169,6 +179,7 @@ def outside(encoded: bytes, open_headers: frozenset[bytes] = WORKING_HEADERS) ->
 
 def _outside(encoded: bytes, open_headers: frozenset[bytes]) -> bytes:
     start, end = _layout(encoded)
+    check_table(encoded[start + 4 : end])
     flags = encoded[0] << 8 | encoded[1]
     if not flags & _SEEN_OUTSIDE and not _names(open_headers).search(encoded, start, end):
         return _ORDINARY[flags & _BYTES] + encoded[end : end + (flags & _BYTES).bit_count()]
@@ -205,7 +216,7 @@ _ORDINARY: Final = {
 def _reports_nothing(outer: bytes) -> bool:
     """Whether RabbitMQ's properties have nothing that a consumer must get."""
     try:
-        return not split(outer).keys() & {_HEADERS, _REPLY_TO, _USER_ID}
+        return not split(outer).keys() & {_HEADERS, _REPLY_TO, _TIMESTAMP, _USER_ID}
     except ValueError:
         return False
 
@@ -247,25 +258,23 @@ def delivered(sealed: bytes, outer: bytes, added: bytes) -> bytes:
                 _encoded(field)
                 for field in _fields(table)
                 if field.name != b"BCC"
-                and not field.name.startswith(OWN)
-                and not _REPORTED.fullmatch(field.name)
+                and not _OWN.match(field.name)
+                and (field.name == _FILTER or not _REPORTED.fullmatch(field.name))
             )
     except ValueError as error:
         raise BodyRefused(f"its sender has sealed properties that are not valid: {error}") from None
-    reported = b""
     try:
         reports = split(outer)
-        if (outer_table := reports.get(_HEADERS)) is not None:
-            check_table(outer_table[4:])
-            reported = b"".join(
-                _encoded(field)
-                for field in _fields(outer_table[4:])
-                if _REPORTED.fullmatch(field.name)
-            )
+        reported, stamps = _reported(reports.get(_HEADERS, b"")[4:], table)
     except ValueError as error:
         raise BodyRefused(
             f"RabbitMQ has delivered properties that are not valid: {error}"
         ) from None
+    if _TIMESTAMP in reports and _TIMESTAMP not in values:
+        values[_TIMESTAMP] = reports[_TIMESTAMP]
+        stamps.insert(0, "timestamp")
+    if stamps:
+        reported += text_field(UNPROVED, ",".join(stamps))
     table = b"".join((table, reported, added))
     values[_HEADERS] = len(table).to_bytes(4, "big") + table
     if values.get(_USER_ID) != reports.get(_USER_ID):
@@ -279,6 +288,32 @@ def delivered(sealed: bytes, outer: bytes, added: bytes) -> bytes:
     return join(values)
 
 
+def _reported(outer: bytes, sealed: bytes) -> tuple[bytes, list[str]]:
+    """The fields of RabbitMQ's table that a consumer gets, and the names of the stamps among them.
+    None takes the place of a field in the `sealed` table. Raises `ValueError`."""
+    check_table(outer)
+    found = {f.name: f for f in _fields(outer) if f.name in _STAMPS or _REPORTED.fullmatch(f.name)}
+    if any(name in sealed for name in found):
+        for field in _fields(sealed):
+            found.pop(field.name, None)
+    stamps = sorted(name.decode() for name in _STAMPS.intersection(found))
+    return b"".join(map(_encoded, found.values())), stamps
+
+
+def copied_to(encoded: bytes, routing_key: bytes) -> bool:
+    """Whether the header CC or BCC of a valid list has this routing key."""
+    start, end = _layout(encoded)
+    for field in _fields(encoded[start + 4 : end]):
+        if field.name in (b"CC", b"BCC") and ord(field.type) == _ARRAY:
+            at, keys = 0, field.value
+            while keys[at : at + 1] == b"S":  # RabbitMQ routes by strings only
+                begin = at + 5
+                at = begin + int.from_bytes(keys[at + 1 : begin], "big")
+                if keys[begin:at] == routing_key:
+                    return True
+    return False
+
+
 def headers_end(encoded: bytes) -> int:
     """Where the headers of a valid list end."""
     return _layout(encoded).headers_end
@@ -287,11 +322,13 @@ def headers_end(encoded: bytes) -> int:
 def plain(encoded: bytes) -> bytes:
     """The properties of a message that is not sealed, without the headers that only the program
     that opens a message may set. Raises `BodyRefused`."""
-    if OWN not in encoded:
-        return encoded
     try:
+        # Some client libraries would take bytes behind the last property for further frames.
+        start, end = _layout(encoded)
+        if not _OWN.search(encoded, start, end):
+            return encoded
         values = split(encoded)
-        kept = [f for f in _fields(values.get(_HEADERS, b"")[4:]) if not f.name.startswith(OWN)]
+        kept = [f for f in _fields(values.get(_HEADERS, b"")[4:]) if not _OWN.match(f.name)]
     except ValueError as error:
         raise BodyRefused(
             f"RabbitMQ has delivered properties that are not valid: {error}"
@@ -301,8 +338,11 @@ def plain(encoded: bytes) -> bytes:
     return join(values)
 
 
-def with_reason(encoded: bytes, reason: str, queue: str) -> bytes:
-    """The properties of a refused message, with the reason and the queue that it came from."""
+def with_reason(encoded: bytes, code: str, queue: str, most: int) -> bytes:
+    """The properties of a refused message, with the error's code and the queue that it came from.
+
+    They have at most `most` bytes: the largest headers are left out until they fit, and counted in
+    ``x-ciphermq-dropped-headers``."""
     try:
         values = split(encoded)
         kept = [f for f in _fields(values.get(_HEADERS, b"")[4:]) if f.name not in _REFUSAL]
@@ -310,13 +350,23 @@ def with_reason(encoded: bytes, reason: str, queue: str) -> bytes:
         values, kept = {}, []
     values.pop(_EXPIRATION, None)
     values.pop(_USER_ID, None)  # RabbitMQ accepts only the user who publishes
-    text = b"".join((text_field(REASON, reason), text_field(_QUEUE, queue)))
-    table = b"".join((*map(_encoded, kept), text))
-    values[_HEADERS] = len(table).to_bytes(4, "big") + table
+    if values.get(_REPLY_TO, b"")[1:] == _DIRECT_REPLY:
+        del values[_REPLY_TO]  # RabbitMQ accepts it only on a channel that consumes replies
+    text = text_field(REASON, code) + text_field(_QUEUE, queue)
+    values[_HEADERS] = _sized(text)
+    room = most - len(join(values))
+    headers = [_encoded(field) for field in kept]
+    if sum(map(len, headers)) > room:
+        room -= len(text_field(_DROPPED, str(len(headers))))
+        headers.sort(key=len)
+        fitting = sum(size <= room for size in accumulate(map(len, headers)))
+        headers[fitting:] = [text_field(_DROPPED, str(len(headers) - fitting))]
+    values[_HEADERS] = _sized(b"".join((*headers, text)))
     return join(values)
 
 
 _QUEUE: Final = b"x-ciphermq-queue"
+_DROPPED: Final = b"x-ciphermq-dropped-headers"
 _REFUSAL: Final = frozenset({REASON, _QUEUE, b"CC", b"BCC"})
 
 
@@ -343,11 +393,11 @@ def reported_routing(exchange: str, routing_key: str) -> bytes:
     )
 
 
-def check_table(data: bytes, *, named: bool = True, depth: int = 8) -> None:
+def check_table(data: bytes, *, named: bool = True, depth: int = MOST_DEPTH) -> None:
     """Raise `ValueError` unless a table is well formed, with all tables and arrays in it. An array
     is a table whose fields are not `named`."""
     if not depth:
-        raise ValueError("its tables are nested too deeply")
+        raise ValueError(f"its tables are nested over {MOST_DEPTH} deep")
     at, size = 0, len(data)
     while at < size:
         if named:
@@ -369,27 +419,28 @@ def check_table(data: bytes, *, named: bool = True, depth: int = 8) -> None:
         raise ValueError("a header is longer than the table")
 
 
-_PAMQP: Final = {"type": "message_type"}
-"""How pamqp calls a property, where that isn't its name in AMQP."""
-_AMQP: Final = {"message_type": "type"}
-
-
 def encode(properties: Mapping[str, Any]) -> bytes:
     """Encode properties by their names in AMQP (``content_type``, ``headers``…). Raises
     `UsageError`."""
-    named = {_PAMQP.get(name, name): value for name, value in properties.items()}
+    return join(to_encoded(properties))
+
+
+def encode_delivered(properties: Mapping[str, Any]) -> bytes:
+    """Encode what RabbitMQ has delivered. An unknown name raises `UsageError`. An invalid value is
+    the message's fault, and raises `BodyRefused`."""
+    for name in properties:
+        flag_of(name)
     try:
-        return bytes(Basic.Properties(**named).marshal())
-    except (TypeError, ValueError) as error:
-        raise UsageError(f"these properties can't be sent by AMQP: {error}") from error
+        return encode(properties)
+    except UsageError as error:
+        raise BodyRefused(
+            f"RabbitMQ has delivered properties that are not valid: {error}"
+        ) from None
 
 
 def decode(encoded: bytes) -> dict[str, Any]:
-    """The properties that are set, by name."""
-    properties = Basic.Properties()
-    properties.unmarshal(int.from_bytes(encoded[:2], "big"), encoded[2:])
-    found = {_AMQP.get(name, name): value for name, value in properties}
-    return {name: value for name, value in found.items() if value not in (None, "")}
+    """The properties that are set in a valid list, by name."""
+    return from_encoded(split(encoded))
 
 
 def _fields(table: bytes) -> list[Field]:
@@ -407,5 +458,8 @@ def _encoded(field: Field) -> bytes:
 
 
 def _table(kept: list[Field]) -> bytes:
-    table = b"".join(map(_encoded, kept))
+    return _sized(b"".join(map(_encoded, kept)))
+
+
+def _sized(table: bytes) -> bytes:
     return len(table).to_bytes(4, "big") + table

@@ -47,6 +47,8 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 LIST_FILE: Final = "crl.pem"
+_MOST_CRL_FILE: Final = 4 * limits.MAX_CRL
+"""The bytes of ``crl.pem``, which is text and may have the CRLs of several CAs."""
 _LABELS: Final = ("CIPHERMQ KEY RECORD", "CIPHERMQ GROUP RECORD")
 
 
@@ -90,12 +92,12 @@ class FolderRecords:
 
     def revocation_lists(self) -> Sequence[bytes]:
         """See `RecordSource`."""
-        return _lists_in(self._read(self._folder / LIST_FILE))
+        return _published_crls(self._read(self._folder / LIST_FILE, _MOST_CRL_FILE))
 
-    def _read(self, path: Path) -> bytes | None:
+    def _read(self, path: Path, most: int = limits.MAX_GROUP_FILE) -> bytes | None:
         try:
             with path.open("rb") as file:
-                return file.read(limits.MAX_GROUP_FILE + 1)
+                return file.read(most + 1)
         except FileNotFoundError:
             return None
         except OSError as error:
@@ -117,13 +119,13 @@ class WebRecords:
 
     def revocation_lists(self) -> Sequence[bytes]:
         """See `RecordSource`."""
-        return _lists_in(self._read(f"{self._address}/{LIST_FILE}"))
+        return _published_crls(self._read(f"{self._address}/{LIST_FILE}", _MOST_CRL_FILE))
 
-    def _read(self, url: str) -> bytes | None:
+    def _read(self, url: str, most: int = limits.MAX_GROUP_FILE) -> bytes | None:
         try:
             # `source_of` has checked that it is an address of the web, and not of a file.
             with urllib.request.urlopen(url, timeout=limits.AMQP_RECORD_TIMEOUT) as answer:  # noqa: S310
-                found: bytes = answer.read(limits.MAX_GROUP_FILE + 1)
+                found: bytes = answer.read(most + 1)
                 return found
         except urllib.error.HTTPError as error:
             if error.code == 404:
@@ -222,6 +224,18 @@ def _lists_of_others(identity: Identity, path: Path) -> list[bytes]:
             with suppress(RevocationListStale):
                 identity.install_crl(der)
     return others
+
+
+def _published_crls(text: bytes | None) -> Sequence[bytes]:
+    """The CRLs in a source's file. Raises `StoreError` if it has none or is cut short, since a
+    revocation would be missed in silence."""
+    found = _lists_in(text)
+    if text is not None and (not found or len(text) > _MOST_CRL_FILE):
+        raise StoreError(
+            f"{LIST_FILE} among the keys is no revocation list in PEM of at most {_MOST_CRL_FILE} "
+            "bytes: copy the CA's file again"
+        )
+    return found
 
 
 def _lists_in(text: bytes | None) -> Sequence[bytes]:

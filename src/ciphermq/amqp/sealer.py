@@ -18,7 +18,7 @@ from ciphermq.amqp.format import DataKey
 from ciphermq.client.identity.identity import Identity
 from ciphermq.clock import now_ms
 from ciphermq.errors import CipherMQError, UsageError
-from ciphermq.model import ids
+from ciphermq.model import envelope, ids
 from ciphermq.model.message import OutgoingMessage
 from ciphermq.model.suites import SESSION_KEY_SIZE
 from ciphermq.sealing import derivation
@@ -42,8 +42,8 @@ class SealedMessage(NamedTuple):
 
 class _Current(NamedTuple):
     key: DataKey
-    generation: int
-    """Of the directory, when the key was made."""
+    state: object
+    """The directory's, when the key was made."""
 
 
 class AmqpSealer:
@@ -78,6 +78,7 @@ class AmqpSealer:
             raise UsageError(f"a message is sealed for 1 to {limits.MAX_RECEIVERS} receivers")
         for name in self.receivers:
             ids.check_receiver(name)
+        envelope.check_header_size(self.receivers)
         self._directory = open_directory(identity, keys)
         self._signed = signed
         self._renewing = threading.Lock()
@@ -103,14 +104,22 @@ class AmqpSealer:
             raise UsageError(
                 f"a message is bytes or text, not {type(data).__name__}: encode it first"
             )
-        encoded = property_list.encode(properties or {})
+        given = properties or {}
+        encoded = property_list.encode(given)
+        key = self.key or self.renew()
         try:
             route = amqp_format.route(exchange.encode(), routing_key.encode())
             outer = property_list.outside(encoded)
+            body = self.seal_encoded(key, route, encoded, data)
         except ValueError as error:
             raise UsageError(f"this message can't be sent by AMQP: {error}") from error
-        body = self.seal_encoded(self.key or self.renew(), route, encoded, data)
-        return SealedMessage(body, property_list.decode(outer))
+        readable = property_list.decode(outer)
+        if "headers" in readable:  # in the caller's own types, which its AMQP library can encode
+            readable["headers"] = {
+                name: given["headers"].get(name, value)
+                for name, value in readable["headers"].items()
+            }
+        return SealedMessage(body, readable)
 
     # --- the steps, for callers that must not wait ------------------------------------------------
 
@@ -118,11 +127,7 @@ class AmqpSealer:
     def key(self) -> DataKey | None:
         """The present data key; None: `renew` must make one first."""
         current, now = self._current, now_ms()
-        if (
-            current is None
-            or current.generation != self._directory.generation
-            or not current.key.usable(now)
-        ):
+        if current is None or current.state != self._directory.state or not current.key.usable(now):
             return None
         key = current.key
         if now - key.created_ms > limits.AMQP_KEY_RENEWAL * 1000:
@@ -141,12 +146,15 @@ class AmqpSealer:
             return self.key or self._make_key()
 
     def seal_encoded(self, key: DataKey, route: bytes, properties: bytes, content: bytes) -> bytes:
-        """A sealed body. `properties` as AMQP encodes them; `route`: see `DataKey.seal`."""
+        """A sealed body. `properties` as AMQP encodes them; `route`: see `DataKey.seal`.
+        Raises `ValueError` if it is larger than what consumers open."""
         sealed = key.seal(now_ms(), route, properties, content)
-        if not self._signed:
-            return sealed
-        signature = self._directory.identity.signer.sign(amqp_format.signed_bytes(sealed))
-        return amqp_format.with_signature(sealed, signature)
+        if self._signed:
+            signature = self._directory.identity.signer.sign(amqp_format.signed_bytes(sealed))
+            sealed = amqp_format.with_signature(sealed, signature)
+        if len(sealed) > limits.AMQP_MESSAGE:
+            raise ValueError(f"with its seal it has over {limits.AMQP_MESSAGE} bytes")
+        return sealed
 
     def open_own(self, body: bytes) -> amqp_format.Plain | None:
         """A message of this sealer that RabbitMQ returns because no queue took it; None for
@@ -161,7 +169,7 @@ class AmqpSealer:
 
     def _make_key(self) -> DataKey:
         self._directory.refresh()
-        generation = self._directory.generation
+        state = self._directory.state
         identity = self._directory.identity
         created_ms = now_ms()
         identity.check(created_ms)
@@ -184,7 +192,7 @@ class AmqpSealer:
         if self._current is not None:
             self._former.append(self._current.key)
         key = DataKey(batch, session_key, created_ms, signed=self._signed)
-        self._current = _Current(key, generation)
+        self._current = _Current(key, state)
         return key
 
     def _renew_soon(self) -> None:

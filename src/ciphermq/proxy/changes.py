@@ -23,7 +23,6 @@ from msgspec.structs import replace
 from ciphermq import limits
 from ciphermq.errors import ProxyError
 from ciphermq.model import ids
-from ciphermq.patterns import matches, matches_topic
 from ciphermq.proxy.model import (
     AuthService,
     Backend,
@@ -45,6 +44,7 @@ from ciphermq.proxy.model import (
     VerifyMode,
     in_order,
 )
+from ciphermq.proxy.sealing_checks import hides, hides_queues
 
 Value = TypeVar("Value")
 TlsFile = Literal["key_file", "chain_file", "dh_file", "ca_file"]
@@ -443,7 +443,7 @@ class SetPublishRule(OneChange, frozen=True):
         else:
             rules = (*old, new)
         for one in rules[: rules.index(new)]:
-            if one.vhost == new.vhost and _covers(one, new):
+            if hides(one, new):
                 raise ProxyError(
                     f"The rule '{one.name}' comes first, and matches all that '{new.name}' would: "
                     f"put the new one in front, with BEFORE {one.name}."
@@ -452,7 +452,8 @@ class SetPublishRule(OneChange, frozen=True):
 
 
 class SetConsumeRule(OneChange, frozen=True):
-    """Add a consume rule behind the others, or replace the one for the same queues in its place."""
+    """Add a consume rule, or replace the one for the same queues in its place. A new one goes
+    behind the others, but in front of one that matches all of its queues."""
 
     rule: ConsumeRule
 
@@ -460,7 +461,8 @@ class SetConsumeRule(OneChange, frozen=True):
         old, new = _sealing(now).consume, self.rule
         key = new.vhost, new.queue
         if all((one.vhost, one.queue) != key for one in old):
-            rules = (*old, new)
+            at = next((at for at, one in enumerate(old) if hides_queues(one, new)), len(old))
+            rules = (*old[:at], new, *old[at:])
         else:
             rules = tuple(new if (one.vhost, one.queue) == key else one for one in old)
         return _with_sealing(now, consume=rules, vhost=new.vhost)
@@ -510,6 +512,24 @@ class StopSealing(OneChange, frozen=True):
         )
 
 
+class RequireRules(OneChange, frozen=True):
+    """Send nothing in a virtual host without a rule, although it has none yet."""
+
+    vhost: str
+
+    def apply(self, now: Configuration) -> Configuration:
+        return _with_sealing(now, vhost=self.vhost)
+
+
+class SetSealingStrict(OneChange, frozen=True):
+    """Set whether sessions and consumers without a rule are refused."""
+
+    strict: bool
+
+    def apply(self, now: Configuration) -> Configuration:
+        return _with_sealing(now, strict=self.strict)
+
+
 class SetSealingClient(OneChange, frozen=True):
     """Allow clients with this certificate to use a virtual host from other machines, or not."""
 
@@ -543,18 +563,6 @@ def _sealing(now: Configuration) -> SealingSettings:
     return now.sealing or SealingSettings()
 
 
-def _covers(first: PublishRule, second: PublishRule) -> bool:
-    """Whether the first rule matches everything that the second one does, as far as that is
-    plain."""
-    return matches(first.exchange, second.exchange) and (
-        first.routing_key in ("#", second.routing_key)
-        or (
-            ("*" not in second.routing_key and "#" not in second.routing_key)
-            and matches_topic(first.routing_key, second.routing_key)
-        )
-    )
-
-
 def _with_sealing(now: Configuration, vhost: str = "", **members: object) -> Configuration:
     """The next configuration. `vhost` is one that gets a rule: from then on nothing is sent there
     without one, also after its last rule was deleted."""
@@ -567,7 +575,7 @@ def _with_sealing(now: Configuration, vhost: str = "", **members: object) -> Con
 
 def check_sealing(settings: SealingSettings) -> None:
     """Raise `ProxyError` for rules that can't work."""
-    if settings.vhosts and not (settings.identity and settings.keys):
+    if (settings.publish or settings.consume) and not (settings.identity and settings.keys):
         raise ProxyError("Rules need an identity first: SEAL IDENTITY directory keys.")
     check_names([rule.name for rule in settings.publish])
     check_names([rule.queue for rule in settings.consume])

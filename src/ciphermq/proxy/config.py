@@ -30,7 +30,7 @@ import os
 import re
 import stat
 import tomllib
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import fields
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -39,7 +39,7 @@ import msgspec
 from msgspec.structs import replace
 
 from ciphermq import limits, textfile
-from ciphermq.errors import ConfigError, ProxyError
+from ciphermq.errors import ConfigError, ProxyError, UsageError
 from ciphermq.keystore import disk
 from ciphermq.proxy.changes import AddFarm, StartListening, check_limit, check_names, check_sealing
 from ciphermq.proxy.model import (
@@ -50,7 +50,9 @@ from ciphermq.proxy.model import (
     Target,
     in_order,
 )
+from ciphermq.proxy.sealing_checks import check_settings
 from ciphermq.proxy.selectors import PARTITIONS, SELECTORS
+from ciphermq.quantities import parse_duration, parse_size
 
 _BARE: Final = re.compile(r"[A-Za-z0-9_-]+")
 HEAD: Final = (
@@ -100,12 +102,38 @@ def from_tables(tables: Mapping[str, Any]) -> Configuration:
         }
     if "default" in tables:
         tables["default"] = _target("default", tables["default"])
-    configuration = msgspec.convert(tables, Configuration)
+    configuration = msgspec.convert(_with_numbers(tables), Configuration)
     # An empty table or list says the same as none, and is saved so.
     sealing = None if configuration.sealing == SealingSettings() else configuration.sealing
     configuration = replace(configuration, sealing=sealing, statsd=configuration.statsd or None)
     check(configuration)
     return in_order(configuration)
+
+
+_QUANTITIES: Final[Mapping[str, Callable[[str], float]]] = {
+    r"timeouts\..+|sealing\.consume\.max_age": parse_duration,
+    r"limits\.data_rate(_alarm)?\.(default|vhosts\..+)": parse_size,
+}
+"""The keys whose values may be text with a unit."""
+
+
+def _with_numbers(value: Any, key: str = "") -> Any:
+    """Tables with numbers in the place of durations and sizes such as "5m" and "10MB"."""
+    if isinstance(value, dict):
+        return {
+            name: _with_numbers(one, f"{key}.{name}" if key else name)
+            for name, one in value.items()
+        }
+    if isinstance(value, list):
+        return [_with_numbers(one, key) for one in value]
+    for keys, parse in _QUANTITIES.items() if isinstance(value, str) else ():
+        if re.fullmatch(keys, key):
+            try:
+                number = parse(value)
+            except UsageError as error:
+                raise ProxyError(f"{key}: {error}.") from None
+            return int(number) if number == int(number) else number
+    return value
 
 
 def _named(name: str, member: object) -> object:
@@ -149,6 +177,7 @@ def check(configuration: Configuration) -> None:
             check_limit(kind, value)
     if configuration.sealing is not None:
         check_sealing(configuration.sealing)
+        check_settings(configuration.sealing, configuration.maps)
     phases = [field.name for field in fields(ProxyTimeouts)]
     for name, seconds in configuration.timeouts.items():
         if name not in phases:

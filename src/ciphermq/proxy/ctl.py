@@ -66,6 +66,8 @@ def run(program: str, arguments: list[str]) -> int:
         return _usage(program, asked=flags == {"--help"})
     if not old and [word.lower() for word in words[:2]] == ["vhost", "move"]:
         return _move(path, [*words[2:], *flags])
+    if not old and len(words) == 4 and [word.lower() for word in words[:2]] == ["seal", "identity"]:
+        words[2:] = _found_here(words[2:])
     # A single argument may be a whole command.
     line = " ".join(words if old or len(words) == 1 else map(quote, words))
     if "\n" in line:
@@ -73,6 +75,16 @@ def run(program: str, arguments: list[str]) -> int:
         return USAGE
     marks = "" if old else f"{STATUS} " + (f"{JSON} " if JSON in flags else "")
     return _say(path, f"{marks}{line}\n".encode(errors="surrogateescape"), old=old)
+
+
+def _found_here(places: list[str]) -> list[str]:
+    """Absolute paths, if all folders among `places` are found from here. Otherwise the proxy looks
+    for them from where it was started."""
+    import os.path  # pathlib takes several milliseconds
+
+    if not all("://" in place or os.path.isdir(place) for place in places):  # noqa: PTH112
+        return places
+    return [place if "://" in place else os.path.abspath(place) for place in places]  # noqa: PTH100
 
 
 def _move(path: str, words: list[str]) -> int:

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from ciphermq import fips, limits
-from ciphermq.errors import CipherMQError, ConfigError, NotInstalled
+from ciphermq.errors import CipherMQError, ConfigError, NotInstalled, UsageError
 from ciphermq.installed import needing
 from ciphermq.proxy import compiled
 from ciphermq.proxy.changes import (
@@ -28,6 +28,7 @@ from ciphermq.proxy.changes import (
     StartListening,
 )
 from ciphermq.proxy.model import Backend, Destination, Farm, Listener, Target
+from ciphermq.quantities import parse_duration
 from ciphermq.version import __version__
 
 DESCRIPTION = """An AMQP 0.9.1 proxy: routes each virtual host to its broker or farm.
@@ -65,7 +66,7 @@ def amqpprox(arguments: Sequence[str] | None = None) -> None:
     place = f"logging to: '{options.log_directory}' control using: '{control}'"
     _check_simple(flags, options)
     print(f"Starting amqpprox, {place}", flush=True)
-    _run(flags, options, _AMQPPROX_CONTROL, quiet=True)
+    _run(flags, options, _AMQPPROX_CONTROL, as_amqpprox=True)
     print(f"Stopping amqpprox, instance: '{control}'", flush=True)
 
 
@@ -186,15 +187,15 @@ def _add_flags(parser: argparse.ArgumentParser, log_directory: Path | None) -> N
     )
     add(
         "--handover-drain",
-        type=float,
+        type=_drain_time,
         default=limits.PROXY_HANDOVER_DRAIN,
-        metavar="SECONDS",
+        metavar="DURATION",
         help="how long sessions may go on after this proxy is replaced [default: %(default)g]",
     )
     add(
         "--cleanup-interval",
         "--cleanupIntervalMs",
-        type=int,
+        type=_milliseconds,
         default=round(limits.PROXY_STATISTICS_PERIOD * 1000),
         metavar="MS",
         help="the period of statistics [default: %(default)s]",
@@ -229,6 +230,23 @@ def _count(text: str) -> int:
     if not (text.isdecimal() and 1 <= int(text) <= limits.PROXY_WORKERS):
         raise argparse.ArgumentTypeError(f"1 to {limits.PROXY_WORKERS}, not {text!r}")
     return int(text)
+
+
+def _drain_time(text: str) -> float:
+    return _duration(text, "s", forever=True)
+
+
+def _milliseconds(text: str) -> int:
+    return round(_duration(text, "ms"))
+
+
+def _duration(text: str, unit: str, *, forever: bool = False) -> float:
+    if text.startswith("-") and text[1:].replace(".", "", 1).isdecimal():
+        return float(text)  # `_check_simple` refuses it, with amqpprox's exit status
+    try:
+        return parse_duration(text, unit, forever=forever)
+    except UsageError as error:
+        raise argparse.ArgumentTypeError(str(error)) from None
 
 
 def _destination(text: str) -> Destination:
@@ -285,7 +303,7 @@ def _run(
     namespace: argparse.Namespace,
     control: Path,
     *,
-    quiet: bool = False,
+    as_amqpprox: bool = False,
 ) -> None:
     _check_simple(parser, namespace)
     try:
@@ -311,10 +329,11 @@ def _run(
         log_as_json=namespace.log_json,
         period=namespace.cleanup_interval / 1000,
         handover_drain=namespace.handover_drain,
+        graceful_reply=200 if as_amqpprox else 320,
     )
 
     def ready(listeners: Sequence[Listener]) -> None:
-        if not quiet:
+        if not as_amqpprox:
             # One write, so that other output can't split the line.
             places = ", ".join(map(_spell, listeners)) or "no port yet"
             sys.stdout.write(f"ciphermq-proxy ready on {places}; control {options.control}\n")

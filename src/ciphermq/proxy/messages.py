@@ -67,6 +67,8 @@ class DoSession(_Message, frozen=True):
 
     number: int
     act: SessionAct
+    reply: int = 320
+    """The reply code of a graceful disconnect. An older process ignores it, and sends 320."""
 
 
 class DoVhost(_Message, frozen=True):

@@ -10,7 +10,7 @@ any order. The proxy refuses such a session with the missing name.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Annotated, Literal
 
@@ -182,9 +182,11 @@ class ConsumeRule(_Setting, frozen=True, kw_only=True):
     """What the consumers of a queue take: messages of these publish `rules`, from these `senders`.
 
     `queue` may have ``*`` for any characters. `required` refuses messages that are not sealed,
-    `signed` those without a signature of their own, `unchanged` those that come by another exchange
-    or routing key, `max_age` those that are older, in seconds; 0: none. Refused messages go to the
-    queue `refused`, or to one with the queue's name and ``.refused``.
+    `signed` sealed ones without a signature of their own, `unchanged` those that come by another
+    route or were sent directly to another queue, `max_age` those that are older, in seconds; 0:
+    none. Refused messages go to the queue `refused`, or to one with the queue's name and
+    ``.refused``. `other_vhosts`: further virtual hosts whose messages are taken, because a shovel
+    or federation brings them here.
     """
 
     vhost: str
@@ -196,11 +198,18 @@ class ConsumeRule(_Setting, frozen=True, kw_only=True):
     unchanged: bool = False
     max_age: Annotated[int, msgspec.Meta(ge=0)] = limits.AMQP_MAX_AGE
     refused: str = ""
+    other_vhosts: tuple[str, ...] = ()
 
 
 class SealingSettings(_Setting, frozen=True, kw_only=True):
     """Seals and opens messages. `identity` is the directory of the proxy's identity; `keys` is
-    where key records come from: a folder, a web address or a broker's URL."""
+    where key records come from: a folder, a web address or a broker's URL. Relative paths begin
+    where the proxy is started.
+
+    `strict` refuses sessions in virtual hosts without rules, and consumers of queues without one.
+    `only` names virtual hosts in which nothing is sent without a rule, also while they have none.
+    `clients` names, by virtual host, the certificates that may connect from other machines.
+    `open_headers` stay readable, for exchanges that route by them."""
 
     identity: str = ""
     keys: str = ""
@@ -208,12 +217,9 @@ class SealingSettings(_Setting, frozen=True, kw_only=True):
     """The first that matches counts."""
     consume: tuple[ConsumeRule, ...] = ()
     only: tuple[str, ...] = ()
-    """Virtual hosts in which nothing is sent without a rule, also if they have none any more."""
     clients: Mapping[str, tuple[str, ...]] = {}
-    """By virtual host: names in the certificates of clients that may connect from other
-    machines."""
     open_headers: tuple[str, ...] = ()
-    """Headers that stay readable, for exchanges that route by them."""
+    strict: bool = False
 
     def of(self, vhost: str) -> SealingSettings:
         """What concerns one virtual host."""
@@ -230,6 +236,16 @@ class SealingSettings(_Setting, frozen=True, kw_only=True):
         """The virtual hosts whose messages are sealed or opened."""
         published = {*self.only, *(rule.vhost for rule in self.publish)}
         return frozenset(published.union(rule.vhost for rule in self.consume))
+
+    def outdates(self, before: SealingSettings, vhosts: Iterable[str]) -> set[str]:
+        """Those of `vhosts` whose sessions must connect again when these settings replace `before`.
+        A session keeps its rules, and one from before the first rule would go on in the clear."""
+        sealed, tightened = before.vhosts | self.vhosts, self.strict and not before.strict
+        return {
+            vhost
+            for vhost in set(vhosts)
+            if vhost and (before.of(vhost) != self.of(vhost) if vhost in sealed else tightened)
+        }
 
 
 class Configuration(_Setting, frozen=True, kw_only=True):

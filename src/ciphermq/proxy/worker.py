@@ -120,7 +120,7 @@ class Worker:
                 named = (session for session in found if session.is_named(question.part))
                 return [session.describe() for session in islice(named, question.most)]
             case messages.DoSession():
-                return self._do_session(question.number, question.act)
+                return self._do_session(question.number, question.act, question.reply)
             case messages.DoVhost():
                 return self._do_vhost(question.vhost, question.act)
             case messages.AskReport():
@@ -199,12 +199,9 @@ class Worker:
                     _log.error("the look for revocation lists failed", exc_info=error)
 
     def _seal_anew(self, before: SealingSettings) -> None:
-        """Have the clients of virtual hosts whose rules have changed connect again: a session keeps
-        its rules, and one from before the first rule would go on in the clear."""
+        """Have the clients of virtual hosts whose rules have changed connect again."""
         now = self._configuration.sealing or SealingSettings()
-        changed = {
-            vhost for vhost in before.vhosts | now.vhosts if before.of(vhost) != now.of(vhost)
-        }
+        changed = now.outdates(before, (session.vhost for session in self._sessions.values()))
         for session in list(self._sessions.values()):
             if session.vhost in changed:
                 session.disconnect_graceful()
@@ -263,7 +260,7 @@ class Worker:
         if not self._sessions:
             self._emptied.set()
 
-    def _do_session(self, number: int, act: SessionAct) -> bool:
+    def _do_session(self, number: int, act: SessionAct, reply: int) -> bool:
         session = self._sessions.get(number)
         if session is None:
             return False
@@ -272,6 +269,8 @@ class Worker:
                 session.pause()
             case "unpause":
                 session.resume()
+            case "disconnect_graceful" if reply == methods.OK:
+                session.disconnect_graceful(reply, "OK")
             case "disconnect_graceful":
                 session.disconnect_graceful()
             case "force_disconnect":
@@ -352,7 +351,7 @@ def _router(begin: messages.Begin) -> Router:
 def _sealing_service(
     settings: SealingSettings | None, former: SealingService | None = None
 ) -> SealingService | None:
-    if settings is None or not settings.vhosts:
+    if settings is None or not (settings.vhosts or settings.identity or settings.strict):
         return None
     # Imported here: a proxy without rules needs nothing of what seals.
     from ciphermq.proxy.sealing.service import SealingService

@@ -14,6 +14,7 @@ from ciphermq.proxy.control.parser import KINDS, CommandLine, check_line, parse_
 
 _SAMPLES = {
     "port": "5672",
+    "reply": "200",
     "number": "0",
     "bytes": "1000",
     "verbosity": "5",
@@ -150,7 +151,11 @@ def test_an_option_without_its_argument_is_not_understood() -> None:
         ("LIMIT DATA_RATE DEFAULT 0", "Bytes must be 1 to 9007199254740991, not '0'."),
         ("TIMEOUT SET open 0", "Seconds must be above 0 and at most 86400, not '0'."),
         ("TIMEOUT SET open 86401", "Seconds must be above 0 and at most 86400, not '86401'."),
-        ("TIMEOUT SET open nan", "Seconds must be above 0 and at most 86400, not 'nan'."),
+        ("TIMEOUT SET open 2d", "Seconds must be above 0 and at most 86400, not '2d'."),
+        (
+            "TIMEOUT SET open nan",
+            "Seconds: 'nan' is not a duration: write it like 30s, 5m, 1h30m or 7d.",
+        ),
         ("BACKEND ADD a d h/x 1", "Host must be a host's name or address, not 'h/x'."),
         (f"MAP UNMAP {'v' * 256}", "Vhost must have 1 to 255 bytes."),
         ('MAP UNMAP ""', "Vhost must have 1 to 255 bytes."),

@@ -142,7 +142,7 @@ def test_refused_messages_are_put_aside(shop, vhost: Vhost) -> None:
     with shop.channel(None, vhost.name) as channel:
         _, properties, body = channel.basic_get("billing.refused")
         assert body == b"not sealed"
-        assert properties.headers["x-ciphermq-reason"].startswith("not-sealed: ")
+        assert properties.headers["x-ciphermq-reason"] == "not-sealed"
         assert properties.headers["x-ciphermq-queue"] == "billing"
     proxy = shop.proxies["billing"]
     counts = proxy.json("SEAL", "PRINT")["messages"][vhost.name]["billing"]

@@ -7,52 +7,58 @@ import re
 import shlex
 import subprocess
 import sys
+from contextlib import ExitStack
 from pathlib import Path
 
 import pika
+import pytest
 
 import ciphermq.sync
+from ciphermq.cli.demo.processes import free_port
 from support.background import background_broker
-from support.proxy import Proxy
 from support.rabbitmq import Node, Vhost
 
 PAGE = (Path(__file__).resolve().parents[3] / "docs" / "sealed-amqp.md").read_text()
 PROGRAM, CARRIER, RECEIVER = re.findall(r"^```python\n(.*?)^```$", PAGE, re.M | re.S)
 
 
-def test_the_page(tmp_path: Path, blue: Node, free_port: int) -> None:
-    port = free_port
+def test_the_page(tmp_path: Path, blue: Node) -> None:
     _, *blocks = re.findall(r"^```console\n(.*?)^```$", PAGE, re.M | re.S)
-    console = "".join(blocks)
-    commands = [line.removeprefix("$ ") for line in console.splitlines() if line]
+    commands = [line.removeprefix("$ ") for line in "".join(blocks).splitlines() if line]
     tools = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     environment = {**os.environ, "PATH": tools, "CIPHERMQ_HOME": str(tmp_path / "ciphermq")}
-    with blue.vhost("/shop") as vhost, Proxy() as shop, Proxy() as billing:
+    ports = {"5672": blue.port, "5673": free_port(), "5674": free_port()}
+    with blue.vhost("/shop") as vhost, ExitStack() as stack:
+        for text, name in re.findall(r"^```toml\n(# (\S+)\n.*?)^```$", PAGE, re.M | re.S):
+            text = re.sub("567[234]", lambda port: str(ports[port[0]]), text)
+            (tmp_path / name).write_text(text.replace('"/"', f'"{vhost.name}"'))
         for command in commands:
-            if command.startswith("ciphermq-proxy-ctl"):
-                _, control, *words = shlex.split(command)
-                proxy = shop if "shop" in control else billing
-                # The page's relative paths begin where its commands run.
-                words = [
-                    str(tmp_path / word) if word == "keys" or "/identities/" in word else word
-                    for word in words
-                ]
-                here = {"/": vhost.name, "5672": str(blue.port), "5673": str(port)}
-                proxy(*(here.get(word, word) for word in words))
+            if command.startswith("ciphermq-proxy "):
+                proxy = subprocess.Popen(
+                    [*shlex.split(command), "--workers", "1"],
+                    cwd=tmp_path,
+                    env=environment,
+                    stdout=subprocess.PIPE,
+                )
+                stack.enter_context(proxy)
+                stack.callback(proxy.terminate)
+                assert b" ready on " in proxy.stdout.readline()
             else:
                 subprocess.run(command, shell=True, cwd=tmp_path, env=environment, check=True)
-        billing.farm("here", blue)
-        billing("MAP", "DEFAULT", "here")
-        channels = []
-        for each in (port, billing.listen()):
-            url = blue.url(vhost.name, port=each)
-            channels.append(pika.BlockingConnection(pika.URLParameters(url)).channel())
-        channels[0].confirm_delivery()
-        channels[0].queue_declare("orders")
-        channels[0].basic_publish("", "orders", b"2 chairs")
-        assert channels[1].basic_get("orders", auto_ack=True)[2] == b"2 chairs"
-        for channel in channels:
-            channel.connection.close()
+        shop, billing, direct = (
+            stack.enter_context(
+                pika.BlockingConnection(pika.URLParameters(blue.url(vhost.name, port=ports[port])))
+            ).channel()
+            for port in ("5673", "5674", "5672")
+        )
+        shop.confirm_delivery()
+        shop.queue_declare("orders", durable=True)
+        for _ in range(2):
+            shop.basic_publish("", "orders", b"2 chairs")
+        assert b"chairs" not in direct.basic_get("orders", auto_ack=True)[2]
+        assert billing.basic_get("orders", auto_ack=True)[2] == b"2 chairs"
+        with pytest.raises(pika.exceptions.AMQPConnectionError, match="403"):
+            pika.BlockingConnection(pika.URLParameters(blue.url("/", port=ports["5673"])))
 
     with blue.vhost("/program") as vhost:
         program = PROGRAM.replace("amqp://guest:guest@127.0.0.1/", blue.url(vhost.name))

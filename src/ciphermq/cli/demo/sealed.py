@@ -22,7 +22,7 @@ from typing import Any, Final
 
 from ciphermq.amqp.records import export_records
 from ciphermq.cli.common import deployment
-from ciphermq.cli.demo.processes import LAUNCH, START_TIMEOUT, free_port
+from ciphermq.cli.demo.processes import LAUNCH, START_TIMEOUT, descendants, free_port
 from ciphermq.cli.demo.rabbitmq import USER, RabbitNode
 from ciphermq.client.identity import enrol
 from ciphermq.client.identity.identity import Identity
@@ -89,6 +89,7 @@ port = {port}
 address = "127.0.0.1"
 
 [sealing]
+strict = true
 identity = {json.dumps(str(self._identities[name]))}
 keys = {json.dumps(str(self._keys))}
 
@@ -110,8 +111,7 @@ required = true
         config.chmod(0o600)
         words = ["--control", str(control), "--config", str(config), "--workers", "1"]
         proxy = self._start(f"{name}-proxy", "-m", "ciphermq.proxy.main", *words, ready="ready on")
-        children = Path(f"/proc/{proxy.pid}/task/{proxy.pid}/children").read_text().split()
-        self.pids += [proxy.pid, *map(int, children)]
+        self.pids += [proxy.pid, *descendants(proxy.pid)]
         return self._rabbit.url(port=port)
 
     def call(self, broker: str) -> subprocess.Popen[bytes]:

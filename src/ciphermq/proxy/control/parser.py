@@ -19,8 +19,9 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from ciphermq import limits
-from ciphermq.errors import ProxyError
+from ciphermq.errors import ProxyError, UsageError
 from ciphermq.proxy.ctl import JSON, STATUS, quote
+from ciphermq.quantities import parse_duration, parse_size
 
 
 def _number(least: int, most: int) -> Callable[[str, str], int]:
@@ -32,12 +33,38 @@ def _number(least: int, most: int) -> Callable[[str, str], int]:
     return convert
 
 
+def _quantity(name: str, word: str, parse: Callable[[str], float]) -> float:
+    try:
+        return parse(word)
+    except UsageError as error:
+        raise ProxyError(f"{name}: {error}.") from None
+
+
 def _seconds(name: str, word: str) -> float:
-    if re.fullmatch(r"[0-9]{1,9}(\.[0-9]{1,6})?", word, re.ASCII):
-        value = float(word)
-        if 0 < value <= limits.DAY:
-            return value
+    value = _quantity(name, word, parse_duration)
+    if 0 < value <= limits.DAY:
+        return value
     raise ProxyError(f"{name} must be above 0 and at most {limits.DAY}, not '{word}'.")
+
+
+def _age(name: str, word: str) -> int:
+    value = _quantity(name, word, parse_duration)
+    if value == int(value) <= limits.MAX_PROXY_LIMIT:  # half a second must not become any age
+        return int(value)
+    raise ProxyError(f"{name} must be 0 to {limits.MAX_PROXY_LIMIT} whole seconds, not '{word}'.")
+
+
+def _bytes(name: str, word: str) -> int:
+    value = int(_quantity(name, word, parse_size))
+    if 1 <= value <= limits.MAX_PROXY_LIMIT:
+        return value
+    raise ProxyError(f"{name} must be 1 to {limits.MAX_PROXY_LIMIT}, not '{word}'.")
+
+
+def _reply(name: str, word: str) -> int:
+    if word in ("200", "320"):
+        return int(word)
+    raise ProxyError(f"{name} must be 200 or 320, not '{word}'.")
 
 
 def _address(name: str, word: str) -> str:
@@ -79,10 +106,11 @@ def _names(name: str, word: str) -> list[str]:
 KINDS: Final[Mapping[str, tuple[Callable[[str, str], Any], str]]] = {
     "port": (_number(1, 65535), "1 to 65535"),
     "number": (_number(0, limits.MAX_PROXY_LIMIT), "a whole number"),
-    "bytes": (_number(1, limits.MAX_PROXY_LIMIT), "a whole number above 0"),
+    "bytes": (_bytes, "a size above 0, as in 4096 or 10MB"),
     "verbosity": (_number(0, 5), "0 fatal, 1 error, 2 warn, 3 info, 4 debug, 5 trace"),
     "id": (_number(1, limits.MAX_PROXY_LIMIT), "a session's number, as CONN shows it"),
-    "seconds": (_seconds, "above 0, up to 86,400; as in 0.5"),
+    "reply": (_reply, "200 or 320"),
+    "seconds": (_seconds, "above 0, up to a day; as in 0.5, 250ms or 5m"),
     "address": (_address, "an IPv4 or IPv6 address"),
     "host": (_host, "a host's name, or an IPv4 or IPv6 address"),
     "file": (_word, "a path; a relative one is relative to where the proxy was started"),
@@ -99,8 +127,9 @@ KINDS: Final[Mapping[str, tuple[Callable[[str, str], Any], str]]] = {
     "rules": (_names, "names, joined by commas"),
     "receivers": (_names, "names of clients and groups, joined by commas"),
     "senders": (_names, "as `receivers`"),
-    "age": (_number(0, limits.MAX_PROXY_LIMIT), "in seconds; 0 is any age"),
-    "directory": (_word, "as `file`"),
+    "other_vhosts": (_names, "names of virtual hosts, joined by commas"),
+    "age": (_age, "as in 3600, 1h or 7d; 0 is any age"),
+    "directory": (_word, "a path; see SEAL IDENTITY"),
     "keys": (_word, "a folder, a web address, or a broker's URL"),
     "ciphers": (_word, "OpenSSL's names, joined by colons"),
 }

@@ -55,8 +55,9 @@ class ControlledProxy(Protocol):
         """The `describe()` of the first `most` sessions with a name that contains `part`, by id:
         the fields of ``CONN`` in order."""
 
-    async def session(self, number: int, act: SessionAct) -> bool:
-        """Apply `act` to one session; False when there is none with that number."""
+    async def session(self, number: int, act: SessionAct, reply: int | None = None) -> bool:
+        """Apply `act` to one session; False when there is none with that number. `reply`: the code
+        of a graceful disconnect, if not this proxy's default."""
 
     async def vhost(self, vhost: str, act: VhostAct) -> int:
         """Apply `act` to every session of a virtual host; return how many there were."""

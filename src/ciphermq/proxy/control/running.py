@@ -93,11 +93,16 @@ _SESSION_ACTS: Final[dict[str, SessionAct]] = {
 
 
 @rule("SESSION id FORCE_DISCONNECT", "Cut a session at both ends")
-@rule("SESSION id DISCONNECT_GRACEFUL", "Send a session's client a Close, and end when it answers")
+@rule(
+    "SESSION id DISCONNECT_GRACEFUL [CODE reply]",
+    "Send a session's client a Close, and end when it answers",
+)
 @rule("SESSION id PAUSE|UNPAUSE", "Stop a session's bytes, or let them go on")
 async def act_on_session(proxy: ControlledProxy, call: ParsedCommand) -> None:
-    """CONN shows the session's id. A graceful disconnect sends Close 320."""
-    if not await proxy.session(call["id"], _SESSION_ACTS[call.keywords[1]]):
+    """CONN shows the session's id. A graceful disconnect sends Close 320, after which clients
+    connect again. A proxy that was started as `amqpprox` sends 200, as amqpprox does; Celery
+    doesn't connect again after that. CODE chooses either."""
+    if not await proxy.session(call["id"], _SESSION_ACTS[call.keywords[1]], call.get("reply")):
         raise ProxyError(f"Session {call['id']} not found")
 
 

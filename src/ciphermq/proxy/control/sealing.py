@@ -3,22 +3,30 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+import os
+from collections.abc import AsyncIterator, Iterable
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 from msgspec import to_builtins
 
 from ciphermq import limits
 from ciphermq.errors import CipherMQError, ProxyError
-from ciphermq.proxy import changes
+from ciphermq.proxy import changes, sealing_checks
 from ciphermq.proxy.control.parser import ParsedCommand, quote
 from ciphermq.proxy.control.rules import CommandReply, ControlledProxy, rule
 from ciphermq.proxy.model import ConsumeRule, PublishRule, SealingSettings
+from ciphermq.telemetry import get_logger
+
+_log = get_logger("proxy.sealing")
 
 
 @rule("SEAL IDENTITY directory keys")
 async def set_identity(proxy: ControlledProxy, call: ParsedCommand) -> None:
-    """Seal and open as this identity, with key records from a folder, a web address or a broker."""
+    """Seal and open as this identity, with key records from a folder, a web address or a broker.
+
+    `ciphermq-proxy-ctl` looks for relative paths where it runs. If they are not there, they are
+    relative to where the proxy was started."""
     directory, keys = (_absolute(call[name]) for name in ("directory", "keys"))
     try:
         await asyncio.to_thread(_check, directory, keys)
@@ -35,7 +43,36 @@ def _check(directory: str, keys: str) -> None:
 
 
 def _absolute(place: str) -> str:
-    return place if "://" in place else str(Path(place).absolute())
+    return place if "://" in place else str(Path(os.path.expanduser(place)).absolute())  # noqa: PTH111 - it never raises
+
+
+@rule("SEAL STRICT ON|OFF")
+async def set_strict(proxy: ControlledProxy, call: ParsedCommand) -> None:
+    """Refuse sessions in virtual hosts without rules, and consumers of queues without one.
+
+    A mistyped name or a failed command then leaks nothing. SIGNED also means REQUIRED. Without
+    STRICT, a proxy that has an identity passes such sessions and messages on, and warns."""
+    await proxy.change(changes.SetSealingStrict("ON" in call.keywords))
+
+
+@asynccontextmanager
+async def _failing_closed(proxy: ControlledProxy, vhost: str) -> AsyncIterator[None]:
+    """If a virtual host's first rule is refused, nothing is sent there without one: the next
+    commands of a pasted set-up run all the same."""
+    sealing_checks.check_vhost(vhost, proxy.configuration.maps)
+    try:
+        yield
+    except ProxyError as error:
+        if vhost in _settings(proxy).vhosts:
+            raise
+        await proxy.change(changes.RequireRules(vhost))
+        raise ProxyError(
+            f"{error} Nothing is published in '{vhost}' until it has a rule, or SEAL STOP says so."
+        ) from error
+
+
+def _settings(proxy: ControlledProxy) -> SealingSettings:
+    return proxy.configuration.sealing or SealingSettings()
 
 
 @rule("SEAL PUBLISH rule vhost exchange routing_key [TO receivers] [SIGNED] [BEFORE other]")
@@ -46,48 +83,66 @@ async def set_publish_rule(proxy: ControlledProxy, call: ParsedCommand) -> None:
     word and `#` any number. The first rule that matches counts; BEFORE puts this one in front of
     another. Without TO, messages are sent as they are. Messages that match no rule are refused in a
     virtual host that has any."""
-    await proxy.change(
-        changes.SetPublishRule(
-            PublishRule(
-                name=call["rule"],
-                vhost=call["vhost"],
-                exchange=call["exchange"],
-                routing_key=call["routing_key"],
-                receivers=tuple(call.get("receivers") or ()),
-                signed="SIGNED" in call.keywords,
-            ),
-            call.get("other") or "",
-        )
+    new = PublishRule(
+        name=call["rule"],
+        vhost=call["vhost"],
+        exchange=call["exchange"],
+        routing_key=call["routing_key"],
+        receivers=tuple(call.get("receivers") or ()),
+        signed="SIGNED" in call.keywords,
     )
+    change = changes.SetPublishRule(new, call.get("other") or "")
+    async with _failing_closed(proxy, new.vhost):
+        sealing_checks.check_publish_rule(new)
+        _check_receivers(new.receivers)
+        rules = (change.apply(proxy.configuration).sealing or SealingSettings()).publish
+        for later in rules[rules.index(new) + 1 :]:
+            sealing_checks.check_order([new, later] if later.vhost == new.vhost else [])
+        await proxy.change(change)
+    if not new.receivers:
+        _log.warning("a publish rule has no receivers, and seals nothing", rule=new.name)
+
+
+def _check_receivers(receivers: tuple[str, ...]) -> None:
+    from ciphermq.model.envelope import check_header_size  # see `_check`
+
+    if len(receivers) > limits.MAX_RECEIVERS:
+        raise ProxyError(f"A rule has {limits.MAX_RECEIVERS} receivers at most: use a group.")
+    try:
+        check_header_size(receivers)
+    except CipherMQError as error:
+        raise ProxyError(f"The receivers can't be used: {error}.") from error
 
 
 @rule(
     "SEAL CONSUME vhost queue rules senders [REQUIRED] [SIGNED] [UNCHANGED] [AGE age]"
-    " [REFUSED refused_queue]"
+    " [REFUSED refused_queue] [FROM other_vhosts]"
 )
 async def set_consume_rule(proxy: ControlledProxy, call: ParsedCommand) -> None:
     """Open messages of these publish rules from these clients and groups, both joined by commas.
 
-    In `queue`, `*` is any characters. REQUIRED refuses messages that are not sealed, SIGNED those
-    without a signature of their own, UNCHANGED those that come by another exchange or routing key,
-    AGE those that are older; 0 is any age. Refused messages go to `refused_queue`, or to the
-    queue's name with `.refused`."""
+    In `queue`, `*` is any characters. The first rule that matches counts; a new one goes in front
+    of one that matches all of its queues. REQUIRED refuses messages that are not sealed, SIGNED
+    sealed ones without a signature of their own, UNCHANGED those that come by another exchange or
+    routing key or were sent directly to another queue, AGE those that are older; 0 is any age.
+    Refused messages go to `refused_queue`, or to the queue's name with `.refused`. FROM also takes
+    messages that a shovel or federation brings from these virtual hosts."""
     age = call.get("age")
-    await proxy.change(
-        changes.SetConsumeRule(
-            ConsumeRule(
-                vhost=call["vhost"],
-                queue=call["queue"],
-                rules=tuple(call["rules"]),
-                senders=tuple(call["senders"]),
-                required="REQUIRED" in call.keywords,
-                signed="SIGNED" in call.keywords,
-                unchanged="UNCHANGED" in call.keywords,
-                max_age=limits.AMQP_MAX_AGE if age is None else age,
-                refused=call.get("refused_queue") or "",
-            )
-        )
+    new = ConsumeRule(
+        vhost=call["vhost"],
+        queue=call["queue"],
+        rules=tuple(call["rules"]),
+        senders=tuple(call["senders"]),
+        required="REQUIRED" in call.keywords,
+        signed="SIGNED" in call.keywords,
+        unchanged="UNCHANGED" in call.keywords,
+        max_age=limits.AMQP_MAX_AGE if age is None else age,
+        refused=call.get("refused_queue") or "",
+        other_vhosts=tuple(call.get("other_vhosts") or ()),
     )
+    async with _failing_closed(proxy, new.vhost):
+        sealing_checks.check_consume_rule(new)
+        await proxy.change(changes.SetConsumeRule(new))
 
 
 @rule("SEAL DELETE PUBLISH rule")
@@ -118,19 +173,32 @@ async def set_client(proxy: ControlledProxy, call: ParsedCommand) -> None:
     All others can connect from the proxy's own machine only.
     """
     allowed = "ADD" in call.keywords
+    if not allowed:
+        _check_listed(proxy, call["certificate"], _settings(proxy).clients.get(call["vhost"], ()))
     await proxy.change(changes.SetSealingClient(call["vhost"], call["certificate"], allowed))
 
 
 @rule("SEAL HEADER ADD|DELETE header")
 async def set_header(proxy: ControlledProxy, call: ParsedCommand) -> None:
     """Leave a header readable for RabbitMQ, which a headers exchange routes by."""
+    if "DELETE" in call.keywords:
+        _check_listed(proxy, call["header"], _settings(proxy).open_headers)
     await proxy.change(changes.SetOpenHeader(call["header"], "ADD" in call.keywords))
+
+
+def _check_listed(proxy: ControlledProxy, name: str, listed: tuple[str, ...]) -> None:
+    """A mistyped name would leave the meant permission in force."""
+    if name in listed:
+        return
+    if _settings(proxy).strict:
+        raise ProxyError(f"'{name}' was not added, so nothing is deleted: see SEAL PRINT.")
+    _log.warning("a name was not added, so nothing is deleted", name=name, remedy="SEAL PRINT")
 
 
 @rule("SEAL PRINT")
 async def print_sealing(proxy: ControlledProxy, call: ParsedCommand) -> CommandReply:
     """Show the rules, and what became of each queue's messages."""
-    settings = proxy.configuration.sealing or SealingSettings()
+    settings = _settings(proxy)
     counts = await proxy.sealed()
     lines = [*_lines(settings)]
     for vhost, queues in sorted(counts.items()):
@@ -143,6 +211,8 @@ async def print_sealing(proxy: ControlledProxy, call: ParsedCommand) -> CommandR
 
 def _lines(settings: SealingSettings) -> Iterable[str]:
     """The commands that make these settings."""
+    if settings.strict:
+        yield "STRICT ON"
     if settings.identity:
         yield f"IDENTITY {quote(settings.identity)} {quote(settings.keys)}"
     for one in settings.publish:
@@ -158,6 +228,8 @@ def _lines(settings: SealingSettings) -> Iterable[str]:
             options.append(f"AGE {rule_.max_age}")
         if rule_.refused:
             options.append(f"REFUSED {quote(rule_.refused)}")
+        if rule_.other_vhosts:
+            options.append(f"FROM {quote(','.join(rule_.other_vhosts))}")
         yield " ".join(["CONSUME", *map(quote, words), *options])
     for vhost, names in settings.clients.items():
         yield from (f"CLIENT ADD {quote(vhost)} {quote(name)}" for name in names)

@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from ciphermq.proxy.amqp import methods
 from ciphermq.proxy.sealing import frames
-from ciphermq.proxy.sealing.rules import QueueRule, VhostRules
+from ciphermq.proxy.sealing.acks import ChannelAcks
+from ciphermq.proxy.sealing.rules import SERVER_NAMED, QueueRule, VhostRules
 from ciphermq.proxy.sealing.stream import FrameStream
 from ciphermq.telemetry import get_logger
 
 PRECONDITION_FAILED: Final = 406
-SERVER_NAMED: Final = b"amq.gen-"
-"""How RabbitMQ's names for queues begin. No client can declare such a queue."""
 _NAMES: Final = {
     methods.ACCESS_REFUSED: "ACCESS_REFUSED",
     PRECONDITION_FAILED: "PRECONDITION_FAILED",
@@ -39,14 +39,11 @@ class ConsumeRequest(NamedTuple):
 class SealedChannel:
     """A channel from its Open to its Close."""
 
-    __slots__ = (
-        "consumers", "consumes", "declared", "declares", "gets", "held", "number", "open",
-        "putting", "transactions",
-    )  # fmt: skip
+    __slots__ = ("acks", "consumers", "consumes", "declared", "declares", "gets", "number")
 
-    def __init__(self, number: int) -> None:
+    def __init__(self, number: int, to_broker: list[bytes]) -> None:
         self.number = number
-        self.open = True
+        self.acks = ChannelAcks(number, to_broker)
         self.consumers: dict[bytes, ConsumeRequest] = {}
         """By consumer tag."""
         self.gets: deque[ConsumeRequest] = deque()
@@ -57,54 +54,95 @@ class SealedChannel:
         """The last declared queue, which an empty name means."""
         self.consumes: deque[bytes] = deque()
         """The tags in the Consumes that are not answered yet."""
-        self.putting: set[int] = set()
-        """Delivery tags of refused messages that are not in another queue yet."""
-        self.held: list[bytes] = []
-        """Acknowledgements and Close, from the first one on that covers a message in `putting`."""
-        self.transactions = False
+
+    @property
+    def open(self) -> bool:
+        """Whether neither side has closed it."""
+        return not self.acks.closed
 
 
 class Channels:
     """The channels of one connection."""
 
-    def __init__(self, rules: VhostRules, to_broker: list[bytes], to_client: list[bytes]) -> None:
+    def __init__(
+        self,
+        rules: VhostRules,
+        to_broker: list[bytes],
+        to_client: list[bytes],
+        broker_frame_max: int,
+        channel_max: int,
+    ) -> None:
+        """`broker_frame_max` and `channel_max`: the limits of the connection to the broker."""
         self.rules = rules
         self.to_broker = to_broker
         self.to_client = to_client
+        self.broker_frame_max = broker_frame_max
         self.client: FrameStream
         self.broker: FrameStream
         self.own = 0
         """The channel that the proxy uses itself; 0: none."""
+        self.in_use: set[int] = set()
+        """The client's channels, from its Open until both sides have closed them."""
+        self.on_change: Callable[[], None]
+        """Called when a number becomes free, or the client asks for the proxy's."""
+        self._channel_max = channel_max
         self._open: dict[int, SealedChannel] = {}
 
     def __getitem__(self, number: int) -> SealedChannel:
         channel = self._open.get(number)
         if channel is None:
-            channel = self._open[number] = SealedChannel(number)
+            channel = self._open[number] = SealedChannel(number, self.to_broker)
         return channel
 
     def __contains__(self, number: int) -> bool:
         return number in self._open
 
-    def all_open(self, most: int) -> bool:
-        """Whether the client uses all of its channels, up to `most`, so that the proxy has none."""
-        return not self.own and len(self._open) >= most
+    def take_own(self) -> bool:
+        """Choose the proxy's channel, unless the client uses all. Clients count from 1, so it is
+        the highest free one."""
+        if len(self.in_use) >= self._channel_max:
+            return False
+        self.own = next(n for n in range(self._channel_max, 0, -1) if n not in self.in_use)
+        # Neither side's frames on this channel reach the other.
+        self.broker.closing.add(self.own)
+        self.client.closing.add(self.own)
+        return True
+
+    def release_own(self) -> None:
+        """The proxy's channel is closed."""
+        self.broker.closing.discard(self.own)
+        self.client.closing.discard(self.own)
+        self.own = 0
+
+    def release(self, number: int) -> None:
+        """One side has answered the Close of a client's channel. Its number is free unless the
+        proxy waits for the other side's answer too."""
+        if number not in self.client.closing and number not in self.broker.closing:
+            self.in_use.discard(number)
+            self.on_change()
 
     def forget(self, number: int) -> None:
         """The channel is closed, or is another one from now on."""
         if (channel := self._open.pop(number, None)) is not None:
-            channel.open = False
+            channel.acks.closed = True
         self.client.drop(number)
         self.broker.drop(number)
 
-    def refuse(self, number: int, reply: int, text: str, method: bytes = b"\0\0\0\0") -> None:
-        """Close a channel on both sides. The client gets the reason, and the `method` at fault."""
+    def close_client(self, number: int, close: bytes) -> None:
+        """Send the client this Close frame, and answer its own Close if the proxy holds one."""
+        self.to_client.append(close)
+        if self[number].acks.holds_close:
+            self.to_client.append(frames.method(number, frames.CHANNEL_CLOSE_OK))
         self.forget(number)
+
+    def refuse(self, number: int, reply: int, text: str, method: bytes = b"\0\0\0\0") -> None:
+        """Close a channel on both sides. The client gets the reason, and the `method` at fault. The
+        broker gets neither: a reason can quote what was sealed."""
         _log.warning("a channel was closed", vhost=self.rules.vhost, reply=reply, reason=text)
         said = f"{_NAMES[reply]} - {text}"
         if len(said.encode()) > methods.MOST_TEXT:
             said = f"{said[:_CUT].rpartition(' ')[0]} … (all of it is in the proxy's log)"
-        self.to_client.append(frames.close(number, reply, said, method))
+        self.close_client(number, frames.close(number, reply, said, method))
         self.to_broker.append(frames.close(number, methods.OK, "OK"))
         self.client.closing.add(number)
         self.broker.closing.add(number)

@@ -7,7 +7,8 @@ direction's `work` says what to do in a thread, and `resume_client` or `resume_b
 
 from __future__ import annotations
 
-from ciphermq.errors import CipherMQError
+from ciphermq import limits
+from ciphermq.errors import AmqpFault, CipherMQError
 from ciphermq.proxy.sealing.channels import Channels
 from ciphermq.proxy.sealing.delivering import BrokerStream
 from ciphermq.proxy.sealing.publishing import ClientStream
@@ -18,13 +19,24 @@ class SealedConnection:
     """Both directions. The caller sends `to_broker` and `to_client` after each call, and empties
     them."""
 
-    def __init__(self, rules: VhostRules, frame_max: int, channel_max: int) -> None:
-        """`frame_max` and `channel_max`: what the client has agreed on."""
+    def __init__(
+        self, rules: VhostRules, frame_max: int, channel_max: int, broker_frame_max: int = 0
+    ) -> None:
+        """`frame_max`: what the client has agreed on. `channel_max`: what the broker allows on this
+        connection. `broker_frame_max`: the broker's limit, if it is lower than the client's."""
         self.to_broker: list[bytes] = []
         self.to_client: list[bytes] = []
-        channels = Channels(rules, self.to_broker, self.to_client)
+        frame_max = min(frame_max or limits.AMQP_FRAME, limits.AMQP_FRAME)
+        channels = Channels(
+            rules, self.to_broker, self.to_client, broker_frame_max or frame_max, channel_max
+        )
         self.client = channels.client = ClientStream(channels)
-        self.broker = channels.broker = BrokerStream(channels, frame_max, channel_max)
+        self.broker = channels.broker = BrokerStream(channels, frame_max)
+
+    @property
+    def fault(self) -> AmqpFault | None:
+        """A framing error. The caller sends what is ready, and ends the session."""
+        return self.broker.fault or self.client.fault
 
     def from_client(self, data: bytes) -> None:
         """Handle bytes from the client."""

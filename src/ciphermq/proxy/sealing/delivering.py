@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from ciphermq import limits
 from ciphermq.amqp import format as amqp_format
 from ciphermq.amqp import property_list
 from ciphermq.amqp.format import Plain
@@ -16,17 +15,16 @@ from ciphermq.amqp.opener import KnownKey, OpenedEncoded
 from ciphermq.errors import BatchError, BodyRefused, CipherMQError, NoPublishRule
 from ciphermq.proxy.amqp import methods
 from ciphermq.proxy.amqp.fast_scan import METHOD
-from ciphermq.proxy.sealing import frames
+from ciphermq.proxy.sealing import broker_methods, frames
 from ciphermq.proxy.sealing.channels import (
     PRECONDITION_FAILED,
-    SERVER_NAMED,
     Channels,
     ConsumeRequest,
     SealedChannel,
 )
-from ciphermq.proxy.sealing.refused import PutMessage, RefusedMessages
+from ciphermq.proxy.sealing.refused import RefusedMessages
 from ciphermq.proxy.sealing.repeats import RepeatedDelivery
-from ciphermq.proxy.sealing.rules import QueueRule
+from ciphermq.proxy.sealing.rules import SERVER_NAMED, QueueRule
 from ciphermq.proxy.sealing.stream import FrameStream, MessageFrames
 from ciphermq.telemetry import get_logger
 
@@ -61,18 +59,18 @@ class _Delivery(MessageFrames):
 class BrokerStream(FrameStream):
     """The frames from the broker."""
 
-    def __init__(self, channels: Channels, frame_max: int, channel_max: int) -> None:
-        """`frame_max` and `channel_max`: what the client has agreed on."""
+    def __init__(self, channels: Channels, frame_max: int) -> None:
+        """`frame_max`: what the client has agreed on."""
         super().__init__(channels.to_client)
         self.work: Callable[[], object] | None = None
         """What the last message waits for: to be done in a thread, with `resume` after it."""
         self._channels = channels
-        self._frame_max = frame_max or limits.AMQP_FRAME
-        self._channel_max = channel_max
-        self._refused = RefusedMessages(channels.to_broker, self._take_channel)
+        self._frame_max = frame_max
+        self._refused = RefusedMessages(channels)
+        channels.on_change = self._refused.proceed
         self._waiting: tuple[SealedChannel, _Delivery, QueueRule] | None = None
         self.methods = {
-            frames.CHANNEL_CLOSE: self._closed,
+            frames.CHANNEL_CLOSE: self._close,
             frames.CHANNEL_CLOSE_OK: self._closed,
             frames.QUEUE_DECLARE_OK: self._declared,
             frames.CONSUME_OK: self._consumed,
@@ -81,6 +79,7 @@ class BrokerStream(FrameStream):
             frames.GET_OK: self._got,
             frames.GET_EMPTY: self._got_none,
             frames.RETURN: self._returned,
+            frames.TX_COMMIT_OK: self._committed,
         }
 
     def resume(self, error: CipherMQError | None = None) -> None:
@@ -95,6 +94,10 @@ class BrokerStream(FrameStream):
             self.read()
 
     # --- methods ----------------------------------------------------------------------------------
+
+    def check_method(self, number: int, payload: bytes) -> None:
+        """See `FrameStream.check_method`."""
+        broker_methods.check(number, payload)
 
     def _declared(self, number: int, payload: bytes) -> bytes | None:
         channel = self._channels[number]
@@ -141,11 +144,14 @@ class BrokerStream(FrameStream):
     def _returned(self, number: int, payload: bytes) -> bytes | None:
         return self._expect(number, payload, frames.short(payload, 6)[1], None)
 
+    def _committed(self, number: int, _payload: bytes) -> bytes | None:
+        return None if self._channels[number].acks.committed() else b""
+
     def _expect(
         self, number: int, payload: bytes, route_at: int, consumer: ConsumeRequest | None
     ) -> bytes:
         """A message follows."""
-        self.messages[number] = _Delivery(payload, route_at, consumer)
+        self.begin(number, _Delivery(payload, route_at, consumer))
         return b""
 
     def _distrust(self, number: int, reason: str) -> bytes:
@@ -208,8 +214,6 @@ class BrokerStream(FrameStream):
             self.work = lambda: opener.learn(body)
             return None
         opened = opener.open_encoded(known, body, message.properties, message.route)
-        if len(opened.properties) + frames.HEADER_FRAME > self._frame_max:
-            raise BodyRefused("its properties are longer than what this client accepts")
         rule.opened += 1
         if known.signer is None and message.method == frames.DELIVER:
             self._note_opened(number, message, rule, known, opened)
@@ -272,7 +276,9 @@ class BrokerStream(FrameStream):
             )
             if sealer is not None:
                 plain = sealer.open_own(message.body)
-        if plain is None or plain.route != message.route or amqp_format.is_sealed(plain.content):
+            elif amqp_format.is_sealed(message.body):
+                plain = None
+        if plain is None or plain.route != message.route:
             # The application would publish it again, and so seal what the broker has invented.
             self._distrust(number, "the broker has returned a message that was not published here")
             return
@@ -289,27 +295,19 @@ class BrokerStream(FrameStream):
         rule.note_refused(refusal)
         channel, consumer = self._channels[number], message.consumer
         assert consumer is not None  # noqa: S101 - a Return has no rule
-        if (
-            channel.transactions
-            or self._channels.all_open(self._channel_max)
-            or self._refused.waiting_bytes > limits.AMQP_MESSAGE
-        ):
-            # The acknowledgement would belong to the application's transaction; or there is no
-            # channel for the copy, or no memory.
-            text = f"a message can't be opened, nor put aside from this channel: {refusal}"
-            self._channels.refuse(number, PRECONDITION_FAILED, text)
-            return
         tag = 0 if consumer.no_ack else int.from_bytes(message.tag, "big")
+        if tag:
+            channel.acks.refuse(tag)
         if rule.refused_queue is not None:
-            if tag:
-                channel.putting.add(tag)
-            reason = f"{refusal.code}: {refusal}"
-            properties = property_list.with_reason(message.properties, reason, rule.queue)
+            # Only the code: the error's text can quote what was sealed, such as the rule's name.
+            most = self._channels.broker_frame_max - frames.HEADER_FRAME
+            properties = property_list.with_reason(
+                message.properties, refusal.code, rule.queue, most
+            )
             self._refused.put(channel, tag, rule.refused_queue, properties, message.body)
         elif tag:
-            reject = frames.method(number, frames.REJECT, message.tag + b"\0")
-            self._channels.to_broker.append(reject)
-        if message.method == frames.GET_OK:
+            channel.acks.settle(tag, frames.REJECT)
+        if message.method == frames.GET_OK and channel.open:
             # The client waits for the answer to its Get: ask for the next message. With other Gets
             # under way, whose answers would get out of order, the queue seems empty to it.
             if channel.gets:
@@ -319,52 +317,24 @@ class BrokerStream(FrameStream):
                 again = frames.method(number, frames.GET, consumer.arguments)
                 self._channels.to_broker.append(again)
 
-    def _take_channel(self) -> int:
-        """A channel that the client has not opened: it counts from 1, so the highest."""
-        number = self._channel_max
-        while number in self._channels:
-            number -= 1
-        self._channels.own = number
-        self.closing.add(number)  # so that the client sees nothing of it
-        return number
-
-    def _on_own_channel(self, kind: int, payload: bytes) -> None:
-        finished = self._refused.receive(kind, payload)
-        if not self._refused.number:  # the broker has closed it
-            self.closing.discard(self._channels.own)
-            self._channels.own = 0
-        for put in finished:
-            if put.channel.open:
-                self._settle(put)
-
-    def _settle(self, put: PutMessage) -> None:
-        """Acknowledge a refused message whose copy is stored, then send what the client has sent
-        meanwhile."""
-        channel, to_broker = put.channel, self._channels.to_broker
-        channel.putting.discard(put.tag)
-        if put.error is not None:
-            self._channels.refuse(channel.number, PRECONDITION_FAILED, put.error)
-            return
-        if put.tag:
-            tag = put.tag.to_bytes(8, "big")
-            to_broker.append(frames.method(channel.number, frames.ACK, tag + b"\0"))
-        if not channel.putting and channel.held:
-            held, channel.held = channel.held, []
-            to_broker += held
-            channel.open = all(frame[7:11] != frames.CHANNEL_CLOSE for frame in held)
-
     # --- channels ---------------------------------------------------------------------------------
+
+    def _close(self, number: int, payload: bytes) -> bytes | None:
+        self._channels.close_client(number, frames.method(number, payload[:4], payload[4:]))
+        return b""
 
     def _closed(self, number: int, _payload: bytes) -> bytes | None:
         self._channels.forget(number)
+        self._channels.release(number)
         return None
 
     def on_closing(self, number: int, kind: int, payload: bytes) -> None:
         """See `FrameStream.on_closing`."""
         if number == self._channels.own:
-            self._on_own_channel(kind, payload)
+            self._refused.receive(kind, payload)
         elif kind == METHOD and payload[:4] == frames.CHANNEL_CLOSE_OK:
             self.closing.discard(number)
+            self._channels.release(number)
         elif kind == METHOD and payload[:4] == frames.CHANNEL_CLOSE:
             close_ok = frames.method(number, frames.CHANNEL_CLOSE_OK)
             self._channels.to_broker.append(close_ok)

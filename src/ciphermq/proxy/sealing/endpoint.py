@@ -58,8 +58,11 @@ class SealingEndpoint(Endpoint):
         return ready
 
     def receive(self, most: int = limits.PROXY_BUFFER) -> int | None:
-        """See `Endpoint.receive`."""
+        """See `Endpoint.receive`. Raises `AmqpFault` after the last frame before a framing
+        error."""
         if not self._opened:
+            if (fault := self._sealed.fault) is not None:
+                raise fault
             size = super().receive(_PART)
             if not size:
                 return size
@@ -84,7 +87,7 @@ class SealingEndpoint(Endpoint):
         self._read_more()
 
     def _read_more(self) -> None:
-        if self._opened:
+        if self._opened or self._sealed.fault is not None:
             self._loop.call_soon(self._on_ready)
 
     # --- what the broker gets ---------------------------------------------------------------------
@@ -123,7 +126,7 @@ class SealingEndpoint(Endpoint):
         if sealed.to_client:
             self._opened += b"".join(sealed.to_client)
             sealed.to_client.clear()
-            self._read_more()
+        self._read_more()
         if sealed.to_broker:
             ready = b"".join(sealed.to_broker)
             sealed.to_broker.clear()

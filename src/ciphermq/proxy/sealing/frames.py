@@ -31,6 +31,9 @@ NACK: Final = b"\x00\x3c\x00\x78"
 CONFIRM_SELECT: Final = b"\x00\x55\x00\x0a"
 CONFIRM_SELECT_OK: Final = b"\x00\x55\x00\x0b"
 TX_SELECT: Final = b"\x00\x5a\x00\x0a"
+TX_COMMIT: Final = b"\x00\x5a\x00\x14"
+TX_COMMIT_OK: Final = b"\x00\x5a\x00\x15"
+TX_ROLLBACK: Final = b"\x00\x5a\x00\x1e"
 
 _HEAD: Final = Struct(">BHI")
 _HEADER: Final = Struct(">BBHIIQ")
@@ -66,8 +69,8 @@ def body_head(channel: int, size: int) -> bytes:
 def add_message(
     out: list[bytes], channel: int, payload: bytes, properties: bytes, body: bytes, frame_max: int
 ) -> None:
-    """Append a message's frames: its method with this `payload`, header and body. None has more
-    than `frame_max` bytes."""
+    """Append a message's frames: its method with this `payload`, header and body. The body is split
+    into frames of at most `frame_max` bytes; AMQP can't split a header."""
     size = len(body)
     length = _HEADER_SIZE + len(properties)
     out += (

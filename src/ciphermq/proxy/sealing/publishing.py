@@ -2,46 +2,40 @@
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Callable
 from typing import Final
 
-from ciphermq import limits
-from ciphermq.amqp import property_list
-from ciphermq.amqp.format import DataKey
 from ciphermq.amqp.sealer import AmqpSealer
-from ciphermq.errors import CipherMQError, NoPublishRule
+from ciphermq.errors import AccessRefused, CipherMQError, NoPublishRule
 from ciphermq.proxy.amqp import methods
 from ciphermq.proxy.amqp.fast_scan import METHOD
 from ciphermq.proxy.sealing import frames
 from ciphermq.proxy.sealing.channels import (
     PRECONDITION_FAILED,
-    SERVER_NAMED,
     Channels,
     ConsumeRequest,
     SealedChannel,
 )
 from ciphermq.proxy.sealing.repeats import RepeatedPublish
-from ciphermq.proxy.sealing.rules import QueueRule
+from ciphermq.proxy.sealing.rules import SERVER_NAMED, QueueRule
 from ciphermq.proxy.sealing.stream import FrameStream, MessageFrames, Wait
 
 _NO_WAIT: Final = 16
 """A bit of Declare."""
 _CONSUME_NO_WAIT: Final = 8
 """The same of Consume."""
-_MULTIPLE: Final = 1
-"""A bit of Ack and Nack."""
 
 
 class _Publish(MessageFrames):
-    __slots__ = ("key", "sealer")
+    __slots__ = ("sealer",)
 
-    def __init__(self, payload: bytes, sealer: AmqpSealer | None, key: DataKey | None) -> None:
-        """Without a `sealer` and its `key`, the message is sent as it is."""
+    def __init__(self, payload: bytes, sealer: AmqpSealer | None) -> None:
+        """Without a `sealer`, the message is sent as it is."""
         self.payload = payload
         self.held = 0
         self.missing = -1
         self.sealer = sealer
-        self.key = key
 
 
 class ClientStream(FrameStream):
@@ -54,10 +48,11 @@ class ClientStream(FrameStream):
         self._channels = channels
         self._error: CipherMQError | None = None
         """That of `work`, for the frame that has waited."""
-        self._tags = 0
+        self._waiting: tuple[SealedChannel, _Publish] | None = None
+        """A message that waits for a data key."""
         self.methods = {
             frames.CHANNEL_OPEN: self._open,
-            frames.CHANNEL_CLOSE: self._close,
+            frames.CHANNEL_CLOSE: self._in_order,
             frames.CHANNEL_CLOSE_OK: self._closed,
             frames.QUEUE_DECLARE: self._declare,
             frames.CONSUME: self._consume,
@@ -66,59 +61,72 @@ class ClientStream(FrameStream):
             frames.ACK: self._acknowledge,
             frames.NACK: self._acknowledge,
             frames.REJECT: self._acknowledge,
-            frames.RECOVER: self._recover,
-            frames.RECOVER_ASYNC: self._recover,
-            frames.TX_SELECT: self._transactions,
+            frames.RECOVER: self._in_order,
+            frames.RECOVER_ASYNC: self._in_order,
+            frames.TX_SELECT: self._select_transactions,
+            frames.TX_COMMIT: self._in_order,
+            frames.TX_ROLLBACK: self._in_order,
         }
 
     def resume(self, error: CipherMQError | None = None) -> None:
-        """Handle the frame that waited, and those behind it. `error`: that of `work`."""
-        self.work, self._error = None, error
-        self.read()
+        """Handle the frame or message that waited, and those behind it. `error`: that of `work`."""
+        self.work, self.waits = None, False
+        waiting, self._waiting = self._waiting, None
+        if waiting is None:
+            self._error = error
+        elif waiting[0].open and error is None:
+            self._finish(waiting[0].number, waiting[1])
+        elif waiting[0].open:
+            text = f"nothing was sent: {error}"
+            self._channels.refuse(waiting[0].number, PRECONDITION_FAILED, text, frames.PUBLISH)
+        if not self.waits:
+            self.read()
+        self._error = None
+
+    def check_method(self, number: int, payload: bytes) -> None:
+        """The client is trusted, and the broker judges its methods."""
 
     # --- publishing -------------------------------------------------------------------------------
 
     def _publish(self, number: int, payload: bytes) -> bytes | None:
-        error, self._error = self._error, None
         channels = self._channels
-        if error is not None:
-            text = f"nothing was sent: {error}"
-            channels.refuse(number, PRECONDITION_FAILED, text, frames.PUBLISH)
-            return b""
+        acks = channels[number].acks
+        if acks.transacted and acks.holds_transaction_end:
+            raise Wait
+        if frames.short(payload, frames.short(payload, 6)[1])[1] != len(payload) - 1:
+            raise ValueError("its method does not have the length of its frame")
         try:
             sealer = channels.rules.publish(payload[6:-1])
         except NoPublishRule as refusal:
             channels.refuse(number, methods.ACCESS_REFUSED, str(refusal), frames.PUBLISH)
             return b""
-        key = None if sealer is None else sealer.key
-        if sealer is not None and key is None:
-            self.work = sealer.renew
-            raise Wait
-        self.messages[number] = _Publish(payload, sealer, key)
+        self.begin(number, _Publish(payload, sealer))
         return b""
 
     def on_message(self, number: int, message: MessageFrames) -> None:
         """See `FrameStream.on_message`."""
         assert isinstance(message, _Publish)  # noqa: S101 - `messages` has no others
-        payload = message.payload
-        if message.sealer is None or message.key is None:
-            frames.add_message(
-                self._out, number, payload, message.properties, message.body, limits.AMQP_FRAME
+        channels, payload, sealer = self._channels, message.payload, message.sealer
+        channel, properties, body = channels[number], message.properties, message.body
+        if sealer is not None:
+            # The key is chosen only now: a receiver may have been revoked while the body came.
+            if (key := sealer.key) is None:
+                self.work, self._waiting, self.waits = sealer.renew, (channel, message), True
+                return
+            try:
+                outer = channels.rules.outer_properties(properties, channels.broker_frame_max)
+                body = sealer.seal_encoded(key, payload[6:-1], properties, body)
+            except ValueError as error:
+                self.on_bad_frame(number, str(error))
+                return
+            properties = outer
+        frames.add_message(self._out, number, payload, properties, body, channels.broker_frame_max)
+        if channel.acks.transacted:
+            channel.acks.published()
+        elif sealer is not None:
+            self.note_message(
+                (number, payload), lambda: RepeatedPublish(channels, number, payload, sealer)
             )
-            return
-        try:
-            if len(message.properties) > limits.AMQP_FRAME - frames.HEADER_ROOM:
-                raise ValueError("its properties are too long")
-            outer = property_list.outside(message.properties, self._channels.rules.open_headers)
-        except ValueError as error:
-            self.on_bad_frame(number, str(error))
-            return
-        sealer = message.sealer
-        sealed = sealer.seal_encoded(message.key, payload[6:-1], message.properties, message.body)
-        frames.add_message(self._out, number, payload, outer, sealed, limits.AMQP_FRAME)
-        self.note_message(
-            (number, payload), lambda: RepeatedPublish(self._channels, number, payload, sealer)
-        )
 
     def on_bad_frame(self, number: int, reason: str) -> None:
         """See `FrameStream.on_bad_frame`."""
@@ -139,14 +147,14 @@ class ClientStream(FrameStream):
         channel = self._channels[number]
         queue, tag_at = frames.short(payload, 6)
         tag, at = frames.short(payload, tag_at)
-        rule = self._channels.rules.consume(queue or channel.declared)
-        if rule is not None and not self._can_open(channel, rule, frames.CONSUME):
+        allowed, rule = self._rule_of(channel, queue, frames.CONSUME)
+        if not allowed:
             return b""
         new = None
         if not tag:
             # The broker must not choose it: it could name another queue's consumer.
-            self._tags += 1
-            tag = b"ciphermq-%d-%d" % (number, self._tags)
+            # It is random, since clients use their former tags again after a reconnect.
+            tag = b"ciphermq-" + secrets.token_urlsafe(16).encode()
             new = b"".join((payload[4:tag_at], bytes([len(tag)]), tag, payload[at:]))
         if not payload[at] & _CONSUME_NO_WAIT:
             channel.consumes.append(tag)
@@ -156,11 +164,23 @@ class ClientStream(FrameStream):
     def _get(self, number: int, payload: bytes) -> bytes | None:
         channel = self._channels[number]
         queue, at = frames.short(payload, 6)
-        rule = self._channels.rules.consume(queue or channel.declared)
-        if rule is not None and not self._can_open(channel, rule, frames.GET):
+        allowed, rule = self._rule_of(channel, queue, frames.GET)
+        if not allowed:
             return b""
         channel.gets.append(ConsumeRequest(rule, bool(payload[at] & 1), payload[4:]))
         return None
+
+    def _rule_of(
+        self, channel: SealedChannel, queue: bytes, method: bytes
+    ) -> tuple[bool, QueueRule | None]:
+        """Whether the client may consume from `queue` now, and the queue's rule. If it may not, the
+        channel is closed."""
+        try:
+            rule = self._channels.rules.consume(queue or channel.declared)
+        except AccessRefused as refusal:
+            self._channels.refuse(channel.number, methods.ACCESS_REFUSED, str(refusal), method)
+            return False, None
+        return rule is None or self._can_open(channel, rule, method), rule
 
     def _can_open(self, channel: SealedChannel, rule: QueueRule, method: bytes) -> bool:
         """Whether this machine can open the queue's messages. Otherwise each would return to the
@@ -176,57 +196,44 @@ class ClientStream(FrameStream):
         return True
 
     def _acknowledge(self, number: int, payload: bytes) -> bytes | None:
-        channel = self._channels[number]
-        covers = False
-        if channel.putting and payload[:4] != frames.REJECT and payload[12] & _MULTIPLE:
-            tag = int.from_bytes(payload[4:12], "big")
-            # It would acknowledge a refused message that is in no other queue yet.
-            covers = not tag or tag > min(channel.putting)
-        return self._hold(channel, payload, begin=covers)
+        return None if self._channels[number].acks.idle else self._in_order(number, payload)
 
-    def _recover(self, number: int, payload: bytes) -> bytes | None:
-        channel = self._channels[number]
-        return self._hold(channel, payload, begin=bool(channel.putting))
-
-    def _hold(self, channel: SealedChannel, payload: bytes, *, begin: bool) -> bytes | None:
-        """Keep a method until the refused messages are in their queue, if that must `begin` now or
-        has begun before. Other frames go on, since the client may not read before they do."""
-        if not begin and not channel.held:
-            return None
-        channel.held.append(frames.method(channel.number, payload[:4], payload[4:]))
+    def _in_order(self, number: int, payload: bytes) -> bytes | None:
+        self._channels[number].acks.send(payload)
         return b""
 
-    def _transactions(self, number: int, _payload: bytes) -> bytes | None:
-        self._channels[number].transactions = True
+    def _select_transactions(self, number: int, _payload: bytes) -> bytes | None:
+        self._channels[number].acks.transacted = True
         return None
 
     # --- channels ---------------------------------------------------------------------------------
 
     def _open(self, number: int, _payload: bytes) -> bytes | None:
-        if number == self._channels.own:
-            text = f"RESOURCE_ERROR - the proxy uses channel {number} itself: use a lower number"
-            self._channels.to_client.append(methods.close(methods.RESOURCE_ERROR, text))
-            return b""
         if number in self._channels.broker.closing:
             raise Wait  # RabbitMQ allows no Open before its CloseOk
         self._channels.forget(number)
-        return None
-
-    def _close(self, number: int, payload: bytes) -> bytes | None:
-        """Until the broker's CloseOk, the client drops what comes."""
-        channel = self._channels[number]
-        if self._hold(channel, payload, begin=False) is not None:
-            return b""
-        channel.open = False
+        self._channels.in_use.add(number)
         return None
 
     def _closed(self, number: int, _payload: bytes) -> bytes | None:
         self._channels.forget(number)
-        return None
+        self._out.append(frames.method(number, frames.CHANNEL_CLOSE_OK))
+        self._channels.release(number)
+        return b""
 
     def on_closing(self, number: int, kind: int, payload: bytes) -> None:
         """See `FrameStream.on_closing`."""
-        if kind == METHOD and payload[:4] == frames.CHANNEL_CLOSE_OK:
+        channels, method = self._channels, payload[:4] if kind == METHOD else b""
+        if number == channels.own:
+            if method == frames.CHANNEL_OPEN:  # the proxy closes its channel first
+                channels.in_use.add(number)
+                channels.on_change()
+                raise Wait
+            if method and method != frames.CHANNEL_CLOSE_OK:
+                text = f"CHANNEL_ERROR - channel {number} is not open"
+                channels.to_client.append(methods.close(methods.CHANNEL_ERROR, text))
+        elif method == frames.CHANNEL_CLOSE_OK:
             self.closing.discard(number)
-        elif kind == METHOD and payload[:4] == frames.CHANNEL_CLOSE:  # both sides have closed it
-            self._channels.to_client.append(frames.method(number, frames.CHANNEL_CLOSE_OK))
+            channels.release(number)
+        elif method == frames.CHANNEL_CLOSE:  # both sides have closed it
+            channels.to_client.append(frames.method(number, frames.CHANNEL_CLOSE_OK))

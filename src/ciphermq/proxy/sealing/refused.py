@@ -2,117 +2,162 @@
 
 A refused message is acknowledged in its queue only when the broker has confirmed the copy. The copy
 is `mandatory`, since RabbitMQ also confirms what no queue takes. One is under way at a time, so
-that each answer belongs to it."""
+that each answer belongs to it.
+
+The channel has the highest number that the client doesn't use. When the client opens that number,
+the proxy closes its channel first and takes another one."""
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from ciphermq import limits
 from ciphermq.errors import AmqpFault
+from ciphermq.proxy.amqp import methods
 from ciphermq.proxy.amqp.fast_scan import METHOD
 from ciphermq.proxy.amqp.handshake import read_close
 from ciphermq.proxy.sealing import frames
-
-if TYPE_CHECKING:
-    from ciphermq.proxy.sealing.channels import SealedChannel
+from ciphermq.proxy.sealing.channels import PRECONDITION_FAILED, Channels, SealedChannel
+from ciphermq.telemetry import get_logger
 
 _DURABLE: Final = b"\x02"
 _QUORUM: Final = b"\0\0\0\x18\x0cx-queue-typeS\0\0\0\x06quorum"
 """Arguments: the queue has as many replicas as a node's loss takes."""
 _MANDATORY: Final = b"\x01"
 
+MOST_WAITING: Final = 2**19
+"""Refused messages that wait on one connection, about 300 bytes each beside their content. Only a
+consumer without a prefetch limit can have so many."""
 
-class PutMessage(NamedTuple):
-    """What became of a refused message."""
-
-    channel: SealedChannel
-    tag: int
-    """Its delivery tag; 0: it was acknowledged when it was delivered."""
-    error: str | None = None
+_log = get_logger("proxy.sealing")
 
 
 class _Copy(NamedTuple):
     channel: SealedChannel
     tag: int
+    """Its delivery tag; 0: it was acknowledged when it was delivered."""
     queue: str
-    properties: bytes
-    body: bytes
+    """Empty: there was no memory for the message, and it is requeued when its turn comes."""
+    properties: bytes = b""
+    body: bytes = b""
+
+    @property
+    def size(self) -> int:
+        return len(self.properties) + len(self.body)
 
 
 class RefusedMessages:
     """The refused messages of one connection."""
 
-    def __init__(self, to_broker: list[bytes], free_channel: Callable[[], int]) -> None:
-        """`to_broker`: where frames are appended. `free_channel`: a channel that the client doesn't
-        use, for the first refused message."""
-        self.number = 0
-        """The channel; 0 while none is open."""
-        self._to_broker = to_broker
-        self._free_channel = free_channel
+    def __init__(self, channels: Channels) -> None:
+        self._channels = channels
+        self._to_broker = channels.to_broker
         self._waiting: deque[_Copy] = deque()
         self._current: _Copy | None = None
-        self.waiting_bytes = 0
-        """Bytes of the bodies that are not stored yet."""
+        self._bytes = 0
+        """The size of the messages that are not stored yet."""
         self._returned = False
         self._declared = False
         """Whether the current copy's queue was missing, and has been declared."""
+        self._closing = False
+        """Whether the proxy has closed its channel, and waits for the answer."""
 
     def put(
         self, channel: SealedChannel, tag: int, queue: str, properties: bytes, body: bytes
     ) -> None:
-        """Publish a copy of a message to `queue`. `receive` tells when it is there."""
-        self._waiting.append(_Copy(channel, tag, queue, properties, body))
-        self.waiting_bytes += len(body)
-        self._next()
+        """Publish a copy of a message to `queue`, then acknowledge its delivery `tag`, if it has
+        one."""
+        if len(self._waiting) >= MOST_WAITING:
+            text = f"{MOST_WAITING} refused messages wait to be stored: set a prefetch limit"
+            self._channels.refuse(channel.number, PRECONDITION_FAILED, text)
+            return
+        if self._bytes <= limits.AMQP_MESSAGE:
+            copy = _Copy(channel, tag, queue, properties, body)
+        elif tag:
+            copy = _Copy(channel, tag, "")
+        else:
+            _log.warning("a refused message of a consumer without acks is dropped", queue=queue)
+            return
+        self._waiting.append(copy)
+        self._bytes += copy.size
+        self.proceed()
 
-    def receive(self, kind: int, payload: bytes) -> list[PutMessage]:
-        """Handle a frame of the channel. Returns the finished messages."""
-        copy = self._current
-        if copy is None or kind != METHOD:
-            return []
-        method = payload[:4]
-        if method == frames.RETURN:
+    def proceed(self) -> None:
+        """Take the next step, unless one is under way or no channel is free."""
+        channels, waiting = self._channels, self._waiting
+        if self._current is not None or self._closing:
+            return
+        while waiting and not waiting[0].queue:
+            skipped = waiting.popleft()
+            skipped.channel.acks.settle(skipped.tag, frames.REJECT, requeue=True)
+        if channels.own in channels.in_use:
+            self._closing = True
+            self._to_broker.append(frames.close(channels.own, methods.OK, "OK"))
+            return
+        if not waiting:
+            return
+        if not channels.own:
+            if not channels.take_own():
+                return
+            self._to_broker += (
+                frames.method(channels.own, frames.CHANNEL_OPEN, b"\0"),
+                frames.method(channels.own, frames.CONFIRM_SELECT, b"\0"),
+            )
+        self._current = copy = waiting.popleft()
+        self._declared = False
+        self._publish(copy)
+
+    def receive(self, kind: int, payload: bytes) -> None:
+        """Handle a frame of the proxy's channel."""
+        copy, method = self._current, payload[:4]
+        if kind != METHOD:
+            return
+        if method == frames.CHANNEL_CLOSE:
+            self._on_close(payload)
+        elif method == frames.CHANNEL_CLOSE_OK and self._closing:
+            self._closing = False
+            self._channels.release_own()
+            self.proceed()
+        elif copy is None:
+            return
+        elif method == frames.RETURN:
             self._returned = True
+        elif method == frames.NACK:
+            self._finish(copy, f"the queue {copy.queue!r} did not take a refused message")
         elif method == frames.ACK:
-            if not self._returned:
-                return self._finish(copy, None)
-            if self._declared:
-                return self._finish(copy, f"no queue {copy.queue!r} takes the refused message")
+            self._on_confirm(copy)
+
+    def _on_confirm(self, copy: _Copy) -> None:
+        if not self._returned:
+            self._finish(copy, None)
+        elif self._declared:
+            self._finish(copy, f"no queue {copy.queue!r} takes the refused message")
+        else:
             self._declare(copy.queue)
             self._publish(copy)
-        elif method == frames.NACK:
-            return self._finish(copy, f"the queue {copy.queue!r} did not take a refused message")
-        elif method == frames.CHANNEL_CLOSE:
-            self._to_broker.append(frames.method(self.number, frames.CHANNEL_CLOSE_OK))
-            self.number = 0
+
+    def _on_close(self, payload: bytes) -> None:
+        self._to_broker.append(frames.method(self._channels.own, frames.CHANNEL_CLOSE_OK))
+        if self._closing:  # both sides have closed it, and the broker's CloseOk follows
+            return
+        self._channels.release_own()
+        if self._current is not None:
             try:
                 _, text = read_close(payload)
             except AmqpFault:
                 text = "the broker gives no reason"
-            return self._finish(copy, f"the refused message can't be stored: {text}")
-        return []
+            self._finish(self._current, f"the refused message can't be stored: {text}")
 
-    def _finish(self, copy: _Copy, error: str | None) -> list[PutMessage]:
+    def _finish(self, copy: _Copy, error: str | None) -> None:
         self._current = None
-        self.waiting_bytes -= len(copy.body)
-        self._next()
-        return [PutMessage(copy.channel, copy.tag, error)]
-
-    def _next(self) -> None:
-        if self._current is not None or not self._waiting:
-            return
-        if not self.number:
-            self.number = self._free_channel()
-            self._to_broker += (
-                frames.method(self.number, frames.CHANNEL_OPEN, b"\0"),
-                frames.method(self.number, frames.CONFIRM_SELECT, b"\0"),
-            )
-        self._current = copy = self._waiting.popleft()
-        self._declared = False
-        self._publish(copy)
+        self._bytes -= copy.size
+        if copy.channel.open:
+            if error is not None:
+                self._channels.refuse(copy.channel.number, PRECONDITION_FAILED, error)
+            elif copy.tag:
+                copy.channel.acks.settle(copy.tag, frames.ACK)
+        self.proceed()
 
     def _publish(self, copy: _Copy) -> None:
         self._returned = False
@@ -120,15 +165,15 @@ class RefusedMessages:
         arguments = b"".join((b"\0\0\0", bytes([len(queue)]), queue, _MANDATORY))
         frames.add_message(
             self._to_broker,
-            self.number,
+            self._channels.own,
             frames.PUBLISH + arguments,
             copy.properties,
             copy.body,
-            limits.AMQP_FRAME,
+            self._channels.broker_frame_max,
         )
 
     def _declare(self, queue: str) -> None:
         self._declared = True
         name = queue.encode()
         arguments = b"".join((b"\0\0", bytes([len(name)]), name, _DURABLE, _QUORUM))
-        self._to_broker.append(frames.method(self.number, frames.QUEUE_DECLARE, arguments))
+        self._to_broker.append(frames.method(self._channels.own, frames.QUEUE_DECLARE, arguments))

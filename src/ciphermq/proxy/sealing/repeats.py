@@ -34,6 +34,8 @@ _BEFORE_PROPERTIES: Final = 19
 _TAG: Final = 9
 """The size of a delivery tag with the bit behind it."""
 _NONCE: Final = 12
+_LEAST_SEALED: Final = _NONCE + 16
+"""The nonce and the authentication tag."""
 _NUMBER: Final = 16
 """Hexadecimal digits of a message's number, at the end of its id."""
 
@@ -57,8 +59,10 @@ class RepeatedPublish:
     def run(self, data: bytes, at: int, size: int, out: list[bytes]) -> int:
         """See `RepeatedMessages.run`."""
         start, number, sealer = self.start, self._number, self._sealer
-        stream = self._channels.client
+        stream, frame_max = self._channels.client, self._channels.broker_frame_max
         if number in stream.closing or number in stream.messages:
+            return at
+        if self._channels[number].acks.transacted:
             return at
         while data.startswith(start, at):
             header = at + len(start)
@@ -67,7 +71,11 @@ class RepeatedPublish:
             kind, channel, length, _, body = _HEADER_FRAME(data, header)
             body_at = header + length + 15
             end = body_at + body
-            if (kind, channel) != (HEADER, number) or body <= 0 or end >= size:
+            if (
+                (kind, channel) != (HEADER, number)
+                or not 0 < body <= limits.AMQP_FRAME
+                or end >= size
+            ):
                 break
             if _BODY_FRAME(data, body_at - 8) != (END, BODY, number, body) or data[end] != END:
                 break
@@ -78,15 +86,14 @@ class RepeatedPublish:
             if key is None:
                 break
             sealed = sealer.seal_encoded(key, self._route, properties, data[body_at:end])
-            frames.add_message(out, number, self._payload, self._outer, sealed, limits.AMQP_FRAME)
+            frames.add_message(out, number, self._payload, self._outer, sealed, frame_max)
             at = end + 1
         return at
 
     def _learn(self, properties: bytes) -> bool:
-        if len(properties) > limits.AMQP_FRAME - frames.HEADER_ROOM:
-            return False
+        channels = self._channels
         try:
-            self._outer = property_list.outside(properties, self._channels.rules.open_headers)
+            self._outer = channels.rules.outer_properties(properties, channels.broker_frame_max)
         except ValueError:
             return False
         self._properties = properties
@@ -193,7 +200,7 @@ class RepeatedDelivery:
         """Whether only the size of the message is another one."""
         size_at = at + len(self._before_size)
         size = int.from_bytes(data[size_at : size_at + 8], "big")
-        if size == self._size or not len(self._head) < size <= limits.AMQP_FRAME:
+        if size == self._size or not len(self._head) + _LEAST_SEALED <= size <= limits.AMQP_FRAME:
             return False
         self._size = size
         length = size.to_bytes(8, "big")
@@ -211,9 +218,8 @@ class RepeatedDelivery:
         added = self._known.added + b"0" * _NUMBER
         try:
             given = property_list.delivered(plain[at + 4 : end], self._outer, added)
+            self._rule.opener.check_queue(self._route, plain[at + 4 : end])
         except BatchError:
-            return False
-        if len(given) + frames.HEADER_FRAME > self._frame_max:
             return False
         number_end = property_list.headers_end(given)
         self._before_number = given[: number_end - _NUMBER]

@@ -14,13 +14,16 @@ from ciphermq.amqp import property_list
 from ciphermq.amqp.directory import Directory
 from ciphermq.amqp.opener import AmqpOpener
 from ciphermq.amqp.sealer import AmqpSealer
-from ciphermq.errors import BatchError, NoPublishRule
+from ciphermq.errors import AccessRefused, BatchError, CipherMQError, NoPublishRule
 from ciphermq.patterns import matches, matches_topic
 from ciphermq.proxy.model import ConsumeRule, PublishRule
+from ciphermq.proxy.sealing import frames
 from ciphermq.telemetry import get_logger
 
-_SERVER_NAMED: Final = "amq."
+SERVER_NAMED: Final = amqp_format.SERVER_NAMED.encode()
+_RESERVED: Final = "amq."
 """No client may declare a queue whose name begins so."""
+_REFUSED: Final = ".refused"
 
 _log = get_logger("proxy.sealing")
 
@@ -28,7 +31,9 @@ _log = get_logger("proxy.sealing")
 class QueueRule:
     """One queue's rule."""
 
-    def __init__(self, rule: ConsumeRule, queue: str, directory: Directory) -> None:
+    def __init__(
+        self, rule: ConsumeRule, queue: str, directory: Directory, *, strict: bool
+    ) -> None:
         self.vhost = rule.vhost
         self.queue = queue
         self.opener = AmqpOpener(
@@ -37,13 +42,16 @@ class QueueRule:
             senders=rule.senders,
             keys=directory,
             vhost=rule.vhost,
-            required=rule.required,
+            other_vhosts=rule.other_vhosts,
+            queue=queue,
+            required=rule.required or (strict and rule.signed),
             signed=rule.signed,
             unchanged=rule.unchanged,
             max_age=rule.max_age or None,
         )
-        refused = rule.refused or f"{queue}.refused"
-        self.refused_queue = None if refused.startswith(_SERVER_NAMED) else refused
+        stem = queue.encode()[: limits.MAX_PROXY_NAME - len(_REFUSED)].decode(errors="ignore")
+        refused = rule.refused or stem + _REFUSED
+        self.refused_queue = None if refused.startswith(_RESERVED) else refused
         """Where refused messages go; None: they are rejected, since such a queue ends with its
         consumer."""
         self.blocked: bytes | None = None
@@ -86,12 +94,16 @@ class VhostRules:
         consume: Iterable[ConsumeRule],
         directory: Directory,
         open_headers: Iterable[str] = (),
+        *,
+        strict: bool = False,
     ) -> None:
+        """`strict`: see `SealingSettings.strict`."""
         self.vhost = vhost
+        self._strict = strict
         self._publish = tuple(publish)
         self._consume = tuple(consume)
         self._directory = directory
-        self._sealers: dict[str, AmqpSealer] = {}
+        self._sealers: dict[tuple[str, tuple[str, ...], bool], AmqpSealer] = {}
         self._routes: dict[bytes, AmqpSealer | None] = {}
         self._queues: dict[bytes, QueueRule | None] = {}
         self.open_headers = property_list.WORKING_HEADERS | {name.encode() for name in open_headers}
@@ -110,7 +122,7 @@ class VhostRules:
         except KeyError:
             pass
         exchange, routing_key = amqp_format.split_route(route)
-        rule = next((one for one in self._publish if _covers(one, exchange, routing_key)), None)
+        rule = self._publish_rule(exchange, routing_key)
         if rule is None:
             raise NoPublishRule(
                 f"no rule says who can open messages to exchange {exchange!r} with the routing key "
@@ -121,17 +133,62 @@ class VhostRules:
         self._routes[route] = sealer = self._sealer(rule)
         return sealer
 
+    def _publish_rule(self, exchange: str, routing_key: str) -> PublishRule | None:
+        rules = [rule for rule in self._publish if matches(rule.exchange, exchange)]
+        found = next((one for one in rules if matches_topic(one.routing_key, routing_key)), None)
+        neutral = amqp_format.without_chosen_part(routing_key)
+        if found is None or neutral == routing_key or found.routing_key == routing_key:
+            return found
+        # RabbitMQ chooses the end of a reply address. It must not choose the rule with it: one
+        # without receivers, say, or with others.
+        meant = next((one for one in rules if matches_topic(one.routing_key, neutral)), None)
+        if meant is not found:
+            raise NoPublishRule(
+                f"nothing was sent: RabbitMQ has chosen the address {routing_key!r}, and the rule "
+                f"{found.name!r} would not count for other addresses of its kind"
+            )
+        return found
+
+    def outer_properties(self, properties: bytes, frame_max: int) -> bytes:
+        """What RabbitMQ gets of a sealed message's properties, in a frame of at most `frame_max`
+        bytes. Raises `ValueError` for properties that can't be sent, or could not be opened."""
+        if len(properties) > limits.AMQP_FRAME - frames.HEADER_ROOM:
+            raise ValueError("its properties are too long")
+        outer = property_list.outside(properties, self.open_headers)
+        if len(outer) + frames.HEADER_FRAME > frame_max:
+            raise ValueError(f"its readable headers don't fit a frame of {frame_max} bytes")
+        return outer
+
     def consume(self, queue: bytes) -> QueueRule | None:
-        """The rule of a queue; None: its messages are passed on as they are."""
+        """The rule of a queue; None: its messages are passed on as they are. With `strict`, a queue
+        without a rule raises `AccessRefused`."""
         try:
             return self._queues[queue]
         except KeyError:
             pass
         name = queue.decode(errors="replace")
-        rule = next((one for one in self._consume if matches(one.queue, name)), None)
+        # RabbitMQ must not choose a more lenient rule by the name that it gives a queue.
+        neutral = amqp_format.without_chosen_part(name) if queue.startswith(SERVER_NAMED) else name
+        rule = next(
+            (one for one in self._consume if one.queue == name or matches(one.queue, neutral)), None
+        )
+        if rule is None:
+            if self._strict:
+                raise AccessRefused(
+                    f"no rule says what the queue {name!r} takes (SEAL CONSUME adds one)"
+                )
+            if None not in self._queues.values():
+                _log.warning(
+                    "a queue without a rule is consumed: RabbitMQ can add messages to it",
+                    vhost=self.vhost,
+                    queue=name,
+                    remedy="SEAL CONSUME; SEAL STRICT ON refuses such consumers",
+                )
         if len(self._queues) >= limits.MAX_PROXY_ROUTES:
             self._queues.clear()
-        found = None if rule is None else QueueRule(rule, name, self._directory)
+        found = (
+            None if rule is None else QueueRule(rule, name, self._directory, strict=self._strict)
+        )
         self._queues[queue] = found
         return found
 
@@ -143,17 +200,19 @@ class VhostRules:
                 f"nothing was sent: the rule {rule.name!r} signs each message, and this identity's "
                 "key is on a token, which is too slow for that"
             )
-        if rule.name not in self._sealers:
-            self._sealers[rule.name] = AmqpSealer(
-                rule.name,
-                self._directory.identity,
-                rule.receivers,
-                keys=self._directory,
-                vhost=rule.vhost,
-                signed=rule.signed,
-            )
-        return self._sealers[rule.name]
-
-
-def _covers(rule: PublishRule, exchange: str, routing_key: str) -> bool:
-    return matches(rule.exchange, exchange) and matches_topic(rule.routing_key, routing_key)
+        key = rule.name, rule.receivers, rule.signed  # a file can give two rules one name
+        if key not in self._sealers:
+            try:
+                self._sealers[key] = AmqpSealer(
+                    rule.name,
+                    self._directory.identity,
+                    rule.receivers,
+                    keys=self._directory,
+                    vhost=rule.vhost,
+                    signed=rule.signed,
+                )
+            except CipherMQError as error:  # too many receivers, for example
+                raise NoPublishRule(
+                    f"nothing was sent: the rule {rule.name!r} can't be used: {error}"
+                ) from error
+        return self._sealers[key]

@@ -7,7 +7,7 @@ import ipaddress
 from collections.abc import Mapping
 
 from ciphermq.amqp.directory import Directory, open_directory
-from ciphermq.errors import CipherMQError, SessionRefused
+from ciphermq.errors import CipherMQError, ConfigError, SessionRefused
 from ciphermq.net.threads import in_thread
 from ciphermq.proxy.amqp import methods
 from ciphermq.proxy.amqp.handshake import Tune
@@ -15,10 +15,13 @@ from ciphermq.proxy.model import Listener, SealingSettings
 from ciphermq.proxy.sealing.connection import SealedConnection
 from ciphermq.proxy.sealing.endpoint import SealingEndpoint
 from ciphermq.proxy.sealing.rules import VhostRules
+from ciphermq.proxy.session.broker_login import Opened
 from ciphermq.proxy.session.endpoint import Endpoint
 from ciphermq.telemetry import get_logger
 
 _MOST_CHANNELS = 65_535
+_MOST_WARNED = 1024
+"""Virtual hosts without rules that a worker warns about. Clients choose their names."""
 
 _log = get_logger("proxy.sealing")
 
@@ -32,6 +35,11 @@ class SealingService:
         self.rules: dict[str, VhostRules] = {}
         self.directory: Directory | None = None
         self._error: CipherMQError | None = None
+        self.warned: set[str] = set() if former is None else former.warned
+        """The virtual hosts that `note_unsealed` has logged."""
+        if not settings.identity:
+            self._error = ConfigError("the proxy has no identity (SEAL IDENTITY sets it)")
+            return
         source = settings.identity, settings.keys
         if former is not None and source == (former.settings.identity, former.settings.keys):
             self.directory = former.directory
@@ -54,12 +62,14 @@ class SealingService:
                 self.rules[vhost] = former.rules[vhost]
             else:
                 self.rules[vhost] = VhostRules(
-                    vhost, own.publish, own.consume, directory, settings.open_headers
+                    vhost, own.publish, own.consume, directory, own.open_headers, strict=own.strict
                 )
 
     async def refresh(self) -> None:
         """Use what was renewed: certificates, revocation lists, and an identity that could not be
         loaded before."""
+        if not self.settings.identity:
+            return
         try:
             if self.directory is None:
                 self._use(await in_thread(self._open_directory))
@@ -76,11 +86,18 @@ class SealingService:
     def check(
         self, vhost: str, client: Endpoint, listener: Listener, certificate_name: str | None
     ) -> None:
-        """Raise `SessionRefused` for a client that may not read what is opened here.
+        """Raise `SessionRefused` for a client that may not read what is opened here, or whose
+        messages would not be sealed although they must.
 
         A login at the broker proves nothing, since the broker's administrators decide who has one.
         """
         if not self.covers(vhost):
+            if self.settings.strict:
+                raise SessionRefused(
+                    methods.ACCESS_REFUSED,
+                    f"ACCESS_REFUSED - this proxy passes nothing on without a sealing rule, and "
+                    f"the virtual host {vhost!r} has none",
+                )
             return
         if self._error is not None:
             raise SessionRefused(
@@ -95,10 +112,23 @@ class SealingService:
                 "from this machine, or with a certificate that SEAL CLIENT names",
             )
 
-    def wrap(self, vhost: str, broker: Endpoint, agreed: Tune) -> SealingEndpoint:
-        """The connection to a broker, with sealing and opening. `agreed`: the client's limits."""
+    def note_unsealed(self, vhost: str) -> None:
+        """A session has opened in a virtual host without rules. Warn at the first one, since a rule
+        may have a mistyped name."""
+        if vhost not in self.warned and len(self.warned) < _MOST_WARNED:
+            self.warned.add(vhost)
+            _log.warning(
+                "a session is not sealed: its virtual host has no rules",
+                vhost=vhost,
+                remedy="SEAL PUBLISH and SEAL CONSUME; SEAL STRICT ON refuses such sessions",
+            )
+
+    def wrap(self, vhost: str, broker: Endpoint, agreed: Tune, opened: Opened) -> SealingEndpoint:
+        """The connection to a broker, with sealing and opening. `agreed`: the client's limits;
+        `opened` has the broker's."""
+        channel_max = opened.channel_max or _MOST_CHANNELS
         sealed = SealedConnection(
-            self.rules[vhost], agreed.frame_max, agreed.channel_max or _MOST_CHANNELS
+            self.rules[vhost], agreed.frame_max, channel_max, opened.frame_max
         )
         return SealingEndpoint(broker, sealed, asyncio.get_running_loop())
 

@@ -1,14 +1,32 @@
-"""One direction of a connection: frames that must be looked at are handled, all others pass."""
+"""One direction of a connection, frame by frame. Bytes pass only as whole frames that were parsed
+here; after a framing error nothing passes any more, and the session ends.
+
+The output depends on the bytes alone, never on how reads have cut them."""
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
-from typing import Protocol
+from typing import Final, Protocol
 
 from ciphermq import limits
-from ciphermq.proxy.amqp.fast_scan import BODY, END, HEAD, HEADER, METHOD
+from ciphermq.errors import AmqpFault
+from ciphermq.proxy.amqp.fast_scan import BODY, END, HEAD, HEADER, HEARTBEAT, METHOD
+from ciphermq.proxy.amqp.frames import FRAME_ERROR
+from ciphermq.proxy.amqp.methods import INTERNAL_ERROR
 from ciphermq.telemetry import get_logger
+
+MOST_HEADER: Final = limits.MIB
+"""The payload of a content header. RabbitMQ can't split one, and adds to it whenever it
+dead-letters a message, so a header can exceed every frame size that was agreed on."""
+
+_MOST: Final = {
+    METHOD: limits.AMQP_FRAME,
+    HEADER: MOST_HEADER,
+    BODY: limits.AMQP_FRAME,
+    HEARTBEAT: 0,
+}
+"""The longest payload of each frame type. Some clients would read a heartbeat's as frames."""
 
 _log = get_logger("proxy.sealing")
 
@@ -39,7 +57,7 @@ class MessageFrames:
 
     def add(self, kind: int, payload: bytes) -> bool:
         """Take a frame; return whether the message is whole. Raises `ValueError`."""
-        if kind == HEADER and self.missing < 0:
+        if kind == HEADER and self.missing < 0 and len(payload) >= 12:
             self.missing = int.from_bytes(payload[4:12], "big")
             self.properties = payload[12:]
             self.parts = []
@@ -75,6 +93,8 @@ class FrameStream(ABC):
     def __init__(self, out: list[bytes]) -> None:
         self.waits = False
         """Whether a frame can't be handled yet: what comes is kept."""
+        self.fault: AmqpFault | None = None
+        """The framing error that has ended this stream."""
         self.messages: dict[int, MessageFrames] = {}
         """Messages by channel, until they are whole. So nothing that the proxy itself sends can
         come between the frames of one."""
@@ -90,9 +110,17 @@ class FrameStream(ABC):
 
     def feed(self, data: bytes) -> None:
         """Handle these bytes, or keep them while a frame waits."""
+        if self.fault is not None:
+            return
         self._data = self._data + data if self._data else data
         if not self.waits:
             self.read()
+
+    def begin(self, number: int, message: MessageFrames) -> None:
+        """The header and body of `message` come next on this channel. Raises `ValueError`."""
+        if number in self.messages:
+            raise ValueError("a message begins before the last one has ended")
+        self.messages[number] = message
 
     def drop(self, number: int) -> None:
         """Forget the message that a channel has begun, if any."""
@@ -109,6 +137,10 @@ class FrameStream(ABC):
             self._repeated = make()
 
     @abstractmethod
+    def check_method(self, number: int, payload: bytes) -> None:
+        """Raise `AmqpFault` for a method that must end the session. This sees every method."""
+
+    @abstractmethod
     def on_message(self, number: int, message: MessageFrames) -> None:
         """A whole message that was in `messages`."""
 
@@ -122,44 +154,54 @@ class FrameStream(ABC):
 
     def read(self) -> None:
         """Handle the frames that are whole."""
+        self.waits = False
+        try:
+            self._read()
+        except AmqpFault as fault:
+            self.fault, self._data = fault, b""
+        except Exception as error:  # noqa: BLE001  (the place in the stream is lost)
+            _log.error("frames could not be handled", exc_info=error)
+            self.fault, self._data = AmqpFault(INTERNAL_ERROR, "the proxy failed"), b""
+
+    def _read(self) -> None:
         data, out, unpack = self._data, self._out, HEAD.unpack_from
-        methods, closing = self.methods, self.closing
+        methods, closing, check = self.methods, self.closing, self.check_method
         at = start = 0
         size = len(data)
-        self.waits = False
-        while size - at >= 8:
-            repeated = self._repeated
-            if repeated is not None and data.startswith(repeated.start, at):
-                self._send(data, start, at)
-                start, at = at, repeated.run(data, at, size, out)
-                if at > start:
+        try:
+            while size - at >= 8 and not self.waits:
+                repeated = self._repeated
+                if repeated is not None and data.startswith(repeated.start, at):
+                    self._send(data, start, at)
                     start = at
-                    continue
-            kind, number, length = unpack(data, at)
-            end = at + length + 8
-            if end > size and length <= limits.AMQP_FRAME:
-                break
-            if end > size or data[end - 1] != END:
-                at = size  # the tunnel reads the result, says what is wrong, and ends the session
-                break
-            if kind == METHOD and data[at + 7 : at + 11] not in methods and number not in closing:
-                at = end
-                continue
-            self._send(data, start, at)  # handlers may send something, which comes after this
-            start = at
-            try:
-                passes = self._handle(number, kind, data[at + 7 : end - 1])
-            except Wait:
-                self.waits = True
-                break
-            at = end
-            if not passes:
-                if kind == METHOD and number in self.messages:
-                    at = self._take_whole(data, at, size, number)
+                    if (end := repeated.run(data, at, size, out)) > at:
+                        start = at = end
+                        continue
+                kind, number, length = unpack(data, at)
+                end = at + length + 8
+                if length > _MOST.get(kind, -1):
+                    raise _frame_error(f"AMQP 0.9.1 has no frame of type {kind} and {length} bytes")
+                if end > size:
+                    break
+                if data[end - 1] != END:
+                    raise _frame_error(f"a frame ends with byte {data[end - 1]} instead of {END}")
+                if kind == METHOD:
+                    check(number, data[at + 7 : end - 1])
+                    if data[at + 7 : at + 11] not in methods and number not in closing:
+                        at = end
+                        continue
+                self._send(data, start, at)  # handlers may send something, which comes after this
                 start = at
-            if self.waits:
-                break
-        self._send(data, start, at)
+                if self._handle(number, kind, data[at + 7 : end - 1]):
+                    at = end
+                    continue
+                if kind == METHOD and number in self.messages:
+                    end = self._take_whole(data, end, size, number)
+                start = at = end
+        except Wait:
+            self.waits = True
+        finally:
+            self._send(data, start, at)
         self._data = data[at:]
 
     def _send(self, data: bytes, start: int, end: int) -> None:
@@ -170,17 +212,20 @@ class FrameStream(ABC):
     def _take_whole(self, data: bytes, at: int, size: int, number: int) -> int:
         """Handle the frames of a message at once, if they are here and the body is in one frame, as
         most are. Returns where the next frame begins."""
-        if size - at < 30:
+        if size - at < 30 or self._held or self.messages[number].missing >= 0:
             return at
         kind, channel, length = HEAD.unpack_from(data, at)
         body_at = at + length + 8
         if kind != HEADER or channel != number or size - body_at < 8:
+            return at
+        if not 12 <= length <= MOST_HEADER:
             return at
         kind, channel, length = HEAD.unpack_from(data, body_at)
         end: int = body_at + length + 8
         if (
             kind != BODY
             or channel != number
+            or not 0 < length <= limits.AMQP_FRAME
             or end > size
             or data[body_at - 1] != END
             or data[end - 1] != END
@@ -204,7 +249,7 @@ class FrameStream(ABC):
                 if new:
                     self._out.append(new)
                 return new is None
-            if kind not in (HEADER, BODY):
+            if kind == HEARTBEAT:
                 return True
             message = self.messages.get(number)
             if message is None:
@@ -231,3 +276,7 @@ class FrameStream(ABC):
         except Exception as error:  # noqa: BLE001  (a fault ends one channel; the stream goes on)
             _log.error("a message could not be handled", channel=number, exc_info=error)
             self.on_bad_frame(number, "the proxy failed")
+
+
+def _frame_error(text: str) -> AmqpFault:
+    return AmqpFault(FRAME_ERROR, f"FRAME_ERROR - {text}")

@@ -33,6 +33,7 @@ from ciphermq.proxy.amqp.handshake import (
     Tune,
     capability,
     fit,
+    least,
     read_close,
     read_tune,
     user_name,
@@ -87,6 +88,8 @@ class Opened(msgspec.Struct, frozen=True):
     """What the broker sent after OpenOk."""
     frame_max: int = 0
     """The largest frame that the broker accepts, if the client was told a larger size."""
+    channel_max: int = 0
+    """The limit that the broker was told; 0: none."""
 
 
 class Declined(msgspec.Struct, frozen=True):
@@ -117,12 +120,22 @@ class LimitsChanged(LoginFailed):
 class ClientLogin:
     """What the client has sent to the proxy, prepared for brokers."""
 
-    __slots__ = ("_added", "_listen_port", "_start_ok", "agreed", "offered", "open", "tune_ok")
+    __slots__ = (
+        "_added", "_listen_port", "_start_ok", "agreed", "offered", "open", "spare_channel",
+        "tune_ok",
+    )  # fmt: skip
 
     def __init__(
-        self, handshake: ClientHandshake, request: ConnectionRequest, admission: Admission
+        self,
+        handshake: ClientHandshake,
+        request: ConnectionRequest,
+        admission: Admission,
+        *,
+        spare_channel: bool = False,
     ) -> None:
-        """Raises `Refusal` for a login that would give the client another identity."""
+        """`spare_channel`: ask the broker for one channel more than the client can use, for the
+        proxy itself. Raises `Refusal` for a login that would give the client another identity."""
+        self.spare_channel = spare_channel
         start_ok = handshake.start_ok
         mechanism = admission.mechanism or request.mechanism
         if request.mechanism == mechanism == "EXTERNAL":
@@ -398,6 +411,11 @@ class BrokerHandshake:
         """The client's TuneOk and Open, with lower limits if the broker needs them."""
         client, self._allowed = self._client, allowed
         self._sent = fit(client.agreed, client.offered, allowed)
+        channels = self._sent.channel_max
+        if client.spare_channel and 0 < channels < least(
+            client.offered.channel_max, allowed.channel_max
+        ):
+            self._sent = Tune(channels + 1, self._sent.frame_max, self._sent.heartbeat)
         if self._sent == client.agreed:
             return client.tune_ok + client.open
         return with_tune(client.tune_ok, self._sent) + client.open
@@ -418,7 +436,8 @@ class BrokerHandshake:
     def _on_open_ok(self, frame: bytes) -> None:
         sent = self._sent.frame_max if self._sent is not None else 0
         lower = sent if sent != self._client.agreed.frame_max else 0
-        self._done.set_result(Opened(frame, self._handshake.rest(), lower))
+        channels = self._sent.channel_max if self._sent is not None else 0
+        self._done.set_result(Opened(frame, self._handshake.rest(), lower, channels))
 
     def _on_close(self, close: Step) -> None:
         self._connection.write(methods.CLOSE_OK)

@@ -337,7 +337,8 @@ class ProxySession:
 
         self.phase = _BROKER
         self._deadline.clear()
-        client_login = ClientLogin(client, request, admission)
+        covered = sealing is not None and sealing.covers(self.vhost)
+        client_login = ClientLogin(client, request, admission, spare_channel=covered)
         reply = await log_in(
             client_login,
             self.vhost,
@@ -359,9 +360,12 @@ class ProxySession:
             broker.close()
             self._decline(answer)
             return
-        if sealing is not None and sealing.covers(self.vhost):
-            broker = sealed = sealing.wrap(self.vhost, broker, client.agreed)
-            answer = replace(answer, rest=sealed.open(answer.rest))
+        if sealing is not None and covered:
+            broker = sealed = sealing.wrap(self.vhost, broker, client.agreed, answer)
+            # The broker's own OpenOk could hide further frames: see `sealing.broker_methods`.
+            answer = replace(answer, open_ok=methods.OPEN_OK, rest=sealed.open(answer.rest))
+        elif (latest := context.admission.sealing) is not None:
+            latest.note_unsealed(self.vhost)
         if context.on_open is not None:
             self.user = client_login.user()
         self._start_tunnel(client, broker, answer, admission)

@@ -477,7 +477,11 @@ class Pump:
         self._last, self._on_finished = last, on_finished
 
     def _readable(self) -> None:
-        size = self.source.receive(self._read_size)
+        try:
+            size = self.source.receive(self._read_size)
+        except AmqpFault as fault:  # of a source that parses frames itself, to open messages
+            self._stop_at(fault)
+            return
         if not size:
             if size is not None:
                 self._tunnel.on_eof(self)
@@ -528,6 +532,9 @@ class Pump:
         if good > 0 and not self.dropping:
             self.sink.write(VIEW[:good])
         self.broken = good < 0
+        self._stop_at(fault)
+
+    def _stop_at(self, fault: AmqpFault) -> None:
         self.dropping = True
         self.source.pause_reading(WAITING)
         self._tunnel.on_fault(self, fault)

@@ -50,7 +50,7 @@ from ciphermq.proxy.supervisor.process import (
     raise_open_files,
     serve,
 )
-from ciphermq.proxy.supervisor.takeover import Handover, OldProcess, Takeover, for_sessions
+from ciphermq.proxy.supervisor.takeover import Handover, OldProcess, Takeover
 from ciphermq.proxy.supervisor.workers import WorkerPool
 from ciphermq.telemetry import get_logger
 from ciphermq.terminal import has_terminal
@@ -75,6 +75,8 @@ class ProxyOptions:
     log_as_json: bool = False
     period: float = limits.PROXY_STATISTICS_PERIOD
     handover_drain: float = limits.PROXY_HANDOVER_DRAIN
+    graceful_reply: int = 320
+    """The reply code of ``SESSION id DISCONNECT_GRACEFUL`` without CODE."""
 
 
 class Supervisor(ControlledProxy):
@@ -335,7 +337,7 @@ class Supervisor(ControlledProxy):
             )
         ]
         if self._old_process is not None:
-            asking.append(self._old_process.ask(messages.Apply(for_sessions(change))))
+            asking.append(self._old_process.apply(change, before, now))
         self._set_levels()
         if now.metrics != before.metrics:
             page, self._metrics = self._metrics, page
@@ -360,8 +362,9 @@ class Supervisor(ControlledProxy):
         sessions = [session for answer in answers if answer for session in answer]
         return sorted(sessions, key=lambda session: session["id"])
 
-    async def session(self, number: int, act: SessionAct) -> bool:
-        return any(await self._ask_all(messages.DoSession(number, act)))
+    async def session(self, number: int, act: SessionAct, reply: int | None = None) -> bool:
+        question = messages.DoSession(number, act, reply or self._options.graceful_reply)
+        return any(await self._ask_all(question))
 
     async def vhost(self, vhost: str, act: VhostAct) -> int:
         return _sum(await self._ask_all(messages.DoVhost(vhost, act)))
@@ -451,7 +454,7 @@ class Supervisor(ControlledProxy):
             case messages.ListSessions():
                 return await self.sessions(message.part, message.most)
             case messages.DoSession():
-                return await self.session(message.number, message.act)
+                return await self.session(message.number, message.act, message.reply)
             case messages.DoVhost():
                 return await self.vhost(message.vhost, message.act)
             case messages.Drain():

@@ -30,9 +30,25 @@ from msgspec.structs import replace
 
 from ciphermq import limits
 from ciphermq.errors import ChannelLost, HandoverFailed, ProxyError
-from ciphermq.proxy.changes import Change, ReplaceAll
+from ciphermq.proxy.changes import (
+    Change,
+    ReplaceAll,
+    RequireRules,
+    SetConsumeRule,
+    SetSealingStrict,
+)
 from ciphermq.proxy.ipc import MessagePipe, WithDescriptors, close_all
-from ciphermq.proxy.messages import Estate, Steering, Taken, TakeOver, ToPredecessor
+from ciphermq.proxy.messages import (
+    Apply,
+    DoSession,
+    Estate,
+    ListSessions,
+    Steering,
+    Taken,
+    TakeOver,
+    ToPredecessor,
+)
+from ciphermq.proxy.model import Configuration, SealingSettings
 from ciphermq.telemetry import get_logger
 
 VERSION: Final = 2
@@ -210,6 +226,35 @@ class OldProcess:
         returns. `ProxyError` when the old process refuses or answers late."""
         return self._answer(self._pipe.ask(question), patience)
 
+    def apply(self, change: Change, before: Configuration, now: Configuration) -> Awaitable[Any]:
+        """Make a change, from `before` to `now`, for the old process's sessions. Raises as `ask`
+        does."""
+        known = for_sessions(change)
+        asked = None if known is None else self.ask(Apply(known))
+        return self._reconnect(asked, before.sealing, now.sealing)
+
+    async def _reconnect(
+        self,
+        asked: Awaitable[Any] | None,
+        before: SealingSettings | None,
+        now: SealingSettings | None,
+    ) -> None:
+        """End the sessions whose sealing has changed, also by a setting that the old process was
+        not told."""
+        if asked is not None:
+            await asked
+        if now == before or now is None:
+            return
+        sessions = await self.ask(ListSessions()) or []
+        changed = now.outdates(before or SealingSettings(), (one["vhost"] for one in sessions))
+        await asyncio.gather(
+            *(
+                self.ask(DoSession(one["id"], "disconnect_graceful"))
+                for one in sessions
+                if one["vhost"] in changed
+            )
+        )
+
     async def ended(self) -> None:
         await self._ended.wait()
 
@@ -235,9 +280,18 @@ async def _ignore(_: Any, __: list[int]) -> None:
     """The old process asks nothing."""
 
 
-def for_sessions(change: Change) -> Change:
+def for_sessions(change: Change) -> Change | None:
     """The change for the old process, which has only sessions left: without settings that an older
-    version may not know."""
-    if isinstance(change, ReplaceAll):
-        return ReplaceAll(replace(change.configuration, statsd=None))
+    version may not know. None: nothing is left of it."""
+    match change:
+        case ReplaceAll(configuration):
+            sealing = configuration.sealing
+            if sealing is not None:
+                consume = tuple(replace(rule, other_vhosts=()) for rule in sealing.consume)
+                sealing = replace(sealing, strict=False, consume=consume)
+            return ReplaceAll(replace(configuration, statsd=None, sealing=sealing))
+        case SetConsumeRule(rule):
+            return SetConsumeRule(replace(rule, other_vhosts=()))
+        case SetSealingStrict() | RequireRules():
+            return None
     return change

@@ -1,0 +1,141 @@
+"""Acknowledgements on one channel: the client's, and the proxy's own for refused messages.
+
+A delivery can be acknowledged only on its own channel, so the proxy shares that channel with the
+client, who must notice nothing:
+
+- A refused message is acknowledged when its copy is stored. Until then an acknowledgement of the
+  client that would cover it (`multiple`) is held, with all that must stay behind that one.
+- On a transacted channel an acknowledgement takes effect at a commit. While the client's
+  transaction is empty, the proxy commits by itself and hides the answer. Otherwise its
+  acknowledgement joins the client's transaction, and is sent again after a rollback.
+- RabbitMQ closes the connection if any method arrives while it works on a commit. So the proxy
+  sends nothing between the client's Commit and its answer.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Final
+
+from ciphermq.proxy.sealing import frames
+
+_MULTIPLE: Final = 1
+"""A bit of Ack and Nack."""
+_SETTLING: Final = frozenset({frames.ACK, frames.NACK, frames.REJECT})
+_ENDING: Final = frozenset({frames.TX_COMMIT, frames.TX_ROLLBACK})
+
+
+class ChannelAcks:
+    """Orders what the client and the proxy send to settle one channel's deliveries."""
+
+    __slots__ = (
+        "_commits", "_dirty", "_held", "_number", "_ready", "_refused", "_to_broker",
+        "_uncommitted", "closed", "transacted",
+    )  # fmt: skip
+
+    def __init__(self, number: int, to_broker: list[bytes]) -> None:
+        """`to_broker`: where frames are appended."""
+        self.transacted = False
+        self.closed = False
+        """Whether the channel is closed or closing: nothing more is sent on it."""
+        self._number = number
+        self._to_broker = to_broker
+        self._refused: set[int] = set()
+        """Delivery tags of refused messages that the proxy has not settled yet."""
+        self._ready: list[tuple[int, bytes]] = []
+        """Those that it can settle, each with its frame."""
+        self._held: deque[bytes] = deque()
+        """The client's methods, from the first one on that covers a refused message."""
+        self._dirty = False
+        """Whether the client has published or acknowledged in the present transaction."""
+        self._uncommitted: list[bytes] = []
+        """The proxy's frames in that transaction."""
+        self._commits: deque[bool] = deque()
+        """For each Commit that is not answered yet: whether it is the client's."""
+
+    # --- the client -------------------------------------------------------------------------------
+
+    @property
+    def idle(self) -> bool:
+        """Whether the client's acknowledgements can bypass `send`."""
+        return not (self._refused or self._held or self.transacted)
+
+    @property
+    def holds_transaction_end(self) -> bool:
+        """Whether a Commit or Rollback is held, which a Publish must not overtake."""
+        return any(payload[:4] in _ENDING for payload in self._held)
+
+    @property
+    def holds_close(self) -> bool:
+        """Whether the client's Close is held, so that the broker won't answer it."""
+        return any(payload[:4] == frames.CHANNEL_CLOSE for payload in self._held)
+
+    def send(self, payload: bytes) -> None:
+        """Send or hold the client's Ack, Nack, Reject, Recover, Commit, Rollback or Close. Its
+        other frames go on meanwhile, since it may not read before they do."""
+        if self._held or (self._refused and self._covers_refused(payload)):
+            self._held.append(payload)
+        else:
+            self._forward(payload)
+
+    def published(self) -> None:
+        """The client has published on this transacted channel."""
+        self._dirty = True
+
+    def _covers_refused(self, payload: bytes) -> bool:
+        name = payload[:4]
+        if name in (frames.ACK, frames.NACK) and payload[12] & _MULTIPLE:
+            tag = int.from_bytes(payload[4:12], "big")
+            return not tag or tag > min(self._refused)
+        return name in (frames.RECOVER, frames.RECOVER_ASYNC)
+
+    def _forward(self, payload: bytes) -> None:
+        name = payload[:4]
+        self._to_broker.append(frames.method(self._number, name, payload[4:]))
+        if name == frames.CHANNEL_CLOSE:
+            self.closed = True
+        elif name in _SETTLING:
+            self._dirty = self.transacted
+        elif name in _ENDING:
+            own, self._uncommitted, self._dirty = self._uncommitted, [], False
+            if name == frames.TX_COMMIT:
+                self._commits.append(True)
+            elif own:
+                self._send_own(own)
+
+    # --- the proxy --------------------------------------------------------------------------------
+
+    def refuse(self, tag: int) -> None:
+        """The client doesn't get this delivery: `settle` will follow."""
+        self._refused.add(tag)
+
+    def settle(self, tag: int, name: bytes, *, requeue: bool = False) -> None:
+        """Send an Ack or a Reject for a refused delivery, as soon as the channel allows it."""
+        arguments = tag.to_bytes(8, "big") + bytes([requeue])
+        self._ready.append((tag, frames.method(self._number, name, arguments)))
+        self._flush()
+
+    def committed(self) -> bool:
+        """The broker has sent CommitOk. Returns whether that answers the client."""
+        clients = self._commits.popleft() if self._commits else True
+        self._flush()
+        return clients
+
+    def _flush(self) -> None:
+        if self.closed or any(self._commits):
+            return
+        if self._ready:
+            ready, self._ready = self._ready, []
+            self._refused.difference_update(tag for tag, _ in ready)
+            self._send_own([frame for _, frame in ready])
+        held = self._held
+        while held and not (self._refused and self._covers_refused(held[0])):
+            self._forward(held.popleft())
+
+    def _send_own(self, own: list[bytes]) -> None:
+        self._to_broker += own
+        if self._dirty:
+            self._uncommitted += own
+        elif self.transacted:
+            self._to_broker.append(frames.method(self._number, frames.TX_COMMIT))
+            self._commits.append(False)

@@ -1,0 +1,174 @@
+"""Finds mistakes in sealing rules. A rule that matches nothing leaves its messages to a more
+lenient rule, or to none, so such a rule is refused.
+
+Only commands and files are checked so. A configuration that a running proxy has handed over stays
+usable, and its faulty rules can be deleted one by one."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections import defaultdict
+from collections.abc import Collection, Sequence
+from typing import Final
+from urllib.parse import unquote
+
+from ciphermq.errors import ProxyError
+from ciphermq.patterns import matches, matches_topic
+from ciphermq.proxy.model import ConsumeRule, PublishRule, SealingSettings
+
+_OPTIONS: Final = frozenset({"REQUIRED", "SIGNED", "UNCHANGED", "AGE", "REFUSED", "FROM"})
+"""Those of SEAL CONSUME. One that stands in the place of a forgotten name would have no effect."""
+_DEFAULT_EXCHANGE: Final = frozenset({"amq.default", "(AMQP default)"})
+"""What RabbitMQ's permissions and its management page call the default exchange."""
+_QUOTED: Final = re.compile("[\"'\u2018\u201c].*[\"'\u2019\u201d]")
+
+
+def check_settings(settings: SealingSettings, mapped: Collection[str]) -> None:
+    """Raise `ProxyError` for a mistake in a file's rules. `mapped`: see `check_vhost`."""
+    for vhost in sorted(settings.vhosts):
+        check_vhost(vhost, mapped)
+    publish: dict[str, list[PublishRule]] = defaultdict(list)
+    for rule in settings.publish:
+        check_publish_rule(rule)
+        publish[rule.vhost].append(rule)
+    for rules in publish.values():
+        check_order(rules)
+    earlier: dict[str, dict[str, ConsumeRule]] = defaultdict(dict)
+    patterns: dict[str, list[ConsumeRule]] = defaultdict(list)
+    for queues in settings.consume:
+        check_consume_rule(queues)
+        first = earlier[queues.vhost].get(queues.queue) or next(
+            (one for one in patterns[queues.vhost] if hides_queues(one, queues)), None
+        )
+        if first is not None and not _as_strict(first, queues):
+            raise ProxyError(
+                f"The consume rule for '{first.queue}' comes first, and matches every queue of "
+                f"the one for '{queues.queue}': put that one in front, or delete it."
+            )
+        earlier[queues.vhost].setdefault(queues.queue, queues)
+        if "*" in queues.queue:
+            patterns[queues.vhost].append(queues)
+
+
+def check_vhost(vhost: str, mapped: Collection[str]) -> None:
+    """Raise `ProxyError` for a name that is hardly the one that clients send. A name in `mapped`,
+    which has a MAP of its own, is taken as it is."""
+    if vhost in mapped:
+        return
+    if not vhost:
+        problem = "is empty: RabbitMQ's default virtual host is /"
+    elif "*" in vhost or vhost == "#":
+        problem = "looks like a pattern, but a rule names one virtual host"
+    elif (decoded := unquote(vhost)) != vhost:
+        problem = f"is written as in a URL: write {decoded!r}"
+    elif _has_slip(vhost):
+        problem = "has quotes, spaces or invisible characters"
+    else:
+        return
+    raise ProxyError(
+        f"The virtual host {vhost!r} {problem}. If it really has this name, give it a MAP first."
+    )
+
+
+def check_publish_rule(rule: PublishRule) -> None:
+    """Raise `ProxyError` for a rule that would not seal what its author means."""
+    where = f"The publish rule '{rule.name}'"
+    if not rule.receivers:
+        if rule.signed:
+            raise ProxyError(f"{where} is signed but has no receivers: it would seal nothing.")
+        return  # if such a rule matches nothing, nothing leaks
+    if rule.exchange in _DEFAULT_EXCHANGE:
+        raise ProxyError(f'{where} names {rule.exchange!r}: the default exchange is "".')
+    _check_name_pattern(where, "exchange", rule.exchange)
+    if _has_slip(rule.routing_key):
+        raise ProxyError(f"{where} has quotes or spaces around {rule.routing_key!r}.")
+    for word in rule.routing_key.split("."):
+        if len(word) > 1 and ("*" in word or word.endswith("#")):
+            raise ProxyError(
+                f"{where} has {word!r} in its routing key, but * and # stand only for whole "
+                "words, as in orders.* and orders.#"
+            )
+
+
+def check_consume_rule(rule: ConsumeRule) -> None:
+    """Raise `ProxyError` for a rule that would not check what its author means."""
+    where = f"The consume rule for '{rule.queue}'"
+    _check_name_pattern(where, "queue", rule.queue)
+    for name in (*rule.senders, rule.refused, *rule.other_vhosts):
+        if name in _OPTIONS or name.upper() == "REQUIRED":
+            raise ProxyError(f"{where} has the option {name} in the place of a name.")
+    if rule.refused == rule.queue:
+        raise ProxyError(f"{where} would put refused messages back into that queue for ever.")
+
+
+def check_order(rules: Sequence[PublishRule]) -> None:
+    """Raise `ProxyError` if a rule that seals can never count, because one before it matches all
+    that it would and protects less. `rules`: those of one virtual host."""
+    earlier: dict[tuple[str, str], PublishRule] = {}
+    patterns: list[PublishRule] = []
+    for rule in rules:
+        route = rule.exchange, rule.routing_key
+        first = earlier.get(route) or next((one for one in patterns if hides(one, rule)), None)
+        if first is not None and rule.receivers and not _as_private(first, rule):
+            raise ProxyError(
+                f"The rule '{first.name}' comes first, and matches all that '{rule.name}' would: "
+                f"put '{rule.name}' in front, or delete it."
+            )
+        earlier.setdefault(route, rule)
+        if "*" in rule.exchange or "*" in rule.routing_key or "#" in rule.routing_key:
+            patterns.append(rule)
+
+
+def hides(first: PublishRule, second: PublishRule) -> bool:
+    """Whether the first rule matches everything that the second one does, as far as that is easy to
+    see."""
+    if first.vhost != second.vhost or not matches(first.exchange, second.exchange):
+        return False
+    # Only a "#" of the first rule can match a "#" of the second, which is any number of words.
+    words = len(first.routing_key.split(".")) + 1
+    keys = (
+        ".".join(part for word in second.routing_key.split(".") for part in _stand_in(word, count))
+        for count in ((0, words) if "#" in second.routing_key else (0,))
+    )
+    return all(matches_topic(first.routing_key, key) for key in keys)
+
+
+def hides_queues(first: ConsumeRule, second: ConsumeRule) -> bool:
+    """Whether the first rule matches every queue that the second one does."""
+    return first.vhost == second.vhost and matches(first.queue, second.queue)
+
+
+def _as_private(first: PublishRule, second: PublishRule) -> bool:
+    """Whether the first rule seals, and for nobody but the second one's receivers."""
+    return bool(first.receivers) and set(first.receivers) <= set(second.receivers)
+
+
+def _as_strict(first: ConsumeRule, second: ConsumeRule) -> bool:
+    """Whether the first rule refuses all that the second one does."""
+    return (
+        first.required >= second.required
+        and first.signed >= second.signed
+        and first.unchanged >= second.unchanged
+        and (first.max_age or math.inf) <= (second.max_age or math.inf)
+        and set(first.rules) <= set(second.rules)
+        and set(first.senders) <= set(second.senders)
+        and set(first.other_vhosts) <= set(second.other_vhosts)
+    )
+
+
+def _stand_in(word: str, count: int) -> list[str]:
+    """What only a wildcard matches in the place of a pattern's word; `count` words for "#"."""
+    return ["\0"] * count if word == "#" else ["\0" if word == "*" else word]
+
+
+def _check_name_pattern(where: str, what: str, pattern: str) -> None:
+    if "#" in pattern.split("."):
+        raise ProxyError(f"{where} has # in its {what}: there, any characters are written *.")
+    if _has_slip(pattern):
+        raise ProxyError(f"{where} has quotes or spaces around its {what} {pattern!r}.")
+
+
+def _has_slip(name: str) -> bool:
+    """Whether pasting has left spaces or quotes around a name, or invisible characters in it."""
+    return name != name.strip() or not name.isprintable() or _QUOTED.fullmatch(name) is not None
