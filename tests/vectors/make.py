@@ -202,7 +202,7 @@ def refused(scene: Scene) -> list[dict[str, Any]]:
         "fewer messages than said": good.but(
             plaintext=Body.of_payloads([bytes(40)], 0).data, count=2
         ).make(),
-        "a body of an unknown layout": good.but(plaintext=b"\x02\x00\x01" + bytes(16)).make(),
+        "a body of an unknown layout": good.but(plaintext=b"\x03\x00\x01" + bytes(16)).make(),
         "lengths that do not add up": good.but(plaintext=b"\x01\x00\x01" + bytes(17)).make(),
     }
     verifier = ChainVerifier([scene.authority.der], scene.crl)
