@@ -39,7 +39,8 @@
     │   ├── OnexNotEnabled             a 1.x message; this identity accepts none
     │   ├── NotSealed                  from RabbitMQ, in the clear, and the queue takes none
     │   ├── RuleNotTaken               from RabbitMQ, sealed under a rule that the queue lacks
-    │   ├── SenderNotAllowed           from RabbitMQ, by a client that may not send to the queue
+    │   ├── SenderNotAllowed           by a client that the receiver doesn't accept
+    │   ├── RouteNotAllowed            signed for a route that the receiver doesn't accept
     │   ├── MessageMoved               from RabbitMQ, by another exchange or routing key
     │   └── DuplicateConflict          two contents with one batch id
     ├── ReceiverFault                  a fault of the receiver, which stops; the queue stays
@@ -125,6 +126,8 @@ from __future__ import annotations
 
 import re
 from typing import ClassVar, Literal
+
+from ciphermq.escaping import printable
 
 
 class CipherMQError(Exception):
@@ -298,7 +301,11 @@ class RuleNotTaken(BatchError):
 
 
 class SenderNotAllowed(BatchError):
-    """A message from RabbitMQ was sealed by a client that may not send to the queue."""
+    """The sender is not among those that the receiver, or a queue's sealing rule, accepts."""
+
+
+class RouteNotAllowed(BatchError):
+    """The batch was signed for a queue or an exchange that is not among the receiver's routes."""
 
 
 class MessageMoved(BatchError):
@@ -653,4 +660,4 @@ REFUSALS: dict[str, type[Refused]] = {cls.code: cls for cls in _walk(Refused)}
 
 def refusal(code: str, message: str) -> Refused:
     """The exception for a refusal that came over the wire; unknown codes become `Refused`."""
-    return REFUSALS.get(code, Refused)(message)
+    return REFUSALS.get(code, Refused)(printable(message))

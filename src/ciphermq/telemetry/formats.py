@@ -7,6 +7,7 @@ import logging
 from datetime import UTC, datetime
 from typing import Final
 
+from ciphermq.escaping import printable
 from ciphermq.telemetry.message_log import MessageEvent, escape, lines
 from ciphermq.telemetry.record import NOTES, RECORD_FIELDS
 
@@ -66,11 +67,3 @@ def parts(record: logging.LogRecord) -> tuple[str, dict[str, object]]:
 def _timestamp(record: logging.LogRecord) -> str:
     moment = datetime.fromtimestamp(record.created, UTC)
     return moment.isoformat(timespec="microseconds").replace("+00:00", "Z")
-
-
-def printable(text: str) -> str:
-    """`text` with its control characters escaped, so that a stranger's text can't control the
-    terminal."""
-    return "".join(
-        character if character.isprintable() else repr(character)[1:-1] for character in text
-    )

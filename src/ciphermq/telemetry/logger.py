@@ -17,6 +17,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, Final
 
+from ciphermq.escaping import printable
 from ciphermq.telemetry.record import RECORD_FIELDS
 
 ROOT: Final = "ciphermq"
@@ -71,10 +72,12 @@ class Logger:
         cleaned = {
             key: clean(key, value) for key, value in (*self._fields.items(), *fields.items())
         }
-        text = "".join(f" {key}={value}" for key, value in cleaned.items())
+        # Escaped, since an application's handlers write it as it is: a line feed from the broker
+        # or a sender would forge a line of the log.
+        text = printable("".join(f" {key}={value}" for key, value in cleaned.items()))
         # The event is in the format, by which tools group records. The fields are an argument: a
         # stranger's text in them may have a per cent sign.
-        form = event.replace("%", "%%") + "%s"
+        form = printable(event).replace("%", "%%") + "%s"
         self._logger.log(
             level,
             form,

@@ -12,6 +12,8 @@ from contextlib import contextmanager
 from datetime import UTC, datetime
 from typing import Any
 
+from ciphermq.escaping import printable as printable  # noqa: PLC0414 - commands take it from here
+
 
 def print_json(value: Any) -> None:
     """Print a value as one line of JSON on standard output; bytes as hexadecimal digits."""
@@ -38,15 +40,6 @@ def _plain(value: Any) -> Any:
     if isinstance(value, bytes | bytearray | memoryview):
         return bytes(value).hex()
     return str(value)
-
-
-def printable(text: str) -> str:
-    """`text` with control characters escaped."""
-    if text.isprintable():
-        return text
-    return "".join(
-        character if character.isprintable() else repr(character)[1:-1] for character in text
-    )
 
 
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:

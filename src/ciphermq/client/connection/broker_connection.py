@@ -21,6 +21,7 @@ from ciphermq.errors import (
     WaitTimeout,
     refusal,
 )
+from ciphermq.escaping import printable
 from ciphermq.net.dialler import dial
 from ciphermq.net.frame_connection import FrameConnection
 from ciphermq.net.options import LinkOptions
@@ -439,7 +440,7 @@ class BrokerConnection:
     def _closing(self, frame: Close) -> None:
         if self._error is None:
             self._owner.ending(self)
-        why = frame.reason or "no reason given"
+        why = printable(frame.reason) or "no reason given"
         error: CipherMQError = ConnectionLost(f"the broker ({self.peer}) closed: {why}")
         if frame.code:
             error = refusal(frame.code, frame.reason)

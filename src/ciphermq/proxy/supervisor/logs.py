@@ -30,7 +30,8 @@ from typing import BinaryIO, Final
 
 from ciphermq import limits
 from ciphermq.errors import ConfigError
-from ciphermq.telemetry.formats import JsonFormatter, parts, printable
+from ciphermq.escaping import printable
+from ciphermq.telemetry.formats import JsonFormatter, parts
 from ciphermq.telemetry.logger import ROOT
 
 WORDS: Final = ("fatal", "error", "warn", "info", "debug", "trace")
