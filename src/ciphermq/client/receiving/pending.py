@@ -43,6 +43,27 @@ SCHEMA: Final = """
     )
 """
 
+_REKEY_REJECTED: Final = (
+    "CREATE TABLE ciphermq_inbox_rekeyed AS SELECT * FROM ciphermq_inbox_rejected",
+    "DROP TABLE ciphermq_inbox_rejected",
+    """
+    CREATE TABLE ciphermq_inbox_rejected (
+        message_id TEXT NOT NULL,
+        sender TEXT NOT NULL,
+        queue TEXT NOT NULL,
+        reason TEXT NOT NULL,
+        detail TEXT NOT NULL,
+        at_ms INTEGER NOT NULL,
+        payload BLOB NOT NULL,
+        PRIMARY KEY (message_id, sender, queue)
+    )
+    """,
+    "INSERT INTO ciphermq_inbox_rejected SELECT * FROM ciphermq_inbox_rekeyed",
+    "DROP TABLE ciphermq_inbox_rekeyed",
+)
+"""With the id alone as its key, one sender's message would replace another's. The columns stay, so
+this is no new version of the tables: every release reads and writes both forms."""
+
 _encode = msgspec.msgpack.Encoder().encode
 _decode_origin = msgspec.msgpack.Decoder(DeliveryInfo).decode
 _decode_tries = msgspec.msgpack.Decoder(dict[int, bytes]).decode
@@ -134,6 +155,11 @@ class PendingMessages:
 
     def restore(self) -> None:
         """Make all pending messages due at the start: the process that had them has ended."""
+        columns = self._store.ask("PRAGMA table_info(ciphermq_inbox_rejected)")
+        if sum(bool(in_key) for *_, in_key in columns) == 1:
+            with self._store.transaction():
+                for statement in _REKEY_REJECTED:
+                    self._store.run(statement)
         for seq, queue, count, opened in self._store.ask(
             "SELECT seq, queue, count, open FROM ciphermq_inbox_pending ORDER BY seq"
         ):
