@@ -37,7 +37,8 @@ MAX_CLIENT_ID: Final = 64
 """X.520 allows no more characters in a certificate's CN."""
 
 MAX_HEADER_P: Final = 4 * KIB
-"""32 receivers with ids of 64 characters take 2.7 kB, the two names 0.5 kB, the rest 0.2 kB."""
+"""32 client ids always fit, or 23 group names of the greatest length. Released programs enforce
+it."""
 
 MAX_PROPERTIES: Final = 16 * KIB
 """One message's headers and content type, encoded."""
@@ -153,9 +154,6 @@ MAX_CRL: Final = 4 * MIB
 MAX_PASSED_CRL: Final = 8 * KIB
 """A revocation list that a client sends inside a batch: some 150 revoked certificates. In base64 it
 leaves a third of `MAX_PROPERTIES` for the first message's own headers."""
-
-MAX_PASSED_LOG: Final = MIB
-"""A client's notes on the lists that it has sent: 15,000 receivers."""
 
 # --- hardware tokens ---------------------------------------------------------------------------
 
@@ -274,7 +272,7 @@ MAX_UNTAKEN: Final = 16 * MIB
 and its answer may have a million, so a client that doesn't read could otherwise take any amount of
 memory."""
 
-LISTEN_BACKLOG: Final = 512
+LISTEN_BACKLOG: Final = 4096
 """Connections that the kernel queues until they are accepted. Linux allows 4096 at most."""
 
 TRUST_POLL: Final = 5.0
@@ -290,8 +288,8 @@ EXPEL_SLICE: Final = 64
 takes 2 µs, or 0.4 ms when the authority was replaced."""
 
 MAX_HANDSHAKES: Final = 512
-"""Connections that are in their TLS handshake at the same time. Strangers must not take the places
-of clients."""
+"""Connections whose ClientHello is answered and whose TLS handshake is not finished. Further ones
+wait, and take the places of those that stall."""
 
 MAX_CONNECTIONS: Final = 10_000
 """Each has a descriptor and TLS buffers."""

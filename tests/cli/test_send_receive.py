@@ -161,7 +161,8 @@ class TestEnds:
         capsys.readouterr()
         assert receive("work", *more) == 0
         assert capsys.readouterr().err == (
-            "ciphermq: warning: 6 of the messages in 'work' failed verification; "
+            "ciphermq: warning: 6 of the messages in 'work' failed verification "
+            "or were not accepted; "
             "`ciphermq dead list work` shows why\n"
         )
 

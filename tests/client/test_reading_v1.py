@@ -127,7 +127,7 @@ async def test_both_kinds_come_from_one_queue(
 
 
 async def test_an_identity_that_has_not_enabled_it_takes_none(
-    deployment: Deployment, broker: Broker, bob: Client
+    caplog: pytest.LogCaptureFixture, deployment: Deployment, broker: Broker, bob: Client
 ) -> None:
     key = V1Key.create(deployment.home / "elsewhere")
     await register(deployment, broker, "bob", key)
@@ -142,7 +142,7 @@ async def test_an_identity_that_has_not_enabled_it_takes_none(
         message.ack()
     (dead,) = await bob.peek("dead.bob")
     assert dead["dead"]["reason"] == "onex-not-enabled"
-    assert "identity.toml" in dead["dead"]["detail"]
+    assert "identity.toml" in caplog.text
 
 
 async def alice_seals(deployment: Deployment, broker: Broker) -> None:
@@ -157,7 +157,13 @@ async def alice_seals(deployment: Deployment, broker: Broker) -> None:
     [("ciphermq-1.4", "1.5", "wrap-refused"), ("ciphermq-1.5", "1.4", "wrap-refused")],
 )
 async def test_the_other_dialect_is_not_guessed(
-    deployment: Deployment, broker: Broker, join: Any, dialect: str, version: str, reason: str
+    deployment: Deployment,
+    broker: Broker,
+    join: Any,
+    dialect: str,
+    version: str,
+    reason: str,
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     bob = await prepare(deployment, broker, join, dialect=f'"{dialect}"')
     await send(deployment, broker, version, ["from 1.x"])
@@ -166,7 +172,7 @@ async def test_the_other_dialect_is_not_guessed(
         assert [message.payload async for message in messages] == [b"sealed"]
     (dead,) = await bob.peek("dead.bob")
     assert dead["dead"]["reason"] == reason
-    assert f"ciphermq-{version}" in dead["dead"]["detail"]
+    assert f"ciphermq-{version}" in caplog.text
 
 
 @pytest.mark.parametrize("store_payloads", [False, True])

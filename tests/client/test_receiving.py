@@ -509,7 +509,7 @@ async def test_a_batch_for_somebody_else_blocks_nobody(
     await broker.until(lambda broker: broker.queue("dead.bob") == (1, 0))
     (row,) = await bob.peek("dead.bob")
     assert row["dead"]["reason"] == "not-for-this-receiver"
-    assert "sealed for alice" in row["dead"]["detail"]
+    assert "detail" not in row["dead"]
 
 
 async def test_a_missing_key_stops_the_receiver_and_leaves_the_queue(

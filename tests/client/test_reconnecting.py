@@ -248,7 +248,10 @@ async def test_a_road_that_breaks_all_the_time_loses_and_repeats_nothing(
                             return
 
         receiver = asyncio.create_task(receive())
-        assert await alice.sender("bob", batch_bytes=20_000).send_many(payloads) == len(payloads)
+        sender, half = alice.sender("bob", batch_bytes=20_000), len(payloads) // 2
+        assert await sender.send_many(payloads[:half]) == half
+        await broker.until(lambda _: proxy.connections > 2)  # the traffic can't end before a cut
+        assert await sender.send_many(payloads[half:]) == half
         await receiver
         chopping.cancel()
         await asyncio.gather(chopping, return_exceptions=True)

@@ -174,7 +174,7 @@ async def test_who_is_renewed_before_the_old_one_is_revoked_goes_on(
                 await sender.send(b"1")
             assert alice.identity.certificate == made
             # It could be a thief's, dated as he likes.
-            await bob._context.refresh_crl()
+            await bob._context.crls.fetch()
             assert await said(bob, 1) == [b"1"]
             await broker.until(lambda there: there.queue("dead.bob") == (1, 0))
         assert broker.server.status()["server"]["clients_shut_out"] == 1

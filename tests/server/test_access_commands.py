@@ -49,6 +49,7 @@ REQUESTS: dict[FrameType, dict[str, Any]] = {
     FrameType.KEY_PUT: {"record": b""},
     FrameType.KEY_GET: {"client": "alice"},
     FrameType.CRL_GET: {},
+    FrameType.CRL_PUT: {"crl": b""},
     FrameType.AUDIT_HEAD: {},
     FrameType.PAGE: {},
     FrameType.CHECK_ACCESS: {"client": "alice", "action": "peek", "object": "queue:jobs"},

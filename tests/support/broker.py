@@ -45,6 +45,8 @@ class Broker:
         """`sections`: settings over those of the deployment, by section; `zmq`: it listens over
         ZeroMQ too; `rereads`: access rules come from the deployment's file whenever it changes."""
         self.config = deployment.config if rereads else None
+        self.takes_crls = False
+        """Whether clients may hand it a newer CRL; counts from the next `start`."""
         self.clock_ahead_ms = 0
         """How wrong its clock is; counts from the next `start`."""
         settings = load_server_settings(deployment.config)
@@ -97,6 +99,7 @@ class Broker:
             options=self.options,
             now_ms=lambda: time.time_ns() // 1_000_000 + self.clock_ahead_ms,
             config=self.config,
+            takes_crls=self.takes_crls,
         )
         await self.server.start()
 

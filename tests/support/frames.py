@@ -29,6 +29,7 @@ _MEMBERS: dict[Any, st.SearchStrategy[Any]] = {
     str | None: st.none() | texts,
     bytes: st.binary(max_size=128),
     dict[str, bool]: st.dictionaries(texts, st.booleans(), max_size=3),
+    dict[str, int]: st.dictionaries(texts, st.integers(0, 2**63), max_size=3),
     dict[str, Any] | None: st.none() | st.dictionaries(texts, plain, max_size=3),
     Any: plain,
     bytes | bytearray | memoryview: st.binary(max_size=300),

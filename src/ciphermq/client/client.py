@@ -14,10 +14,11 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import AsyncExitStack
+from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
-from weakref import WeakSet
+from weakref import WeakSet, WeakValueDictionary
 
 from ciphermq import limits
 from ciphermq.client.connection.key_cache import KeyCache
@@ -26,9 +27,11 @@ from ciphermq.client.groups import Groups
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.payloads.receiving import ArrivalQueue
 from ciphermq.client.payloads.sending import PayloadSender
+from ciphermq.client.receiving.acceptance import Acceptance, Routes, Senders
 from ciphermq.client.receiving.inbox import Inbox, UnsealedBatch
 from ciphermq.client.receiving.messages import Message
 from ciphermq.client.receiving.receiver import Receiver, fetch, messages_of
+from ciphermq.client.receiving.siblings import Siblings, SubscribedRoute
 from ciphermq.client.receiving.subscription import Subscription
 from ciphermq.client.receiving.unseal import Unsealer
 from ciphermq.client.replies import Requests
@@ -46,6 +49,7 @@ from ciphermq.model import ids
 from ciphermq.model.message import Payload
 from ciphermq.model.topology import ExchangeType
 from ciphermq.net.threads import in_thread
+from ciphermq.quantities import Seconds, to_seconds
 from ciphermq.v1.message import is_message_id
 from ciphermq.wire.cmq2 import frames
 
@@ -73,6 +77,8 @@ class Client:
         self._senders: WeakSet[Sender] = WeakSet()
         """Those that the application still holds, or that have unconfirmed messages."""
         self._receivers: list[Receiver] = []
+        self._siblings: WeakValueDictionary[str, Siblings] = WeakValueDictionary()
+        """The subscriptions of each queue."""
 
     @property
     def name(self) -> str:
@@ -108,8 +114,8 @@ class Client:
         queue: str | None = None,
         exchange: str = "",
         routing_key: str = "",
-        ttl: float | None = None,
-        timeout: float | None = None,
+        ttl: Seconds | None = None,
+        timeout: Seconds | None = None,
         window: int | None = None,
         batch_bytes: int = limits.SEND_BATCH,
     ) -> Sender:
@@ -122,15 +128,17 @@ class Client:
         ones have less delay.
         """
         self._context.connection.check_open()
-        route = Route.of(to, queue=queue, exchange=exchange, routing_key=routing_key)
-        timeout = self._context.timeouts.send if timeout is None else timeout
+        route = Route.of(
+            to, queue=queue, exchange=exchange, routing_key=routing_key, sender=self.name
+        )
+        timeout = self._context.timeouts.send if timeout is None else to_seconds(timeout)
         window = self._window if window is None else window
         sender = Sender(
             self._publisher,
             self._sealer,
             route,
             timeout=timeout,
-            ttl=ttl,
+            ttl=to_seconds(ttl),
             window=window,
             batch_bytes=batch_bytes,
             payloads=PayloadSender(
@@ -160,10 +168,13 @@ class Client:
         inbox: Inbox | None = None,
         prefetch: int = limits.DEFAULT_PREFETCH,
         limit: int | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         name: str | None = None,
         max_payload: int = limits.PAYLOAD_IN_MEMORY,
         directory: str | Path | None = None,
+        senders: Senders | None = None,
+        routes: Routes | None = None,
+        max_size: int | None = None,
     ) -> Receiver:
         """A receiver of the messages in `queue`, by default this client's own inbox queue.
 
@@ -177,6 +188,12 @@ class Client:
         `max_payload`: a payload of more bytes is not kept in memory. `Message.file` is its file
         then, in `directory`; by default that is ``payloads`` in the identity's directory. The file
         is not encrypted, and is deleted when the message is acked or rejected.
+
+        Three arguments say what the receiver accepts. All else becomes a dead letter, and no large
+        payload is fetched for it. `senders`: clients, groups whose members count, and patterns of
+        clients such as ``"web-*"``. `routes`: where the sender must have sent the message, as its
+        signature shows: ``"QUEUE"``, ``"exchange:NAME"``, or ``"exchange:NAME:KEY"`` with a topic
+        pattern. `max_size`: the most bytes of a payload. Raises `UsageError` for a mistake in them.
         """
         self._context.connection.affinity.check()
         if prefetch < 1 or (limit is not None and limit < 1):
@@ -189,7 +206,8 @@ class Client:
             prefetch=min(prefetch, limits.MAX_CREDIT if limit is None else limit),
             inbox=inbox,
             limit=limit,
-            timeout=timeout,
+            timeout=to_seconds(timeout),
+            acceptance=Acceptance.of(routes, senders, max_size),
             answer=self.requests.reply,
             max_payload=max_payload,
             directory=self._directory(directory),
@@ -216,22 +234,55 @@ class Client:
         prefetch: int = limits.DEFAULT_PREFETCH,
         name: str | None = None,
         on_ending: Callable[[], None] = lambda: None,
+        senders: Senders | None = None,
+        routes: Routes | None = None,
+        max_size: int | None = None,
     ) -> Subscription:
         """Opened batches as they arrive, for the caller to settle. Receivers are built on this."""
         return Subscription(
-            self._context, self._unsealer, queue or self.name, name, prefetch, on_ending
+            self._context,
+            self._unsealer,
+            queue or self.name,
+            name,
+            prefetch,
+            on_ending,
+            Acceptance.of(routes, senders, max_size),
         )
 
-    async def fetch(self, queue: str | None = None, messages: int = 1) -> list[Message]:
+    async def fetch(
+        self,
+        queue: str | None = None,
+        messages: int = 1,
+        *,
+        senders: Senders | None = None,
+        routes: Routes | None = None,
+        max_size: int | None = None,
+    ) -> list[Message]:
         """The oldest messages in `queue`, in whole batches: at least `messages` of them if there
         are so many. Settle each with `ack`, `nack`, `release` or `reject`; unsettled ones are
-        redelivered when the connection ends."""
-        return messages_of(await self.fetch_opened(queue, messages), self.requests.reply)
+        redelivered when the connection ends. `senders`, `routes`, `max_size`: see `receiver`."""
+        opened = await self.fetch_opened(
+            queue, messages, senders=senders, routes=routes, max_size=max_size
+        )
+        return messages_of(opened, self.requests.reply)
 
-    async def fetch_opened(self, queue: str | None, messages: int) -> list[UnsealedBatch]:
+    async def fetch_opened(
+        self,
+        queue: str | None,
+        messages: int,
+        *,
+        senders: Senders | None = None,
+        routes: Routes | None = None,
+        max_size: int | None = None,
+    ) -> list[UnsealedBatch]:
         """`fetch`, with opened batches for the caller to settle."""
         return await fetch(
-            self._context, self._unsealer, queue or self.name, messages, self._directory(None)
+            self._context,
+            self._unsealer,
+            queue or self.name,
+            messages,
+            self._directory(None),
+            Acceptance.of(routes, senders, max_size),
         )
 
     def relay(
@@ -262,7 +313,7 @@ class Client:
         )
 
     async def drain(
-        self, outbox: Outbox, *, limit: float | None = None, progress: Progress | None = None
+        self, outbox: Outbox, *, limit: Seconds | None = None, progress: Progress | None = None
     ) -> int:
         """Send everything in `outbox`, wait until it is confirmed, and return the number of
         messages.
@@ -271,7 +322,7 @@ class Client:
         messages stay in the Outbox.
         """
         async with self.relay(outbox, patient=False, progress=progress) as relay:
-            await relay.drained(limit)
+            await relay.drained(to_seconds(limit))
             return relay.confirmed
 
     # --- requests and replies -------------------------------------------------------------------
@@ -281,7 +332,7 @@ class Client:
         to: str,
         payload: Payload,
         *,
-        timeout: float = limits.REPLY_TIMEOUT,  # noqa: ASYNC109 - the error says why
+        timeout: Seconds = limits.REPLY_TIMEOUT,  # noqa: ASYNC109 - the error says why
         headers: Mapping[str, str] | None = None,
         content_type: str | None = None,
     ) -> Message:
@@ -295,7 +346,7 @@ class Client:
         """
         self._context.connection.affinity.check()
         return await self.requests.send(
-            to, payload, limit=timeout, headers=headers, content_type=content_type
+            to, payload, limit=to_seconds(timeout), headers=headers, content_type=content_type
         )
 
     # --- keys -----------------------------------------------------------------------------------
@@ -329,13 +380,13 @@ class Client:
         `dead_letter_exchange` and `dead_letter_key`, where dead letters go instead of to
         ``dead.<name>``; `max_tries`, after which a message is dead-lettered; `ack_timeout_ms`,
         after which a receiver's unacked messages go to another. Sizes are in bytes, times in
-        milliseconds.
+        milliseconds or a `timedelta`.
 
         Raises `PreconditionFailed` when it exists with other properties, `BadRequest` for an
         unknown property, a value out of bounds or an invalid name, `AccessRefused` for a client's
         inbox, `ResourceLimit` when the broker has as many queues as it may.
         """
-        queue = {"name": name, **properties}
+        queue = {"name": name, **_in_milliseconds(properties)}
         await self._context.request(frames.Declare, again=True, queue=queue)
 
     async def declare_exchange(
@@ -412,12 +463,21 @@ class Client:
         apart. `queue`: another queue of this client instead. `options`: those of `receiver`. The
         subscription outlasts the receiver and the client: messages wait in the queue until
         `unsubscribe`. The client needs the right to consume the exchange. Raises what `bind` does.
+
+        While this client reads several subscriptions of one queue, each gets the messages of its
+        own binding. All other messages of the queue go to any of them.
         """
-        if queue is None:
-            await self._context.be_registered()  # this creates the inbox
         receiver = self.receiver(queue, **options)
-        await self.bind(exchange, receiver.queue, routing_key)
+        await self.bind_source(receiver.source, exchange, routing_key)
         return receiver
+
+    async def bind_source(self, source: Subscription, exchange: str, routing_key: str) -> None:
+        """`subscribe`, for a `source` that has not started."""
+        siblings = self._siblings.setdefault(source.queue, Siblings())
+        source.bound_to(SubscribedRoute(exchange, routing_key), siblings)
+        # Publishers seal to the registered key, and registering creates the inbox.
+        await self._context.be_registered()
+        await self.bind(exchange, source.queue, routing_key)
 
     async def unsubscribe(
         self, exchange: str, routing_key: str = "", *, queue: str | None = None
@@ -537,3 +597,14 @@ class Client:
 
     async def __aexit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
         await self.close(error)
+
+
+def _in_milliseconds(properties: Mapping[str, Any]) -> dict[str, Any]:
+    """A queue's properties, with each `timedelta` as the broker takes it."""
+    # Rounded up: 0 would mean "no limit".
+    return {
+        name: -(-value // timedelta(milliseconds=1))
+        if isinstance(value, timedelta) and name.endswith("_ms")
+        else value
+        for name, value in properties.items()
+    }

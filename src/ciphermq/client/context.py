@@ -9,15 +9,14 @@ import ssl
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final
 
-import msgspec
-
 from ciphermq import limits
-from ciphermq.audit.entries import TrailHead
-from ciphermq.audit.heads import keep_head
 from ciphermq.client.connection import revocation_lists
+from ciphermq.client.connection.audit_witness import AuditWitness
 from ciphermq.client.connection.broker_connection import BrokerConnection, open_connection
+from ciphermq.client.connection.crl_updates import CrlUpdates
 from ciphermq.client.connection.reconnect import ReconnectingConnection
 from ciphermq.client.identity.files import AUDIT_HEADS
 from ciphermq.client.identity.identity import Identity
@@ -28,7 +27,6 @@ from ciphermq.errors import (
     IdentityError,
     NotFound,
     PreconditionFailed,
-    ReceiverFault,
     Refused,
     TlsFailed,
     TokenAway,
@@ -37,7 +35,6 @@ from ciphermq.errors import (
 from ciphermq.model import keyrecord
 from ciphermq.net.options import LinkOptions
 from ciphermq.net.threads import in_thread
-from ciphermq.pki.revocation import RevocationList
 from ciphermq.telemetry import get_logger
 from ciphermq.wire.cmq2 import frames
 from ciphermq.wire.cmq2.frames import Request
@@ -74,6 +71,7 @@ class ClientContext:
         self.timeouts = timeouts
         self._link = link
         self.connection = ReconnectingConnection(url, self._open, timeouts.close)
+        self.crls = CrlUpdates(identity, partial(self.connection.wait_connected, timeouts.request))
         self._hourly_checks: asyncio.Task[None] | None = None
         self.hourly: list[Callable[[], Awaitable[None]]] = []
         """More to do in the hourly checks. They are called one after the other."""
@@ -84,8 +82,7 @@ class ClientContext:
         self._registered: BrokerConnection | None = None
         self._registering = asyncio.Lock()
         self._receives = False
-        self._saving_heads: dict[asyncio.Task[None], int] = {}
-        """Each with the process in which it began."""
+        self._witness = AuditWitness(identity.path / AUDIT_HEADS)
 
     @property
     def name(self) -> str:
@@ -119,8 +116,7 @@ class ClientContext:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
         await self.connection.close()
-        saving = [task for task, process in self._saving_heads.items() if process == os.getpid()]
-        await asyncio.gather(*saving, return_exceptions=True)
+        await self._witness.close()
 
     # --- requests -------------------------------------------------------------------------------
 
@@ -153,6 +149,7 @@ class ClientContext:
     # --- connecting -----------------------------------------------------------------------------
 
     async def _open(self) -> BrokerConnection:
+        asked_ms = now_ms()
         try:
             connection = await self._open_once()
         except TlsFailed:
@@ -169,8 +166,8 @@ class ClientContext:
             connection = await self._open_once()
         try:
             self._check_hello(connection)
-            if connection.hello.crl_number > self.identity.verifier.crl_number:
-                await self.refresh_crl(connection)
+            self._witness.note_hello(connection, asked_ms)
+            await self.crls.compare(connection)
         except BaseException:
             connection.close()
             raise
@@ -204,67 +201,8 @@ class ClientContext:
                 "this machine's clock and the broker's differ", milliseconds=connection.skew_ms
             )
 
-        if hello.audit_head is not None:
-            # In the background: only `close` waits for it.
-            saving = self._save_head(hello.audit_head, connection.url)
-            task = asyncio.get_running_loop().create_task(saving)
-            self._saving_heads[task] = os.getpid()
-            task.add_done_callback(self._saving_heads.pop)
-
-    async def _save_head(self, head: TrailHead, url: str) -> None:
-        """Remember the newest entry of a server's audit trail, so that its removal is noticed.
-
-        `url` is that of this server alone, since each server has a trail of its own."""
-        path = self.identity.path / AUDIT_HEADS
-        try:
-            wrong = await in_thread(keep_head, path, head, url, now_ms())
-        except (CipherMQError, OSError) as error:  # such as a directory that is mounted read-only
-            _log.info("the head of the broker's audit trail is not kept", reason=str(error))
-            return
-        if wrong:
-            _log.warning("the broker's audit trail was changed", broker=url, reason=wrong)
-
     async def _refresh_head(self) -> None:
-        connection = await self.connection.wait_connected(self.timeouts.request)
-        if connection.hello.audit_head is not None:
-            found = await connection.request(frames.AuditHead)
-            with suppress(msgspec.ValidationError):
-                await self._save_head(msgspec.convert(found, TrailHead), connection.url)
-
-    async def refresh_crl(self, connection: BrokerConnection | None = None) -> bool:
-        """Install the broker's revocation list if it is newer. Returns whether it was.
-
-        The broker can do no harm by it: the client accepts only a list that our authority signed,
-        and none older than one it has seen.
-        """
-        connection = connection or await self.connection.wait_connected(self.timeouts.request)
-        der = await connection.request(frames.CrlGet)
-        try:
-            return await in_thread(self.identity.install_crl, der)
-        except ReceiverFault as error:
-            _log.warning("the broker's revocation list was not accepted", error=str(error))
-            return False
-
-    async def take_list(self, der: bytes) -> None:
-        """Install a revocation list that another client has passed on, if it is newer and valid.
-
-        Any client may send any bytes: they are checked as the broker's are.
-        """
-        verifier = self.identity.verifier
-        if any(der == crl.der for crl in verifier.revocation_lists):
-            return
-
-        def install() -> bool:
-            RevocationList(der, verifier.authorities).check_current(now_ms())
-            return self.identity.install_crl(der)
-
-        try:
-            if await in_thread(install):
-                _log.info("installed a revocation list that came with a message", client=self.name)
-        except (CipherMQError, OSError) as error:
-            _log.info(
-                "a revocation list that came with a message was not accepted", error=str(error)
-            )
+        await self._witness.refresh(await self.connection.wait_connected(self.timeouts.request))
 
     # --- this client's key record ----------------------------------------------------------------
 
@@ -360,7 +298,9 @@ class ClientContext:
                 if count % _ROUNDS_A_DAY == 0:
                     await in_thread(self._warn)
                 await in_thread(self._refresh)
-                await self.refresh_crl()
+                connection = await self.connection.wait_connected(self.timeouts.request)
+                await self.crls.hand_over(connection)
+                await self.crls.fetch(connection)
                 await self._refresh_head()
                 if self._receives:
                     await self.register_key()

@@ -16,9 +16,10 @@ lengths must add up to the whole, so each batch has exactly one encoding.
 Layout 2 is that of a message which announces a large payload. Programs up to commit 4deef4c know no
 such messages: they refuse this layout, and make the batch a dead letter.
 
-The first message may have one more header, `LIST_HEADER`, with a revocation list of the sender's
-authority. This way a broker that withholds the list can't remove it from the batch. The header is
-no part of the message and is removed here; releases that don't know it show it as a header.
+The first message may have two more headers: `LIST_HEADER` with a CRL of the sender's CA, and
+`NUMBER_HEADER` with the numbers of the sender's CRLs. A broker that withholds a CRL can't remove
+them from the batch. They are no part of the message and are removed here; releases that don't know
+them show them as headers.
 
 The receiver has verified the sender before it decodes these bytes, but a verified sender can still
 be faulty or hostile. So everything is checked at once, and callers need no further checks. Any
@@ -28,6 +29,7 @@ fault raises `BodyRefused`.
 from __future__ import annotations
 
 import base64
+import re
 import struct
 import sys
 from array import array
@@ -53,6 +55,11 @@ MESSAGE_OVERHEAD: Final = 16
 
 LIST_HEADER: Final = "ciphermq-revocation-list"
 """The header's value is the list (DER) in base64."""
+NUMBER_HEADER: Final = "ciphermq-crl-number"
+"""The header's value is ``CA.NUMBER`` for each CA, with commas between them. CA is the first 16
+hexadecimal digits of the SHA-256 of its certificate."""
+_NUMBERS: Final = re.compile(r"[0-9a-f]{16}\.[0-9]{1,49}(,[0-9a-f]{16}\.[0-9]{1,49})*")
+_NO_NUMBERS: Final[Mapping[str, int]] = MappingProxyType({})
 
 _HEAD: Final = struct.Struct(">BH")
 _U16: Final = struct.Struct(">H")
@@ -135,16 +142,28 @@ class Body:
 
     def with_list(self, der: bytes) -> Body | None:
         """The same messages with a revocation list for the receivers; None when it doesn't fit."""
+        return self._with_header(LIST_HEADER, base64.b64encode(der).decode())
+
+    def with_crl_numbers(self, numbers: Mapping[str, int]) -> Body | None:
+        """The same messages with the numbers of the sender's CRLs, by CA; None when they don't
+        fit."""
+        value = ",".join(f"{issuer}.{number}" for issuer, number in numbers.items())
+        return self._with_header(NUMBER_HEADER, value)
+
+    def _with_header(self, name: str, value: str) -> Body | None:
         start = HEAD_SIZE + MESSAGE_OVERHEAD * self.count
         at = HEAD_SIZE + 8 * self.count
         size = int.from_bytes(self.data[at : at + 4], "big")
-        first = decode_properties(self.data[start : start + size])
-        headers = {**first.headers, LIST_HEADER: base64.b64encode(der).decode()}
         try:
-            properties = _encode_properties(first.content_type or "", headers)
+            if size:
+                first = decode_properties(self.data[start : start + size])
+                headers = {**first.headers, name: value}
+                properties = _encode_properties(first.content_type or "", headers)
+            else:
+                properties = _encode_header(name, value)
         except BatchTooLarge:
             return None
-        # The list alone must not make a batch too large for older receivers.
+        # The header alone must not make a batch too large for older receivers.
         larger = len(self.data) > limits.COMMON_PLAINTEXT
         most = limits.MAX_PLAINTEXT if larger else limits.COMMON_PLAINTEXT
         if len(self.data) + len(properties) - size > most:
@@ -157,7 +176,7 @@ class Body:
                 len(properties).to_bytes(4, "big"),
                 self.data[at + 4 : start],
                 properties,
-                self.data[start + size :],
+                memoryview(self.data)[start + size :],
             )
         )
         return body
@@ -166,7 +185,15 @@ class Body:
 class Messages:
     """The messages of an opened batch. A payload is copied when it is asked for."""
 
-    __slots__ = ("_bounds", "_plaintext", "_properties", "_sent", "_sizes", "revocation_list")
+    __slots__ = (
+        "_bounds",
+        "_plaintext",
+        "_properties",
+        "_sent",
+        "_sizes",
+        "crl_numbers",
+        "revocation_list",
+    )
 
     in_pieces = False
     """Whether the payload came in pieces, after the batch."""
@@ -190,6 +217,8 @@ class Messages:
         self.revocation_list = _take_list(properties) if properties else None
         """A revocation list (DER) that the sender passed on, not verified; None when there is
         none."""
+        self.crl_numbers = _take_numbers(properties) if properties else _NO_NUMBERS
+        """The numbers that the sender states for its CRLs, by CA."""
 
     def __len__(self) -> int:
         return len(self._sent)
@@ -204,6 +233,11 @@ class Messages:
     def plaintext(self) -> bytes:
         """The bytes given to `decode`; an Inbox that stores payloads keeps them unchanged."""
         return self._plaintext
+
+    @property
+    def sizes(self) -> Sequence[int]:
+        """The bytes of each payload."""
+        return self._sizes
 
     def payload(self, index: int) -> bytes:
         """The payload of message `index`, from 0; `IndexError` beyond the batch."""
@@ -292,6 +326,12 @@ def _encode_content_type(content_type: str) -> bytes:
     return _encode_properties(content_type, {})
 
 
+@lru_cache(maxsize=8)
+def _encode_header(name: str, value: str) -> bytes:
+    # Most messages have no properties beside the CRL's number.
+    return _encode_properties("", {name: value})
+
+
 def _encode_properties(content_type: str, headers: Mapping[str, str]) -> bytes:
     if len(headers) > limits.MAX_HEADERS:
         raise BatchTooLarge(f"a message has {len(headers)} headers; {limits.MAX_HEADERS} at most")
@@ -334,6 +374,9 @@ def decode_properties(data: bytes) -> Properties:
 
 def _decode_all(plaintext: bytes, start: int, sizes: array[int]) -> list[Properties]:
     """Decode all messages' properties. Few of them differ, so equal ones are decoded once."""
+    if sizes.count(0) == len(sizes) - 1 and sizes[0]:  # a batch with a CRL's number only
+        first = decode_properties(plaintext[start : start + sizes[0]])
+        return [first] + [NO_PROPERTIES] * (len(sizes) - 1)
     known: dict[bytes, Properties] = {}
     found = []
     for size in sizes:
@@ -348,18 +391,31 @@ def _decode_all(plaintext: bytes, start: int, sizes: array[int]) -> list[Propert
 
 def _take_list(properties: list[Properties]) -> bytes | None:
     """Remove the revocation list from the first message's headers and return it."""
-    content_type, headers = properties[0]
-    if (text := headers.get(LIST_HEADER)) is None:
+    if (text := properties[0].headers.get(LIST_HEADER)) is None:
         return None
     try:
         der = base64.b64decode(text, validate=True)
     except ValueError:
         return None  # the application uses a header of this name itself
-    left = {name: value for name, value in headers.items() if name != LIST_HEADER}
-    properties[0] = (
-        Properties(content_type, MappingProxyType(left)) if left or content_type else NO_PROPERTIES
-    )
+    properties[0] = _without(properties[0], LIST_HEADER)
     return der
+
+
+def _take_numbers(properties: list[Properties]) -> Mapping[str, int]:
+    """Remove the CRLs' numbers from the first message's headers and return them."""
+    text = properties[0].headers.get(NUMBER_HEADER)
+    if text is None or not _NUMBERS.fullmatch(text):
+        return _NO_NUMBERS
+    properties[0] = _without(properties[0], NUMBER_HEADER)
+    return {each[:16]: int(each[17:]) for each in text.split(",")}
+
+
+def _without(properties: Properties, header: str) -> Properties:
+    content_type, headers = properties
+    left = {name: value for name, value in headers.items() if name != header}
+    if not left and not content_type:
+        return NO_PROPERTIES
+    return Properties(content_type, MappingProxyType(left))
 
 
 def _take_text(data: bytes, at: int) -> tuple[str, int]:

@@ -198,7 +198,7 @@ class Authority(AuthorityDirectory):
         """
         key = keyfile.new_key(ec.SECP384R1())
         certificate = profiles.authority_certificate(key, now_ms)
-        return cls._keep_in(path, certificate, key, passphrase, now_ms, cost)
+        return cls._keep_in(path, certificate, key, passphrase, now_ms, cost, new=True)
 
     @classmethod
     def adopt(
@@ -224,7 +224,7 @@ class Authority(AuthorityDirectory):
                 "certificate and the private key of the same authority"
             )
         ChainVerifier([certificate.public_bytes(_DER)])
-        return cls._keep_in(path, certificate, key, passphrase, now_ms, cost)
+        return cls._keep_in(path, certificate, key, passphrase, now_ms, cost, new=False)
 
     @classmethod
     def _keep_in(
@@ -235,8 +235,12 @@ class Authority(AuthorityDirectory):
         passphrase: str | None,
         now_ms: int,
         cost: Cost,
+        *,
+        new: bool,
     ) -> Authority:
-        first = profiles.revocation_list(profiles.Issuer(certificate, key), 1, (), now_ms)
+        # A CA from elsewhere may have receivers that would show the number's header.
+        issuer = profiles.Issuer(certificate, key)
+        first = profiles.revocation_list(issuer, 1, (), now_ms, number_in_batches=new)
         with disk.new_directory(path) as directory:
             password = None
             if passphrase is not None:
@@ -353,15 +357,16 @@ class Authority(AuthorityDirectory):
         now_ms: int,
         revoke: Iterable[int] = (),
         reason: x509.ReasonFlags = x509.ReasonFlags.unspecified,
+        number_in_batches: bool | None = None,
     ) -> RevocationList:
         """Issue the next revocation list: the entries of the last one, and the serial numbers
-        `revoke`.
+        `revoke`. `number_in_batches`: see `names.NUMBER_IN_BATCHES`; None: as the last list.
 
         Entries that exist keep their date and reason. The list is completely written and synced
         when this returns. Raises `RevocationListStale` when it would be too long to use.
         """
         with self._locked():
-            return self._next_list(now_ms, revoke, reason)
+            return self._next_list(now_ms, revoke, reason, number_in_batches=number_in_batches)
 
     def _next_list(
         self,
@@ -370,8 +375,11 @@ class Authority(AuthorityDirectory):
         reason: x509.ReasonFlags = x509.ReasonFlags.unspecified,
         *,
         covers_ms: int = 0,
+        number_in_batches: bool | None = None,
     ) -> RevocationList:
         last = self.revocation_list()
+        if number_in_batches is None:
+            number_in_batches = last.number_in_batches
         entries = {entry.serial_number: entry for entry in self.revocations()}
         for serial in revoke:
             entries.setdefault(serial, profiles.revoked_entry(serial, now_ms, reason))
@@ -382,6 +390,7 @@ class Authority(AuthorityDirectory):
             now_ms,
             self._list_end(now_ms, covers_ms),
             last_ms=last.this_update_ms,
+            number_in_batches=number_in_batches,
         )
         new = RevocationList(crl.public_bytes(_DER), [self.certificate])
         path = self.path / REVOCATION_LIST

@@ -40,6 +40,10 @@ COMPANION: Final = x509.ObjectIdentifier(f"{OLD_SIGNING_USAGE.dotted_string}.1")
 """The attribute of a certificate request with the SHA-256, in hexadecimal, of another key, for
 which the same client wants a certificate only for TLS."""
 
+NUMBER_IN_BATCHES: Final = x509.ObjectIdentifier(f"{SIGNING_USAGE.dotted_string}.1")
+"""An extension of a CRL, with the value NULL: clients put the CRL's number into each batch. As a
+part of the CRL, this setting reaches every client, and the broker can't change it."""
+
 URI_SCHEME: Final = "ciphermq:"
 
 _CN: Final = NameOID.COMMON_NAME

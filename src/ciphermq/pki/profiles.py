@@ -103,9 +103,10 @@ def revocation_list(
     end_ms: int | None = None,
     *,
     last_ms: int = 0,
+    number_in_batches: bool = False,
 ) -> x509.CertificateRevocationList:
     """Make a complete list, valid until `end_ms`, by default for `limits.CRL_LIFETIME`. `last_ms`
-    is the time of the list before it."""
+    is the time of the list before it. `number_in_batches`: see `names.NUMBER_IN_BATCHES`."""
     end_ms = now_ms + limits.CRL_LIFETIME * 1000 if end_ms is None else end_ms
     begin = dates.from_ms(now_ms) - _SKEW
     # If OpenSSL has both lists, it uses the one with the later date, and dates have whole seconds.
@@ -119,6 +120,9 @@ def revocation_list(
         .add_extension(x509.CRLNumber(number), critical=False)
         .add_extension(_issuer_id(issuer), critical=False)
     )
+    if number_in_batches:
+        flag = x509.UnrecognizedExtension(names.NUMBER_IN_BATCHES, b"\x05\x00")
+        builder = builder.add_extension(flag, critical=False)
     for entry in revoked:
         builder = builder.add_revoked_certificate(entry)
     return builder.sign(issuer.key, _HASH)

@@ -41,6 +41,10 @@ class RevocationList:
             if not der.endswith(b"\0" + crl.signature):
                 raise RevocationListStale("the revocation list's signature is malformed")
             self.number = _number(crl)
+            self.number_in_batches = any(
+                each.oid == names.NUMBER_IN_BATCHES for each in crl.extensions
+            )
+            """Whether the CA asks clients to put this CRL's number into each batch."""
             self.points = _points(crl)
             """The distribution points that this list is restricted to: it only covers certificates
             that name one of them. Empty: no restriction."""
@@ -53,6 +57,8 @@ class RevocationList:
         self.der = der
         self.issuer_sha256 = sha256(self.issuer.public_bytes(Encoding.DER)).digest()
         """Identifies the authority: only numbers of its own lists can be compared."""
+        self.issuer_id = self.issuer_sha256.hex()[:16]
+        """The CA as batches and HELLO name it."""
         self.this_update_ms = dates.to_ms(this_update)
         self.next_update_ms = dates.to_ms(next_update)
 

@@ -95,6 +95,7 @@ class VerifiedBatch:
 
     def __init__(self, envelope: Envelope, verified: Verified, receiver: str) -> None:
         """Use `verify_batch`."""
+        self.header = envelope.header
         self._envelope = envelope
         self._verified = verified
         self._receiver = receiver

@@ -24,6 +24,7 @@ from ciphermq.server.access.policy import (
 )
 from ciphermq.server.catalog.interface import Catalog
 from ciphermq.server.client_session import ClientSession
+from ciphermq.server.crl_intake import CrlIntake
 from ciphermq.server.engine.interface import Engine
 from ciphermq.server.key_directory import KeyDirectory
 from ciphermq.server.reply_queues import ReplyQueues
@@ -62,6 +63,8 @@ class ServerContext:
     """Records who did what."""
     sessions: set[ClientSession] = field(default_factory=set)
     reply_queues: ReplyQueues = field(default_factory=ReplyQueues)
+    crls: CrlIntake | None = None
+    """None: the server takes no CRLs from clients."""
 
     def refused(self, client: str, error: Refused) -> None:
         """Count a refusal that is sent to a client."""

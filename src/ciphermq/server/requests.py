@@ -37,6 +37,7 @@ from ciphermq.wire.cmq2.frames import (
     Bind,
     CheckAccess,
     CrlGet,
+    CrlPut,
     Declare,
     Delete,
     FrameType,
@@ -219,6 +220,14 @@ async def crl_get(context: ServerContext, client: str, frame: CrlGet) -> bytes:
     """Return the newest revocation list."""
     context.access.require(client, Action.READ, REVOCATION_LIST)
     return context.keys.crl()
+
+
+async def crl_put(context: ServerContext, client: str, frame: CrlPut) -> bool:
+    """Use a client's CRL if it is newer; return whether it was."""
+    context.access.require(client, Action.READ, REVOCATION_LIST)
+    if context.crls is None:
+        raise BadRequest("this broker takes no CRLs from clients")
+    return await context.crls.take(client, frame.crl)
 
 
 async def audit_head(
@@ -477,6 +486,7 @@ HANDLERS: Final[Mapping[FrameType, RequestHandler]] = {
     FrameType.KEY_PUT: key_put,
     FrameType.KEY_GET: key_get,
     FrameType.CRL_GET: crl_get,
+    FrameType.CRL_PUT: crl_put,
     FrameType.CHECK_ACCESS: check_access,
     FrameType.AUDIT_HEAD: audit_head,
     FrameType.LIST: list_rows,

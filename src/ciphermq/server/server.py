@@ -26,12 +26,13 @@ from ciphermq.server.catalog.interface import Catalog
 from ciphermq.server.catalog.revocations import PostgresRevocations
 from ciphermq.server.client_session import ClientSession
 from ciphermq.server.context import Backpressure, ServerContext
+from ciphermq.server.crl_intake import CrlIntake
 from ciphermq.server.engine.interface import Engine
 from ciphermq.server.key_directory import KeyDirectory
 from ciphermq.server.list_sharing import ListSharing
 from ciphermq.server.reply_queues import ReplyQueues
 from ciphermq.server.session import Session
-from ciphermq.server.tls_reload import TlsReloader, kept_lists
+from ciphermq.server.tls_reload import KEPT_LISTS, TlsReloader, kept_lists
 from ciphermq.server.web import Web
 from ciphermq.settings import ServerSettings
 from ciphermq.telemetry import Refusals, get_logger
@@ -99,6 +100,7 @@ class Server:
         config: Path | None = None,
         move: EngineMove | None = None,
         revocations: PostgresRevocations | None = None,
+        takes_crls: bool = False,
     ) -> None:
         """Read the certificates; raise `IdentityError` or `ConfigError` that names what is wrong.
 
@@ -107,6 +109,7 @@ class Server:
         `config`: the file of `settings`, from which changed access rules are reloaded.
         `move`: brings the messages of another engine.
         `revocations`: where the server shares revocation lists with others.
+        `takes_crls`: whether clients may hand it a newer CRL.
         """
         if settings.one_x.enabled:
             fips.refuse("CipherMQ 1.x ([one_x] enabled)")
@@ -130,6 +133,8 @@ class Server:
             if revocations is not None
             else None
         )
+        crl_store = settings.storage.directory / KEPT_LISTS
+        crls = CrlIntake(self._tls, crl_store, now_ms, self._recheck_sessions)
         refusals = Refusals(now_ms)
         access = Access(settings.access)
         self.context = ServerContext(
@@ -149,6 +154,7 @@ class Server:
             refusals=refusals,
             audit=self.audit,
             reply_queues=ReplyQueues(self.audit),
+            crls=crls if takes_crls and settings.tls.crl_path is not None else None,
         )
         self._access_rules = AccessReloader(self.context.access, settings, config, self.audit)
         self.acceptor = ConnectionAcceptor(

@@ -27,6 +27,7 @@ from ciphermq.version import SOFTWARE
 from ciphermq.wire.cmq2.frames import (
     Close,
     Consume,
+    CrlPut,
     Error,
     Frame,
     FrameType,
@@ -135,6 +136,7 @@ class Session:
                 client=self.client,
                 max_payload=context.max_payload,
                 audit_head=context.audit.head,
+                takes_crls=context.crls.numbers() if context.crls else {},
             )
         )
         fields = {"client": self.client, "peer": self.connection.peer, "software": self._software}
@@ -165,7 +167,9 @@ class Session:
         task = asyncio.get_running_loop().create_task(self._do_request(frame))
         self._requests.add(task)
         task.add_done_callback(self._on_request_done)
-        if isinstance(frame, KeyPut) and len(frame.record) > limits.MAX_KEY_RECORD:
+        if isinstance(frame, CrlPut) or (
+            isinstance(frame, KeyPut) and len(frame.record) > limits.MAX_KEY_RECORD
+        ):
             self._read_pause.hold(_LARGE_RECORD)
         if len(self._requests) >= limits.MAX_REQUESTS_IN_WORK:
             self._read_pause.hold(_TOO_MANY_REQUESTS)

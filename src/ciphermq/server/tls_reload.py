@@ -232,7 +232,7 @@ Stamp = tuple[int, int, int, int]
 _Stamps = tuple[Stamp | None, ...]
 
 KEPT_LISTS: Final = "revocation-lists.pem"
-"""In the data directory: the lists in use, if the server shares them with others."""
+"""In the data directory: the lists in use, if they are shared or came from a client."""
 
 _NEVER: Final = 0.0
 _SETTLE: Final = 0.2
@@ -341,17 +341,28 @@ class TlsReloader(Reloader):
         # context has.
         current.recheck(certificate, issuer=context is not current.context)
 
-    # --- lists of other servers ---------------------------------------------------------------
+    # --- lists of other servers and of clients ------------------------------------------------
 
-    async def adopt(self, lists: Iterable[RevocationList]) -> bool:
-        """Use those of `lists` that are newer than the ones in use; return whether any were."""
+    async def adopt(
+        self, lists: Iterable[RevocationList], *, client: str = "", store: Path | None = None
+    ) -> bool:
+        """Use those of `lists` that are newer than the ones in use; return whether any were.
+
+        `client`: who sent them; empty: another server. `store`: the file that keeps them, if there
+        is none yet.
+        """
         async with self._changing:
             verifier = self.current.verifier
+            of_files = verifier.copy() if self._of_files is verifier else self._of_files
             if not verifier.use_newer(lists):
                 return False
+            self._of_files, self._kept = of_files, self._kept or store
         number = verifier.crl_number
-        _log.info("a newer revocation list of another server is in use", number=number)
-        self._audit.note("new revocation list", revocation_list=number)
+        if client:
+            self._audit.note("new revocation list", revocation_list=number, by=client)
+        else:
+            _log.info("a newer revocation list of another server is in use", number=number)
+            self._audit.note("new revocation list", revocation_list=number)
         await self.keep_lists()
         return True
 
@@ -508,7 +519,8 @@ class TlsReloader(Reloader):
 def kept_lists(settings: ServerSettings, *, shared: bool) -> Path | None:
     """Return the file for the lists in use, if they are `shared` with other servers, or once were.
 
-    A server that has left a cluster may have newer lists there than in its `crl_path`.
+    A server that has left a cluster, or has taken a client's CRL, may have newer lists there than
+    in its `crl_path`.
     """
     path = settings.storage.directory / KEPT_LISTS
     needed = settings.tls.crl_path is not None and (shared or os.path.exists(path))  # noqa: PTH110

@@ -298,6 +298,7 @@ def assemble(settings: ServerSettings, logs: Logging, config: Path) -> Server:
         message_log=logs.message_log,
         config=config,
         move=move,
+        takes_crls=True,
         revocations=(
             catalog.revocations
             if isinstance(catalog, PostgresCatalog) and _shares_lists(settings)

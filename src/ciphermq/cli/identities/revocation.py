@@ -14,6 +14,7 @@ from ciphermq.cli.common import passphrases
 from ciphermq.cli.common.identities import home_words, open_authority
 from ciphermq.cli.common.options import HomeOption, JsonOption, home_directory
 from ciphermq.cli.common.output import counted, print_json, print_table, printable
+from ciphermq.cli.common.values import DurationParser
 from ciphermq.clock import now_ms
 from ciphermq.errors import CipherMQError, IdentityError, UsageError
 
@@ -130,7 +131,8 @@ def crl(
     days: Annotated[
         int | None,
         typer.Option(
-            min=0,
+            parser=DurationParser(unit="d", whole=True),
+            metavar="DAYS",
             help="Days that this list and later ones are valid; 0: as long as the issued "
             "certificates.  [default: as before, at first 0]",
             show_default=False,
@@ -139,6 +141,15 @@ def crl(
     home: HomeOption = None,
     passphrase_file: passphrases.AuthorityPassphraseOption = None,
     as_json: JsonOption = False,
+    number_in_batches: Annotated[
+        bool | None,
+        typer.Option(
+            "--number-in-batches/--no-number-in-batches",
+            help="Have clients put the number of this list and later ones into each batch, so "
+            "that receivers notice a hidden list.  [default: as before; on for a new CA]",
+            show_default=False,
+        ),
+    ] = None,
 ) -> None:
     """Issue the next revocation list, and copy it where it is needed here.
 
@@ -159,7 +170,7 @@ def crl(
     authority = open_authority(deployment, passphrase_file)
     if days is not None:
         authority.choose(structs.replace(authority.policy, list_days=days))
-    new = authority.issue_crl(now_ms=now_ms())
+    new = authority.issue_crl(now_ms=now_ms(), number_in_batches=number_in_batches)
     places, missed = hand_out(deployment, authority)
     if as_json:
         print_json({**about(new), "installed": places})

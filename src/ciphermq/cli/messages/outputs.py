@@ -15,7 +15,6 @@ from __future__ import annotations
 import base64
 import contextlib
 import os
-import shutil
 import sqlite3
 import sys
 from collections.abc import Callable, Sequence
@@ -26,7 +25,8 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 import msgspec
 
 from ciphermq import limits, system
-from ciphermq.cli.common.output import moment, printable
+from ciphermq.cli.common.output import json_text, moment, printable
+from ciphermq.cli.messages import kept_files
 from ciphermq.errors import AlreadyDone, StoreError, UsageError
 from ciphermq.keystore import disk
 from ciphermq.net.threads import in_daemon_thread, in_thread
@@ -51,17 +51,29 @@ class Output(Protocol):
     def close(self) -> None: ...
 
 
-class StandardOutput:
-    """Writes batches to standard output."""
+class StreamOutput:
+    """Writes batches to standard output, a pipe or a device, which have no length to keep."""
 
-    def __init__(self, render: Renderer) -> None:
-        self._render = render
+    def __init__(self, path: Path | None, form: Form, files: Path | None) -> None:
+        """`path`: None for standard output. `form`, `files`: see `renderer`."""
+        self._path = path
+        self._stream = sys.stdout.buffer if path is None else path.open("wb")
+        terminal = sys.stdout.isatty() if path is None else self._stream.isatty()
+        self._render = renderer(form, terminal=terminal, files=files)
 
     def write(self, batches: Sequence[Batch]) -> None:
         """Returns once the bytes are in the pipe or with the reader."""
         for batch in batches:
-            sys.stdout.buffer.write(self._render(batch))
-        sys.stdout.buffer.flush()
+            self._write(self._render(batch))
+
+    def _write(self, data: bytes) -> None:
+        try:
+            self._stream.write(data)
+            self._stream.flush()
+        except OSError as error:
+            if self._path is None:
+                raise
+            raise StoreError(f"{self._path} can't be written: {error.strerror}") from error
 
     async def copy(self, batch: Batch, source: Path) -> None:
         """See `Output`. The reader may be slow, and must not keep the program from ending."""
@@ -69,13 +81,16 @@ class StandardOutput:
 
         def copy() -> None:
             with source.open("rb") as file:
-                shutil.copyfileobj(file, sys.stdout.buffer, limits.MIB)
-            sys.stdout.buffer.flush()
+                while data := file.read(limits.MIB):
+                    self._write(data)
 
         await in_daemon_thread(copy)
 
     def close(self) -> None:
-        """Do nothing: standard output stays open."""
+        """Close a pipe or device; standard output stays open."""
+        if self._path is not None:
+            with contextlib.suppress(OSError):  # `write` has raised it
+                self._stream.close()
 
 
 class AppendedFile:
@@ -288,11 +303,9 @@ def renderer(form: Form, *, terminal: bool = False, files: Path | None = None) -
                 f"message {message.id} has {file.stat().st_size} bytes: say --files DIR to have "
                 "such content in files, or --raw to have only the content"
             )
-        # The same name at every delivery, so that a repeated one replaces the file.
-        kept = file.rename(files / message.id)
-        disk.sync_directory(files)
+        kept = kept_files.keep(file, files, message.id, message.sender or "")
         if form is Form.JSON:
-            return msgspec.json.encode(describe(message, kept)) + b"\n"
+            return _json_line(describe(message, kept), terminal=terminal)
         return f"{kept}\n".encode()
 
     return render
@@ -306,6 +319,8 @@ def file_of(batch: Batch) -> Path | None:
 def _renderer(form: Form, *, terminal: bool) -> Renderer:
     if form is Form.RAW:
         return lambda batch: b"".join(batch.payloads)
+    if form is Form.JSON and terminal:
+        return lambda batch: b"".join(render_message(each, form, terminal=True) for each in batch)
     if form is Form.JSON:
         encode = msgspec.json.Encoder().encode_lines
         return lambda batch: encode([describe(message) for message in batch])
@@ -318,8 +333,13 @@ def render_message(message: Message, form: Form, *, terminal: bool = False) -> b
     if form is Form.RAW:
         return message.payload
     if form is Form.JSON:
-        return msgspec.json.encode(describe(message)) + b"\n"
+        return _json_line(describe(message), terminal=terminal)
     return (_safe_line if terminal else _line)(message.payload)
+
+
+def _json_line(described: dict[str, Any], *, terminal: bool) -> bytes:
+    # JSON leaves control characters beyond ASCII as they are, and a terminal obeys them.
+    return (json_text(described).encode() if terminal else msgspec.json.encode(described)) + b"\n"
 
 
 def _line(payload: bytes) -> bytes:

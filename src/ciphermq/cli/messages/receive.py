@@ -10,6 +10,7 @@ import typer
 
 from ciphermq.cli.common.connecting import BrokerWaitOption, ConnectionOptions, with_access
 from ciphermq.cli.common.options import JsonOption
+from ciphermq.cli.common.values import DurationParser, SizeParser
 
 if TYPE_CHECKING:
     from ciphermq.cli.messages.receive_run import ReceivePlan
@@ -99,8 +100,8 @@ def receive(
         typer.Option(
             "--wait",
             "--idle-timeout",
-            min=0,
-            metavar="SECONDS",
+            parser=DurationParser(min=0, forever=True),
+            metavar="DURATION",
             help="Stop when no message has come for this long.",
         ),
     ] = None,
@@ -111,6 +112,33 @@ def receive(
     name: Annotated[
         str | None,
         typer.Option(help="Replace an earlier receiver of this name at once."),
+    ] = None,
+    senders: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--from",
+            metavar="SENDER",
+            help="Accept only this client, the members of this group, or clients that match a "
+            "pattern with *; repeat for more. Other messages become dead letters.",
+        ),
+    ] = None,
+    routes: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--route",
+            metavar="ROUTE",
+            help="Accept only what its sender sent to this QUEUE, exchange:NAME or "
+            "exchange:NAME:KEY; repeat for more. Other messages become dead letters.",
+        ),
+    ] = None,
+    max_size: Annotated[
+        int | None,
+        typer.Option(
+            parser=SizeParser(min=0),
+            metavar="SIZE",
+            help="Accept no larger payload. Larger ones become dead letters, and are not fetched.",
+            show_default=False,
+        ),
     ] = None,
     wait_for_broker: BrokerWaitOption = None,
     as_json: JsonOption = False,
@@ -148,6 +176,11 @@ def receive(
         wait=wait,
         prefetch=prefetch,
         name=name,
+        senders=None
+        if senders is None
+        else [each.strip() for each in ",".join(senders).split(",")],
+        routes=routes,
+        max_size=max_size,
         broker_wait=broker_wait,
     )
     _check(plan)
@@ -160,9 +193,11 @@ def receive(
 def _check(plan: ReceivePlan) -> None:
     """Refuse contradictory options before anything is opened."""
     from ciphermq.cli.common.options import check_apart
+    from ciphermq.client.receiving.acceptance import Acceptance
     from ciphermq.errors import UsageError
 
     check_apart("--inbox", plan.inbox, plan.to)
+    Acceptance.of(plan.routes, plan.senders, plan.max_size)
     if plan.exchange is None and (plan.keys or plan.unsubscribe):
         raise UsageError("--key and --unsubscribe are about a subscription: say --exchange, too")
     if plan.reply and plan.command is None:

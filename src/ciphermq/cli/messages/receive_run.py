@@ -3,28 +3,24 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import os
-import re
 import signal
 import sys
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 from itertools import chain, groupby
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final
 
 from ciphermq import limits
 from ciphermq.cli.common.connecting import ConnectionOptions, connected
-from ciphermq.cli.common.options import PASSPHRASE_VARIABLE
-from ciphermq.cli.common.output import counted, moment, printable, report
-from ciphermq.cli.common.passphrases import IDENTITY_VARIABLE
+from ciphermq.cli.common.output import counted, printable, report
+from ciphermq.cli.messages.executing import Command, keep_renewing
 from ciphermq.cli.messages.outputs import (
     AppendedFile,
     Form,
     KeptFile,
-    StandardOutput,
+    StreamOutput,
     file_of,
     renderer,
     sync_file,
@@ -57,6 +53,9 @@ class ReceivePlan:
     wait: float | None
     prefetch: int | None
     name: str | None
+    senders: list[str] | None
+    routes: list[str] | None
+    max_size: int | None
     broker_wait: float
     """Seconds to wait for a broker that can't be reached at the start."""
 
@@ -71,7 +70,7 @@ async def receive_as_planned(
     """Do one run. `Unfinished` when fewer messages came than were asked for."""
     with ExitStack() as stack:
         inbox = stack.enter_context(Inbox(plan.inbox)) if plan.inbox is not None else None
-        run = _ReceiveRun(plan, inbox)
+        run = _ReceiveRun(plan, inbox, Command(plan.command or "", identity))
         output = None if plan.command is not None else _open_output(plan, inbox)
         if output is not None:
             stack.callback(output.close)
@@ -95,8 +94,8 @@ def _open_output(plan: ReceivePlan, inbox: Inbox | None) -> Output:
         form = Form.JSON
     else:
         form = Form.TEXT
-    if plan.to is None:
-        return StandardOutput(renderer(form, terminal=sys.stdout.isatty(), files=plan.files))
+    if plan.to is None or plan.to.is_char_device() or plan.to.is_fifo():
+        return StreamOutput(plan.to, form, plan.files)
     if inbox is None or plan.inbox is None:
         return AppendedFile(plan.to, renderer(form, files=plan.files))
     return KeptFile(plan.to, renderer(form, files=plan.files), inbox, plan.inbox)
@@ -116,7 +115,8 @@ def _say_what_is_promised(plan: ReceivePlan) -> None:
 class _ReceiveRun:
     """The progress of one run, and whether it should stop."""
 
-    def __init__(self, plan: ReceivePlan, inbox: Inbox | None) -> None:
+    def __init__(self, plan: ReceivePlan, inbox: Inbox | None, command: Command) -> None:
+        self._command = command
         self.received = 0
         self.interrupted = False
         self.stop = asyncio.Event()
@@ -175,6 +175,9 @@ class _ReceiveRun:
             name=plan.name,
             max_payload=limits.PAYLOAD_IN_MEMORY if plan.files is None else 0,
             directory=plan.files,
+            senders=plan.senders,
+            routes=plan.routes,
+            max_size=plan.max_size,
         )
         linger = _LINGER if plan.to is not None else 0.0
         queue = plan.queue or client.name
@@ -201,7 +204,7 @@ class _ReceiveRun:
         self, receiver: Receiver, output: Output, batch: Batch, file: Path
     ) -> None:
         """Write a payload that is in a file, which may take long."""
-        renewing = asyncio.create_task(_renew(receiver.renew))
+        renewing = asyncio.create_task(keep_renewing(receiver.renew))
         try:
             if self._plan.raw:
                 await output.copy(batch, file)
@@ -216,7 +219,8 @@ class _ReceiveRun:
             self._refused = receiver.refused
             print(
                 f"ciphermq: warning: {new} of the messages in {printable(queue)!r} failed "
-                f"verification; `ciphermq dead list {printable(queue)}` shows why",
+                f"verification or were not accepted; `ciphermq dead list {printable(queue)}` "
+                "shows why",
                 file=sys.stderr,
             )
 
@@ -248,21 +252,14 @@ class _ReceiveRun:
 
     async def _answer(self, message: Message, receiver: Receiver) -> int:
         """Run the command and return its status; its output is the reply, if one is wanted."""
-        command = self._plan.command or ""
-        if not (self._plan.reply and message.wants_reply):
-            return await execute(command, message, receiver.renew)
-        # Kept in memory: the content of sealed messages must not get onto this disk.
-        with os.fdopen(os.memfd_create("reply"), "w+b") as output:
-            status = await execute(command, message, receiver.renew, output)
-            if status == 0:
-                output.seek(0)
-                reply = output.read(limits.PAYLOAD_IN_MEMORY + 1)
-                if len(reply) > limits.PAYLOAD_IN_MEMORY:
-                    raise BatchTooLarge(
-                        f"a reply has {limits.PAYLOAD_IN_MEMORY} bytes at most: send more as a "
-                        "message"
-                    )
-                await message.reply(reply)
+        wants_reply = self._plan.reply and message.wants_reply
+        status, reply = await self._command.run(message, receiver.renew, capture=wants_reply)
+        if wants_reply and status == 0:
+            if len(reply) > limits.PAYLOAD_IN_MEMORY:
+                raise BatchTooLarge(
+                    f"a reply has {limits.PAYLOAD_IN_MEMORY} bytes at most: send more as a message"
+                )
+            await message.reply(reply)
         return status
 
     def show(self) -> None:
@@ -330,92 +327,3 @@ async def groups(
             yield group
     finally:
         stopped.cancel()
-
-
-# Status 0 acknowledges the message. Any other status returns it: it is delivered again after a
-# while, and goes to the dead letters after enough tries. After a crash between the command's end
-# and the acknowledgement, the command runs again: this is at least once, even with an Inbox.
-#
-# The command stays in this process group, so that a Ctrl-C or a kill of the group reaches both. If
-# only this process is killed with SIGKILL, the command goes on.
-
-
-_SHELL: Final = "/bin/sh"
-_SECRETS: Final = frozenset({PASSPHRASE_VARIABLE, IDENTITY_VARIABLE})
-_NOT_IN_NAMES: Final = re.compile(r"[^A-Z0-9]")
-
-
-async def execute(
-    command: str, message: Message, renew: Callable[[], None], output: IO[bytes] | None = None
-) -> int:
-    """Run `command` for `message` and return its exit status, negative for a signal that ended it.
-    Its output goes to `output`, if given.
-
-    `renew` is called regularly while the command runs, so that the broker doesn't take the message
-    back from a slow command.
-    """
-    with _opened(message) as payload:
-        process = await asyncio.create_subprocess_exec(
-            _SHELL,
-            "-c",
-            command,
-            stdin=payload,
-            stdout=output,
-            env=environment(message, os.environ),
-        )
-    renewing = asyncio.create_task(_renew(renew))
-    try:
-        return await process.wait()
-    except asyncio.CancelledError:
-        with contextlib.suppress(ProcessLookupError):
-            process.terminate()
-        await process.wait()
-        raise
-    finally:
-        renewing.cancel()
-
-
-def _opened(message: Message) -> contextlib.AbstractContextManager[int | IO[bytes]]:
-    """The payload as a file for the command to read."""
-    return _in_memory(message.payload) if message.file is None else message.file.open("rb")
-
-
-@contextlib.contextmanager
-def _in_memory(payload: bytes) -> Iterator[int]:
-    """Put `payload` in an in-memory file. Unlike a pipe, it needs no writer, and the command need
-    not read it completely, or at all."""
-    descriptor = os.memfd_create("message")
-    try:
-        with open(descriptor, "wb", closefd=False) as file:
-            file.write(payload)
-        os.lseek(descriptor, 0, os.SEEK_SET)
-        yield descriptor
-    finally:
-        os.close(descriptor)
-
-
-async def _renew(renew: Callable[[], None]) -> None:
-    while True:
-        await asyncio.sleep(limits.ACK_RENEWAL)
-        renew()
-
-
-def environment(message: Message, base: Mapping[str, str]) -> dict[str, str]:
-    """The environment for the command: `base` and the message's properties as ``CIPHERMQ_…``.
-
-    The shell only parses the command's own text. What a sender wrote is passed in variables with a
-    prefix of their own, so that no header can set another variable.
-    """
-    known = {
-        "CIPHERMQ_MESSAGE_ID": message.id,
-        "CIPHERMQ_SENDER": message.sender or "",
-        "CIPHERMQ_QUEUE": message.queue,
-        "CIPHERMQ_SENT": moment(message.sent_ms) or "",
-        "CIPHERMQ_CONTENT_TYPE": message.content_type or "",
-        "CIPHERMQ_REDELIVERIES": str(message.redeliveries),
-    }
-    for name, value in message.headers.items():
-        known[f"CIPHERMQ_HEADER_{_NOT_IN_NAMES.sub('_', name.upper())}"] = value
-    # Environment variables can't contain NUL, and the command must not see the passphrases.
-    known = {name: value.replace("\0", "") for name, value in known.items()}
-    return {name: base[name] for name in base if name not in _SECRETS} | known

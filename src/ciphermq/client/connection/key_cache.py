@@ -17,6 +17,7 @@ from ciphermq.client.context import ClientContext
 from ciphermq.clock import now_ms
 from ciphermq.key_records import VerifiedRecord
 from ciphermq.model import ids
+from ciphermq.pki.revocation import RevocationList
 from ciphermq.sealing.seal import ReceiverKey
 from ciphermq.telemetry import get_logger
 
@@ -63,6 +64,11 @@ class FetchCache(Generic[T]):
         self._entries.pop(client, None)
         self._tasks.pop(client, None)
 
+    def clear(self) -> None:
+        """`discard` everything."""
+        self._entries.clear()
+        self._tasks.clear()
+
     def _fetched(self, client: str, task: asyncio.Task[T]) -> None:
         # The exception is retrieved, or asyncio logs it when no caller is left.
         failed = task.cancelled() or task.exception() is not None
@@ -92,6 +98,8 @@ class KeyCache:
         self._context = context
         self._cache = FetchCache(self._fetch, lifetime)
         self.discard = self._cache.discard
+        self._crls: tuple[RevocationList, ...] = ()
+        """The CRLs by which the cached keys were verified."""
         self._warned: dict[str, int] = {}
         """Record versions for which the warning about their expiry was logged, by client."""
 
@@ -100,6 +108,10 @@ class KeyCache:
 
         Raises `UnknownReceiver` or another `KeyRecordError`; `WaitTimeout` without a connection.
         """
+        if (crls := self._context.identity.verifier.revocation_lists) is not self._crls:
+            # A newer CRL may have revoked the certificate behind a cached key.
+            self._crls = crls
+            self._cache.clear()
         now = now_ms()
         keys: list[ReceiverKey] = []
         for client in clients:

@@ -58,6 +58,6 @@ async def _fetch(
         return await in_thread(accept, record)
     except RevocationListStale:
         # Our list has expired; the broker may have the next one.
-        if not await context.refresh_crl():
+        if not await context.crls.fetch():
             raise
         return await in_thread(accept, record)

@@ -11,24 +11,16 @@ of a revoked broker gains nothing: an old list is refused.
 from __future__ import annotations
 
 import asyncio
-import os
 import ssl
-from collections.abc import Sequence
-from contextlib import suppress
 from functools import partial
-from pathlib import Path
 from typing import Any, Final
 
-from ciphermq import limits
 from ciphermq.client.identity.identity import Identity
 from ciphermq.errors import CipherMQError, ConnectionLost, ReceiverFault, refusal
-from ciphermq.model.body import Body
 from ciphermq.net.dialler import dial
 from ciphermq.net.options import LinkOptions
 from ciphermq.net.threads import in_thread
 from ciphermq.pki import names
-from ciphermq.pki.revocation import RevocationList
-from ciphermq.pki.verify import ChainVerifier
 from ciphermq.telemetry import get_logger
 from ciphermq.version import SOFTWARE
 from ciphermq.wire.cmq2.frames import CrlGet, Error, Frame, Hello, Ok
@@ -107,81 +99,3 @@ def _lost(answer: asyncio.Future[bytes], error: CipherMQError | None) -> None:
     if not answer.done():
         answer.set_exception(error or ConnectionLost("the broker closed the connection"))
         answer.exception()  # retrieved: the caller may have gone
-
-
-# A hostile broker can withhold a newer list, and with it a revocation, but it can't read a batch.
-# So after a client gets a list, it adds the list to the first batch that it seals for each
-# receiver, and again on each day on which it sends, since a batch may be lost. Empty lists are not
-# passed on, nor those that don't fit beside a message's headers.
-#
-# ``passed.log`` in the identity's directory has a line for each list passed on. If it is lost,
-# lists are only passed on once more than necessary, so it is not synced, and it is restarted when
-# it is too long.
-
-
-LOG: Final = "passed.log"
-
-_AGAIN_MS: Final = limits.DAY * 1000
-
-
-def is_passed(crl: RevocationList) -> bool:
-    """Whether senders pass this list on at all."""
-    return bool(crl.serials) and len(crl.der) <= limits.MAX_PASSED_CRL
-
-
-class PassedLists:
-    """The revocation lists that the receivers of one identity have got."""
-
-    def __init__(self, identity: Path) -> None:
-        """`identity`: its directory."""
-        self._path = identity / LOG
-        self._passed: dict[tuple[str, str], tuple[int, int]] | None = None
-        """By receiver and authority: the list's number, and when it was passed on."""
-
-    def add_to(
-        self, body: Body, receivers: Sequence[str], verifier: ChainVerifier, now_ms: int
-    ) -> Body:
-        """`body`, with the newest list added if one of the `receivers` is due to get it."""
-        for crl in verifier.revocation_lists:
-            if not is_passed(crl):
-                continue
-            due = [name for name in receivers if self._is_due(name, crl, now_ms)]
-            if due and (fuller := body.with_list(crl.der)) is not None:
-                self._note(due, crl, now_ms)
-                return fuller
-        return body
-
-    def _is_due(self, receiver: str, crl: RevocationList, now_ms: int) -> bool:
-        if self._passed is None:
-            self._passed = self._read()
-        number, when_ms = self._passed.get((receiver, _issuer(crl)), (0, 0))
-        return number < crl.number or not 0 <= now_ms - when_ms < _AGAIN_MS
-
-    def _note(self, receivers: list[str], crl: RevocationList, now_ms: int) -> None:
-        assert self._passed is not None  # noqa: S101 - `_is_due` has read it
-        issuer = _issuer(crl)
-        for name in receivers:
-            self._passed[name, issuer] = (crl.number, now_ms)
-        lines = "".join(f"{name} {issuer} {crl.number} {now_ms}\n" for name in receivers)
-        with suppress(OSError):  # a disk that is full or read-only must not stop a sender
-            flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND
-            if self._path.exists() and self._path.stat().st_size > limits.MAX_PASSED_LOG:
-                flags |= os.O_TRUNC
-            descriptor = os.open(self._path, flags, 0o600)
-            try:
-                os.write(descriptor, lines.encode())
-            finally:
-                os.close(descriptor)
-
-    def _read(self) -> dict[tuple[str, str], tuple[int, int]]:
-        found = {}
-        with suppress(OSError, UnicodeDecodeError):
-            for line in self._path.read_text().splitlines():
-                with suppress(ValueError):  # cut by a crash
-                    name, issuer, number, when_ms = line.split(" ")
-                    found[name, issuer] = (int(number), int(when_ms))
-        return found
-
-
-def _issuer(crl: RevocationList) -> str:
-    return crl.issuer_sha256.hex()[:16]

@@ -11,9 +11,9 @@
     ca.crt    crl.pem       trusted authorities, and revocation lists
     sealing/                the keys that messages are sealed to
     one_x/                  the key that messages of CipherMQ 1.x are sealed to, if it accepts any
-    groups/                 the newest record of each group that it owns
+    groups/                 the newest record of each group that it owns, confirmed or not
     trust.json              the certificate keys and key versions seen of other clients
-    audit-heads.json        the newest entry seen of each broker's audit trail
+    audit-heads.json        the heads seen of each broker's audit trail
     request.pem             the certificate request, until the certificate is installed
 
 Files with secrets are 0600 in a directory of 0700.
@@ -142,6 +142,8 @@ class IdentitySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ``[token]``."""
     token: TokenSettings | None = None
     one_x: V1IdentitySettings | None = None
+    crl_number_in_batches: bool | None = None
+    """Whether each batch carries the number of this identity's CRL; None: as the CRL says."""
 
     @property
     def signs_on_token(self) -> bool:
@@ -194,6 +196,8 @@ class IdentitySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         sections = {name: values.pop(name) for name in ("token", "one_x")}
         if values["custody"] == FILES:
             del values["custody"]  # older versions do not know this key
+        if values["crl_number_in_batches"] is None:
+            del values["crl_number_in_batches"]
         lines = _lines(values)
         for name, section in sections.items():
             if section is not None:

@@ -85,6 +85,8 @@ class Identity:
         """Whether the user has seen `warnings` already."""
         self._secret = secret
         self._token = token
+        self._outdated: tuple[tuple[bytes, ...], set[bytes]] | None = None
+        """The CAs and CRLs on disk, while a newer CRL is in use that could not be stored."""
 
     @classmethod
     def load(
@@ -187,11 +189,13 @@ class Identity:
             self.signer = self._signer(certificate, self._secret, self._token)
             self.certificate = certificate
         lists = {crl.der for crl in self.verifier.revocation_lists}
-        if self._whom_it_believes() != (self.ca_ders, lists):
+        if self._whom_it_believes() not in ((self.ca_ders, lists), self._outdated):
             # A process that installs a list writes and uses it under this lock.
             with disk.locked(self.path / files.LOCK):
                 authorities, _ = self._whom_it_believes()
-                self.verifier = self._new_verifier(authorities)
+                verifier = self._new_verifier(authorities)
+                verifier.use_newer(self.verifier.revocation_lists)  # those that were not stored
+                self.verifier = verifier
                 self.ca_ders = authorities
             renewed = True
         return renewed
@@ -321,12 +325,18 @@ class Identity:
         Raises `RevocationListStale` when our authority did not sign it, or it is an old one.
         """
         crl = RevocationList(der, self.verifier.authorities)
+        # In use before it is stored: a revocation must hold even if another process has stored the
+        # CRL already, or the disk is full.
+        newer = self.verifier.use_newer([crl])
         if der in self.crl_ders:
-            return False
+            return newer
+        if newer:
+            self._outdated = self._whom_it_believes()
         with disk.locked(self.path / files.LOCK):
             self.trust.note_crl(crl)
             self.verifier.use_crl(der, lowest=crl.number)
             files.write_revocation_lists(self.path, crl)
+        self._outdated = None
         return True
 
     @property

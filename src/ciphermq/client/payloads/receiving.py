@@ -165,7 +165,8 @@ class ArrivalQueue:
             code=code,
             reason=str(error),
         )
-        arrival.delivery.nack(arrival.live, requeue=False, reason=code, detail=str(error))
+        # The error's text quotes sealed headers, so the broker gets only its code.
+        arrival.delivery.nack(arrival.live, requeue=False, reason=code, detail="")
 
     def close(self) -> None:
         """The receiver stops: what was not shown returns to the queue."""
@@ -198,7 +199,7 @@ class ArrivalQueue:
             raise PayloadIncomplete("the message announces no payload")
         parts = await self._parts(sender, announced)
         while True:
-            await self._read_pieces(delivery, sender, announced, parts)
+            await self._read_pieces(delivery, arrival.origin.queue, sender, announced, parts)
             if parts.pieces < announced.pieces:
                 return None
             content = parts.finish() if parts.quick else await in_thread(parts.finish)
@@ -229,7 +230,12 @@ class ArrivalQueue:
         return parts
 
     async def _read_pieces(
-        self, delivery: BrokerDelivery, sender: str, announced: Announcement, parts: Assembly
+        self,
+        delivery: BrokerDelivery,
+        queue: str,
+        sender: str,
+        announced: Announcement,
+        parts: Assembly,
     ) -> None:
         reading: deque[asyncio.Task[bytes]] = deque()
         loop = asyncio.get_running_loop()
@@ -253,7 +259,7 @@ class ArrivalQueue:
                     await _cancel(reading)
                     continue
                 reading.popleft()
-                piece = await self._open(delivery, sealed, sender, announced, number)
+                piece = await self._open(delivery, queue, sealed, sender, announced, number)
                 if parts.quick:
                     parts.add(piece)
                     continue
@@ -272,6 +278,7 @@ class ArrivalQueue:
     async def _open(
         self,
         delivery: BrokerDelivery,
+        queue: str,
         sealed: bytes,
         sender: str,
         announced: Announcement,
@@ -279,7 +286,7 @@ class ArrivalQueue:
     ) -> bytes:
         while True:
             try:
-                opened = await self._unsealer.open_piece(delivery, sealed)
+                opened = await self._unsealer.open_piece(delivery, sealed, queue)
                 break
             except TokenAway:
                 self._renew()

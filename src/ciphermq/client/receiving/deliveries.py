@@ -168,14 +168,16 @@ class ConsumerDeliveries:
 class BrokerDelivery:
     """One unsettled delivery (a `messages.DeliveryHolder`)."""
 
-    __slots__ = ("_consumer", "batch", "count", "frame", "live", "receivers")
+    __slots__ = ("_consumer", "batch", "count", "frame", "live", "reader", "receivers", "route")
 
     def __init__(self, consumer: ConsumerDeliveries, frame: DeliverFrame) -> None:
         self._consumer = consumer
         self.frame = frame
-        self.batch, self.count, self.receivers = _batch(frame)
+        self.batch, self.count, self.receivers, self.route = _batch(frame)
         """The batch's key, empty if it can't be read, the number of messages in the whole batch,
-        and its receivers."""
+        its receivers, and its exchange and routing key. None of these is verified."""
+        self.reader: object = None
+        """The subscription that has it, where several share their deliveries."""
         self.live = bitmap.decode(frame.bitmap, self.count)
         """The messages that are still unacked at the broker."""
 
@@ -253,15 +255,16 @@ class BrokerDelivery:
         return b"" if not self.live else bitmap.encode(bits, self.count)
 
 
-def _batch(frame: DeliverFrame) -> tuple[bytes, int, tuple[ReceiverRef, ...]]:
+def _batch(frame: DeliverFrame) -> tuple[bytes, int, tuple[ReceiverRef, ...], tuple[str, str]]:
     try:
         header = read_header(frame.sealed)
     except BatchError:
         # Opening the batch will report the error. Until then it counts as one message.
-        return b"", 1, ()
+        return b"", 1, (), ("", "")
     # With the sender: otherwise a client could reuse another's id, and its batch be taken for the
     # other.
-    return header.sender.encode() + header.batch_id, header.count, header.receivers
+    key = header.sender.encode() + header.batch_id
+    return key, header.count, header.receivers, (header.exchange, header.routing_key)
 
 
 # Credit counts messages, but memory counts bytes, and a message may have one byte or a million. So
@@ -342,4 +345,4 @@ class CreditWindow:
     def _target(self) -> int:
         if not self._average:
             return min(self._prefetch, limits.FIRST_CREDIT)
-        return max(1, min(self._prefetch, int(self._budget / self._average)))
+        return min(self._prefetch, max(1, int(self._budget / self._average)))

@@ -3,8 +3,11 @@
 A member gets a group's keys from the newest record, which it fetches when a batch names a key that
 it doesn't have. A record that was made after the batch has every key that the group ever had, so it
 proves that a key which it lacks was invented by the batch's sender. In all other cases the batch
-returns to its queue for a while, without a counted try: another member may have the key, or this
-one will get it with the next record.
+is requeued with a delay: another member may have the key, or this one will get it with the next
+record.
+
+In the group's own queue that counts no delivery attempt. In any other queue it does, and the batch
+ends in the dead letters: any client can make a group with any member, and withhold the key.
 """
 
 from __future__ import annotations
@@ -21,6 +24,8 @@ from ciphermq.errors import (
     KeyMissing,
     NotForThisReceiver,
     ReceiverFault,
+    Refused,
+    TransportError,
     UnknownKey,
     UnknownReceiver,
 )
@@ -45,12 +50,21 @@ class Addressee(NamedTuple):
     keyring: Keyring
 
 
+class Postponed(NamedTuple):
+    """A batch can't be opened now, and must be requeued."""
+
+    counted: bool
+    """Whether that counts as a delivery attempt."""
+
+
 class _Membership(NamedTuple):
     """What the newest record of a group says about this client."""
 
     member: bool
     made_ms: int = 0
     """When the record was made; 0: this client could not get all keys from it."""
+    answered: bool = True
+    """False: the broker could not be asked, which is not the fault of the group's owner."""
 
 
 class GroupKeys:
@@ -77,9 +91,8 @@ class GroupKeys:
                 return Addressee(ref.client, keyring)
         return None
 
-    async def find(self, header: Header, queue: str) -> Addressee | None:
-        """The same by the groups' newest records, for a genuine batch from `queue`. None: the batch
-        must return to its queue.
+    async def find(self, header: Header, queue: str) -> Addressee | Postponed:
+        """As whom this client opens a genuine batch from `queue`, by the groups' newest records.
 
         Raises `NotForThisReceiver` when this client is in none of the groups, unless it is the
         group's own queue; `UnknownKey` when the sender has invented the key; `TokenAway`.
@@ -87,18 +100,20 @@ class GroupKeys:
         names = [ref.client for ref in _groups(header.receivers)]
         invented = []
         waits = []
+        counted = True
         for group in names:
             newest = self._newest.get(group) or await self._newest.fetch(group)
             if newest.member and newest.made_ms > header.created_ms + _CLOCKS_MS:
                 invented.append(group)
             elif newest.member or group == queue:
                 waits.append(group)
+                counted &= newest.answered and group != queue
         found = self.addressee(header.receivers)
         if found is not None:
             return found
         if waits:
             self._tell(waits[0], queue)
-            return None
+            return Postponed(counted)
         client = self._context.name
         if invented:
             raise UnknownKey(f"the batch is sealed to a key that {invented[0]!r} never had")
@@ -137,7 +152,7 @@ class GroupKeys:
             if isinstance(error, ReceiverFault) and not isinstance(error, KeyMissing):
                 raise
             _log.warning("the keys of a group can't be had", group=group, reason=str(error))
-            return _Membership(True)
+            return _Membership(True, answered=not isinstance(error, TransportError | Refused))
         self._keyrings[group] = keyring
         return _Membership(True, record.not_before_ms if len(usable) == len(keys) else 0)
 

@@ -58,6 +58,7 @@ from ciphermq.errors import (
 from ciphermq.keystore import disk
 from ciphermq.model.bitmap import Bitmap
 from ciphermq.model.body import Messages
+from ciphermq.quantities import Seconds, to_seconds
 from ciphermq.telemetry import get_logger
 
 _log = get_logger("client")
@@ -84,8 +85,8 @@ class Inbox:
         where: str | Path | sqlite3.Connection,
         *,
         store_payloads: bool = False,
-        timeout: float = limits.STORE_TIMEOUT,
-        remember: float | None = None,
+        timeout: Seconds = limits.STORE_TIMEOUT,
+        remember: Seconds | None = None,
         clock: Callable[[], float] = time.time,
     ) -> None:
         """`where`: a file for the Inbox alone, created if needed, or the application's own
@@ -107,7 +108,7 @@ class Inbox:
                 name="inbox",
                 schema=inbox_store.SCHEMA,
                 failure=InboxError,
-                timeout=timeout,
+                timeout=to_seconds(timeout),
                 claim=self._claim if store_payloads else None,
             )
         except BaseException:
@@ -117,7 +118,7 @@ class Inbox:
         self._passing = time.monotonic if clock is time.time else clock
         self._kept = PendingMessages(self._store, clock, self._passing, self._mark)
         try:
-            self._rows = InboxTables(self._store, clock, remember, self._kept.finish)
+            self._rows = InboxTables(self._store, clock, to_seconds(remember), self._kept.finish)
             if store_payloads:
                 self._kept.restore()
             self.prune()
@@ -257,7 +258,7 @@ class Inbox:
                 # hostile. When it comes again, it will be known.
                 twin = fresh & teller.in_hand(arrival.origin)
                 if twin:
-                    arrival.delivery.nack(twin, requeue=True, reason="", detail="in hand already")
+                    arrival.delivery.nack(twin, requeue=True, reason="", detail="")
                 rest = arrival._replace(live=arrival.live & ~twin)
                 admitted.append((rest, fresh & ~twin, None))
         return admitted
@@ -310,7 +311,7 @@ def _refuse(arrival: UnsealedBatch, error: BatchError) -> None:
         code=error.code,
         reason=str(error),
     )
-    arrival.delivery.nack(arrival.live, requeue=False, reason=error.code, detail=str(error))
+    arrival.delivery.nack(arrival.live, requeue=False, reason=error.code, detail="")
 
 
 def _lock(path: Path) -> int:

@@ -22,6 +22,7 @@ from ciphermq.model.bitmap import Bitmap
 from ciphermq.model.body import Messages
 from ciphermq.model.message import REQUEST_HEADER, Payload
 from ciphermq.model.topology import DeadInfo
+from ciphermq.quantities import Seconds, to_seconds
 
 
 class Message:
@@ -81,7 +82,11 @@ class Message:
 
     @property
     def id(self) -> str:
-        """A UUID, the same at every delivery; ``ciphermq trace`` finds the batch by it."""
+        """A UUID, the same at every delivery; ``ciphermq trace`` finds the batch by it.
+
+        Its sender chose it, and another client can choose the same. As a key, use it together with
+        `sender`.
+        """
         return ids.message_id(self.origin.batch_id, self.index)
 
     @property
@@ -171,18 +176,22 @@ class Message:
         """Done: it is not delivered again. Acking twice or too late is no error."""
         self._settling.ack(1 << self.index)
 
-    def nack(self, delay: float | None = None) -> None:
+    def nack(self, delay: Seconds | None = None) -> None:
         """Not done: it is redelivered after `delay` seconds, by default a delay that grows with
         each try, and counts as a try."""
-        self._settling.put_off(1 << self.index, delay=delay, tried=True)
+        self._settling.put_off(1 << self.index, delay=to_seconds(delay), tried=True)
 
-    def release(self, delay: float = 0) -> None:
+    def release(self, delay: Seconds = 0) -> None:
         """Not done, for a reason outside the message: it is redelivered to any ready receiver, at
         once or after `delay` seconds, and counts no try."""
-        self._settling.put_off(1 << self.index, delay=delay, tried=False)
+        self._settling.put_off(1 << self.index, delay=to_seconds(delay), tried=False)
 
     def reject(self, reason: str = "rejected", detail: str = "") -> None:
-        """Dead-letter the message with this reason: it is not redelivered."""
+        """Dead-letter the message with this reason: it is not redelivered.
+
+        `reason` and `detail` are not sealed. The broker stores them and its operators read them, so
+        put nothing from the message into them.
+        """
         self._settling.nack(1 << self.index, requeue=False, reason=reason, detail=detail)
 
     def __repr__(self) -> str:
@@ -265,16 +274,16 @@ class Batch(Sequence[Message]):
         """Ack all unsettled messages."""
         self._settling.ack(self.bits)
 
-    def nack(self, delay: float | None = None) -> None:
+    def nack(self, delay: Seconds | None = None) -> None:
         """Redeliver all unsettled messages, and count a try; see `Message.nack`."""
-        self._settling.put_off(self.bits, delay=delay, tried=True)
+        self._settling.put_off(self.bits, delay=to_seconds(delay), tried=True)
 
-    def release(self, delay: float = 0) -> None:
+    def release(self, delay: Seconds = 0) -> None:
         """Redeliver all unsettled messages without counting a try; see `Message.release`."""
-        self._settling.put_off(self.bits, delay=delay, tried=False)
+        self._settling.put_off(self.bits, delay=to_seconds(delay), tried=False)
 
     def reject(self, reason: str = "rejected", detail: str = "") -> None:
-        """Dead-letter all unsettled messages with this reason."""
+        """Dead-letter all unsettled messages. The texts are not sealed; see `Message.reject`."""
         self._settling.nack(self.bits, requeue=False, reason=reason, detail=detail)
 
     def __repr__(self) -> str:

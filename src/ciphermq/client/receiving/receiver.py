@@ -35,6 +35,7 @@ from ciphermq.client.affinity import Affinity
 from ciphermq.client.connection.reconnect import Backoff
 from ciphermq.client.context import ClientContext
 from ciphermq.client.payloads.receiving import ArrivalQueue
+from ciphermq.client.receiving.acceptance import Acceptance
 from ciphermq.client.receiving.deliveries import ConsumerDeliveries
 from ciphermq.client.receiving.inbox import Inbox, UnsealedBatch
 from ciphermq.client.receiving.messages import AckFlusher, Answer, Batch, BatchAcks, Message
@@ -67,11 +68,14 @@ class Receiver:
         answer: Answer,
         max_payload: int,
         directory: Path,
+        acceptance: Acceptance,
     ) -> None:
         """See `Client.receiver`. `answer` sends the replies to its messages."""
         self.queue = queue
         self._context = context
-        self._source = Subscription(context, unsealer, queue, name, prefetch, self._flush_acks)
+        self._source = Subscription(
+            context, unsealer, queue, name, prefetch, self._flush_acks, acceptance
+        )
         self._arrivals = ArrivalQueue(
             unsealer, self._source, max_payload=max_payload, directory=directory
         )
@@ -218,6 +222,11 @@ class Receiver:
         self._source.renew()
 
     @property
+    def source(self) -> Subscription:
+        """What its batches come from; see `Client.source`."""
+        return self._source
+
+    @property
     def closed(self) -> bool:
         """Whether it has been closed, or is being closed."""
         return self._closed
@@ -304,7 +313,12 @@ class _Batches(AsyncIterator[Batch]):
 
 
 async def fetch(
-    context: ClientContext, unsealer: Unsealer, queue: str, messages: int, directory: Path
+    context: ClientContext,
+    unsealer: Unsealer,
+    queue: str,
+    messages: int,
+    directory: Path,
+    acceptance: Acceptance,
 ) -> list[UnsealedBatch]:
     """The oldest messages of `queue`, in whole batches, opened. Large payloads go to `directory`.
 
@@ -322,7 +336,7 @@ async def fetch(
     )
     try:
         for delivery in list(consumer.held.values()):
-            arrival = await unsealer.open(delivery, queue)
+            arrival = await unsealer.open(delivery, queue, acceptance)
             if arrival is not None:
                 waiting.add([arrival])
         while waiting.waiting:

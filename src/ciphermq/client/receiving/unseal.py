@@ -3,7 +3,9 @@
 A faulty batch is dead-lettered with the reason, and the next one is opened. A fault of this machine
 (its clock, its revocation list, a missing key) would dead-letter everything, so it is raised, and
 the queue stays as it is. A token that is away comes back by itself: `Subscription` waits for it.
-A batch for a group whose key this member lacks returns to the queue, for other members.
+A batch is requeued while a group's record or key that it needs can't be had.
+
+The broker gets only the code of a refusal. Its text may quote what is sealed, and is logged here.
 """
 
 from __future__ import annotations
@@ -15,8 +17,10 @@ import msgspec
 from ciphermq import limits
 from ciphermq.client.connection.key_cache import KeyCache
 from ciphermq.client.context import ClientContext
+from ciphermq.client.receiving.acceptance import EVERYTHING, Acceptance
 from ciphermq.client.receiving.deliveries import BrokerDelivery
-from ciphermq.client.receiving.group_keys import GroupKeys
+from ciphermq.client.receiving.gate import SenderGate
+from ciphermq.client.receiving.group_keys import GroupKeys, Postponed
 from ciphermq.client.receiving.inbox import UnsealedBatch
 from ciphermq.client.receiving.messages import DeliveryInfo
 from ciphermq.clock import now_ms
@@ -24,14 +28,17 @@ from ciphermq.errors import (
     BatchError,
     BatchExpired,
     BatchFromTheFuture,
+    BatchTooLarge,
     CipherMQError,
     ClockWrong,
     KeyMissing,
     PreconditionFailed,
     RevocationListStale,
+    RouteNotAllowed,
+    SenderNotAllowed,
     UnknownKey,
 )
-from ciphermq.model.envelope import read_header
+from ciphermq.model.bitmap import Bitmap
 from ciphermq.model.topology import DeadInfo
 from ciphermq.net.threads import in_thread
 from ciphermq.sealing.open import OpenedBatch, SessionKeys, VerifiedBatch, verify_batch
@@ -49,6 +56,7 @@ class Unsealer:
     def __init__(self, context: ClientContext) -> None:
         self._context = context
         self._groups = GroupKeys(context)
+        self._gate = SenderGate(context)
         self._session_keys = SessionKeys(
             limits.TOKEN_SESSION_KEYS, limits.TOKEN_SESSION_KEY_LIFETIME
         )
@@ -57,56 +65,46 @@ class Unsealer:
         self.token_answers = 0
         """How often a token has opened a session key."""
 
-    async def open(self, delivery: BrokerDelivery, queue: str) -> UnsealedBatch | None:
-        """The messages of a delivery; None when the batch was faulty and has been refused, or
-        waits for another member of a group.
+    async def open(
+        self, delivery: BrokerDelivery, queue: str, acceptance: Acceptance = EVERYTHING
+    ) -> UnsealedBatch | None:
+        """The messages of a delivery; None when the batch has been refused or requeued.
 
         Raises a `ReceiverFault` when this machine can't check or open it now.
         """
         try:
             if is_v1(delivery.frame.sealed):
-                return self._open_v1(delivery, queue)
-            opened = await self._open_with_retries(delivery, queue)
+                arrival = self._open_v1(delivery, queue, acceptance)
+            else:
+                opened = await self._open_with_retries(delivery, queue, acceptance)
+                if isinstance(opened, Postponed):
+                    _requeue(delivery, opened)
+                    return None
+                await self._context.crls.learn_from(opened.messages, opened.header.sender)
+                arrival = _arrival(opened, delivery, queue)
+            too_large = acceptance.too_large(arrival.messages) & delivery.live
         except BatchError as error:
             if isinstance(error, BatchFromTheFuture | BatchExpired):
                 self._check_clock(delivery)
-            self._refuse(delivery, queue, error)
+            self._refuse(delivery, delivery.live, queue, error)
             return None
-        if opened is None:
-            _leave_to_others(delivery)
-            return None
-        if (der := opened.messages.revocation_list) is not None:
-            await self._context.take_list(der)
-        frame, header = delivery.frame, opened.header
-        origin = DeliveryInfo(
-            queue=queue,
-            sender=opened.signer.client_id,
-            batch_id=header.batch_id,
-            count=header.count,
-            digest=opened.digest,
-            created_ms=header.created_ms,
-            exchange=header.exchange,
-            routing_key=header.routing_key,
-            redeliveries=frame.redeliveries,
-            redelivered=frame.redelivered,
-            published_ms=frame.published_ms,
-            dead=_dead(frame.dead),
-            max_tries=delivery.max_tries,
-        )
-        return UnsealedBatch(opened.messages, origin, delivery.live, delivery)
+        if not too_large:
+            return arrival
+        limit = BatchTooLarge(f"this receiver's max_size is {acceptance.max_size} bytes")
+        self._refuse(delivery, too_large, queue, limit)
+        return arrival._replace(live=delivery.live) if delivery.live else None
 
-    async def open_piece(self, delivery: BrokerDelivery, sealed: bytes) -> OpenedBatch:
+    async def open_piece(self, delivery: BrokerDelivery, sealed: bytes, queue: str) -> OpenedBatch:
         """Open a piece of the payload that a delivery's message announces.
 
         Raises a `BatchError` when the piece is faulty, `PreconditionFailed` when the message
         waits for another member of a group, otherwise as `open`.
         """
-        opened = await self._open_with_retries(delivery.with_piece(sealed), "")
-        if opened is None:
-            _leave_to_others(delivery)
+        opened = await self._open_with_retries(delivery.with_piece(sealed), queue, None)
+        if isinstance(opened, Postponed):
+            _requeue(delivery, opened)
             raise PreconditionFailed("this member lacks a key of the group")
-        if (der := opened.messages.revocation_list) is not None:
-            await self._context.take_list(der)
+        await self._context.crls.learn_from(opened.messages, opened.header.sender)
         return opened
 
     def _check_clock(self, delivery: BrokerDelivery) -> None:
@@ -121,7 +119,13 @@ class Unsealer:
                 "machine's clock, which was set back or is wrong: set it"
             )
 
-    def _open_v1(self, delivery: BrokerDelivery, queue: str) -> UnsealedBatch:
+    def _open_v1(
+        self, delivery: BrokerDelivery, queue: str, acceptance: Acceptance
+    ) -> UnsealedBatch:
+        if acceptance.clients is not None:
+            raise SenderNotAllowed("a message of CipherMQ 1.x has no signed sender")
+        if acceptance.routes is not None:
+            raise RouteNotAllowed("a message of CipherMQ 1.x has no signed route")
         frame, identity = delivery.frame, self._context.identity
         messages, batch_id, digest = open_v1(
             identity.v1, frame.sealed, receiver=identity.name, published_ms=frame.published_ms
@@ -141,25 +145,29 @@ class Unsealer:
         )
         return UnsealedBatch(messages, origin, delivery.live, delivery)
 
-    async def _open_with_retries(self, delivery: BrokerDelivery, queue: str) -> OpenedBatch | None:
-        """Open it; try again if a newer key or revocation list is available. None: it is for a
-        group whose key is not here."""
+    async def _open_with_retries(
+        self, delivery: BrokerDelivery, queue: str, acceptance: Acceptance | None
+    ) -> OpenedBatch | Postponed:
+        """Open it; try again if a newer key or revocation list is available. No `acceptance`: it is
+        a chunk, which must be from the sender of its accepted message."""
         try:
-            return await self._open(delivery, queue)
+            return await self._open(delivery, queue, acceptance)
         except KeyMissing:
             # Another process of this identity may have made a new key.
             await in_thread(self._context.identity.keys.reload)
-            return await self._open_or_explain(delivery, queue)
+            return await self._open_or_explain(delivery, queue, acceptance)
         except RevocationListStale:
             try:
-                newer = await self._context.refresh_crl()
+                newer = await self._context.crls.fetch()
             except CipherMQError:
                 newer = False
             if not newer:
                 raise
-        return await self._open(delivery, queue)
+        return await self._open(delivery, queue, acceptance)
 
-    async def _open_or_explain(self, delivery: BrokerDelivery, queue: str) -> OpenedBatch | None:
+    async def _open_or_explain(
+        self, delivery: BrokerDelivery, queue: str, acceptance: Acceptance | None
+    ) -> OpenedBatch | Postponed:
         """Open it, or find out why a key is missing.
 
         If this machine has the key of its newest record and has lost no former one, it has every
@@ -167,7 +175,7 @@ class Unsealer:
         to stop this receiver.
         """
         try:
-            return await self._open(delivery, queue)
+            return await self._open(delivery, queue, acceptance)
         except KeyMissing as missing:
             identity = self._context.identity
             try:
@@ -181,20 +189,25 @@ class Unsealer:
                 "deleted since (`ciphermq keys prune`)"
             ) from missing
 
-    async def _open(self, delivery: BrokerDelivery, queue: str) -> OpenedBatch | None:
+    async def _open(
+        self, delivery: BrokerDelivery, queue: str, acceptance: Acceptance | None
+    ) -> OpenedBatch | Postponed:
         session_keys = self._session_keys
         addressee = self._groups.addressee(delivery.receivers)
+        # Verified first: only a genuine batch makes this client ask for a group's record.
+        name = addressee.name if addressee else _first_group(delivery)
+        verified = self._verify(delivery, name)
+        if acceptance is not None and not await self._gate.admits(
+            verified.header, queue, acceptance
+        ):
+            return Postponed(counted=False)
         if addressee is None:
-            header = read_header(delivery.frame.sealed)
-            # Verified first: only a genuine batch makes this client ask for a group's record.
-            self._verify(
-                delivery, next(ref.client for ref in header.receivers if "/" in ref.client)
-            )
-            addressee = await self._groups.find(header, queue)
-            if addressee is None:
-                return None
+            found = await self._groups.find(verified.header, queue)
+            if isinstance(found, Postponed):
+                return found
+            addressee = found
+            verified = self._verify(delivery, addressee.name)
         keyring = addressee.keyring
-        verified = self._verify(delivery, addressee.name)
         if not verified.blocks(keyring):
             return verified.open(verified.unwrap(keyring))
         # A token is slow: its answers are kept for redeliveries, and it must not block the event
@@ -212,8 +225,10 @@ class Unsealer:
             delivery.frame.sealed, receiver=receiver, verifier=verifier, now_ms=now_ms()
         )
 
-    def _refuse(self, delivery: BrokerDelivery, queue: str, error: BatchError) -> None:
-        count = delivery.live.bit_count()
+    def _refuse(
+        self, delivery: BrokerDelivery, bits: Bitmap, queue: str, error: BatchError
+    ) -> None:
+        count = bits.bit_count()
         self.refused += count
         _log.warning(
             "a batch was refused and becomes a dead letter",
@@ -222,7 +237,27 @@ class Unsealer:
             code=error.code,
             reason=str(error),
         )
-        delivery.nack(delivery.live, requeue=False, reason=error.code, detail=str(error))
+        delivery.nack(bits, requeue=False, reason=error.code)
+
+
+def _arrival(opened: OpenedBatch, delivery: BrokerDelivery, queue: str) -> UnsealedBatch:
+    frame, header = delivery.frame, opened.header
+    origin = DeliveryInfo(
+        queue=queue,
+        sender=opened.signer.client_id,
+        batch_id=header.batch_id,
+        count=header.count,
+        digest=opened.digest,
+        created_ms=header.created_ms,
+        exchange=header.exchange,
+        routing_key=header.routing_key,
+        redeliveries=frame.redeliveries,
+        redelivered=frame.redelivered,
+        published_ms=frame.published_ms,
+        dead=_dead(frame.dead),
+        max_tries=delivery.max_tries,
+    )
+    return UnsealedBatch(opened.messages, origin, delivery.live, delivery)
 
 
 def _dead(encoded: bytes) -> DeadInfo | None:
@@ -232,7 +267,13 @@ def _dead(encoded: bytes) -> DeadInfo | None:
         return None
 
 
-def _leave_to_others(delivery: BrokerDelivery) -> None:
-    """Return a batch whose group's key is not here to its queue, longer each time."""
+def _first_group(delivery: BrokerDelivery) -> str:
+    return next(ref.client for ref in delivery.receivers if "/" in ref.client)
+
+
+def _requeue(delivery: BrokerDelivery, postponed: Postponed) -> None:
+    """Requeue a batch that waits for a group's record or key, with a longer delay each time."""
     pause = limits.GROUP_RECORD_FRESH * 2.0 ** min(delivery.frame.redeliveries, 10)
-    delivery.put_off(delivery.live, delay=min(pause, limits.GROUP_KEY_PAUSE), tried=False)
+    delivery.put_off(
+        delivery.live, delay=min(pause, limits.GROUP_KEY_PAUSE), tried=postponed.counted
+    )

@@ -13,13 +13,14 @@ from typing import NamedTuple
 
 from ciphermq import limits
 from ciphermq.client.connection.key_cache import KeyCache
-from ciphermq.client.connection.revocation_lists import PassedLists, is_passed
 from ciphermq.client.context import ClientContext
 from ciphermq.client.identity.identity import Identity
+from ciphermq.client.sending.crl_forwarding import CrlForwarding, announced_numbers, is_forwarded
 from ciphermq.clock import now_ms
 from ciphermq.errors import BatchExpired, TokenAway, UsageError
 from ciphermq.model import ids
 from ciphermq.model.body import Body
+from ciphermq.model.envelope import check_header_size
 from ciphermq.net.threads import in_thread
 from ciphermq.sealing.seal import BatchSealer, ReceiverKey
 from ciphermq.telemetry import get_logger
@@ -50,15 +51,24 @@ class Route:
 
     @classmethod
     def of(
-        cls, to: str | Iterable[str], *, queue: str | None, exchange: str, routing_key: str
+        cls,
+        to: str | Iterable[str],
+        *,
+        queue: str | None,
+        exchange: str,
+        routing_key: str,
+        sender: str = "",
     ) -> Route:
         """The route for the arguments of `Client.sender`: to inboxes, to a queue, or through an
-        exchange."""
-        if queue is None:
-            return cls(to, exchange, routing_key)
-        if exchange or routing_key:
+        exchange. Raises `BatchTooLarge` when its names don't fit a batch's header."""
+        if queue is not None and (exchange or routing_key):
             raise UsageError("messages go to a queue, or to an exchange with a key, not to both")
-        return cls(to, "", queue)
+        route = cls(to, exchange, routing_key) if queue is None else cls(to, "", queue)
+        # Not in the constructor: an Outbox that has such a route must still open.
+        check_header_size(
+            route.to, sender=sender, exchange=route.exchange, routing_key=route.routing_key
+        )
+        return route
 
 
 class SealedBatch(NamedTuple):
@@ -81,8 +91,8 @@ class _PreparedRoute:
         self._lists = self._verifier.revocation_lists
         self._keys = keys
         self.signer = identity.signer
-        self.passes_lists = any(map(is_passed, self._lists))
-        """Whether receivers may lack a revocation list."""
+        self.forwarded_crls = tuple(filter(is_forwarded, self._lists))
+        self.crl_numbers = announced_numbers(identity)
         self.sealer = BatchSealer(
             sender=identity.name,
             signer=self.signer,
@@ -112,7 +122,7 @@ class Sealer:
 
     def __init__(self, context: ClientContext, key_cache: KeyCache) -> None:
         self._context = context
-        self._passed_lists = PassedLists(context.identity.path)
+        self._crl_forwarding = CrlForwarding()
         self.keys = key_cache.keys
 
     async def seal(
@@ -138,8 +148,10 @@ class Sealer:
             broker_clock.check(now)
         if 0 < expires_ms <= now:
             raise BatchExpired("the time to live of these messages ended before they were sent")
-        if prepared.passes_lists:
-            body = self._passed_lists.add_to(body, route.to, identity.verifier, now)
+        if prepared.crl_numbers:
+            body = body.with_crl_numbers(prepared.crl_numbers) or body
+        if prepared.forwarded_crls:
+            body = self._crl_forwarding.add_to(body, route.to, prepared.forwarded_crls, now)
         batch_id = batch_id or ids.new_batch_id(now)
         seal = partial(
             prepared.sealer.seal, body, batch_id=batch_id, created_ms=now, expires_ms=expires_ms

@@ -11,6 +11,7 @@ from ciphermq import limits
 from ciphermq.client import client as connection
 from ciphermq.client import connecting, groups
 from ciphermq.client.identity.identity import Identity
+from ciphermq.client.receiving.acceptance import Routes, Senders
 from ciphermq.client.receiving.inbox import Inbox
 from ciphermq.client.receiving.messages import Message
 from ciphermq.client.receiving.receiver import messages_of
@@ -90,6 +91,9 @@ class Client:
         name: str | None = None,
         max_payload: int = limits.PAYLOAD_IN_MEMORY,
         directory: str | Path | None = None,
+        senders: Senders | None = None,
+        routes: Routes | None = None,
+        max_size: int | None = None,
     ) -> Receiver:
         """A receiver of the messages in `queue`, by default this client's own inbox queue; see
         `ciphermq.client.client.Client.receiver`. `inbox` is used in this thread."""
@@ -101,6 +105,9 @@ class Client:
                 queue,
                 prefetch=min(prefetch, limits.MAX_CREDIT if limit is None else limit),
                 name=name,
+                senders=senders,
+                routes=routes,
+                max_size=max_size,
             )
         )
         receiver = Receiver(
@@ -116,10 +123,22 @@ class Client:
         self._receivers = [each for each in self._receivers if not each.closed] + [receiver]
         return receiver
 
-    def fetch(self, queue: str | None = None, messages: int = 1) -> list[Message]:
+    def fetch(
+        self,
+        queue: str | None = None,
+        messages: int = 1,
+        *,
+        senders: Senders | None = None,
+        routes: Routes | None = None,
+        max_size: int | None = None,
+    ) -> list[Message]:
         """The oldest messages in `queue`, in whole batches; see
         `ciphermq.client.client.Client.fetch`."""
-        arrivals = self._loop.run(self._client.fetch_opened(queue, messages))
+        arrivals = self._loop.run(
+            self._client.fetch_opened(
+                queue, messages, senders=senders, routes=routes, max_size=max_size
+            )
+        )
         return messages_of(
             [elsewhere(arrival, self._loop.call) for arrival in arrivals], self._answer
         )
@@ -237,10 +256,8 @@ class Client:
         """`bind` this client's inbox queue, or another `queue` of this client, to `exchange`, and
         return a receiver of it with the `options` of `receiver`. The subscription lasts until
         `unsubscribe`; see `ciphermq.client.client.Client.subscribe`."""
-        if queue is None:
-            self.register_key()
         receiver = self.receiver(queue, **options)
-        self.bind(exchange, self.name if queue is None else queue, routing_key)
+        self._loop.run(self._client.bind_source(receiver.source, exchange, routing_key))
         return receiver
 
     def unsubscribe(

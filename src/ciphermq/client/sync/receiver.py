@@ -249,6 +249,11 @@ class Receiver:
         self._loop.call(self._source.renew)
 
     @property
+    def source(self) -> Subscription:
+        """What its batches come from; see `Client.source`."""
+        return self._source
+
+    @property
     def closed(self) -> bool:
         """Whether it has been closed."""
         return self._closed

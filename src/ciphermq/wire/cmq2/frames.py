@@ -63,6 +63,7 @@ class FrameType(IntEnum):
     AUDIT_HEAD = 32
     PAGE = 33
     READ_PIECE = 34
+    CRL_PUT = 35
 
 
 class ConfirmKind(IntEnum):
@@ -140,6 +141,9 @@ class Hello(Packed, frozen=True):
     audit_head: TrailHead | None = None
     """Server only: the newest entry of its audit trail on disk. The client may then request later
     ones with AUDIT_HEAD."""
+    takes_crls: dict[str, int] = {}
+    """Server only: the number of its CRL for each CA whose newer CRL it takes with CRL_PUT. A CA
+    is the first 16 hexadecimal digits of the SHA-256 of its certificate."""
 
 
 class Ok(Packed, frozen=True):
@@ -393,6 +397,14 @@ class CrlGet(Packed, frozen=True):
     request: int
 
 
+class CrlPut(Packed, frozen=True):
+    """Only for a server whose HELLO had `takes_crls`. OK: whether the CRL was newer (bool)."""
+
+    TYPE: ClassVar = FrameType.CRL_PUT
+    request: int
+    crl: bytes
+
+
 class CheckAccess(Packed, frozen=True):
     """OK: a map of `allowed` (bool), `reason` and `rule` (str): a rule that would allow it, if
     any."""
@@ -455,6 +467,7 @@ Request = (
     | KeyPut
     | KeyGet
     | CrlGet
+    | CrlPut
     | CheckAccess
     | AuditHead
     | Page

@@ -109,6 +109,7 @@ RULES: Final[Mapping[FrameType, FrameRule]] = {
     FrameType.KEY_PUT: FrameRule(frames.KeyPut, limits.MAX_GROUP_RECORD + _ASK, 0),
     FrameType.KEY_GET: FrameRule(frames.KeyGet, _ASK, 0),
     FrameType.CRL_GET: FrameRule(frames.CrlGet, _ASK, 0),
+    FrameType.CRL_PUT: FrameRule(frames.CrlPut, limits.MAX_CRL + _ASK, 0),
     FrameType.AUDIT_HEAD: FrameRule(frames.AuditHead, _ASK, 0),
     FrameType.PING: FrameRule(frames.Ping, _ASK, _ASK),
     FrameType.RECONNECT: FrameRule(frames.Reconnect, 0, _ASK),

@@ -1,0 +1,145 @@
+"""Runs the command of ``ciphermq receive --exec`` for a message.
+
+Status 0 acknowledges the message. Any other status requeues it, and it goes to the dead letters
+after enough delivery attempts. After a crash between the command's end and the ack, the command
+runs again: this is at least once, even with an Inbox.
+
+The command stays in this process group, so that a Ctrl-C or a kill of the group reaches both. If
+only this process is killed with SIGKILL, the command goes on.
+
+Payload and reply stay in memory: the content of sealed messages must not get onto this disk.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack, suppress
+from typing import IO, TYPE_CHECKING, Final
+
+from ciphermq import limits
+from ciphermq.cli.common.output import moment
+
+if TYPE_CHECKING:
+    from ciphermq.client import Identity, Message
+
+_SHELL: Final = "/bin/sh"
+_NOT_IN_NAMES: Final = re.compile(r"[^A-Z0-9]")
+_WITHHELD: Final = re.compile(r"CIPHERMQ_(HEADER_.*|.*(PASSPHRASE|PASSWORD|PIN))", re.IGNORECASE)
+"""Secrets, and the headers of another message."""
+
+
+class Command:
+    """A shell command that handles messages."""
+
+    def __init__(self, text: str, identity: Identity) -> None:
+        self._text = text
+        token = identity.settings.token
+        source, _, pin_variable = (token.pin if token else "").partition(":")
+        self._environment = {
+            name: value
+            for name, value in os.environ.items()
+            if (source, pin_variable) != ("env", name)
+        }
+
+    async def run(
+        self, message: Message, renew: Callable[[], None], *, capture: bool
+    ) -> tuple[int, bytes]:
+        """Run the command for `message`.
+
+        Args:
+            renew: Called regularly, so that the broker doesn't redeliver from a slow command.
+            capture: Whether to return the command's output instead of showing it.
+
+        Returns:
+            The exit status, negative for a signal, and the output, cut one byte after
+            `limits.PAYLOAD_IN_MEMORY`.
+        """
+        with ExitStack() as stack:
+            # Unlike a pipe, a file in memory needs no other side: the command need not read its
+            # input, and what it leaves running in the background holds nothing up.
+            stdin = (
+                _memory_file(stack)
+                if message.file is None
+                else stack.enter_context(message.file.open("rb"))
+            )
+            stdout = _memory_file(stack) if capture else None
+            if stdin is not None and message.file is None:
+                stdin.write(message.payload)
+                stdin.seek(0)
+            process = await asyncio.create_subprocess_exec(
+                _SHELL,
+                "-c",
+                self._text,
+                stdin=stdin or asyncio.subprocess.PIPE,
+                stdout=stdout or (asyncio.subprocess.PIPE if capture else None),
+                env=environment(message, self._environment),
+            )
+            stack.callback(asyncio.create_task(keep_renewing(renew)).cancel)
+            try:
+                if process.stdin is not None:
+                    stack.callback(
+                        asyncio.create_task(_feed(process.stdin, message.payload)).cancel
+                    )
+                output = b"" if process.stdout is None else await _read(process.stdout)
+                status = await process.wait()
+            except asyncio.CancelledError:
+                with suppress(ProcessLookupError):
+                    process.terminate()
+                await process.wait()
+                raise
+            if stdout is not None:
+                stdout.seek(0)
+                output = stdout.read(limits.PAYLOAD_IN_MEMORY + 1)
+            return status, output
+
+
+def _memory_file(stack: ExitStack) -> IO[bytes] | None:
+    """A file in memory; None on macOS, which has none, so that a pipe is used."""
+    if not hasattr(os, "memfd_create"):
+        return None
+    return stack.enter_context(os.fdopen(os.memfd_create("message"), "w+b"))
+
+
+async def _feed(pipe: asyncio.StreamWriter, payload: bytes) -> None:
+    with suppress(OSError, RuntimeError):  # the command need not read its input
+        pipe.write(payload)
+        await pipe.drain()
+    pipe.close()
+
+
+async def _read(pipe: asyncio.StreamReader) -> bytes:
+    output = bytearray()
+    while part := await pipe.read(limits.MIB):
+        output += part[: limits.PAYLOAD_IN_MEMORY + 1 - len(output)]
+    return bytes(output)
+
+
+async def keep_renewing(renew: Callable[[], None]) -> None:
+    """Call `renew` regularly, until cancelled."""
+    while True:
+        await asyncio.sleep(limits.ACK_RENEWAL)
+        renew()
+
+
+def environment(message: Message, base: Mapping[str, str]) -> dict[str, str]:
+    """The environment for the command: `base` and the message's properties as ``CIPHERMQ_…``.
+
+    The shell only parses the command's own text. What a sender wrote is passed in variables with a
+    prefix of their own, so that no header can set another variable.
+    """
+    known = {
+        "CIPHERMQ_MESSAGE_ID": message.id,
+        "CIPHERMQ_SENDER": message.sender or "",
+        "CIPHERMQ_QUEUE": message.queue,
+        "CIPHERMQ_SENT": moment(message.sent_ms) or "",
+        "CIPHERMQ_CONTENT_TYPE": message.content_type or "",
+        "CIPHERMQ_REDELIVERIES": str(message.redeliveries),
+    }
+    for name, value in message.headers.items():
+        known[f"CIPHERMQ_HEADER_{_NOT_IN_NAMES.sub('_', name.upper())}"] = value
+    # Environment variables can't contain NUL.
+    known = {name: value.replace("\0", "") for name, value in known.items()}
+    return {name: base[name] for name in base if not _WITHHELD.fullmatch(name)} | known

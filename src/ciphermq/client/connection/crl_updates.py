@@ -1,0 +1,139 @@
+"""Keeps a client's CRLs and its broker's at the newest that either has heard of.
+
+Neither the broker nor another client is trusted with this: a CRL is installed only if one of the
+identity's CAs has signed it, and it is newer than all that the identity has seen.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Final
+
+from ciphermq.client.connection.broker_connection import BrokerConnection
+from ciphermq.client.identity.identity import Identity
+from ciphermq.clock import now_ms
+from ciphermq.errors import CipherMQError, ReceiverFault, Refused
+from ciphermq.model.body import Messages
+from ciphermq.net.threads import in_thread
+from ciphermq.pki.revocation import RevocationList
+from ciphermq.telemetry import get_logger
+from ciphermq.wire.cmq2 import frames
+
+_FETCH_INTERVAL: Final = 60.0
+"""Seconds between two fetches for a number in a batch. Any client can write any number there."""
+
+_log = get_logger("client")
+
+
+class CrlUpdates:
+    """The exchange of CRLs between one client, its broker and its senders."""
+
+    def __init__(
+        self,
+        identity: Identity,
+        connected: Callable[[], Awaitable[BrokerConnection]],
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        """`connected` waits for the client's connection."""
+        self._identity = identity
+        self._connected = connected
+        self._clock = clock
+        self._next_fetch = 0.0
+
+    # --- with the broker ----------------------------------------------------------------------
+
+    async def fetch(self, connection: BrokerConnection | None = None) -> bool:
+        """Install the broker's CRL if it is newer, and return whether it was."""
+        connection = connection or await self._connected()
+        der = await connection.request(frames.CrlGet)
+        try:
+            return await in_thread(self._identity.install_crl, der)
+        except ReceiverFault as error:
+            _log.warning("the broker's revocation list was not accepted", error=str(error))
+            return False
+
+    async def compare(self, connection: BrokerConnection) -> None:
+        """Act on the numbers in a new connection's HELLO."""
+        hello, own = connection.hello, self._identity.verifier.crl_number
+        if hello.crl_number > own:
+            await self.fetch(connection)
+        if hello.takes_crls:
+            await self.hand_over(connection)
+        elif 0 < hello.crl_number < own:
+            _log.warning(
+                "the broker has an older CRL than this client, and admits clients that were "
+                "revoked since: give it the CA's crl.pem",
+                broker=hello.crl_number,
+                client=own,
+            )
+
+    async def hand_over(self, connection: BrokerConnection) -> None:
+        """Give the broker each CRL that is newer than its HELLO said, as after a restore."""
+        offered = connection.hello.takes_crls
+        for crl in self._identity.verifier.revocation_lists:
+            if crl.number <= offered.get(crl.issuer_id, crl.number):
+                continue
+            try:
+                if await connection.request(frames.CrlPut, crl=crl.der):
+                    _log.info("the broker took this client's newer CRL", number=crl.number)
+            except Refused as error:
+                _log.warning(
+                    "the broker has an older CRL than this client, and refused the newer one",
+                    number=crl.number,
+                    reason=str(error),
+                )
+
+    # --- from senders -------------------------------------------------------------------------
+
+    async def learn_from(self, messages: Messages, sender: str) -> None:
+        """Take up what an opened batch says about CRLs. Raises nothing: the batch is genuine."""
+        if messages.revocation_list is not None:
+            await self.install_forwarded(messages.revocation_list)
+        numbers = messages.crl_numbers
+        if not numbers or not self._is_behind(numbers) or self._clock() < self._next_fetch:
+            return
+        self._next_fetch = self._clock() + _FETCH_INTERVAL
+        reason = "the broker has no newer one, or hides it"
+        try:
+            await in_thread(self._identity.refresh)  # another process may have installed it
+            if self._is_behind(numbers):
+                await self.fetch()
+        except (CipherMQError, OSError) as error:
+            reason = str(error)
+        if self._is_behind(numbers):
+            _log.warning(
+                "a sender has a newer CRL, which this client can't get: it may accept revoked "
+                "senders. Give it the CA's crl.pem",
+                sender=sender,
+                theirs=max(numbers.values()),
+                ours=self._identity.verifier.crl_number,
+                reason=reason,
+            )
+
+    def _is_behind(self, numbers: Mapping[str, int]) -> bool:
+        return any(
+            numbers.get(crl.issuer_id, 0) > crl.number
+            for crl in self._identity.verifier.revocation_lists
+        )
+
+    async def install_forwarded(self, der: bytes) -> None:
+        """Install a CRL that another client has forwarded, if it is newer and valid."""
+        verifier = self._identity.verifier
+        if any(der == crl.der for crl in verifier.revocation_lists):
+            return
+
+        def install() -> bool:
+            RevocationList(der, verifier.authorities).check_current(now_ms())
+            return self._identity.install_crl(der)
+
+        try:
+            if await in_thread(install):
+                _log.info(
+                    "installed a revocation list that came with a message",
+                    client=self._identity.name,
+                )
+        except (CipherMQError, OSError) as error:
+            _log.info(
+                "a revocation list that came with a message was not accepted", error=str(error)
+            )

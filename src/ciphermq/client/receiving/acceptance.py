@@ -1,0 +1,151 @@
+"""What a receiver accepts: from which senders, by which routes, and how large.
+
+A signature proves who sent a batch and by which route, but the broker chooses the queue that it
+comes from, and any client of the CA can seal for any other. So a receiver states what it expects.
+Senders and routes are checked on the signed header, before anything is decrypted or fetched.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Final, NamedTuple, TypeAlias
+
+from ciphermq import patterns
+from ciphermq.client.payloads.headers import announcement_in
+from ciphermq.errors import RouteNotAllowed, UsageError
+from ciphermq.model import bitmap, ids
+from ciphermq.model.bitmap import Bitmap
+from ciphermq.model.body import Messages
+from ciphermq.model.envelope import Header
+
+Routes: TypeAlias = str | Iterable[str | tuple[str, str]]
+"""Each is ``"QUEUE"``, ``"queue:QUEUE"``, ``"exchange:NAME"``, ``"exchange:NAME:KEY"`` or
+``(NAME, KEY)``. In a name, ``*`` stands for any characters; a key is a topic pattern."""
+
+Senders: TypeAlias = str | Iterable[str]
+"""Each is a client, a group whose members count, or a pattern of clients with ``*``."""
+
+_ANY_KEY: Final = "#"
+
+
+class _AcceptedRoute(NamedTuple):
+    exchange: str
+    """Empty: the default exchange."""
+    key: str
+    """A pattern of queues for the default exchange, otherwise a topic pattern."""
+
+    def matches(self, header: Header) -> bool:
+        if not self.exchange:
+            return any(patterns.matches(self.key, queue) for queue in named_queues(header))
+        return (
+            bool(header.exchange)
+            and patterns.matches(self.exchange, header.exchange)
+            and patterns.matches_topic(self.key, header.routing_key)
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class Acceptance:
+    """The limits of one receiver. None: there is no such limit."""
+
+    routes: tuple[_AcceptedRoute, ...] | None = None
+    clients: tuple[str, ...] | None = None
+    """Patterns of the accepted senders, beside the members of `groups`."""
+    groups: tuple[str, ...] = ()
+    max_size: int | None = None
+
+    @classmethod
+    def of(cls, routes: Routes | None, senders: Senders | None, max_size: int | None) -> Acceptance:
+        """Check the arguments of `Client.receiver`; raise `UsageError` for a mistake in them.
+
+        A mistake must stop the program here. Later it would dead-letter the whole queue.
+        """
+        if max_size is not None and (type(max_size) not in (int, float) or not max_size >= 0):
+            raise UsageError(f"max_size is a number of bytes, not {max_size!r}")
+        accepted = None if routes is None else tuple(map(_route, _entries("routes", routes)))
+        if senders is None:
+            return cls(accepted, max_size=max_size)
+        names = [_sender(each) for each in _entries("senders", senders)]
+        groups = tuple(name for name in names if "/" in name)
+        return cls(accepted, tuple(name for name in names if "/" not in name), groups, max_size)
+
+    def check_route(self, header: Header) -> None:
+        """Raise `RouteNotAllowed` unless the batch was signed for an accepted route."""
+        if self.routes is not None and not any(route.matches(header) for route in self.routes):
+            raise RouteNotAllowed(
+                f"{header.sender!r} sent the batch to {describe_route(header)}, which is not among "
+                "this receiver's routes"
+            )
+
+    def accepts_client(self, sender: str) -> bool:
+        """Whether `sender` is accepted, whatever groups it is in."""
+        return self.clients is None or any(patterns.matches(each, sender) for each in self.clients)
+
+    def too_large(self, messages: Messages) -> Bitmap:
+        """The messages over `max_size`. A large payload counts with the size in its manifest."""
+        most = self.max_size
+        if most is None:
+            return 0
+        if len(messages) == 1 and (manifest := announcement_in(messages.properties(0))):
+            return int(manifest.size > most)
+        if len(messages.plaintext) <= most:
+            return 0
+        return bitmap.of(index for index, size in enumerate(messages.sizes) if size > most)
+
+
+EVERYTHING: Final = Acceptance()
+
+
+def named_queues(header: Header) -> tuple[str, ...]:
+    """The queues that a batch's signed route names. A route through an exchange names none."""
+    if header.exchange:
+        return ()
+    if header.routing_key:
+        return (header.routing_key,)
+    return tuple(ref.client for ref in header.receivers)
+
+
+def describe_route(header: Header) -> str:
+    """A batch's signed route, in the form that `routes=` takes."""
+    if header.exchange:
+        return f"exchange:{header.exchange}:{header.routing_key}"
+    return ", ".join(f"queue:{queue}" for queue in named_queues(header))
+
+
+def _entries(argument: str, given: str | Iterable[object]) -> list[object]:
+    if not isinstance(given, Iterable):
+        raise UsageError(f"{argument} is a list, not {given!r}")
+    entries: list[object] = [given] if isinstance(given, str) else list(given)
+    if not entries:
+        raise UsageError(f"{argument} is empty, so every message would become a dead letter")
+    return entries
+
+
+def _route(entry: object) -> _AcceptedRoute:
+    match entry:
+        case str() if entry.startswith("exchange:"):
+            name, has_key, key = entry.removeprefix("exchange:").partition(":")
+            if name:
+                return _AcceptedRoute(name, key if has_key else _ANY_KEY)
+        case str() if queue := entry.removeprefix("queue:"):
+            return _AcceptedRoute("", queue)
+        case (str(name), str(key)) if name or key:
+            return _AcceptedRoute(name, key)
+    raise UsageError(
+        f"{entry!r} is no route: write QUEUE, exchange:NAME or exchange:NAME:KEY. An inbox is the "
+        "queue with its client's name"
+    )
+
+
+def _sender(entry: object) -> str:
+    if not isinstance(entry, str):
+        raise UsageError(f"a sender is the name of a client or a group, not {entry!r}")
+    if "*" not in entry:
+        return ids.check_receiver(entry)
+    if not ids.is_client_id(entry.replace("*", "x")):
+        raise UsageError(
+            f"{entry!r} matches no client: a pattern has * and the characters of a client id, and "
+            "a group is named in full"
+        )
+    return entry

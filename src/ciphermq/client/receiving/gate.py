@@ -1,0 +1,97 @@
+"""Applies a receiver's `Acceptance` to the verified headers of batches."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from ciphermq.client.connection.key_cache import FetchCache
+from ciphermq.client.connection.records import group_record
+from ciphermq.client.context import ClientContext
+from ciphermq.client.receiving.acceptance import Acceptance, describe_route, named_queues
+from ciphermq.errors import CipherMQError, ReceiverFault, SenderNotAllowed
+from ciphermq.model import ids
+from ciphermq.model.envelope import Header
+from ciphermq.telemetry import get_logger
+
+_MEMBERS_CACHED: Final = 10.0
+"""Seconds for which a group's members are not fetched again: a removed member's messages are
+accepted for so long after an honest broker has the new record."""
+
+_MOST_WARNINGS: Final = 1000
+"""Routes that one client warns of. Senders choose routes, and must not fill its memory."""
+
+_log = get_logger("client")
+
+
+class SenderGate:
+    """Decides for one client's receivers whether a batch's sender and route are accepted."""
+
+    def __init__(self, context: ClientContext) -> None:
+        self._context = context
+        self._members = FetchCache(self._fetch_members, _MEMBERS_CACHED)
+        self._unavailable: set[str] = set()
+        """Groups whose record could not be had at the last attempt."""
+        self._warned: set[tuple[str, str]] = set()
+
+    async def admits(self, header: Header, queue: str, acceptance: Acceptance) -> bool:
+        """Whether the batch from `queue` is accepted. False: a group's record can't be had, so
+        the batch must be requeued.
+
+        Raises:
+            RouteNotAllowed, SenderNotAllowed: The batch is refused.
+            ReceiverFault: This machine can't verify a group's record.
+        """
+        acceptance.check_route(header)
+        if not acceptance.accepts_client(header.sender) and not await self._is_member(
+            header.sender, acceptance.groups
+        ):
+            return False
+        if acceptance.routes is None:
+            self._warn_of_detour(header, queue)
+        return True
+
+    async def _is_member(self, sender: str, groups: tuple[str, ...]) -> bool:
+        if any(sender in (self._members.get(group) or ()) for group in groups):
+            return True
+        # Only a fresh record refuses a sender, who may have been added a moment ago.
+        for group in groups:
+            if sender in await self._members.fetch(group):
+                return True
+        if self._unavailable.intersection(groups):
+            return False
+        raise SenderNotAllowed(f"{sender!r} is not among this receiver's senders")
+
+    async def _fetch_members(self, group: str) -> frozenset[str]:
+        try:
+            record = await group_record(self._context, group)
+        except ReceiverFault:
+            raise
+        except CipherMQError as error:
+            if group not in self._unavailable:
+                _log.warning(
+                    "messages are requeued until the record of a group of senders can be had",
+                    group=group,
+                    reason=str(error),
+                )
+            self._unavailable.add(group)
+            return frozenset()
+        self._unavailable.discard(group)
+        return frozenset(record.clients)
+
+    def _warn_of_detour(self, header: Header, queue: str) -> None:
+        """Warn once of a direct route that doesn't name `queue`. An Inbox deduplicates by queue,
+        so a broker that repeats a batch in another queue would have it handled twice."""
+        named = named_queues(header)
+        if not named or queue in named or queue.removeprefix(ids.DEAD_PREFIX) in named:
+            return
+        route = describe_route(header)
+        if (queue, route) in self._warned or len(self._warned) >= _MOST_WARNINGS:
+            return
+        self._warned.add((queue, route))
+        _log.warning(
+            "a message came from another queue than it was sent to; `routes=` or `--route` says "
+            "which routes a receiver accepts",
+            queue=queue,
+            sent_to=route,
+            sender=header.sender,
+        )

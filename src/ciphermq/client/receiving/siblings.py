@@ -1,0 +1,126 @@
+"""Gives each of a client's subscriptions of one queue the messages of its own binding.
+
+The broker shares a queue's messages among its consumers, whatever binding brought them. So while
+several subscriptions of one queue are being read, a delivery goes to the one whose binding fits its
+route best, on whichever consumer it came. A delivery that fits none stays where it came.
+
+A delivery is settled, renewed and counted as credit on the consumer that it came on. That consumer
+therefore outlives its subscription, without credit, until the others have settled what it brought.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from ciphermq import patterns
+from ciphermq.client.connection.broker_connection import BrokerConnection
+from ciphermq.client.context import ClientContext
+from ciphermq.client.receiving.consumer import QueueSubscription
+from ciphermq.client.receiving.deliveries import BrokerDelivery, ConsumerDeliveries
+
+
+class SubscribedRoute(NamedTuple):
+    """The arguments of `Client.subscribe`."""
+
+    exchange: str
+    routing_key: str
+
+    def fit(self, delivery: BrokerDelivery) -> int:
+        """How well a delivery fits; 0: it came through another exchange. A client doesn't know an
+        exchange's type, so a key that doesn't match may still be this binding's: a fanout's."""
+        exchange, key = delivery.route
+        if exchange != self.exchange:
+            return 0
+        if key == self.routing_key:
+            return 3
+        return 2 if patterns.matches_topic(self.routing_key, key) else 1
+
+
+@dataclass
+class Siblings:
+    """One client's subscriptions of one queue."""
+
+    reading: list[SiblingSubscription] = field(default_factory=list)
+    orphans: list[ConsumerDeliveries] = field(default_factory=list)
+    """Consumers of closed subscriptions, with deliveries that others have not settled."""
+
+
+class SiblingSubscription(QueueSubscription):
+    """The deliveries of one `Client.subscribe`."""
+
+    def __init__(
+        self,
+        context: ClientContext,
+        queue: str,
+        route: SubscribedRoute,
+        siblings: Siblings,
+        *,
+        name: str | None,
+        prefetch: int,
+        on_ending: Callable[[], None],
+    ) -> None:
+        super().__init__(context, queue, name=name, prefetch=prefetch, on_ending=on_ending)
+        self._route = route
+        self._siblings = siblings
+
+    def start(self) -> None:
+        """Begin to consume, and take over what waits for this subscription in the others."""
+        others = list(self._siblings.reading)
+        self._siblings.reading.append(self)
+        waiting = sorted(
+            ((delivery, other) for other in others for delivery in other._buffer),
+            key=lambda pair: pair[0].tag,
+        )
+        for other in others:
+            other._buffer = deque()
+        for delivery, other in waiting:
+            other._delivered(delivery)
+        super().start()
+
+    def _delivered(self, delivery: BrokerDelivery) -> None:
+        # `max` takes the first of equals, so subscriptions of one binding share as the broker does.
+        reader = max([self, *self._siblings.reading], key=lambda each: each._route.fit(delivery))
+        delivery.reader = reader
+        QueueSubscription._delivered(reader, delivery)
+
+    def _all_consumers(self) -> list[ConsumerDeliveries]:
+        siblings = self._siblings
+        siblings.orphans = [
+            each for each in siblings.orphans if each.held and each.connection.alive
+        ]
+        readers = dict.fromkeys([self, *siblings.reading])
+        return [*siblings.orphans, *(each for reader in readers for each in reader._consumers)]
+
+    def renew(self) -> None:
+        """Tell the broker that the unacked messages of all siblings are still wanted."""
+        for consumer in self._all_consumers():
+            if consumer.connection.alive:
+                consumer.renew()
+
+    def settled(self, connection: BrokerConnection) -> bool:
+        """Whether its deliveries are settled and confirmed, and those of closed siblings."""
+        orphans = self._siblings.orphans
+        held = any(each.held for each in orphans if each.connection is connection)
+        return not held and super().settled(connection)
+
+    async def stop(self, limit: float) -> None:
+        """Requeue this subscription's unsettled messages, and leave the others' with them."""
+        if self in self._siblings.reading:
+            self._siblings.reading.remove(self)
+        consumers = self._all_consumers()
+        if any(consumer not in self._consumers for consumer in consumers):
+            try:
+                await self.end(limit)
+            finally:
+                self._requeue_own()
+        await super().stop(limit)
+
+    def _requeue_own(self) -> None:
+        for consumer in self._all_consumers():
+            for delivery in list(consumer.held.values()):
+                if delivery.reader is self and not delivery.lost:
+                    delivery.put_off(delivery.live, delay=0, tried=False)
+        self._siblings.orphans += self._consumers

@@ -1,0 +1,88 @@
+"""Tells receivers about this client's CRLs inside the seal, where the broker can't remove them.
+
+A hostile broker can withhold a newer CRL, and with it a revocation. So a sender adds its CRL to the
+first batch for each receiver. That batch is visibly larger, and the broker can drop it, so the CRL
+goes again after 1, 2, 4 … batches, and on each day on which the client sends. A broker that drops
+all larger batches is found out by the CRL's number, which every batch carries where that is on.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from ciphermq import limits
+from ciphermq.client.identity.identity import Identity
+from ciphermq.model.body import Body
+from ciphermq.pki.revocation import RevocationList
+
+_AGAIN_MS: Final = limits.DAY * 1000
+
+_MOST_RECEIVERS: Final = 50_000
+"""Receivers whose batches are counted. A forgotten one only gets the CRL again."""
+
+
+def is_forwarded(crl: RevocationList) -> bool:
+    """Whether senders forward this CRL: it revokes something, and fits into a header."""
+    return bool(crl.serials) and len(crl.der) <= limits.MAX_PASSED_CRL
+
+
+def announced_numbers(identity: Identity) -> dict[str, int]:
+    """The CRL numbers that this identity's batches carry, by CA. Receivers of releases that don't
+    know the header show it to their application, so the CA or the identity must switch it on."""
+    chosen = identity.settings.crl_number_in_batches
+    return {
+        crl.issuer_id: crl.number
+        for crl in identity.verifier.revocation_lists
+        if (crl.number_in_batches if chosen is None else chosen)
+    }
+
+
+@dataclass(slots=True)
+class _Forwarded:
+    """One CRL at one receiver."""
+
+    number: int
+    batches: int = 0
+    """Batches for that receiver since the client has this CRL."""
+    last_ms: int = 0
+
+    def is_due(self, now_ms: int) -> bool:
+        following = self.batches + 1
+        return following.bit_count() == 1 or not 0 <= now_ms - self.last_ms < _AGAIN_MS
+
+
+class CrlForwarding:
+    """Decides which batches of one client carry a whole CRL."""
+
+    def __init__(self) -> None:
+        self._forwarded: dict[tuple[str, str], _Forwarded] = {}
+        """By receiver and CA."""
+
+    def add_to(
+        self, body: Body, receivers: Sequence[str], crls: Sequence[RevocationList], now_ms: int
+    ) -> Body:
+        """`body`, with one of `crls` added if one of the `receivers` is due to get it."""
+        added = False
+        for crl in crls:
+            states = [self._state(name, crl) for name in receivers]
+            due = any(state.is_due(now_ms) for state in states)
+            if due:
+                if added or (fuller := body.with_list(crl.der)) is None:
+                    continue  # this batch is not counted, so the next one is due as well
+                body, added = fuller, True
+            for state in states:
+                state.batches += 1
+                if due:
+                    state.last_ms = now_ms
+        return body
+
+    def _state(self, receiver: str, crl: RevocationList) -> _Forwarded:
+        key = receiver, crl.issuer_id
+        state = self._forwarded.get(key)
+        if state is None or state.number != crl.number:
+            if len(self._forwarded) >= _MOST_RECEIVERS:
+                self._forwarded.clear()
+            state = self._forwarded[key] = _Forwarded(crl.number)
+        return state

@@ -1,0 +1,71 @@
+"""Takes newer CRLs from clients.
+
+A broker that was restored from a backup has an old CRL, and admits clients that were revoked since.
+Other clients have the newer one. Any of them may hand it over, since it needs no trust: a CRL
+counts only if one of the broker's CAs has signed it, it is current, and its number is higher.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+from ciphermq.errors import BadRequest, ReceiverFault
+from ciphermq.net.threads import in_thread
+from ciphermq.pki.revocation import RevocationList
+from ciphermq.server.tls_reload import TlsReloader
+from ciphermq.telemetry import get_logger
+
+_log = get_logger("server")
+
+
+class CrlIntake:
+    """Verifies the CRLs that clients send, and puts newer ones into use."""
+
+    def __init__(
+        self,
+        tls: TlsReloader,
+        store: Path,
+        now_ms: Callable[[], int],
+        changed: Callable[[], Awaitable[None]],
+    ) -> None:
+        """`store`: the file that keeps them for the next start. `changed` is called when a newer
+        CRL is in use."""
+        self._tls = tls
+        self._store = store
+        self._now_ms = now_ms
+        self._changed = changed
+        self._verifying = asyncio.Lock()
+        """One at a time: a CRL may have megabytes, and clients must not occupy all threads."""
+
+    def numbers(self) -> dict[str, int]:
+        """The number of the CRL in use, by CA."""
+        return {crl.issuer_id: crl.number for crl in self._tls.verifier().revocation_lists}
+
+    async def take(self, client: str, der: bytes) -> bool:
+        """Use this CRL if it is newer, and return whether it was. Raises `BadRequest` if it is no
+        current CRL of the broker's CAs."""
+        async with self._verifying:
+            verifier = self._tls.verifier()
+            if any(der == crl.der for crl in verifier.revocation_lists):
+                return False
+            try:
+                crl = await in_thread(RevocationList, der, verifier.authorities)
+                crl.check_current(self._now_ms())
+            except ReceiverFault as error:
+                raise BadRequest(f"the CRL is refused: {error}") from error
+        # Shielded: if the client disconnects now, revoked clients must still be disconnected.
+        return await asyncio.shield(self._adopt(client, crl))
+
+    async def _adopt(self, client: str, crl: RevocationList) -> bool:
+        if not await self._tls.adopt([crl], client=client, store=self._store):
+            return False
+        _log.warning(
+            "a client had a newer CRL than this broker's file, and it is in use now: copy the "
+            "CA's crl.pem to tls.crl_path",
+            client=client,
+            number=crl.number,
+        )
+        await self._changed()
+        return True

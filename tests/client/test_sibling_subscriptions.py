@@ -1,0 +1,134 @@
+"""Several subscriptions of one queue in one client: each gets the messages of its own binding."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from ciphermq import sync
+from ciphermq.client import Client, Message, Receiver
+from support.background import background_broker
+from support.broker import Broker
+from support.deployment import Deployment
+
+Join = Callable[..., Awaitable[Client]]
+
+
+@pytest.fixture
+async def orders(bob: Client) -> None:
+    await bob.declare_exchange("orders", "topic")
+
+
+async def publish(client: Client, *keys: str, exchange: str = "orders") -> None:
+    for number, key in enumerate(keys):
+        await client.sender("bob", exchange=exchange, routing_key=key).send(f"{key} {number}")
+
+
+async def take(receiver: Receiver, count: int, *, ack: bool = True) -> list[Message]:
+    found = []
+    for _ in range(count):
+        found.append(await asyncio.wait_for(receiver.next(), 20))
+        if ack:
+            found[-1].ack()
+    return found
+
+
+def texts(messages: list[Message]) -> list[str]:
+    return [message.text for message in messages]
+
+
+@pytest.mark.usefixtures("orders")
+@pytest.mark.parametrize("prefetch", [1, 2, 1000])
+async def test_each_gets_its_own_in_order(broker: Broker, bob: Client, prefetch: int) -> None:
+    await bob.declare_exchange("news", "fanout")
+    bindings = [("orders", "eu.#"), ("orders", "us.#"), ("orders", "eu.fr"), ("news", "")]
+    receivers = [await bob.subscribe(*each, prefetch=prefetch) for each in bindings]
+    keys = ["eu.de", "eu.de", "us.ny", "eu.fr", "us.ny", "us.ca", "eu.it", "us.ny"]
+    await publish(bob, *keys[:4])
+    reading = asyncio.gather(*map(take, receivers, [3, 4, 1, 2]))
+    await publish(bob, "a", "eu.de", exchange="news")
+    await publish(bob, *keys[4:])
+    assert list(map(texts, await reading)) == [
+        ["eu.de 0", "eu.de 1", "eu.it 2"],
+        ["us.ny 2", "us.ny 0", "us.ca 1", "us.ny 3"],
+        ["eu.fr 3"],
+        ["a 0", "eu.de 1"],
+    ]
+    await broker.until(lambda _: broker.queue("bob") == (0, 0))
+
+
+@pytest.mark.usefixtures("orders")
+async def test_a_subscription_that_nobody_reads_takes_nothing(bob: Client) -> None:
+    await bob.subscribe("orders", "eu.#")
+    async with await bob.subscribe("orders", "us.#") as only:
+        await publish(bob, "eu.de", "us.ny")
+        await bob.sender("bob").send("direct")
+        assert texts(await take(only, 3)) == ["eu.de 0", "us.ny 1", "direct"]
+
+
+@pytest.mark.usefixtures("orders")
+async def test_a_later_one_takes_over_what_was_prefetched(broker: Broker, bob: Client) -> None:
+    eu, us = [await bob.subscribe("orders", key) for key in ("eu.#", "us.#")]
+    await publish(bob, "eu.de", "us.ny", "eu.de", "us.ny")
+    async with eu:
+        await broker.until(lambda _: len(eu.source._feed._buffer) == 4)
+        async with us:
+            assert texts(await take(eu, 2)) == ["eu.de 0", "eu.de 2"]
+            assert texts(await take(us, 2)) == ["us.ny 1", "us.ny 3"]
+
+
+@pytest.mark.usefixtures("orders")
+@pytest.mark.parametrize("acked", [True, False])
+async def test_closing_one_requeues_its_own_and_leaves_the_others_in_flight(
+    broker: Broker, bob: Client, acked: bool
+) -> None:
+    eu, us = [await bob.subscribe("orders", key) for key in ("eu.#", "us.#")]
+    async with us:
+        async with eu:
+            await broker.until(lambda _: broker.consumers == 2)
+            await publish(bob, *["eu.de"] * 2, *["us.ny"] * 4)  # both consumers bring both kinds
+            await take(eu, 2, ack=False)
+            in_flight = await take(us, 4, ack=False)
+        assert sorted(texts(await take(us, 2))) == ["eu.de 0", "eu.de 1"]
+        for message in in_flight if acked else ():
+            message.ack()
+    assert broker.queue("bob") == (0 if acked else 4, 0)
+    await broker.until(lambda _: broker.consumers == 0)
+
+
+@pytest.mark.usefixtures("orders")
+async def test_they_go_on_after_a_lost_connection(broker: Broker, bob: Client) -> None:
+    eu, us = [await bob.subscribe("orders", key) for key in ("eu.#", "us.#")]
+    async with eu, us:
+        await publish(bob, "us.ny", "us.ny", "eu.de", "eu.de")
+        await broker.until(lambda _: broker.queue("bob") == (0, 4))
+        broker.cut()
+        await broker.until(lambda _: bob.connections == 2)
+        assert sorted(texts(await take(eu, 2))) == ["eu.de 2", "eu.de 3"]
+        assert sorted(texts(await take(us, 2))) == ["us.ny 0", "us.ny 1"]
+
+
+async def test_the_key_is_registered_before_a_subscription_of_another_queue_returns(
+    alice: Client, bob: Client
+) -> None:
+    await alice.declare_exchange("news", "fanout")
+    await alice.declare_queue("alice.news")
+    await alice.subscribe("news", queue="alice.news")
+    assert (await bob.key_record("alice")).client == "alice"
+
+
+def test_without_async(deployment: Deployment) -> None:
+    with (
+        background_broker(deployment) as broker,
+        sync.connect(broker.url, identity=deployment.load("bob")) as bob,
+    ):
+        bob.declare_exchange("orders", "topic")
+        eu, us = (bob.subscribe("orders", key, limit=3, timeout=20) for key in ("eu.#", "us.#"))
+        with eu, us, ThreadPoolExecutor(2) as pool:
+            read = [pool.submit(lambda r=r: [m.routing_key for m in r]) for r in (eu, us)]
+            for key in ["eu.de"] * 3 + ["us.ny"] * 3:
+                bob.sender("bob", exchange="orders", routing_key=key).send("x")
+            assert [each.result() for each in read] == [["eu.de"] * 3, ["us.ny"] * 3]

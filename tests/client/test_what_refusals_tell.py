@@ -1,0 +1,109 @@
+"""A refusal tells the broker its code and nothing else; a broker's text reaches no log as it is."""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+from pathlib import Path
+from typing import Any
+
+import pytest
+from msgspec import structs
+
+from ciphermq import limits
+from ciphermq.client import Client, Inbox
+from ciphermq.errors import NotFound
+from ciphermq.model import ids
+from ciphermq.server.consuming import ConsumerHandler
+from ciphermq.telemetry import get_logger
+from ciphermq.wire.cmq2.frames import Nack
+from support.broker import Broker
+from support.deployment import now_ms
+
+HOSTILE = "x\n12:00:00 forged\x1b[2J\x9b\u202e"
+
+
+@pytest.fixture
+def nacks(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, str]]:
+    """Reason and detail of each NACK that the broker gets."""
+    nack, told = ConsumerHandler.nack, []
+
+    def noting(self: ConsumerHandler, frame: Nack) -> Any:
+        told.append((frame.reason, frame.detail))
+        return nack(self, frame)
+
+    monkeypatch.setattr(ConsumerHandler, "nack", noting)
+    return told
+
+
+@pytest.fixture
+def last_chunk_first(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The last chunk's sealed header has the payload's hash."""
+    read = ConsumerHandler.read
+    monkeypatch.setattr(
+        ConsumerHandler, "read", lambda self, frame: read(self, structs.replace(frame, piece=2))
+    )
+
+
+@pytest.mark.usefixtures("last_chunk_first")
+async def test_a_wrong_chunk(
+    nacks: list[tuple[str, str]],
+    broker: Broker,
+    alice: Client,
+    bob: Client,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    content = bytes(2 * limits.MIB - 100_000)
+    await alice.sender("bob").send(content)
+    assert await bob.fetch() == []
+    await broker.until(lambda _: bool(nacks))
+    assert nacks == [("payload-incomplete", "")]
+    assert hashlib.sha256(content).hexdigest() in caplog.text  # the receiver's own log has it
+
+
+async def test_refusals_of_the_receiver_and_of_its_inbox(
+    nacks: list[tuple[str, str]],
+    alice: Client,
+    bob: Client,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    await alice.register_key()
+    await alice.sender("alice", queue="bob").send("for another")
+    await alice.sender("bob").send("too large")
+    await alice.sender("bob").send("new")
+    with monkeypatch.context() as old:
+        new_batch_id = ids.new_batch_id
+        old.setattr(ids, "new_batch_id", lambda _: new_batch_id(now_ms() - 9 * limits.DAY * 1000))
+        await alice.sender("bob").send("old")
+    await alice.sender("bob").send("end")
+    with Inbox(tmp_path / "inbox", remember=limits.DAY) as inbox:
+        for _ in range(2):
+            async with bob.receiver(inbox=inbox, max_size=3, limit=1, timeout=20) as messages:
+                assert len([message async for message in messages]) == 1
+            inbox.prune()
+    assert [each for each in nacks if each[0] != "rejected"] == [
+        ("not-for-this-receiver", ""),
+        ("batch-too-large", ""),
+        ("batch-too-old", ""),
+    ]
+
+
+async def test_a_brokers_text_is_escaped_in_errors_and_their_tracebacks(
+    broker: Broker, bob: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def refusing(_: str) -> int:
+        raise NotFound(HOSTILE)
+
+    monkeypatch.setattr(broker.engine, "purge", refusing)
+    with pytest.raises(NotFound) as refused:
+        await bob.purge("bob")
+    assert str(refused.value) == r"x\n12:00:00 forged\x1b[2J\x9b\u202e"
+
+
+def test_an_applications_handler_gets_escaped_text(caplog: pytest.LogCaptureFixture) -> None:
+    get_logger("client").warning(HOSTILE, reason=HOSTILE, names=[HOSTILE])
+    (record,) = caplog.records
+    line = logging.Formatter("%(message)s").format(record)
+    assert line.isprintable()
+    assert line.count("forged") == 3
