@@ -16,7 +16,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The broker at {{ $labels.instance }} serves no clients"
-          action: "`ciphermq health` says why: a full disk, a failed journal, or a long start."
+          action: "`ciphermq health` says why: an expired certificate, a full disk, a long start."
       - alert: CipherMQDiskFillsUp
         expr: ciphermq_disk_free_bytes / ciphermq_disk_bytes < 0.1
         for: 5m
@@ -62,12 +62,13 @@ groups:
           summary: "New dead letters at {{ $labels.instance }}: {{ $labels.reason }}"
           action: "`ciphermq dead list` shows them; `ciphermq dead redrive` puts them back."
       - alert: CipherMQCertificateEnds
-        expr: ciphermq_certificate_days_left < 14
+        # what="client_certificate" is the first of all clients' certificates to expire.
+        expr: ciphermq_certificate_remaining_seconds / 86400 < 14
         for: 1h
         labels: {severity: warning}
         annotations:
           summary: "{{ $value | humanize }} days left at {{ $labels.instance }}: {{ $labels.what }}"
-          action: "`ciphermq status` says what ends and which command renews it."
+          action: "`ciphermq status` says what expires, for which clients, and which command renews it."
 
   - name: ciphermq-proxy
     rules:

@@ -66,7 +66,13 @@ def test_another_broker_at_that_port_is_not_taken_for_it(
 def test_what_can_not_be_asked(
     deployment: Deployment, capsys: Capture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert run_json(capsys, "health", "--url", "localhost:9419")[0] == 2
+    for typed in (
+        "localhost:9419",
+        "http://127.0.0.1:94l9",
+        "http://127.0.0.1:99999",
+        "http://[::1",
+    ):
+        assert run_json(capsys, "health", "--url", typed)[0] == 2
     with socket.create_server(("127.0.0.1", 0)) as silent:
         url = f"http://127.0.0.1:{silent.getsockname()[1]}"
         status, said = run_json(capsys, "health", "--url", url, "--timeout", "0.1")

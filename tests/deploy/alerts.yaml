@@ -14,8 +14,8 @@ tests:
         values: 50x60
       - series: ciphermq_disk_bytes{instance="a"}
         values: 100x60
-      - series: ciphermq_certificate_days_left{instance="a", what="authority"}
-        values: 3650x60
+      - series: ciphermq_certificate_remaining_seconds{instance="a", what="client_certificate"}
+        values: 1296000x60  # 15 days
       - series: ciphermq_messages_dead_total{instance="a", reason="expired"}
         values: 7x60
       # A dead-letter queue has no consumer, and that is how it should be.
@@ -41,8 +41,10 @@ tests:
         values: 9x90
       - series: ciphermq_disk_bytes{instance="a"}
         values: 100x90
-      - series: ciphermq_certificate_days_left{instance="a", what="certificate"}
-        values: 13.5x90
+      - series: ciphermq_certificate_remaining_seconds{instance="a", what="certificate"}
+        values: 1166400x90  # 13.5 days
+      - series: ciphermq_certificate_remaining_seconds{instance="a", what="client_certificate"}
+        values: 432000x90
       - series: ciphermq_messages_dead_total{instance="a", reason="timeout"}
         values: 0x55 5x30
       # A reason's series begins with its first dead letters.
@@ -77,7 +79,7 @@ tests:
           - {labels: '{alertname="CipherMQQueueWithoutConsumer", queue="bob"}', value: 1}
           - {labels: '{alertname="CipherMQQueueFallsBehind", queue="carol"}', value: 1}
           - {labels: '{alertname="CipherMQDeadLetters"}', value: 2}
-          - {labels: '{alertname="CipherMQCertificateEnds"}', value: 1}
+          - {labels: '{alertname="CipherMQCertificateEnds"}', value: 2}
 
   - name: a proxy
     interval: 1m

@@ -7,9 +7,11 @@ import re
 import subprocess
 from pathlib import Path
 
+import httpx
+
 from ciphermq import sync
 from ciphermq.cli.demo.processes import free_port
-from ciphermq.http.metrics import full_name
+from ciphermq.http.metrics import full_name, render
 from ciphermq.proxy.stats import metrics as proxy
 from ciphermq.server import metrics as broker
 from ciphermq.settings.values import Address
@@ -41,6 +43,20 @@ def test_every_metric_exists() -> None:
     assert used <= names
 
 
+def lint(page: bytes) -> set[str]:
+    """The metrics that ``promtool check metrics`` complains of."""
+    words = [program("promtool"), "check", "metrics"]
+    made = subprocess.run(words, input=page, capture_output=True, check=False)
+    found = {line.split()[0] for line in (made.stdout + made.stderr).decode().splitlines()}
+    assert bool(made.returncode) is bool(found)
+    return found
+
+
+def test_the_proxys_metrics_have_conventional_names() -> None:
+    values = {each.name: [(("x",) * len(each.labels), 1)] for each in proxy.FAMILIES}
+    assert lint(render(proxy.PREFIX, proxy.FAMILIES, values)) == set()
+
+
 def test_what_wakes_an_operator() -> None:
     words = [program("promtool"), "test", "rules", str(Path(__file__).with_name("alerts.yaml"))]
     made = subprocess.run(words, capture_output=True, text=True, check=False)
@@ -55,6 +71,10 @@ def test_prometheus_reads_a_broker_and_answers_every_query(tmp_path: Path) -> No
         with sync.connect(running.url, identity=deployment.load("bob")) as bob:
             bob.register_key()
             bob.sender("bob").send_many([b"x"] * 7)
+        page = httpx.get(f"http://127.0.0.1:{port}/metrics", timeout=30).content
+        assert lint(page) == {"ciphermq_certificate_days_left"}, (
+            "only that name stays for existing queries"
+        )
         targets = {"ciphermq": f"127.0.0.1:{port}"}
         with prometheus(tmp_path, targets, RULES) as server:
             server.until(
@@ -62,6 +82,7 @@ def test_prometheus_reads_a_broker_and_answers_every_query(tmp_path: Path) -> No
             )
             for query in dashboard():
                 server.result(query)
+            assert server.value('ciphermq_client_certificate_remaining_seconds{client="bob"}') > 0
             assert server.value("sum(ciphermq_messages_published_total)") == 7
             groups = server.client.get("rules").json()["data"]["groups"]
             rules = [rule for group in groups for rule in group["rules"]]

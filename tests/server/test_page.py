@@ -8,14 +8,15 @@ from typing import Any
 
 import httpx
 import pytest
-from server_rig import Rig, batch
+from server_rig import Rig, batch, now_ms
 
 from ciphermq import limits
 from ciphermq.errors import AccessRefused
-from ciphermq.model.topology import QueueSpec
+from ciphermq.model.topology import Binding, ExchangeSpec, ExchangeType, QueueSpec
 from ciphermq.server.engine.interface import Disk
+from ciphermq.server.page import queue_history
 from ciphermq.settings.values import Address
-from ciphermq.wire.cmq2.frames import Consume, Declare, Nack, Page
+from ciphermq.wire.cmq2.frames import Consume, Declare, Nack, Page, PublishFrame
 
 ANYWHERE = {"address": Address("127.0.0.1", 0)}
 
@@ -116,13 +117,123 @@ async def test_connections_refusals_and_identities(rig: Rig) -> None:
     (refused,) = rows(await view(rig, "refusals"), "Not let in, or not allowed")
     assert (refused["who"], refused["code"], refused["times"]) == ("alice", "access-refused", 1)
     identities = await view(rig, "identities")
-    (bob,) = rows(identities, "Clients with a key")
+    known = {row["client"]: row for row in rows(identities, "Clients and groups")}
     now_ms = rig.broker.server.context.now_ms()
-    assert (bob["client"], bob["state"]) == ("bob", "connected")
-    assert bob["certificate ends"] > now_ms
-    assert bob["key ends"] > now_ms
-    ends = {row["what"]: row["ends"] for row in rows(identities, "The broker")}
-    assert list(ends) == ["the broker's certificate", "the authority", "the revocation list"]
+    assert {name: row["state"] for name, row in known.items()} == {
+        "alice": "connected",
+        "bob": "connected",
+    }
+    assert known["bob"]["certificate expires"] > now_ms
+    assert known["bob"]["key expires"] > now_ms
+    assert known["alice"]["key expires"] is None
+    ends = {row["what"]: row["expires"] for row in rows(identities, "The broker")}
+    assert list(ends) == ["the broker's certificate", "the CA's certificate", "the CRL"]
+
+
+async def test_queues_are_sorted_and_paged_over_all_of_them(rig: Rig) -> None:
+    for number in range(7):
+        await rig.broker.engine.declare_queue(QueueSpec(name=f"q{number}", owner="alice"))
+    alice = await rig.client("alice")
+    for name, count in (("q5", 3), ("q2", 9), ("q6", 1)):
+        assert await alice.send(batch(to=name, count=count)) == ""
+
+    async def listed(sort: str, page: object = 1) -> str:
+        query = {"rows": "3", "sort.queues": sort, "page.queues": str(page)}
+        return " ".join(row["queue"] for row in rows(await view(rig, "queues", **query), "Queues"))
+
+    assert [await listed("-ready", page) for page in (1, 2, 3)] == ["q2 q5 q6", "q0 q1 q3", "q4"]
+    assert await listed("-queue") == "q6 q5 q4"
+    assert await listed("ready", 99) == "q2"
+    assert await listed("no such column", "x") == await listed("held up by") == "q2 q5 q6"
+    first = rows(await view(rig, "queues"), "Queues")[0]
+    for column in first:
+        assert await listed(column)
+        assert await listed(f"-{column}")
+
+
+async def test_exchanges_and_bindings(rig: Rig) -> None:
+    engine = rig.broker.engine
+    await engine.declare_exchange(ExchangeSpec("events", ExchangeType.TOPIC, "alice"))
+    await engine.declare_exchange(ExchangeSpec("unused", ExchangeType.FANOUT))
+    for queue, key in (("orders", "order.*"), ("audit", "#")):
+        await engine.declare_queue(QueueSpec(name=queue))
+        await engine.bind(Binding("events", queue, key))
+    found = await view(rig, "exchanges")
+    assert [list(row.values()) for row in rows(found, "Exchanges")] == [
+        ["events", "topic", "alice", 2],
+        ["unused", "fanout", "administrators", 0],
+    ]
+    assert len(rows(found, "Bindings")) == 2
+    orders = {"exchange": "events", "routing key": "order.*"}
+    found = await view(rig, "exchanges", filter="order")
+    assert rows(found, "Bindings") == [{**orders, "queue": "orders"}]
+    assert rows(await view(rig, "queue", name="orders"), "Bindings") == [orders]
+    found = await view(rig, "exchange", name="events")
+    assert [row["queue"] for row in rows(found, "Bindings")] == ["audit", "orders"]
+    async with page(rig) as client:
+        assert (await client.get("/view/exchange", params={"name": "none"})).status_code == 404
+
+
+async def test_delayed_messages_are_not_ready(rig: Rig) -> None:
+    alice, _ = await rig.client("alice"), await rig.registered("bob")
+    alice.link.send(PublishFrame(1, False, batch(to="bob", count=3), now_ms() + 3_600_000))
+    assert await alice.settled(1) == ""
+    figures = {each["label"]: each["value"] for each in (await view(rig, "overview"))["figures"]}
+    assert (figures["messages ready"], figures["messages delayed"]) == (0, 3)
+    (bob,) = rows(await view(rig, "queues"), "Queues")
+    assert (bob["ready"], bob["delayed"]) == (0, 3)
+    async with page(rig) as client:
+        lines = set((await client.get("/metrics")).text.splitlines())
+    assert lines >= {
+        "ciphermq_messages_ready 0.0",
+        "ciphermq_messages_delayed 3.0",
+        'ciphermq_queue_messages_ready{queue="bob"} 0',
+        'ciphermq_queue_messages_delayed{queue="bob"} 3',
+    }
+
+
+async def test_each_queue_has_charts_and_rates(rig: Rig) -> None:
+    alice, _ = await rig.client("alice"), await rig.registered("bob")
+    history = rig.broker.server.web._page.history
+    await history.stop()
+    for count in (0, 20, 0, 5):
+        if count:
+            assert await alice.send(batch(to="bob", count=count)) == ""
+        await history.note()
+    rates, lengths = (await view(rig, "queue", name="bob"))["charts"]
+    assert lengths["lines"]["ready"][-4:] == [0, 20, 20, 25]
+    assert rates["lines"]["received"][-3:] == [2, 0, 0.5]
+    assert rows(await view(rig, "queues"), "Queues")[0]["received"] == 0.5
+
+
+async def test_the_histories_of_queues_are_bounded(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "HTTP_HISTORY", 8)
+    monkeypatch.setattr(queue_history, "MAX_QUEUES", 3)
+    engine, alice = rig.broker.engine, await rig.client("alice")
+    for name in ("idle", "busy", "busy too", "fourth"):
+        await engine.declare_queue(QueueSpec(name=name, owner="alice"))
+    samples = queue_history.QueueHistory(engine, 10)
+
+    async def step() -> None:
+        for name in ("busy", "busy too"):
+            assert await alice.send(batch(to=name)) == ""
+        await samples.sample()
+
+    for _ in range(12):
+        await step()
+    assert samples.values("busy", "messages_ready", 99) == list(range(4, 13))
+    assert samples.values("idle", "messages_ready", 8) == [0] * 8
+    assert samples.values("fourth", "messages_ready") == []
+    monkeypatch.setattr(queue_history, "MAX_SAMPLES", 6)
+    samples.include("fourth")
+    await step()
+    assert samples.values("busy", "messages_ready") == [11, 12, 13]
+    assert samples.values("fourth", "messages_ready") == [0]
+    await engine.delete_queue("idle")
+    await samples.sample()
+    assert samples.values("idle", "messages_ready") == []
 
 
 async def test_the_overview_has_rates_of_the_last_hour(rig: Rig) -> None:
@@ -177,7 +288,7 @@ async def test_dead_letters_are_put_back_by_administrators(rig: Rig) -> None:
         assert rig.broker.queue("dead.bob") == (0, 0)
         missing = await client.post("/do/redrive", json={"name": "dead.nobody"})
         assert missing.status_code == 409
-        assert (await client.post("/do/purge", json=put_back[1])).status_code == 404
+        assert (await client.post("/do/delete", json=put_back[1])).status_code == 404
         assert (await client.post("/logout", json={})).status_code == 200
         assert (await client.post(put_back[0], json=put_back[1])).status_code == 401
     await rig.broker.stop()
@@ -195,6 +306,29 @@ async def test_dead_letters_are_put_back_by_administrators(rig: Rig) -> None:
         ("dead letters put back", "carol", "dead.bob"),
         ("not dead letters put back", "carol", "dead.nobody"),
     ]
+
+
+async def test_only_administrators_purge_and_that_is_recorded(rig: Rig) -> None:
+    alice, bob = await rig.client("alice"), await rig.registered("bob")
+    for count in (1, 4):
+        assert await alice.send(batch(to="bob", count=count)) == ""
+    await bob.ask(Consume, queue="bob", credit=1)
+    await bob.until(lambda: bob.deliveries)
+    async with page(rig) as client:
+        assert (await client.post("/do/purge", json={"name": "bob"})).status_code == 401
+        assert rows(await view(rig, "queues"), "Queues")[0]["ready"] == 4
+        client.headers.update(await log_in(rig))
+        answer = await client.post("/do/purge", json={"name": "bob"})
+        assert answer.json() == {"said": "4 messages of bob deleted."}
+        assert rows(await view(rig, "queues"), "Queues")[0]["ready"] == 0
+        assert rig.broker.queue("bob") == (0, 1)
+        assert (await client.post("/do/purge", json={"name": "nobody"})).status_code == 409
+    await rig.broker.stop()
+    (trail,) = rig.broker.settings.storage.audit_directory.iterdir()
+    entries = [json.loads(line) for line in trail.read_text().splitlines()]
+    assert [
+        (each["event"], each["by"], each["queue"]) for each in entries if "purged" in each["event"]
+    ] == [("purged", "carol", "bob"), ("not purged", "carol", "nobody")]
 
 
 async def test_links_and_logins_end(rig: Rig) -> None:

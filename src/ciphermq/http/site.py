@@ -2,7 +2,7 @@
 
 Requests::
 
-    GET  /  /page.css  /page.js  /page.svg     the page itself, the same for everybody
+    GET  /  /page.css  /page.js  …             the page itself, the same for everybody
     GET  /view/NAME                            a view as JSON
     POST /login   {"token": …}                 the key for a link's token
     POST /logout
@@ -47,6 +47,8 @@ class History:
 
     def __init__(self, look: Look, step: float = limits.HTTP_HISTORY_STEP) -> None:
         self.step = step
+        self.end_ms = 0
+        """When the last figures were taken."""
         self._look = look
         self._seen: deque[Mapping[str, float]] = deque(maxlen=limits.HTTP_HISTORY + 1)
         self._task: asyncio.Task[None] | None = None
@@ -71,6 +73,11 @@ class History:
         except Exception:  # noqa: BLE001  (a gap in a chart is no reason to end all charts)
             _log.debug("no figures for the last hour", exc_info=True)
             self._seen.append({})
+        self.end_ms = clock.now_ms()
+
+    def chart(self, title: str, unit: str, lines: dict[str, list[float | None]]) -> Chart:
+        """Return a chart of lines whose last values are those of the last figures."""
+        return Chart(title, unit, self.step, lines, self.end_ms)
 
     def values(self, name: str) -> list[float | None]:
         """The past values of a figure, the oldest first."""
@@ -92,11 +99,21 @@ class History:
 
 
 Kind = Literal[
-    "text", "count", "bytes", "seconds", "since", "until", "rate", "byte_rate", "name", "switch"
+    "text",
+    "count",
+    "bytes",
+    "seconds",
+    "since",
+    "until",
+    "per_second",
+    "rate",
+    "byte_rate",
+    "name",
+    "switch",
 ]
 """How a value is displayed. ``since`` and ``until`` are times in milliseconds. ``rate`` and
-``byte_rate`` are totals from which the page computes rates. ``name`` is a link to the view
-`Column.view` for that name."""
+``byte_rate`` are totals from which the page computes rates; ``per_second`` is a rate already.
+``name`` is a link to the view `Column.view` for that name."""
 
 
 class Figure(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -110,13 +127,15 @@ class Figure(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Chart(msgspec.Struct, frozen=True):
-    """A chart of lines over time; each line has a value for every step up to now, None where it is
-    unknown."""
+    """A chart of lines over time; each line has a value for every step up to the end, None where it
+    is unknown."""
 
     title: str
     unit: str
     step_seconds: float
     lines: dict[str, list[float | None]]
+    end_ms: int = 0
+    """The time of the last values; 0: now."""
 
 
 class Column(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -125,16 +144,27 @@ class Column(msgspec.Struct, frozen=True, omit_defaults=True):
     title: str
     kind: Kind = "text"
     view: str = ""
+    sortable: bool = True
 
 
 class PageAction(msgspec.Struct, frozen=True):
-    """An action that an administrator can perform on a row; the row's first value names the
-    object."""
+    """An action that an administrator can perform on a row, whose first value names the object, or
+    on a view, whose title names it."""
 
     name: str
     label: str
     question: str
-    """The question for confirmation; ``{}`` stands for the row's name."""
+    """The question for confirmation; ``{}`` stands for the object's name."""
+    destructive: bool = False
+
+
+class Paging(msgspec.Struct, frozen=True):
+    """Which rows of a long table are included; see `ciphermq.http.paging`."""
+
+    name: str
+    sort: str
+    page: int
+    size: int
 
 
 class Table(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -149,7 +179,9 @@ class Table(msgspec.Struct, frozen=True, omit_defaults=True):
     note: str = ""
     total: int = 0
     """The number of all rows, when only some of them are included."""
-    action: PageAction | None = None
+    actions: list[PageAction] = []
+    paging: Paging | None = None
+    """None: the browser sorts and pages the rows that are included."""
 
 
 class PageView(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -162,6 +194,9 @@ class PageView(msgspec.Struct, frozen=True, omit_defaults=True):
     tables: list[Table] = []
     filter: bool = False
     """Whether the page offers a search for names, which it sends in the query as ``filter``."""
+    actions: list[PageAction] = []
+    parent: str = ""
+    """The view that lists the object of this one."""
 
 
 MakeView = Callable[[Mapping[str, str]], Coroutine[Any, Any, PageView]]
@@ -177,7 +212,10 @@ _REST: Final = 9
 _FILES: Final = {
     "/": ("page.html", "text/html; charset=utf-8"),
     "/page.css": ("page.css", "text/css; charset=utf-8"),
-    "/page.js": ("page.js", "text/javascript; charset=utf-8"),
+    **{
+        f"/{name}.js": (f"{name}.js", "text/javascript; charset=utf-8")
+        for name in ("page", "chart", "dom", "place", "table", "values")
+    },
     "/page.svg": ("page.svg", "image/svg+xml"),
 }
 _POLICY: Final = (
@@ -319,8 +357,12 @@ class Site:
         # without a record.
         task = asyncio.get_running_loop().create_task(act(client, members.get("name", "")))
         self._acting.add(task)
-        task.add_done_callback(self._acting.discard)
+        task.add_done_callback(self._acted)
         return {"said": await asyncio.shield(task)}
+
+    def _acted(self, task: asyncio.Task[str]) -> None:
+        self._acting.discard(task)
+        self._made.clear()  # the next view must show the action's result
 
     def _log_in(self, token: str, address: str) -> str:
         """Exchange a link's token for a key."""

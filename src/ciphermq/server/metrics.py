@@ -9,9 +9,11 @@ thousands. They are written in slices, and the event loop handles messages betwe
 from __future__ import annotations
 
 import asyncio
+import heapq
 import os
 import resource
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -21,13 +23,18 @@ from ciphermq.http.metrics import Family, Values, full_name, render
 from ciphermq.model.ids import DEAD_PREFIX
 from ciphermq.model.payload import parse_queue
 from ciphermq.model.topology import QueueInfo
-from ciphermq.net.listener import ConnectionAcceptor
+from ciphermq.net.acceptor import ConnectionAcceptor
+from ciphermq.server.client_certificates import MonitoredClient, first_expiry_ms
 from ciphermq.server.context import ServerContext
 from ciphermq.server.engine.interface import Disk
 from ciphermq.telemetry import Histogram
 from ciphermq.version import __version__
 
 PREFIX: Final = "ciphermq_"
+
+MAX_NAMED_CLIENTS: Final = 1000
+"""Clients that have a series of their own, those whose certificates expire first: Prometheus keeps
+every series for weeks."""
 
 FAMILIES: Final[tuple[Family, ...]] = (
     Family("info", "gauge", "1, labelled with the version that runs", ("version",)),
@@ -38,7 +45,8 @@ FAMILIES: Final[tuple[Family, ...]] = (
     Family("messages_redelivered", "counter", "Those that may have been given out before"),
     Family("messages_acked", "counter", "Messages that their receivers are done with"),
     Family("messages_dead", "counter", "Messages that went to the dead letters", ("reason",)),
-    Family("messages_ready", "gauge", "Messages that wait in queues; dead letters are apart"),
+    Family("messages_ready", "gauge", "Messages that can be delivered now, without dead letters"),
+    Family("messages_delayed", "gauge", "Messages that were sent with a delay and are not due"),
     Family("messages_unacked", "gauge", "Messages in the hands of consumers"),
     Family("dead_letters", "gauge", "Messages in dead-letter queues (`dead.…`)"),
     Family("oldest_ready_seconds", "gauge", "How long the first in any queue waits; 0: none does"),
@@ -50,11 +58,29 @@ FAMILIES: Final[tuple[Family, ...]] = (
     Family("consumers", "gauge", "Consumers of all queues"),
     Family("refusals", "counter", "Connections and requests that were refused", ("code",)),
     Family("tls_failures", "counter", "TLS handshakes that failed"),
+    Family("handshakes", "gauge", "Connections that have not finished their TLS handshake"),
+    Family("handshakes_displaced", "counter", "Silent or stalled ones that were ended for others"),
+    Family(
+        "certificate_remaining_seconds",
+        "gauge",
+        "Until the broker's `certificate`, the CA (`authority`), the CRL (`revocation_list`) or "
+        "the first `client_certificate` expires",
+        ("what",),
+    ),
     Family(
         "certificate_days_left",
         "gauge",
-        "Until the server's certificate, its authority's or the revocation list ends",
+        "`ciphermq_certificate_remaining_seconds` in days, for existing queries",
         ("what",),
+    ),
+    Family(
+        "client_certificates_expiring", "gauge", "Clients whose certificates must be renewed now"
+    ),
+    Family(
+        "client_certificate_remaining_seconds",
+        "gauge",
+        f"Until a client's certificate expires: the first {MAX_NAMED_CLIENTS:,}, if `http.names`",
+        ("client",),
     ),
     Family("queues", "gauge", "Queues, whether or not they are named here"),
     Family("payloads", "gauge", "Large payloads of which the broker has pieces"),
@@ -78,7 +104,8 @@ FAMILIES: Final[tuple[Family, ...]] = (
 )
 
 QUEUE_FAMILIES: Final[tuple[Family, ...]] = (
-    Family("queue_messages_ready", "gauge", "Messages that wait", ("queue",)),
+    Family("queue_messages_ready", "gauge", "Messages that can be delivered now", ("queue",)),
+    Family("queue_messages_delayed", "gauge", "Messages that are not due yet", ("queue",)),
     Family("queue_messages_unacked", "gauge", "Messages in the hands of consumers", ("queue",)),
     Family(
         "queue_bytes", "gauge", "Sealed bytes of all of them, with their large payloads", ("queue",)
@@ -91,8 +118,6 @@ QUEUE_FAMILIES: Final[tuple[Family, ...]] = (
 )
 """Metrics by queue name, for the first `limits.HTTP_METRIC_QUEUES` queues."""
 
-_DAY_MS: Final = limits.DAY * 1000
-
 
 class BrokerFacts(NamedTuple):
     """The data for the metrics page."""
@@ -101,6 +126,7 @@ class BrokerFacts(NamedTuple):
     reception: ConnectionAcceptor
     ends_ms: Mapping[str, int]
     """When the server's certificate, the authority's and the revocation list expire."""
+    clients: list[MonitoredClient]
     disk: Disk | None
     lines_dropped: int
     uptime: float
@@ -108,14 +134,15 @@ class BrokerFacts(NamedTuple):
 
 
 async def page(facts: BrokerFacts, *, names: bool) -> bytes:
-    """Return the whole page; `names` adds metrics by queue name."""
+    """Return the whole page; `names` adds metrics by the names of queues and clients."""
     queues = _Queues(facts.services.now_ms(), names=names)
     engine = facts.services.engine
     waiting = iter(engine.queue_names())
     while some := list(islice(waiting, limits.HTTP_METRIC_SLICE)):
         queues.add([info for name in some if (info := engine.queue(name)) is not None])
         await asyncio.sleep(0)
-    parts = [render(PREFIX, FAMILIES, {**dict(_values(facts)), **queues.sums()})]
+    values = {**dict(_values(facts)), **_certificates(facts, names=names), **queues.sums()}
+    parts = [render(PREFIX, FAMILIES, values)]
     for part in queues.text():
         parts.append(part)
         await asyncio.sleep(0)
@@ -132,7 +159,7 @@ class _Queues:
     def __init__(self, now_ms: int, *, names: bool) -> None:
         self._now_ms = now_ms
         self._left = limits.HTTP_METRIC_QUEUES if names else 0
-        self._ready = self._unacked = self._dead = self._count = 0
+        self._ready = self._delayed = self._unacked = self._dead = self._count = 0
         self._oldest_ms = now_ms
         self._metrics = [full_name(PREFIX, family) for family in QUEUE_FAMILIES]
         self._lines: list[list[str]] = [[] for _ in QUEUE_FAMILIES]
@@ -146,6 +173,7 @@ class _Queues:
         self._count += len(queues)
         for info in queues:
             self._unacked += info.messages_unacked
+            self._delayed += info.messages_delayed
             if info.spec.name.startswith(DEAD_PREFIX):
                 self._dead += info.messages_ready
             else:
@@ -164,6 +192,7 @@ class _Queues:
         """Return the queue's numbers in the order of `QUEUE_FAMILIES`."""
         return (
             info.messages_ready,
+            info.messages_delayed,
             info.messages_unacked,
             info.bytes,
             info.consumers,
@@ -178,6 +207,7 @@ class _Queues:
         return {
             "queues": [((), self._count)],
             "messages_ready": [((), self._ready)],
+            "messages_delayed": [((), self._delayed)],
             "messages_unacked": [((), self._unacked)],
             "dead_letters": [((), self._dead)],
             "oldest_ready_seconds": [((), (self._now_ms - self._oldest_ms) / 1000)],
@@ -197,16 +227,16 @@ def _escaped(label: str) -> str:
 
 def _values(facts: BrokerFacts) -> Iterator[tuple[str, Values | Histogram]]:
     services, reception = facts.services, facts.reception
-    engine, now_ms = services.engine, services.now_ms()
+    engine = services.engine
     stats, counters = engine.stats(), services.counters
     times = os.times()
     yield "info", [((__version__,), 1)]
     yield "messages_dead", _labelled(engine.dead_by_reason())
     yield "refusals", _labelled(services.refusals.by_code)
-    yield (
-        "certificate_days_left",
-        [((what,), (end_ms - now_ms) / _DAY_MS) for what, end_ms in facts.ends_ms.items()],
-    )
+    if (resident := _resident_bytes()) is not None:
+        yield "resident_bytes", [((), resident)]
+    with suppress(OSError):  # no descriptor is left to count them with
+        yield "open_descriptors", [((), len(list(Path("/dev/fd").iterdir())))]
     yield "cpu_seconds", [(("user",), times.user), (("system",), times.system)]
     if engine.sync_times is not None:
         yield "journal_sync_seconds", engine.sync_times
@@ -227,6 +257,8 @@ def _values(facts: BrokerFacts) -> Iterator[tuple[str, Values | Histogram]]:
         "connections_accepted": reception.counters["accepted"],
         "consumers": _number(stats, "consumers"),
         "tls_failures": reception.counters["tls_failed"],
+        "handshakes": reception.handshaking,
+        "handshakes_displaced": reception.counters["displaced"],
         "payloads": _number(stats, "payloads"),
         "payload_bytes": _number(stats, "payload_bytes"),
         "payloads_abandoned": _number(stats, "payloads_abandoned"),
@@ -234,11 +266,28 @@ def _values(facts: BrokerFacts) -> Iterator[tuple[str, Values | Histogram]]:
         "journal_bytes": _number(stats, "journal_size"),
         "journal_live_bytes": _number(stats, "journal_live"),
         "journal_pending_bytes": engine.pending_bytes,
-        "resident_bytes": _resident_bytes(),
-        "open_descriptors": len(list(Path("/proc/self/fd").iterdir())),
         "log_lines_dropped": facts.lines_dropped,
     }.items():
         yield name, [((), value)]
+
+
+def _certificates(facts: BrokerFacts, *, names: bool) -> dict[str, Values]:
+    now_ms, ends_ms = facts.services.now_ms(), dict(facts.ends_ms)
+    if (first_ms := first_expiry_ms(facts.clients, now_ms)) is not None:
+        ends_ms["client_certificate"] = first_ms
+    remaining = [((what,), (end_ms - now_ms) / 1000) for what, end_ms in ends_ms.items()]
+    clients = ((end_ms, each.name) for each in facts.clients if (end_ms := each.expiry_ms(now_ms)))
+    return {
+        "certificate_remaining_seconds": remaining,
+        "certificate_days_left": [(what, seconds / limits.DAY) for what, seconds in remaining],
+        "client_certificates_expiring": [
+            ((), sum(each.is_expiring(now_ms) for each in facts.clients))
+        ],
+        "client_certificate_remaining_seconds": [
+            ((name,), (end_ms - now_ms) / 1000)
+            for end_ms, name in heapq.nsmallest(MAX_NAMED_CLIENTS if names else 0, clients)
+        ],
+    }
 
 
 def _labelled(counts: Mapping[str, int]) -> Values:
@@ -249,5 +298,9 @@ def _number(stats: Mapping[str, Any], name: str) -> float:
     return float(stats.get(name, 0))
 
 
-def _resident_bytes() -> int:
-    return int(Path("/proc/self/statm").read_text().split()[1]) * resource.getpagesize()
+def _resident_bytes() -> int | None:
+    """Return None on a system without ``/proc``: `getrusage` knows only the peak."""
+    try:
+        return int(Path("/proc/self/statm").read_text().split()[1]) * resource.getpagesize()
+    except OSError:
+        return None

@@ -19,13 +19,15 @@ from ciphermq.http.metrics import MEDIA_TYPE
 from ciphermq.http.origin import BROKER_HEADER
 from ciphermq.http.server import HttpServer, Request, Response, text
 from ciphermq.http.site import Logins, Site
+from ciphermq.net.acceptor import ConnectionAcceptor
 from ciphermq.net.address import HostPort, format_address
-from ciphermq.net.listener import ConnectionAcceptor
 from ciphermq.server import metrics
 from ciphermq.server.access.policy import BROKER, Action
+from ciphermq.server.client_certificates import ClientCertificates
 from ciphermq.server.context import ServerContext
 from ciphermq.server.engine.interface import Disk
 from ciphermq.server.page.page import BrokerPage
+from ciphermq.server.readiness import why_tls_refuses_all
 from ciphermq.server.tls_reload import TlsReloader
 from ciphermq.settings.server import HttpSection
 from ciphermq.telemetry import get_logger
@@ -64,7 +66,11 @@ class Web:
         self._started_ms = services.now_ms()
         self._server: HttpServer | None = None
         self._looking: asyncio.Task[Disk | None] | None = None
-        self._page = BrokerPage(services, reception, trust, self._disk, self._why_not_ready)
+        self.client_certificates = ClientCertificates(services, trust)
+        reception.on_client(self.client_certificates.connected)
+        self._page = BrokerPage(
+            services, reception, trust, self.client_certificates, self._disk, self._why_not_ready
+        )
         self._logins = Logins(services.now_ms, self._is_administrator, services.audit)
         self._site = Site(
             "CipherMQ broker",
@@ -102,7 +108,9 @@ class Web:
         self._server = server
 
     def start_history(self) -> None:
-        """Start collecting data for the page's charts; called when the engine is ready."""
+        """Start watching clients' certificates, and collecting data for the page's charts; called
+        when the engine is ready."""
+        self.client_certificates.start()
         if self._server is not None:
             self._page.history.start()
 
@@ -118,6 +126,7 @@ class Web:
 
     async def close(self) -> None:
         """Stop listening. May be called again."""
+        await self.client_certificates.stop()
         await self._page.history.stop()
         if self._server is not None:
             await self._server.close()
@@ -149,8 +158,16 @@ class Web:
         return text(HTTPStatus.SERVICE_UNAVAILABLE, why) if why else text(HTTPStatus.OK, "ok")
 
     async def _why_not_ready(self) -> str | None:
-        why = self._not_serving()
-        return _why_unfit(await self._disk()) if why is None else why
+        return self._not_serving() or self._why_unfit(await self._disk())
+
+    def _why_unfit(self, disk: Disk | None) -> str | None:
+        """Return why a running broker admits no client, or stores no message."""
+        return (
+            why_tls_refuses_all(self._trust.current, self._services.now_ms())
+            or self._reception.why_all_refused()
+            or self._services.engine.unavailable()
+            or ("the disk is full: nothing new is stored" if disk and disk.full else None)
+        )
 
     async def _disk(self) -> Disk | None:
         """Query the disk in a thread, since a network disk may hang.
@@ -171,13 +188,10 @@ class Web:
             services=services,
             reception=self._reception,
             ends_ms=self._trust.current.ends_ms(),
+            clients=await self.client_certificates.clients(),
             disk=disk,
             lines_dropped=self._log_stats().get("lines_dropped", 0),
             uptime=(services.now_ms() - self._started_ms) / 1000,
-            ready=why is None and _why_unfit(disk) is None,
+            ready=why is None and self._why_unfit(disk) is None,
         )
         return Response(await metrics.page(facts, names=self._settings.names), MEDIA_TYPE)
-
-
-def _why_unfit(disk: Disk | None) -> str | None:
-    return "the disk is full: nothing new is stored" if disk is not None and disk.full else None

@@ -50,8 +50,8 @@ def health(
 ) -> None:
     """Ask a broker or a proxy whether it serves clients. Needs no identity.
 
-    Ends with 0 when it does, 3 when it says why not (it starts, drains, has no disk), 4 when it
-    doesn't answer.
+    Ends with 0 when it does, 3 when it says why not (it starts, drains, has a full disk or an
+    expired certificate), 4 when it doesn't answer.
     """
     from http import HTTPStatus
 
@@ -84,19 +84,22 @@ def _configured(path: Path) -> tuple[str, Address | None]:
 def _ask(url: str, what: str, timeout: float, expected: Address | None) -> tuple[int, str]:
     """Ask for the health and return HTTP status and text; `ConnectFailed` when nothing answers, or
     another broker does."""
-    from http.client import HTTPConnection, HTTPException
+    from http.client import HTTPConnection, HTTPException, InvalidURL
 
     from ciphermq.http.origin import BROKER_HEADER
 
-    parts = urlsplit(url)
-    if parts.scheme != "http" or not parts.hostname:
-        raise UsageError(f"--url {url}: it must be http://HOST:PORT")
-    connection = HTTPConnection(parts.hostname, parts.port, timeout=timeout)
+    try:
+        parts = urlsplit(url)
+        if parts.scheme != "http" or not parts.hostname:
+            raise UsageError(f"--url {url}: it must be http://HOST:PORT")
+        connection = HTTPConnection(parts.hostname, parts.port, timeout=timeout)
+    except (ValueError, InvalidURL) as error:
+        raise UsageError(f"--url {url}: it must be http://HOST:PORT ({error})") from None
     try:
         connection.request("GET", f"/health/{what}")
         answer = connection.getresponse()
         sentence = answer.read(1024).decode(errors="replace").strip()
-    except (OSError, HTTPException) as error:
+    except (OSError, UnicodeError, HTTPException) as error:
         raise ConnectFailed(f"{url} doesn't answer: {str(error) or type(error).__name__}") from None
     finally:
         connection.close()

@@ -1,0 +1,323 @@
+"""Tracks when the certificates of clients expire, for metrics, the page, the status and the log.
+
+The broker has no list of the certificates that the CA has issued. It learns of them from TLS
+handshakes since its start, which covers clients that only send, and from key records, which covers
+receivers that are offline.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Final, NamedTuple
+
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+
+from ciphermq import limits
+from ciphermq.errors import CertificateError, CipherMQError
+from ciphermq.model import grouprecord, keyrecord
+from ciphermq.model.ids import group_owner
+from ciphermq.net.tls_connection import TlsConnection
+from ciphermq.pki import dates, names
+from ciphermq.server.catalog.interface import KeyEntry
+from ciphermq.server.context import ServerContext
+from ciphermq.server.tls_reload import TlsReloader
+from ciphermq.telemetry import get_logger
+
+MAX_CLIENTS: Final = 20_000
+"""Clients whose last handshake is remembered, at about 1 KiB each. Beyond that, the one that has
+been disconnected for longest is forgotten."""
+
+RETIRED_AFTER_MS: Final = 7 * dates.DAY_MS
+"""A client that has not renewed its certificate this long after the expiry counts as retired.
+Otherwise its alert would never end."""
+
+_AUTOMATED_MS: Final = 2 * dates.DAY_MS
+"""Certificates with a shorter lifetime get no warning. Programs renew them, and a connection
+outlives them, so the broker sees expired ones although all is well."""
+
+_ALERT_MS: Final = 14 * dates.DAY_MS
+"""How long before an expiry the alert rules fire."""
+
+_CHECK_SECONDS: Final = 60.0
+_CATALOG_WAIT: Final = 2.0
+"""Seconds that a scrape waits for the catalog, before it goes on with the records read so far."""
+_SLICE: Final = 250
+_MOST_NAMED: Final = 5
+
+_log = get_logger("server")
+
+
+class CertificateDates(NamedTuple):
+    """What is kept of a client's certificate."""
+
+    der: bytes
+    serial: int
+    subject_key: bytes
+    not_before_ms: int
+    not_after_ms: int
+
+    @classmethod
+    def parse(cls, der: bytes) -> CertificateDates:
+        """Raises `CertificateError`."""
+        certificate = names.load(der)
+        return cls(
+            der,
+            certificate.serial_number,
+            certificate.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo),
+            dates.to_ms(certificate.not_valid_before_utc),
+            dates.to_ms(certificate.not_valid_after_utc),
+        )
+
+    @property
+    def warn_from_ms(self) -> float:
+        """When warnings begin, by the rule of `dates.certificate_warning`."""
+        lifetime_ms = self.not_after_ms - self.not_before_ms
+        if lifetime_ms < _AUTOMATED_MS:
+            return math.inf
+        return self.not_after_ms - min(limits.CERTIFICATE_WARNING * 1000, lifetime_ms // 4)
+
+    def renews(self, other: CertificateDates) -> bool:
+        """Whether this is a later certificate for the same key."""
+        return self.subject_key == other.subject_key and self.not_after_ms > other.not_after_ms
+
+
+@dataclass(slots=True)
+class _Presented:
+    """A certificate that a client has connected with."""
+
+    certificate: CertificateDates
+    connections: int = 0
+    connected_ms: int = 0
+
+
+class KeyDates(NamedTuple):
+    """The dates of the key record of a client or group."""
+
+    entry: KeyEntry
+    certificate: CertificateDates | None = None
+    not_after_ms: int | None = None
+    fault: str = ""
+    """Why the record can't be read."""
+
+
+class MonitoredClient(NamedTuple):
+    """A client or group that has connected since the start, or has a key record."""
+
+    name: str
+    certificate: CertificateDates | None
+    """Of the certificates that it uses, the one that expires first."""
+    revoked: bool
+    connections: int
+    connected_ms: int | None
+    """When it last connected."""
+    key: KeyDates | None
+
+    def expiry_ms(self, now_ms: int) -> int | None:
+        """When its certificate expires; None if that is nothing to monitor."""
+        if self.certificate is None or self.revoked or group_owner(self.name) is not None:
+            return None  # a group's record has the certificate of its owner, who is monitored
+        end_ms = self.certificate.not_after_ms
+        return end_ms if self.connections or now_ms < end_ms + RETIRED_AFTER_MS else None
+
+    def is_expiring(self, now_ms: int) -> bool:
+        """Whether an operator must renew its certificate now."""
+        if self.certificate is None or self.expiry_ms(now_ms) is None:
+            return False
+        return now_ms >= self.certificate.warn_from_ms
+
+
+def first_expiry_ms(clients: list[MonitoredClient], now_ms: int) -> int | None:
+    """Return the earliest expiry among `clients`, for the alert rules.
+
+    A certificate that lasts for days only counts once it is expiring, or the alert would always
+    fire.
+    """
+    ends = (
+        end_ms
+        for client in clients
+        if (end_ms := client.expiry_ms(now_ms)) is not None
+        and (end_ms - now_ms > _ALERT_MS or client.is_expiring(now_ms))
+    )
+    return min(ends, default=None)
+
+
+class ClientCertificates:
+    """The certificates that the broker has seen of each client."""
+
+    def __init__(self, context: ServerContext, trust: TlsReloader) -> None:
+        self._context = context
+        self._trust = trust
+        self._presented: dict[str, dict[bytes, _Presented]] = {}
+        """By client: the certificates of its open connections, and that of its last one."""
+        self._offline: dict[str, None] = {}
+        """Those of these clients that have no connection, the longest disconnected first."""
+        self._keys: dict[str, KeyDates] = {}
+        self._reading: asyncio.Task[None] | None = None
+        self._watcher: asyncio.Task[None] | None = None
+
+    def start(self) -> None:
+        """Read the key records regularly, and log what expires."""
+        self._watcher = asyncio.get_running_loop().create_task(self._watch())
+
+    async def stop(self) -> None:
+        """Stop that. Idempotent."""
+        tasks = [task for task in (self._watcher, self._reading) if task is not None]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    # --- handshakes ---------------------------------------------------------------------------
+
+    def connected(self, connection: TlsConnection, client: str) -> None:
+        """Record the certificate of a new connection."""
+        der, known = connection.peer_certificate, self._presented.get(client, {})
+        presented = known.get(der) or _Presented(CertificateDates.parse(der))
+        presented.connections += 1
+        presented.connected_ms = self._context.now_ms()
+        others = {key: each for key, each in known.items() if each.connections and key != der}
+        self._presented[client] = {**others, der: presented}
+        self._offline.pop(client, None)
+        connection.on_end(partial(self._disconnected, client, der))
+
+    def _disconnected(self, client: str, der: bytes) -> None:
+        known = self._presented[client]
+        known[der].connections -= 1
+        if not known[der].connections and der != next(reversed(known)):
+            del known[der]
+        if not any(each.connections for each in known.values()):
+            self._offline[client] = None
+        if len(self._presented) > MAX_CLIENTS and self._offline:
+            oldest = next(iter(self._offline))
+            del self._offline[oldest], self._presented[oldest]
+
+    # --- key records --------------------------------------------------------------------------
+
+    async def refresh(self) -> None:
+        """Read the key records that have changed, without waiting long for a slow catalog."""
+        if self._reading is None or self._reading.done():
+            self._reading = asyncio.get_running_loop().create_task(self._read_keys())
+        await asyncio.wait([self._reading], timeout=_CATALOG_WAIT)
+
+    async def _read_keys(self) -> None:
+        """While the catalog fails, the known records stay."""
+        with suppress(CipherMQError):
+            for count, entry in enumerate(await self._context.catalog.keys(), 1):
+                name, known = entry.client, self._keys.get(entry.client)
+                if group_owner(name) is not None and not self._context.keys.has_group(name):
+                    self._keys.pop(name, None)
+                elif known is None or known.entry != entry or known.fault:
+                    self._keys[name] = await self._read_key(entry)
+                if count % _SLICE == 0:
+                    await asyncio.sleep(0)
+
+    async def _read_key(self, entry: KeyEntry) -> KeyDates:
+        parse = grouprecord.parse if group_owner(entry.client) else keyrecord.parse
+        try:
+            signed = parse(await self._context.keys.get(entry.client))
+            certificate = CertificateDates.parse(signed.chain[0])
+        except CipherMQError as error:
+            return KeyDates(entry, fault=str(error))
+        return KeyDates(entry, certificate, signed.record.not_after_ms)
+
+    # --- results ------------------------------------------------------------------------------
+
+    async def clients(self) -> list[MonitoredClient]:
+        """Return all known clients and groups, without delaying messages."""
+        await self.refresh()
+        found = []
+        for count, name in enumerate({**self._keys, **self._presented}, 1):
+            found.append(self._client(name))
+            if count % _SLICE == 0:
+                await asyncio.sleep(0)
+        return found
+
+    def _client(self, name: str) -> MonitoredClient:
+        key, presented = self._keys.get(name), list(self._presented.get(name, {}).values())
+        in_use = list(_in_use(presented, key))
+        accepted = [each for each in in_use if not self._is_revoked(each)]
+        return MonitoredClient(
+            name,
+            min(accepted or in_use, key=lambda each: each.not_after_ms, default=None),
+            revoked=bool(in_use) and not accepted,
+            connections=sum(each.connections for each in presented),
+            connected_ms=presented[-1].connected_ms if presented else None,
+            key=key,
+        )
+
+    def _is_revoked(self, certificate: CertificateDates) -> bool:
+        state = self._trust.current
+        if any(certificate.serial in crl.serials for crl in state.verifier.revocation_lists):
+            try:
+                state.recheck(certificate.der, issuer=False)
+            except CertificateError:
+                return True
+        return False
+
+    def expiring(self) -> list[MonitoredClient]:
+        """Return the clients whose certificates must be renewed, the most urgent first.
+
+        Key records count as they were last read, a minute ago at most.
+        """
+        now_ms = self._context.now_ms()
+        due = {
+            name
+            for name, key in self._keys.items()
+            if key.certificate is not None and now_ms >= key.certificate.warn_from_ms
+        }
+        due.update(
+            name
+            for name, known in self._presented.items()
+            for each in known.values()
+            if now_ms >= each.certificate.warn_from_ms
+        )
+        found = [client for client in map(self._client, due) if client.is_expiring(now_ms)]
+        return sorted(found, key=lambda client: (client.expiry_ms(now_ms) or 0, client.name))
+
+    def warnings(self) -> list[str]:
+        """Return a warning for each of the most urgent clients, and one for all further ones."""
+        now_ms, expiring = self._context.now_ms(), self.expiring()
+        found = []
+        for client in expiring[:_MOST_NAMED]:
+            what, end_ms = f"the certificate of client {client.name}", client.expiry_ms(now_ms) or 0
+            said = dates.ending(what, end_ms, limits.CERTIFICATE_WARNING * 1000, now_ms)
+            found.append(f"{said}: run `ciphermq identity renew {client.name}` where the CA is")
+        if (more := len(expiring) - _MOST_NAMED) > 0:
+            found.append(
+                f"the certificates of {len(expiring):,} clients expire soon, {more:,} more than "
+                "are named here: `ciphermq ca status` lists them"
+            )
+        return found
+
+    async def _watch(self) -> None:
+        """Log the warnings every day, and when another client has become expiring."""
+        logged: set[str] = set()
+        logged_at = 0.0
+        while True:
+            await self.refresh()
+            expiring = {client.name for client in self.expiring()}
+            if expiring - logged or time.monotonic() - logged_at >= limits.DAY:
+                logged, logged_at = expiring, time.monotonic()
+                for warning in self.warnings():
+                    _log.warning(warning)
+            await asyncio.sleep(_CHECK_SECONDS)
+
+
+def _in_use(presented: list[_Presented], key: KeyDates | None) -> Iterator[CertificateDates]:
+    """Iterate over a client's certificates, without those that it has replaced since."""
+    if key is None or key.certificate is None:
+        yield from (each.certificate for each in presented)
+        return
+    recorded = key.certificate
+    if not any(each.certificate.renews(recorded) for each in presented):
+        yield recorded
+    for each in presented:
+        # A running client loads a renewed certificate and registers its key again, but keeps its
+        # connection. An old certificate that connects after that is on another machine.
+        if not recorded.renews(each.certificate) or each.connected_ms > key.entry.stored_ms:
+            yield each.certificate

@@ -1,0 +1,115 @@
+"""Keeps the recent lengths and totals of each queue, for its charts and its rates.
+
+A sample is stored only if the queue has changed, so an idle queue costs one sample.
+"""
+
+from __future__ import annotations
+
+from array import array
+from itertools import chain, islice, pairwise
+from typing import Final
+
+from ciphermq import limits
+from ciphermq.model.payload import parse_queue
+from ciphermq.server.engine.interface import Engine
+from ciphermq.server.page.scanning import slices
+
+MAX_QUEUES: Final = 10_000
+"""Queues that are sampled without being asked for: sampling them all takes about 1 % of a core."""
+
+MAX_OPENED: Final = 100
+"""Further queues that are sampled since somebody has opened their page; the latest count."""
+
+MAX_SAMPLES: Final = 360_000
+"""Samples of all queues together, 20 MB: an hour of 1,000 busy queues. With more busy queues, each
+has a shorter history."""
+
+FIGURES: Final = (
+    "messages_ready",
+    "messages_unacked",
+    "messages_delayed",
+    "received",
+    "given",
+    "acked",
+)
+"""The members of `QueueInfo` in a sample, after the number of its step."""
+
+_WIDTH: Final = 1 + len(FIGURES)
+
+
+class QueueHistory:
+    """The samples of one engine's queues, taken in steps of equal length."""
+
+    def __init__(self, engine: Engine, step: float) -> None:
+        """`step`: the seconds between two calls of `sample`."""
+        self._engine = engine
+        self._seconds = step
+        self._step = 0
+        """The number of the last complete step."""
+        self._samples: dict[str, array[int]] = {}
+        self._opened: dict[str, None] = {}
+        self._busy = 0
+
+    def include(self, name: str) -> None:
+        """Sample this queue from now on, however many queues there are."""
+        self._opened.pop(name, None)
+        self._opened[name] = None
+        if len(self._opened) > MAX_OPENED:
+            del self._opened[next(iter(self._opened))]
+
+    async def sample(self) -> None:
+        """Take the next step. Deleted queues are forgotten."""
+        step = self._step + 1
+        kept: dict[str, array[int]] = {}
+        most = max(2, MAX_SAMPLES // max(1, self._busy))
+        names = (name for name in self._engine.queue_names() if parse_queue(name) is None)
+        busy = 0
+        async for some in slices(chain(islice(names, MAX_QUEUES), list(self._opened))):
+            for name in some:
+                if name in kept or (info := self._engine.queue(name)) is None:
+                    continue
+                samples = kept[name] = self._samples.get(name) or array("q")
+                figures = array("q", [getattr(info, figure) for figure in FIGURES])
+                if samples[1 - _WIDTH :] != figures:
+                    samples.append(step)
+                    samples.extend(figures)
+                _trim(samples, step - limits.HTTP_HISTORY, most)
+                busy += len(samples) > _WIDTH
+        self._samples, self._step, self._busy = kept, step, busy
+
+    def values(
+        self, name: str, figure: str, steps: int = limits.HTTP_HISTORY
+    ) -> list[float | None]:
+        """Return a figure of a queue at each of the last `steps` steps that is known, the oldest
+        first."""
+        samples, column = self._samples.get(name, array("q")), 1 + FIGURES.index(figure)
+        found: list[float | None] = []
+        step, at = self._step, len(samples) - _WIDTH
+        while at >= 0 and len(found) < steps:
+            if samples[at] > step:
+                at -= _WIDTH
+            else:
+                found.append(samples[at + column])
+                step -= 1
+        return found[::-1]
+
+    def rates(self, name: str, figure: str, steps: int = limits.HTTP_HISTORY) -> list[float | None]:
+        """Return by how much a total rose per second in each of these steps."""
+        totals = self.values(name, figure, steps + 1)
+        # A total falls when its queue is deleted and declared again.
+        return [
+            max(0, (after or 0) - (before or 0)) / self._seconds
+            for before, after in pairwise(totals)
+        ]
+
+    def rate(self, name: str, figure: str) -> float | None:
+        """Return a total's rate in the last step; None if it is not known yet."""
+        return next(iter(self.rates(name, figure, 1)), None)
+
+
+def _trim(samples: array[int], first_step: int, most: int) -> None:
+    """Drop what exceeds `most` samples, and those that no step from `first_step` on needs."""
+    at = max(0, len(samples) - most * _WIDTH)
+    while at + _WIDTH < len(samples) and samples[at + _WIDTH] <= first_step:
+        at += _WIDTH
+    del samples[:at]

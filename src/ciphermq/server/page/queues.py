@@ -1,0 +1,255 @@
+"""The page's views of queues and dead letters, and what administrators can do to them."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Mapping
+from operator import attrgetter
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from ciphermq import limits
+from ciphermq.errors import CipherMQError, NotFound
+from ciphermq.http.paging import TableField, paged_table
+from ciphermq.http.site import Chart, Column, Figure, History, Kind, PageAction, PageView, Table
+from ciphermq.model.ids import DEAD_PREFIX, message_id
+from ciphermq.model.topology import QueueInfo, QueueSpec
+from ciphermq.server import requests
+from ciphermq.server.context import ServerContext
+from ciphermq.server.engine.interface import QueueState
+from ciphermq.server.page.exchanges import bindings_of
+from ciphermq.server.page.queue_history import QueueHistory
+from ciphermq.server.page.scanning import find_queues
+from ciphermq.server.recording import record_request
+from ciphermq.wire.cmq2.frames import Purge, Redrive, Request
+
+_SEALED: Final = (
+    "Messages are encrypted from end to end: neither this page nor the broker can show their "
+    "content."
+)
+_REDRIVE: Final = PageAction(
+    "redrive", "Put back", "Put all dead letters of {} back into the queues they came from?"
+)
+_PURGE: Final = PageAction(
+    "purge",
+    "Purge",
+    "Delete all messages that wait in {}? This can't be undone. Unacked messages stay.",
+    destructive=True,
+)
+_NAME: Final = TableField[QueueInfo]("queue", attrgetter("spec.name"), "name", view="queue")
+_OLDEST: Final = TableField[QueueInfo]("oldest", lambda info: info.oldest_ms or None, "since")
+_LENGTHS: Final = {
+    "ready": "messages_ready",
+    "unacked": "messages_unacked",
+    "delayed": "messages_delayed",
+}
+_TOTALS: Final = {"received": "received", "delivered": "given", "acked": "acked"}
+
+
+class QueueViews:
+    """Creates the views of one broker's queues."""
+
+    def __init__(self, context: ServerContext, history: History) -> None:
+        """`history`: the broker's, at each of whose steps `samples` must be taken."""
+        self._context = context
+        self._engine = context.engine
+        self._history = history
+        self.samples = QueueHistory(context.engine, history.step)
+
+    # --- all queues ---------------------------------------------------------------------------
+
+    async def queues(self, query: Mapping[str, str]) -> PageView:
+        """Show the queues, at first those with the most ready messages."""
+        rate = self.samples.rate
+        fields: list[TableField[QueueInfo]] = [
+            _NAME,
+            TableField("kind", lambda info: _kind(info.spec)),
+            *(TableField(title, attrgetter(member), "count") for title, member in _LENGTHS.items()),
+            TableField("size", attrgetter("bytes"), "bytes"),
+            _OLDEST,
+            TableField("received", lambda info: rate(info.spec.name, "received"), "per_second"),
+            TableField("acked", lambda info: rate(info.spec.name, "acked"), "per_second"),
+            TableField("consumers", attrgetter("consumers"), "count"),
+            TableField("held up by", self._held_up_by, sortable=False),
+        ]
+        found = await find_queues(self._engine, query.get("filter", ""), dead=False)
+        empty = "There are no such queues."
+        table = await paged_table(
+            "Queues", fields, found, query, name="queues", sort="-ready", empty=empty
+        )
+        return PageView("Queues", tables=[table], filter=True)
+
+    def _held_up_by(self, info: QueueInfo) -> str:
+        state = self._engine.queue_state(info.spec.name)
+        return state.held_up_by if state is not None else ""
+
+    # --- one queue ----------------------------------------------------------------------------
+
+    async def queue(self, query: Mapping[str, str]) -> PageView:
+        """Show one queue: its charts, consumers, bindings, settings and oldest batches."""
+        name = query.get("name", "")
+        info, state = self._engine.queue(name), self._engine.queue_state(name)
+        if info is None or state is None:
+            raise NotFound(f"there is no queue {name!r}")
+        self.samples.include(name)
+        dead = name.startswith(DEAD_PREFIX)
+        figures = [
+            *(Figure(f"messages {title}", getattr(info, each)) for title, each in _LENGTHS.items()),
+            Figure("size", info.bytes, "bytes"),
+            Figure("consumers", info.consumers),
+            Figure("owner", info.spec.owner or "administrators", "text"),
+        ]
+        first = self._first(name)
+        tables = [
+            _consumers(info, state),
+            await bindings_of(self._engine, name, query),
+            _settings(info.spec),
+            first,
+        ]
+        return PageView(
+            name,
+            [f"Held up: {state.held_up_by}."] if state.held_up_by else [],
+            figures,
+            self._charts(name),
+            tables,
+            actions=[_REDRIVE, _PURGE] if dead else [_PURGE],
+            parent="dead" if dead else "queues",
+        )
+
+    def _charts(self, name: str) -> list[Chart]:
+        rates = {line: self.samples.rates(name, member) for line, member in _TOTALS.items()}
+        lengths = {line: self.samples.values(name, member) for line, member in _LENGTHS.items()}
+        return [
+            self._history.chart("Messages a second", "/s", rates),
+            self._history.chart("Messages in the queue", "", lengths),
+        ]
+
+    def _first(self, name: str) -> Table:
+        """Return a table of a queue's oldest batches."""
+        columns = [
+            Column("batch"),
+            Column("from"),
+            Column("messages", "count"),
+            Column("size", "bytes"),
+            Column("published", "since"),
+            Column("redeliveries", "count"),
+        ]
+        dead = name.startswith(DEAD_PREFIX)
+        if dead:
+            columns += [Column("was in"), Column("reason"), Column("detail")]
+            columns.append(Column("dead", "since"))
+        rows: list[list[Any]] = []
+        for each in self._engine.peek_in_memory(name, batches=limits.HTTP_FIRST):
+            row = [
+                message_id(each.batch_id, 0),
+                each.header.sender,
+                each.live.bit_count(),
+                each.size,
+                each.published_ms,
+                each.redeliveries,
+            ]
+            if dead:
+                why = each.dead
+                row += [why.queue, why.reason, why.detail, why.at_ms] if why else [None] * 4
+            rows.append(row)
+        return Table("The oldest batches", columns, rows, "It is empty.", note=_SEALED)
+
+    # --- dead letters -------------------------------------------------------------------------
+
+    async def dead(self, query: Mapping[str, str]) -> PageView:
+        """Show the dead-letter queues that are not empty."""
+        fields: list[TableField[QueueInfo]] = [
+            _NAME,
+            TableField("messages", attrgetter("messages_ready"), "count"),
+            _OLDEST,
+            TableField("reasons of the oldest", self._reasons, sortable=False),
+        ]
+        queues = await find_queues(self._engine, query.get("filter", ""), dead=True)
+        found = [info for info in queues if info.messages_ready + info.messages_unacked]
+        empty = "There are none."
+        letters = await paged_table(
+            "Dead letters", fields, found, query, name="dead", sort="-messages", empty=empty
+        )
+        counts = sorted(self._engine.dead_by_reason().items(), key=lambda each: -each[1])
+        reasons = Table(
+            "Since the broker's start",
+            [Column("reason"), Column("messages", "count")],
+            [list(each) for each in counts],
+            "No message became a dead letter.",
+        )
+        tables = [replace(letters, actions=[_REDRIVE, _PURGE]), reasons]
+        return PageView("Dead letters", tables=tables, filter=True)
+
+    def _reasons(self, info: QueueInfo) -> str:
+        first = self._engine.peek_in_memory(info.spec.name, batches=limits.HTTP_FIRST)
+        return ", ".join(dict.fromkeys(each.dead.reason for each in first if each.dead))
+
+    # --- actions ------------------------------------------------------------------------------
+
+    async def redrive(self, client: str, name: str) -> str:
+        """Put a queue's dead letters back, in the name of the administrator `client`."""
+        command = Redrive(request=0, queue=name)
+        work = requests.redrive(self._context, client, command)
+        return f"{await self._recorded(client, command, work)} of {name} put back."
+
+    async def purge(self, client: str, name: str) -> str:
+        """Delete a queue's waiting messages, in the name of the administrator `client`."""
+        command = Purge(request=0, queue=name)
+        work = requests.purge(self._context, client, command)
+        return f"{await self._recorded(client, command, work)} of {name} deleted."
+
+    async def _recorded(self, client: str, command: Request, work: Awaitable[int]) -> str:
+        """Do `work`, and record it as if `client` had sent `command`; return its count in words."""
+        try:
+            count = await work
+        except CipherMQError as error:
+            record_request(self._context, client, command, error)
+            raise
+        record_request(self._context, client, command)
+        return f"{count:,} message{'' if count == 1 else 's'}"
+
+
+def _kind(spec: QueueSpec) -> str:
+    if not spec.inbox:
+        return "queue"
+    return "inbox" if spec.name == spec.owner else "group"
+
+
+def _consumers(info: QueueInfo, state: QueueState) -> Table:
+    columns = [
+        Column("client"),
+        Column("name"),
+        Column("number", "count"),
+        Column("takes more", "count"),
+        Column("unacked batches", "count"),
+        Column("last ack", "since"),
+    ]
+    rows: list[list[Any]] = [
+        [
+            each.client,
+            each.name,
+            each.number,
+            max(0, each.credit),
+            each.unacked_batches,
+            each.settled_ms or None,
+        ]
+        for each in state.consumers
+    ]
+    return Table("Consumers", columns, rows, "It has no consumers.", total=info.consumers)
+
+
+def _settings(spec: QueueSpec) -> Table:
+    exchange = spec.dead_letter_exchange
+    dead = f"{DEAD_PREFIX}{spec.name}" if exchange is None else f"exchange {exchange!r}"
+    settings: list[tuple[str, Kind, Any]] = [
+        ("max messages", "count", spec.max_messages),
+        ("max size", "bytes", spec.max_bytes),
+        ("TTL", "seconds", spec.ttl_ms / 1000 or None),
+        ("max attempts", "count", spec.max_tries),
+        ("ack timeout", "seconds", spec.ack_timeout_ms / 1000),
+        ("dead letters go to", "text", None if spec.name.startswith(DEAD_PREFIX) else dead),
+        ("with routing key", "text", spec.dead_letter_key),
+    ]
+    shown = [each for each in settings if each[2] is not None]
+    columns = [Column(title, kind, sortable=False) for title, kind, _ in shown]
+    return Table("Settings", columns, [[value for _, _, value in shown]])

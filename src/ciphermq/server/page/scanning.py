@@ -1,0 +1,43 @@
+"""Reads many queues or bindings in slices, so that the event loop handles messages in between."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Iterable
+from itertools import islice
+from typing import TypeVar
+
+from ciphermq import limits
+from ciphermq.model.ids import DEAD_PREFIX
+from ciphermq.model.payload import parse_queue
+from ciphermq.model.topology import QueueInfo
+from ciphermq.server.engine.interface import Engine
+
+_T = TypeVar("_T")
+
+
+async def slices(items: Iterable[_T]) -> AsyncIterator[list[_T]]:
+    """Iterate over `items`, one slice in each iteration of the event loop."""
+    left = iter(items)
+    while some := list(islice(left, limits.HTTP_METRIC_SLICE)):
+        yield some
+        await asyncio.sleep(0)
+
+
+async def matching(items: Iterable[_T], wanted: Callable[[_T], object]) -> list[_T]:
+    """Return the items that are `wanted`."""
+    return [item async for some in slices(items) for item in some if wanted(item)]
+
+
+async def find_queues(engine: Engine, part: str = "", *, dead: bool) -> list[QueueInfo]:
+    """Return the dead-letter queues, or all others, whose names contain `part`.
+
+    Queues with the chunks of a payload are left out: nobody waits for them.
+    """
+    return [
+        info
+        async for names in slices(engine.queue_names())
+        for name in names
+        if name.startswith(DEAD_PREFIX) is dead and part in name and parse_queue(name) is None
+        if (info := engine.queue(name)) is not None
+    ]

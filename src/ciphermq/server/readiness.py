@@ -1,0 +1,75 @@
+"""Finds the faults of certificates and CRLs with which no client can complete a TLS handshake."""
+
+from __future__ import annotations
+
+from cryptography import x509
+
+from ciphermq.errors import CertificateError
+from ciphermq.pki import dates, names
+from ciphermq.server.tls_reload import TlsState
+
+_NEW_CERTIFICATE = "run `ciphermq ca server` where the CA is"
+_NEW_CRL = "run `ciphermq ca crl` where the CA is"
+_NEW_CA = "make a new CA with `ciphermq init`, and have broker and clients trust it"
+
+
+def why_tls_refuses_all(state: TlsState, now_ms: int) -> str | None:
+    """Return why every handshake fails at `now_ms`, and what to do; None if some can succeed.
+
+    While a CA is being replaced there are two. A fault of one of them leaves the other's clients
+    served, unless that CA has issued the broker's certificate.
+    """
+    authorities = state.verifier.authorities
+    # An expired CA comes first: its certificates have expired with it, and can't be renewed.
+    if any(_invalid_ca(each, now_ms) for each in authorities):
+        issuers = [each for each in authorities if names.issued_by(state.certificate, each)]
+        if fault := _first_if_all([_invalid_ca(each, now_ms) for each in issuers]):
+            return fault
+    own = "the broker's certificate"
+    if fault := _invalid(own, *_validity(state.certificate), now_ms, _NEW_CERTIFICATE):
+        return fault
+    try:
+        state.verifier.check_not_revoked(state.certificate)
+    except CertificateError:
+        return f"{own} is revoked: {_NEW_CERTIFICATE}"
+    return _first_if_all(
+        [_invalid_ca(each, now_ms) or _invalid_crl(state, each, now_ms) for each in authorities]
+    )
+
+
+def _first_if_all(faults: list[str | None]) -> str | None:
+    return faults[0] if faults and all(faults) else None
+
+
+def _invalid_ca(authority: x509.Certificate, now_ms: int) -> str | None:
+    return _invalid("the CA's certificate", *_validity(authority), now_ms, _NEW_CA)
+
+
+def _invalid_crl(state: TlsState, authority: x509.Certificate, now_ms: int) -> str | None:
+    """Check the CRL that OpenSSL has, which may be older than the verifier's."""
+    if not state.in_context:
+        return None
+    # A renewed CA certificate has the key of the former one, and shares its CRL.
+    key = authority.public_key()
+    for crl in state.in_context:
+        if crl.issuer.subject == authority.subject and crl.issuer.public_key() == key:
+            what = f"the CRL (number {crl.number})"
+            return _invalid(what, crl.this_update_ms, crl.next_update_ms, now_ms, _NEW_CRL)
+    return f"there is no CRL of {authority.subject.rfc4514_string()!r}: {_NEW_CRL}"
+
+
+def _validity(certificate: x509.Certificate) -> tuple[int, int]:
+    begin, end = certificate.not_valid_before_utc, certificate.not_valid_after_utc
+    return dates.to_ms(begin), dates.to_ms(end)
+
+
+def _invalid(what: str, begin_ms: int, end_ms: int, now_ms: int, remedy: str) -> str | None:
+    """OpenSSL allows no clock skew, so neither does this."""
+    if now_ms < begin_ms:
+        return (
+            f"{what} is valid from {dates.to_text(begin_ms)}, but this machine's clock says "
+            f"{dates.to_text(now_ms)}: set the clock"
+        )
+    if now_ms >= end_ms:
+        return f"{what} expired on {dates.to_text(end_ms)}: {remedy}"
+    return None
