@@ -22,8 +22,7 @@ class SteadyClock:
     set.
 
     With the time of day alone, nothing would time out for an hour after the clock is set back by
-    one; after it is set forward, all unacknowledged deliveries would time out at once. So a change
-    of the clock takes effect at the next start.
+    one; after it is set forward, all unacknowledged deliveries would time out at once.
     """
 
     def __init__(self) -> None:
@@ -31,6 +30,20 @@ class SteadyClock:
 
     def __call__(self) -> int:
         return (self._start + time.clock_gettime_ns(_STEADY)) // 1_000_000
+
+
+class RetentionClock:
+    """Gives the time by which old records are deleted, in milliseconds since 1970.
+
+    It is a `SteadyClock`, so a clock that is set forward deletes nothing early. It is never ahead
+    of the time of day, so neither does a clock that was ahead at the start and is corrected.
+    """
+
+    def __init__(self) -> None:
+        self._steady = SteadyClock()
+
+    def __call__(self) -> int:
+        return min(self._steady(), now_ms())
 
 
 class RemoteClock:

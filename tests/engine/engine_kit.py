@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from ciphermq.clock import now_ms
+from ciphermq.clock import SteadyClock, now_ms
 from ciphermq.errors import Unavailable
 from ciphermq.model import envelope, ids
 from ciphermq.model import payload as naming
@@ -17,6 +17,7 @@ from ciphermq.model.envelope import Header, ReceiverRef
 from ciphermq.model.suites import Suite
 from ciphermq.model.topology import QueueSpec
 from ciphermq.server.broker.pages import PagingOptions
+from ciphermq.server.engine.clock import BrokerClock
 from ciphermq.server.engine.embedded import EmbeddedOptions, StoreOptions
 from ciphermq.server.engine.interface import Delivery, Engine, Published, PublishRequest
 from ciphermq.v1 import message as v1
@@ -61,6 +62,44 @@ def batch(
     body = bytes([filler]) * max(size, 19 + 16 * count)
     sealed = envelope.build(envelope.encode_header(header), wraps, body, (b"chain",), b"signature")
     return PublishRequest(client, header, sealed, due_ms)
+
+
+class SetClocks:
+    """The clocks of a machine, which run like the real ones and are moved by the test."""
+
+    def __init__(self, wrong_ms: int = 0) -> None:
+        """`wrong_ms`: how far the system's clock is ahead at the start."""
+        self.wrong_ms = self._wrong_at_start_ms = wrong_ms
+        self.passed_ms = self.suspended_ms = 0
+        self._real = SteadyClock()
+        self.broker = BrokerClock(
+            lambda: self.true() + self._wrong_at_start_ms,
+            lambda: self.true() + self.wrong_ms,
+            lambda: self._real() + self.passed_ms,
+        )
+
+    def true(self) -> int:
+        """The right time."""
+        return self._real() + self.passed_ms + self.suspended_ms
+
+    def set(self, wrong_ms: int) -> None:
+        """Set the system's clock so far ahead of the right time."""
+        self.wrong_ms = wrong_ms
+        self.notice()
+
+    def suspend(self, duration_ms: int) -> None:
+        """Let time pass that the event loop's timers miss."""
+        self.suspended_ms += duration_ms
+        self.notice()
+
+    def notice(self) -> None:
+        """Have the broker's clock look, again if the machine was too busy for that."""
+        before = self.broker.jumps
+        for _ in range(100):
+            self.broker.check()
+            if self.broker.jumps != before:
+                return
+        raise AssertionError("no jump was noticed")
 
 
 @dataclass

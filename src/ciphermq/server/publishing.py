@@ -111,7 +111,8 @@ class PublishHandler:
                 raise AccessRefused(
                     f"{self._client!r} may not publish a batch whose sender is {header.sender!r}"
                 )
-            _check_times(header, self._context.now_ms())
+            context = self._context
+            _check_times(header, context.now_ms(), context.engine.clock.unconfirmed_ms)
         self._context.require_publish(self._client, header)
         return header
 
@@ -195,21 +196,24 @@ class PublishHandler:
         self._confirms.settle(seq, confirmed=False)
 
 
-def _check_times(header: Header, now_ms: int) -> None:
-    """Raise `BadRequest` if the batch has expired, or if its time can't be right."""
+def _check_times(header: Header, now_ms: int, unconfirmed_ms: int) -> None:
+    """Raise `BadRequest` if the batch has expired, or if its time can't be right.
+
+    `unconfirmed_ms`: how much of `now_ms` is a jump by which nothing may expire yet.
+    """
     ahead_ms = header.created_ms - now_ms
     if ahead_ms > _SKEW_MS:
         raise BadRequest(
             f"this batch was made {ahead_ms / 1000:.0f} s after the time of the broker's "
             f"clock: one of the two clocks is wrong; {limits.CLOCK_SKEW} s are allowed"
         )
-    if -ahead_ms > _MAX_AGE_MS:
+    if -ahead_ms - unconfirmed_ms > _MAX_AGE_MS:
         raise BadRequest(
             f"this batch was made {-ahead_ms / 1000 / limits.DAY:.0f} days ago by the "
             "broker's clock, which is longer than an authority is valid: one of the two "
             "clocks is wrong"
         )
-    if 0 < header.expires_ms <= now_ms:
+    if 0 < header.expires_ms <= now_ms - unconfirmed_ms:
         raise BadRequest(
             f"this batch expired {(now_ms - header.expires_ms) / 1000:.0f} s ago by the "
             "broker's clock, before it was published"

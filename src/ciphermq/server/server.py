@@ -35,6 +35,7 @@ from ciphermq.server.session import Session
 from ciphermq.server.tls_reload import KEPT_LISTS, TlsReloader, kept_lists
 from ciphermq.server.web import Web
 from ciphermq.settings import ServerSettings
+from ciphermq.settings.connections import rabbitmq_warnings
 from ciphermq.telemetry import Refusals, get_logger
 from ciphermq.telemetry.message_log import MessageLog
 from ciphermq.v1.connection import V1Connection
@@ -119,7 +120,7 @@ class Server:
         self.move = move
         self._now_ms = now_ms
         self._log_stats = log_stats or dict
-        self._started_ms = now_ms()
+        self._started_ms = engine.clock.steady()
         self.audit = _audit_trail(settings)
         self._tls = TlsReloader(
             settings.tls,
@@ -215,8 +216,9 @@ class Server:
         engine.on_failure(self._failed)
         engine.on_event(catalog.note_event, published=False)  # `note_published` says more
         engine.on_group_change(self._reload_groups)
+        engine.clock.pause_expiry()
         engine.guard_dead_letters(self.context.dead_letters.allows)
-        for sentence in self._settings.left_out:
+        for sentence in (*self._settings.left_out, *rabbitmq_warnings(self._settings)):
             _log.warning(sentence)
         if (stray := self._tls.current.stray_key) is not None:
             _log.warning(stray)
@@ -297,6 +299,7 @@ class Server:
     def _watch(self, seconds: float) -> None:
         loop = asyncio.get_running_loop()
         self._watchers = [
+            loop.create_task(self._engine.clock.watch()),
             loop.create_task(self._tls.watch(seconds, self._recheck_sessions)),
             loop.create_task(
                 self._access_rules.watch(seconds, self.context.end_forbidden_consumers)
@@ -449,6 +452,7 @@ class Server:
         return found
 
     def _start_v1_session(self, connection: TlsConnection, client: str) -> None:
+        self._engine.clock.hear(0)
         V1Session(self.context, V1Connection(connection), client)
 
     def _start_session(self, connection: TlsConnection, client: str) -> None:
@@ -469,7 +473,9 @@ class Server:
         server: dict[str, int | float | str] = {
             "version": __version__,
             "now_ms": now_ms,
-            "uptime_seconds": (now_ms - self._started_ms) / 1000,
+            "uptime_seconds": (self._engine.clock.steady() - self._started_ms) / 1000,
+            "clock_steps": self._engine.clock.jumps,
+            "clock_unconfirmed_seconds": self._engine.clock.unconfirmed_ms // 1000,
             "connections": self.acceptor.connections,
             "consumers": sum(len(session.consuming.consumers) for session in context.sessions),
             "batches_held": sum(session.consuming.held for session in context.sessions),

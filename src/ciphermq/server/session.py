@@ -123,6 +123,7 @@ class Session:
     def _on_hello(self, frame: Hello) -> None:
         context = self._context
         now_ms = context.now_ms()
+        context.engine.clock.hear(frame.now_ms)
         self._software = frame.software[:_MAX_SOFTWARE]
         self.connection.send(
             Hello(

@@ -1,6 +1,6 @@
 """The broker's state machine: queues, deliveries and acks, without sockets, disks or clocks.
 
-An engine calls `Broker` with each event and with `now`, the time in milliseconds. The broker
+An engine calls `Broker` with each event and with `now`, a steady time in ms. The broker
 changes its state in memory and appends *records* of whatever must survive a restart to its
 `JournalPort`. Replaying the same records in the same order gives the same state, so a restart is a
 replay.
@@ -21,6 +21,7 @@ replay.
 `recovery`        replaying records; copies for compaction
 `state`           the tables that all these modules share
 `timers`          a timer wheel
+`times`           the time of day and the time of expiry, from the steady time
 ================  ===============================================================================
 """
 

@@ -147,10 +147,10 @@ class Assignment:
         So an expired message is never delivered, however late its timer is. Returns None also after
         `most` expired entries, so that other queues get their turn.
         """
-        durable = self._state.durable
+        durable, times = self._state.durable, self._state.times
         for _ in range(most):
             entry = queue.head(durable, v1=v1)
-            if entry is None or not 0 < entry.expires_ms <= now:
+            if entry is None or not (at_ms := entry.expires_ms) or at_ms > times.of_expiry(now):
                 return entry
             self._dead_letters.expire(entry, now)
         return None

@@ -47,6 +47,7 @@ from ciphermq.server.broker.records import (
 from ciphermq.server.broker.recovery import Recovery, copy_of, delayed_until, losses_of
 from ciphermq.server.broker.retries import Retries
 from ciphermq.server.broker.state import BrokerLimits, BrokerState, JournalPort, Sealed
+from ciphermq.server.broker.times import Times
 from ciphermq.server.broker.topology import Topology
 
 _SWEEP: Final = 256
@@ -70,8 +71,8 @@ class Accepted(NamedTuple):
 class Broker:
     """Decides what happens to each message.
 
-    Refusals are `ciphermq.errors.Refused` and change nothing. `now` is the time in milliseconds and
-    never decreases.
+    Refusals are `ciphermq.errors.Refused` and change nothing. `now` is a steady time in
+    milliseconds and never decreases; `set_times` says how far the time of day is from it.
     """
 
     def __init__(self, port: JournalPort, bounds: BrokerLimits | None = None) -> None:
@@ -123,18 +124,19 @@ class Broker:
             queue.check_room(count, size)
             if behind:
                 queue.check_bytes(queue.bytes, size + behind)
+        published_ms = now + state.times.day_offset
         # One record names all queues, so that after a crash the batch is in all of them or none.
         facts = (
             client,
             header.batch_id,
             fingerprint,
-            now,
+            published_ms,
             header.expires_ms,
             count,
             header.routing_key,
             [queue.id for queue in queues],
         )
-        delayed = due_ms > now
+        delayed = due_ms > published_ms
         record = DelayedBatchRecord(*facts, due_ms) if delayed else BatchRecord(*facts)
         lsn = state.port.append(RecordKind.BATCH, encode(record), sealed)
         batch = state.add_batch(
@@ -144,13 +146,13 @@ class Broker:
             header.routing_key,
             count,
             header.expires_ms,
-            pack(now, size),
+            pack(published_ms, size),
         )
         for queue in queues:
             history = delayed_until(due_ms) if delayed else None
             state.place(batch, queue, lsn, FULL[count], history)
         if state.payloads.found:
-            state.payloads.stored(batch, queues, now)
+            state.payloads.stored(batch, queues, state.times.of_retention(now))
         state.dedup.add(batch.sender, batch_id, mark, lsn, now)
         self._not_durable.append(batch)
         self._publishing[client, batch_id] = lsn
@@ -466,20 +468,35 @@ class Broker:
 
     # --- time ---------------------------------------------------------------------------------
 
+    def set_times(self, times: Times, now: int) -> None:
+        """Follow the time of day, which has jumped or was confirmed."""
+        state = self.state
+        before, state.times = state.times, times
+        state.dedup.set_offset(times.day_offset)
+        if times.day_offset >= before.day_offset:
+            return
+        # Delay again what only a wrong clock has made due, unless a consumer has had it.
+        for batch in state.batches.values():
+            for entry in batch.all_entries():
+                early = entry.due_ms > times.of_day(now)
+                if early and not entry.held and not entry.times_given(entry.live):
+                    state.delay(entry)
+                    entry.queue.note_stale(entry)
+
     def next_deadline(self) -> int | None:
         """Return when `sweep` next has something to do; None if no timer is set."""
         state, payloads = self.state, self.state.payloads
+        paged_ms = math.inf if state.pager is None else state.pager.expiries.deadline
         soonest = min(
             state.deliveries.timeouts.deadline,
             state.deliveries.watches.deadline,
             state.backoffs.deadline,
-            state.delays.deadline,
-            state.expiries.deadline,
-            math.inf if state.pager is None else state.pager.expiries.deadline,
+            state.delays.deadline - state.times.day_offset,
+            state.times.when_expiry_reaches(min(state.expiries.deadline, paged_ms)),
         )
         others = [state.dedup.next_deadline()]
         if payloads.found or payloads.left:
-            others.append(payloads.next_deadline())
+            others.append(payloads.next_deadline(state.times))
         for at_ms in others:
             if at_ms is not None and at_ms < soonest:
                 soonest = at_ms
@@ -496,31 +513,32 @@ class Broker:
         state.deliveries.stop_watching(now, _SWEEP)
         for entry, until_ms in state.backoffs.due(now, _SWEEP):
             self._retries.backed_off(entry, until_ms, now)
-        for entry in state.delays.due(now, _SWEEP):
+        for entry in state.delays.due(state.times.of_day(now), _SWEEP):
             state.end_delay(entry, now)
-        for entry in self._expired(now):
+        expired_ms = state.times.of_expiry(now)
+        for entry in self._expired(expired_ms):
             if entry.pos <= state.durable:
                 self.dead_letters.expire(entry, now)
             else:
-                state.expiries.add(now + 1, entry)
+                state.expiries.add(expired_ms + 1, entry)
         state.dedup.sweep(now)
         for batch in state.payloads.leaving(_PIECES):
             for entry in batch.all_entries():
                 state.remove(entry, entry.live)
-        queues, unfinished = state.payloads.due(now, _SWEEP)
+        queues, unfinished = state.payloads.due(now, _SWEEP, state.times)
         for queue in queues:
             self.topology.delete_queue(queue.spec.name, if_empty=False, if_unused=False)
         for payload in unfinished:
             state.port.abandoned(payload)
 
-    def _expired(self, now: int) -> list[QueueEntry]:
+    def _expired(self, until_ms: int) -> list[QueueEntry]:
         """Return some expired entries, from memory or from a page: those that expired first."""
         state = self.state
         if state.pager is not None:
             paged_ms, next_ms = state.pager.expiries.deadline, state.expiries.deadline
-            if paged_ms <= now and paged_ms < next_ms:
-                return state.pager.expired(int(min(now, next_ms)), _SWEEP)
-        return state.expiries.due(now, _SWEEP)
+            if paged_ms <= until_ms and paged_ms < next_ms:
+                return state.pager.expired(int(min(until_ms, next_ms)), _SWEEP)
+        return state.expiries.due(until_ms, _SWEEP)
 
     # --- operators ----------------------------------------------------------------------------
 
@@ -617,7 +635,7 @@ class Broker:
         if state.queues.get(queue.spec.name) is not queue:  # deleted meanwhile
             state.remove(entry, entry.live)
             return
-        if entry.due_ms > now:
+        if entry.due_ms > state.times.of_day(now):
             state.delay(entry)
             return
         queue.make_ready(entry)

@@ -60,7 +60,7 @@ class DeadLetters:
             queue=queue.spec.name,
             reason=reason[: limits.MAX_DEAD_REASON],
             detail=detail[: limits.MAX_DEAD_DETAIL],
-            at_ms=now,
+            at_ms=self._state.times.of_day(now),
         )
         record = DeadRecord(
             queue.id,
@@ -167,10 +167,11 @@ class DeadLetters:
         if check is not None:
             check(target.spec)
         target.check_room(bits.bit_count(), self._state.size_of(batch))
+        at_ms = state.times.of_day(now)
         record = RedriveRecord(
-            entry.queue.id, entry.pos, bitmap.encode(bits, batch.count), target.id, now
+            entry.queue.id, entry.pos, bitmap.encode(bits, batch.count), target.id, at_ms
         )
-        self.bring_back(entry, bits, target, state.append(RecordKind.REDRIVE, record), now)
+        self.bring_back(entry, bits, target, state.append(RecordKind.REDRIVE, record), at_ms)
         return bits.bit_count()
 
     def bring_back(

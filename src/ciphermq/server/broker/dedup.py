@@ -114,6 +114,18 @@ class Dedup:
         self.overflow = 0
         """Batches forgotten too early, because there were too many."""
         self.entries = 0
+        self._offset_ms = 0
+        """The time of day less the steady time, see `set_offset`."""
+
+    def set_offset(self, offset_ms: int) -> None:
+        """Follow a jump of the time of day, without a change to any slice's age.
+
+        Callers give steady times. Slices have times of day, since they outlive the process.
+        """
+        jump_ms, self._offset_ms = offset_ms - self._offset_ms, offset_ms
+        for piece in self._slices:
+            piece.oldest_ms += jump_ms
+            piece.newest_ms += jump_ms
 
     # --- finding ------------------------------------------------------------------------------
 
@@ -167,6 +179,7 @@ class Dedup:
 
     def add(self, client: str, batch_id: int, fingerprint: int, lsn: int, now: int) -> None:
         """Remember the batch of record `lsn`."""
+        now += self._offset_ms
         piece = self._slices[-1] if self._slices else None
         if (
             piece is None
@@ -255,14 +268,15 @@ class Dedup:
 
     def sweep(self, now: int) -> bool:
         """Forget the oldest slice if it is older than the window; return whether it was."""
-        if not self._slices or self._slices[0].newest_ms + self._window > now:
+        deadline = self.next_deadline()
+        if deadline is None or deadline > now:
             return False
         self._expire()
         return True
 
     def next_deadline(self) -> int | None:
         """Return when `sweep` next has something to do."""
-        return self._slices[0].newest_ms + self._window if self._slices else None
+        return self._slices[0].newest_ms + self._window - self._offset_ms if self._slices else None
 
     # --- in the journal -----------------------------------------------------------------------
 
@@ -301,6 +315,8 @@ class Dedup:
 
     def recovered(self, now: int) -> None:
         """Sort the slices by time after a replay, and forget those older than the window."""
+        for piece in self._slices:  # one from a clock that was ahead would hold up all later ones
+            piece.newest_ms = min(piece.newest_ms, now + self._offset_ms)
         self._slices = deque(sorted(self._slices, key=lambda piece: piece.newest_ms))
         self._closed = True
         while self.sweep(now):

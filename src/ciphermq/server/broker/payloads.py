@@ -23,6 +23,7 @@ from typing import NamedTuple
 from ciphermq.errors import BadRequest, NotFound, ResourceLimit
 from ciphermq.model import payload as naming
 from ciphermq.server.broker.queues import Queue, StoredBatch
+from ciphermq.server.broker.times import Times
 
 _SEALING: int = 16
 """Sealing may add a sixteenth to a payload: with many receivers, each piece has a key for each."""
@@ -319,15 +320,19 @@ class Payloads:
         self._new = [payload for payload in left if not payload.touched_ms]
         self._open = {payload.name: payload for payload in left if payload.touched_ms}
 
-    def next_deadline(self) -> int | None:
+    def next_deadline(self, times: Times) -> int | None:
         """Return when `due` or `leaving` next has something; None if nothing is planned."""
         if self._new or self._leaving or any(name not in self._held for name in self._ended):
             return 0
-        return next((each.touched_ms + self._idle_ms for each in self._open.values()), None)
+        oldest = next(iter(self._open.values()), None)
+        if oldest is None or times.expiry_paused:
+            return None
+        return oldest.touched_ms + self._idle_ms - times.of_retention(0)
 
-    def due(self, now: int, most: int) -> tuple[list[Queue], list[UnfinishedPayload]]:
+    def due(self, now: int, most: int, times: Times) -> tuple[list[Queue], list[UnfinishedPayload]]:
         """Return up to `most` queues of either sort to delete now, and which payloads among them
         are unfinished."""
+        now = times.of_retention(now)
         for payload in self._new:
             if not payload.touched_ms and self._found.get(payload.name) is payload:
                 payload.touched_ms = now
@@ -339,7 +344,7 @@ class Payloads:
             lambda payload: payload.touched_ms + self._idle_ms <= now, self._open.values()
         )
         unfinished: list[UnfinishedPayload] = []
-        for payload in islice(late, most):
+        for payload in islice(late, 0 if times.expiry_paused else most):
             name, pieces = payload.queue.spec.name, len(payload.pieces)
             queues.append(payload.queue)
             unfinished.append(UnfinishedPayload(payload.client, name, pieces, payload.size))

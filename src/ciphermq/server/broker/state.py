@@ -26,6 +26,7 @@ from ciphermq.server.broker.payloads import Payloads, UnfinishedPayload
 from ciphermq.server.broker.queues import UNTIL_DUE, DeliveryHistory, Queue, QueueEntry, StoredBatch
 from ciphermq.server.broker.records import RecordKind, encode
 from ciphermq.server.broker.timers import TimerWheel
+from ciphermq.server.broker.times import Times
 from ciphermq.v1.message_index import V1MessageIndex
 
 _EXPIRY_QUANTUM_MS: Final = 250
@@ -75,6 +76,7 @@ class BrokerState:
     def __init__(self, port: JournalPort, bounds: BrokerLimits) -> None:
         self.port = port
         self.bounds = bounds
+        self.times = Times()
         self.fingerprint_key = b""
         self.queues: dict[str, Queue] = {}
         self.queues_by_id: dict[int, Queue] = {}
@@ -226,7 +228,8 @@ class BrokerState:
     def end_delay(self, entry: QueueEntry, now: int) -> None:
         """Make the messages of an entry ready that is due."""
         bits = entry.queue.parked[entry][UNTIL_DUE]
-        if entry.history is not None:
+        # While the clock may be wrong, the time is kept for `Broker.set_times`.
+        if entry.history is not None and self.times.confirmed:
             entry.history.due_ms = 0
         entry.queue.unpark(entry, bits)
         self.put_back(entry, bits, now)
@@ -283,7 +286,7 @@ class BrokerState:
     def check_expiry(self, entry: QueueEntry, now: int) -> None:
         """Set the expiry timer again if the entry has expired: unacked messages don't expire."""
         expires_ms = entry.expires_ms
-        if 0 < expires_ms <= now:
+        if 0 < expires_ms <= self.times.of_expiry(now):
             self.expiries.add(expires_ms, entry)
 
     def wake(self, queue: Queue) -> None:

@@ -17,6 +17,8 @@ from ciphermq import limits
 from ciphermq.errors import PayloadDamaged, Superseded, Unavailable
 from ciphermq.server.broker import Broker
 from ciphermq.server.broker.queues import Consumer, StoredBatch, Unacked
+from ciphermq.server.broker.times import Times
+from ciphermq.server.engine.clock import BrokerClock
 from ciphermq.server.engine.interface import Delivery, EngineSink, Sealed
 from ciphermq.telemetry import get_logger
 
@@ -69,13 +71,14 @@ class Dispatch:
         store: EngineStore,
         payloads: PayloadSource,
         loop: asyncio.AbstractEventLoop,
-        clock: Callable[[], int],
+        clock: BrokerClock,
     ) -> None:
         self._broker = broker
         self._store = store
         self._payloads = payloads
         self._loop = loop
-        self._clock = clock
+        self._broker_clock = clock
+        self._clock = clock.steady
         self._awake = False
         self._stopped = False
         self._timer: asyncio.TimerHandle | None = None
@@ -86,6 +89,8 @@ class Dispatch:
         """How many of these may have been delivered before."""
         self.damaged = 0
         """Deliveries that failed because their bytes were damaged."""
+        clock.on_change(self._follow_clock)
+        self._set_times()
 
     def stop(self) -> None:
         """Stop delivering, and stop the timer."""
@@ -94,6 +99,19 @@ class Dispatch:
             self._timer.cancel()
 
     # --- running ------------------------------------------------------------------------------
+
+    def _set_times(self) -> None:
+        clock = self._broker_clock
+        times = Times(clock.offset_ms, clock.offset_ms - clock.unconfirmed_ms, clock.expiry_paused)
+        self._broker.set_times(times, self._clock())
+
+    def _follow_clock(self) -> None:
+        """Tell the broker of a jump, and set the timer again: it has missed a suspension, too."""
+        self._set_times()
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        self.wake()
 
     def wake(self) -> None:
         """Schedule one run, because something may be ready or a deadline nearer."""

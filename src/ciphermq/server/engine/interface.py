@@ -16,6 +16,7 @@ from ciphermq.model.bitmap import Bitmap
 from ciphermq.model.envelope import Header
 from ciphermq.model.topology import Binding, DeadInfo, ExchangeSpec, QueueInfo, QueueSpec
 from ciphermq.server.broker.dead_letters import DeadLetterGuard, RedriveCheck
+from ciphermq.server.engine.clock import BrokerClock
 from ciphermq.telemetry import Histogram
 
 Sealed = bytes | bytearray | memoryview
@@ -155,6 +156,10 @@ class Engine(Protocol):
 
     @property
     def guarantees(self) -> Guarantees: ...
+    @property
+    def clock(self) -> BrokerClock:
+        """The engine's clock. The server watches it, and tells it the clients' times."""
+
     @property
     def pending_bytes(self) -> int:
         """Payload bytes accepted but not durable; above a limit, the server stops reading."""

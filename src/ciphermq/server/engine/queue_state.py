@@ -10,13 +10,14 @@ from ciphermq.model.payload import parse_queue
 from ciphermq.model.topology import QueueInfo, QueueSpec
 from ciphermq.server.broker.payloads import UnfinishedPayload
 from ciphermq.server.broker.queues import Queue, QueueEntry
+from ciphermq.server.broker.times import Times
 from ciphermq.server.engine.interface import ConsumerState, Peeked, QueueState, Sealed
 from ciphermq.telemetry import get_logger
 
 _log = get_logger("engine")
 
 
-def state_of(queue: Queue) -> QueueState:
+def state_of(queue: Queue, times: Times) -> QueueState:
     """Return a queue's consumers, and why its messages are waiting."""
     consumers = [
         ConsumerState(
@@ -25,19 +26,19 @@ def state_of(queue: Queue) -> QueueState:
             name=each.name,
             credit=each.credit,
             unacked_batches=len(each.held),
-            settled_ms=each.heard_ms,
+            settled_ms=each.heard_ms and times.of_day(each.heard_ms),
         )
         for each in islice(queue.consumers, limits.HTTP_ROWS)
     ]
     return QueueState(_held_up_by(queue), consumers)
 
 
-def states_of(parts: list[Queue], *, unconsumed: bool) -> QueueState:
+def states_of(parts: list[Queue], times: Times, *, unconsumed: bool) -> QueueState:
     """Return the state of a queue of which each consuming client has a part.
 
     `unconsumed`: messages wait elsewhere, and nobody consumes the queue.
     """
-    found = [state_of(each) for each in parts]
+    found = [state_of(each, times) for each in parts]
     consumers = [consumer for each in found for consumer in each.consumers]
     if unconsumed and not consumers:
         return QueueState("no consumers", [])

@@ -27,7 +27,6 @@ from typing import Any, Final
 import msgspec
 
 from ciphermq import limits
-from ciphermq.clock import SteadyClock
 from ciphermq.errors import NotFound, PayloadDamaged, Refused, Unavailable
 from ciphermq.model.bitmap import Bitmap
 from ciphermq.model.envelope import Header
@@ -37,6 +36,7 @@ from ciphermq.server.broker import Broker, BrokerLimits
 from ciphermq.server.broker.dead_letters import DeadLetterGuard, RedriveCheck
 from ciphermq.server.broker.pages import PagingOptions
 from ciphermq.server.engine.arrivals import Arrivals
+from ciphermq.server.engine.clock import BrokerClock
 from ciphermq.server.engine.dispatch import Dispatch, Event
 from ciphermq.server.engine.embedded.checkpoints import Checkpointer
 from ciphermq.server.engine.embedded.compaction import Compactor
@@ -97,12 +97,14 @@ class EmbeddedEngine:
         directory: Path,
         *,
         options: EmbeddedOptions | None = None,
-        clock: Callable[[], int] | None = None,
+        clock: BrokerClock | Callable[[], int] | None = None,
     ) -> None:
+        """`clock`: a function stands for all clocks."""
         self._options = options or EmbeddedOptions()
-        self._clock = clock or SteadyClock()
+        self.clock = BrokerClock(clock, clock, clock) if callable(clock) else clock or BrokerClock()
+        self._clock = self.clock.steady
         self._directory = directory
-        self._store = JournalStore(directory, self._options.store, self._clock)
+        self._store = JournalStore(directory, self._options.store, self.clock.time_of_day)
         self._broker = Broker(self._store, self._options.broker)
         self._relief: list[tuple[int, Callable[[], None]]] = []
         self._on_failure: list[Callable[[Exception], None]] = []
@@ -139,7 +141,7 @@ class EmbeddedEngine:
             broker.state.fingerprint_key = new_key()
         self._fingerprint = Fingerprints(broker.state.fingerprint_key).of
         self._payloads = PayloadCache(store.journal, loop, self._options.fresh_payloads)
-        self._dispatch = Dispatch(broker, store, self._payloads, loop, self._clock)
+        self._dispatch = Dispatch(broker, store, self._payloads, loop, self.clock)
         self.outgoing = OutgoingQueues(broker, self._payloads)
         self.incoming = JournalIntake(
             broker,
@@ -284,7 +286,7 @@ class EmbeddedEngine:
     def queue_state(self, name: str) -> QueueState | None:
         """Return a queue's consumers, and why its messages are waiting."""
         queue = self._broker.state.queues.get(name)
-        return None if queue is None else state_of(queue)
+        return None if queue is None else state_of(queue, self._broker.state.times)
 
     def queues(self) -> list[QueueInfo]:
         """Return all queues, sorted by name."""
@@ -351,7 +353,7 @@ class EmbeddedEngine:
     def _tell_published(self, header: Header, stored: asyncio.Future[Published]) -> None:
         if not stored.cancelled() and stored.exception() is None:
             for callback in self._on_published:
-                callback("published", header.batch_id, header.count, self._clock())
+                callback("published", header.batch_id, header.count, self.clock.time_of_day())
 
     def _refusal(self, refusal: Exception) -> asyncio.Future[Any]:
         future: asyncio.Future[Any] = self._loop.create_future()

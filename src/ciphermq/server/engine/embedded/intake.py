@@ -95,7 +95,7 @@ class JournalIntake:
     def _remember(self, batch: StoredBatch, sealed: Sealed) -> None:
         """Recognise a new batch if its sender publishes it again, perhaps without an answer."""
         state, now = self._broker.state, self._now()
-        if now - batch.published_ms > state.bounds.dedup_window_ms:
+        if state.times.of_day(now) - batch.published_ms > state.bounds.dedup_window_ms:
             return
         if state.dedup.find(batch.sender, batch.id) is None:
             mark = int.from_bytes(self._fingerprint(sealed), "big")

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Callable
 from typing import Final
 
 import msgspec
@@ -26,6 +25,7 @@ from ciphermq.errors import (
     Unroutable,
 )
 from ciphermq.model.topology import QueueSpec
+from ciphermq.server.engine.clock import BrokerClock
 from ciphermq.server.engine.interface import Sealed
 from ciphermq.server.engine.rabbitmq import messages
 from ciphermq.server.engine.rabbitmq.declarations import DELAY, Declarations
@@ -58,7 +58,7 @@ class DelayedBatches:
     """Sends delayed batches to where they wait, and on from there."""
 
     def __init__(
-        self, publisher: ConfirmedPublisher, declarations: Declarations, clock: Callable[[], int]
+        self, publisher: ConfirmedPublisher, declarations: Declarations, clock: BrokerClock
     ) -> None:
         self._publisher = publisher
         self._declarations = declarations
@@ -75,10 +75,10 @@ class DelayedBatches:
         Raises `Unavailable` if it can't wait there now, and otherwise what is wrong with `names`.
         """
         self._sent += 1
-        now, message_id = self._clock(), f"{state.id}.{self._server}.{self._sent}"
+        now, message_id = self._clock.time_of_day(), f"{state.id}.{self._server}.{self._sent}"
         waits = next_queue(state.due_ms - now)
         if waits is None:
-            left = max(0, state.expires_ms - now) if state.expires_ms else None
+            left = max(0, state.expires_ms - self._clock.trusted()) if state.expires_ms else None
             properties = messages.properties(
                 state, message_id, expires_in_ms=left, copies=names[1:]
             )
@@ -120,7 +120,7 @@ class DelayedBatches:
             try:
                 await self.send(sealed, state, names)
             except QueueFull:
-                again = msgspec.structs.replace(state, due_ms=self._clock() + _AGAIN_MS)
+                again = msgspec.structs.replace(state, due_ms=self._clock.time_of_day() + _AGAIN_MS)
                 await self.send(sealed, again, names)
         except (Unroutable, NotFound):
             _log.warning("a delayed batch is dropped: its queue was deleted", queue=names[0])

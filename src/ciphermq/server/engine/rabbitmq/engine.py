@@ -24,7 +24,6 @@ from typing import Any, Final
 
 import msgspec
 
-from ciphermq.clock import SteadyClock
 from ciphermq.errors import (
     ClusterError,
     NotFound,
@@ -43,6 +42,7 @@ from ciphermq.server.broker.queues import Queue, QueueEntry
 from ciphermq.server.broker.records import DedupRecord
 from ciphermq.server.catalog.topology import FORGET_MOVED_BACK, PostgresTopology
 from ciphermq.server.engine.arrivals import Arrivals
+from ciphermq.server.engine.clock import BrokerClock
 from ciphermq.server.engine.dispatch import Dispatch, Event
 from ciphermq.server.engine.interface import (
     Delivery,
@@ -113,17 +113,19 @@ class RabbitEngine:
         *,
         limits: BrokerLimits | None = None,
         may_return: bool = True,
+        clock: BrokerClock | None = None,
     ) -> None:
         """`topology`: what the servers of this cluster have declared.
 
         `may_return`: whether this server may use the cluster again after a move back.
         """
         self._may_return = may_return
-        self._clock = SteadyClock()
+        self.clock = clock or BrokerClock()
+        self._clock = self.clock.steady
         self._options = options
         self._shared = topology
         self.shared_payloads = topology.payloads
-        self._store = DeliveredBatches(self._clock)
+        self._store = DeliveredBatches(self.clock.time_of_day)
         bounds = limits or BrokerLimits()
         self._most_queues = bounds.max_queues
         # The broker has queues of readers, too, which don't count.
@@ -167,26 +169,26 @@ class RabbitEngine:
             self._declarations,
             self._publisher,
             self._broker.state.dedup,
-            self._clock,
+            self.clock,
         )
-        self._dispatch = Dispatch(self._broker, self._store, self._store, loop, self._clock)
+        self._dispatch = Dispatch(self._broker, self._store, self._store, loop, self.clock)
         self._resends = V1Resends(self._broker, self._notices, self._clock, self._dispatch.wake)
         self._silent = SilentNodes(self._readers, self._pool)
-        self._delayed = DelayedBatches(self._publisher, self._declarations, self._clock)
+        self._delayed = DelayedBatches(self._publisher, self._declarations, self.clock)
         self._publishes = ClientPublishes(
             self._broker,
             self._topology,
             self._publisher,
             self._delayed,
             self.arrivals,
-            self._clock,
+            self.clock,
             self._on_published,
         )
         self._payloads = AnnouncedPayloads(
             self._shared.payloads,
             self._broker,
             self._store,
-            self._clock,
+            self.clock,
             self._tasks.until_done,
             self._tasks.track,
         )
@@ -209,7 +211,7 @@ class RabbitEngine:
             self._publisher,
             self._intake,
             self._payloads,
-            self._clock,
+            self.clock,
             self._tasks,
         )
         self._publishing = PayloadPublishes(
@@ -218,14 +220,14 @@ class RabbitEngine:
             self._topology,
             self._publishes,
             self._publisher,
-            self._clock,
+            self.clock,
             on_delete=self._payloads.clean_soon,
         )
         self._browser = QueueBrowser(
             self._reading,
             self._publisher,
             self._broker.state.queues,
-            self._clock,
+            self.clock.time_of_day,
             on_back=self._payloads.brought_back,
         )
         self._broker.state.deliveries.begin(self._clock())
@@ -416,7 +418,8 @@ class RabbitEngine:
             return None
         info = self.queue(name)
         waits = info is not None and info.messages_ready > 0 and not info.consumers
-        return states_of([each.queue for each in self._readers.of(name)], unconsumed=waits)
+        parts = [each.queue for each in self._readers.of(name)]
+        return states_of(parts, self._broker.state.times, unconsumed=waits)
 
     def queues(self) -> list[QueueInfo]:
         """Return all queues, sorted by name."""

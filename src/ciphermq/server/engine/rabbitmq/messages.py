@@ -74,12 +74,17 @@ def published(request: PublishRequest, now: int) -> BatchState:
     )
 
 
-def state_of(entry: QueueEntry) -> BatchState:
-    """Return the present state of a batch that a server has in memory."""
+def state_of(entry: QueueEntry, offset_ms: int = 0) -> BatchState:
+    """Return the present state of a batch that a server has in memory.
+
+    `offset_ms`: the time of day less the steady time, in which the end of a back-off is given.
+    """
     batch, history = entry.batch, entry.history
     parked = entry.queue.parked.get(entry, {})
     all_parked = sum(bits.bit_count() for bits in parked.values()) == entry.live.bit_count()
-    until_ms = entry.due_ms if UNTIL_DUE in parked else min(parked, default=0)
+    until_ms = min(parked, default=0)
+    if until_ms:
+        until_ms = entry.due_ms if until_ms == UNTIL_DUE else until_ms + offset_ms
     return BatchState(
         id=batch.batch_id.hex(),
         sender=batch.sender,

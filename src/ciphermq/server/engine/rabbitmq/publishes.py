@@ -24,6 +24,7 @@ from ciphermq.model.envelope import Header
 from ciphermq.server.broker import Broker
 from ciphermq.server.broker.queues import Queue
 from ciphermq.server.engine.arrivals import Arrivals
+from ciphermq.server.engine.clock import BrokerClock
 from ciphermq.server.engine.fingerprints import Fingerprints, new_key
 from ciphermq.server.engine.interface import Published, PublishRequest
 from ciphermq.server.engine.rabbitmq import messages
@@ -50,7 +51,7 @@ class ClientPublishes:
         publisher: ConfirmedPublisher,
         delayed: DelayedBatches,
         arrivals: Arrivals,
-        clock: Callable[[], int],
+        clock: BrokerClock,
         on_published: Callable[[Header], None],
     ) -> None:
         """`on_published` is called when RabbitMQ has confirmed a batch."""
@@ -127,7 +128,7 @@ class ClientPublishes:
     ) -> Published:
         if self._stopping:
             raise Unavailable("the broker is stopping")
-        client, header, now = publish.client, publish.header, self._clock()
+        client, header, now = publish.client, publish.header, self._clock.time_of_day()
         batch_id = int.from_bytes(header.batch_id, "big")
         fingerprint = int.from_bytes(mark, "big")
         dedup = self._broker.state.dedup
@@ -146,7 +147,7 @@ class ClientPublishes:
             await self._send(publish, names, now, exactly=to is not None)
         self.counters["confirmed_batches"] += 1
         self.counters["published_messages"] += header.count
-        dedup.add(client, batch_id, fingerprint, 0, now)
+        dedup.add(client, batch_id, fingerprint, 0, self._clock.steady())
         self._on_published(header)
         return Published(duplicate=False, queues=len(names))
 
@@ -165,7 +166,9 @@ class ClientPublishes:
         properties = messages.properties(
             messages.published(publish, now),
             batch,
-            expires_in_ms=max(0, header.expires_ms - now) if header.expires_ms else None,
+            expires_in_ms=max(0, header.expires_ms - self._clock.trusted())
+            if header.expires_ms
+            else None,
             copies=names[1:] if exactly else [],
             after=after,
         )

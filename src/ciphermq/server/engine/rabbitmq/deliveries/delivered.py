@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, NamedTuple, Protocol
 
-from ciphermq.clock import SteadyClock
 from ciphermq.model.payload import may_announce
 from ciphermq.server.broker.payloads import UnfinishedPayload
 from ciphermq.server.broker.queues import StoredBatch
@@ -89,7 +88,7 @@ class DeliveredBatches:
     The broker's records need not be kept: whatever a server forgets, RabbitMQ delivers again.
     """
 
-    def __init__(self, clock: SteadyClock) -> None:
+    def __init__(self, clock: Callable[[], int]) -> None:
         self._clock = clock
         self._bodies: dict[int, Sealed] = {}
         self._origins: dict[int, Origin] = {}

@@ -7,7 +7,7 @@ message with them. Only then is the original acknowledged.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable
 from functools import partial
 
 from aiormq.abc import DeliveredMessage
@@ -15,6 +15,7 @@ from aiormq.abc import DeliveredMessage
 from ciphermq.errors import NotFound, QueueFull, Refused, Unavailable, Unroutable
 from ciphermq.server.broker import Broker
 from ciphermq.server.broker.queues import Queue, QueueEntry
+from ciphermq.server.engine.clock import BrokerClock
 from ciphermq.server.engine.interface import Sealed
 from ciphermq.server.engine.rabbitmq import messages
 from ciphermq.server.engine.rabbitmq.declarations import DUE, EXPIRED, Declarations
@@ -43,7 +44,7 @@ class Returns:
         publisher: ConfirmedPublisher,
         intake: DeliveryIntake,
         payloads: AnnouncedPayloads,
-        clock: Callable[[], int],
+        clock: BrokerClock,
         tasks: EngineTasks,
     ) -> None:
         self._broker = broker
@@ -109,7 +110,7 @@ class Returns:
         sealed = self._store.fresh(entry.batch.seq)
         if sealed is None or not entry.live:
             return
-        state = messages.state_of(entry)
+        state = messages.state_of(entry, self._clock.offset_ms)
         await self._publish(sealed, state, name)
         await self._payloads.moved(entry, name, state)
 
@@ -122,7 +123,7 @@ class Returns:
         properties = messages.properties(
             state,
             f"{state.id}.{self._copies}",
-            expires_in_ms=max(0, state.expires_ms - self._clock()) if expires else None,
+            expires_in_ms=max(0, state.expires_ms - self._clock.trusted()) if expires else None,
             copies=[],
             moved=again,
         )
@@ -144,7 +145,7 @@ class Returns:
             origin = self._store.origin(entry.batch)
             if origin is None:
                 continue
-            if messages.is_unchanged(entry, origin.state, self._clock()):
+            if messages.is_unchanged(entry, origin.state, self._clock.time_of_day()):
                 unchanged.append(origin.tag)
                 self._store.disown(entry.batch.seq)
                 self._intake.remove(entry)
@@ -163,7 +164,7 @@ class Returns:
             except Refused as error:
                 _log.warning("a batch can't be returned yet", reason=str(error))
                 if entry.live and bits:
-                    self._broker.state.put_back(entry, bits, self._clock())
+                    self._broker.state.put_back(entry, bits, self._clock.steady())
             else:
                 # A client may have it by now, when its back-off was over: then it comes twice.
                 self._intake.remove(entry)

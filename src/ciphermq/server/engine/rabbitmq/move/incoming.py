@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from typing import Final
 
 from ciphermq.errors import Refused
@@ -10,6 +10,7 @@ from ciphermq.model.topology import Binding, ExchangeSpec, QueueSpec
 from ciphermq.server.broker.dedup import Dedup
 from ciphermq.server.broker.queues import QueueEntry
 from ciphermq.server.broker.records import DedupRecord
+from ciphermq.server.engine.clock import BrokerClock
 from ciphermq.server.engine.interface import Sealed
 from ciphermq.server.engine.rabbitmq import messages
 from ciphermq.server.engine.rabbitmq.declarations import Declarations
@@ -31,7 +32,7 @@ class IncomingQueues:
         declarations: Declarations,
         publisher: ConfirmedPublisher,
         published: Dedup,
-        clock: Callable[[], int],
+        clock: BrokerClock,
     ) -> None:
         """`published`: by which this engine recognises repeats."""
         self._topology = topology
@@ -47,7 +48,7 @@ class IncomingQueues:
         """Remember batches that were published at the other engine."""
         for record in published:
             self._published.replay(record, 0)
-        self._published.recovered(self._clock())
+        self._published.recovered(self._clock.steady())
 
     async def declare(
         self,
@@ -102,7 +103,7 @@ class IncomingQueues:
             messages.properties(
                 state,
                 f"{state.id}.moved.{self._count}",
-                expires_in_ms=max(0, ends_ms - self._clock()) if ends_ms else None,
+                expires_in_ms=max(0, ends_ms - self._clock.trusted()) if ends_ms else None,
                 copies=[],
                 moved=True,
             ),

@@ -13,6 +13,7 @@ from ciphermq.server.broker import Broker
 from ciphermq.server.broker import payloads as rules
 from ciphermq.server.broker.queues import QueueEntry, StoredBatch
 from ciphermq.server.catalog.payloads import PayloadState, PostgresPayloads
+from ciphermq.server.engine.clock import BrokerClock
 from ciphermq.server.engine.interface import Sealed
 from ciphermq.server.engine.rabbitmq.deliveries.delivered import DeliveredBatches, Origin
 from ciphermq.server.engine.rabbitmq.messages import BatchState
@@ -35,7 +36,7 @@ class AnnouncedPayloads:
         store: PostgresPayloads,
         broker: Broker,
         delivered: DeliveredBatches,
-        clock: Callable[[], int],
+        clock: BrokerClock,
         until_done: Callable[[Callable[[], Awaitable[Any]]], Awaitable[Any]],
         track: Callable[[Coroutine[Any, Any, None]], object],
     ) -> None:
@@ -56,7 +57,7 @@ class AnnouncedPayloads:
 
     async def read(self, owner: object, tag: int, number: int) -> Sealed:
         """Return a piece of the payload that an unacked message announces."""
-        batch = self._broker.reading(owner, tag, self._clock()).batch
+        batch = self._broker.reading(owner, tag, self._clock.steady()).batch
         name = _name(batch)
         sealed = await available(self._store.read(name, number))
         if sealed is not None:
@@ -67,7 +68,7 @@ class AnnouncedPayloads:
         if found.state == PayloadState.ENDED:
             # RabbitMQ has delivered it again, since a server or a connection was lost.
             with suppress(Refused):
-                self._broker.ack(owner, tag, None, self._clock())
+                self._broker.ack(owner, tag, None, self._clock.steady())
             raise Unavailable("the message was acknowledged before, and does not come again")
         raise rules.no_such_piece(found.pieces, number)
 
@@ -138,7 +139,9 @@ class AnnouncedPayloads:
     ) -> None:
         queue, placed_ms = place
         await self._note(
-            lambda: self._store.settle(name, queue, placed_ms, self._clock(), moved_to=moved_to)
+            lambda: self._store.settle(
+                name, queue, placed_ms, self._clock.time_of_day(), moved_to=moved_to
+            )
         )
         self._wake.set()
 
@@ -184,15 +187,15 @@ class AnnouncedPayloads:
                     await self._wake.wait()
 
     async def _clean(self) -> None:
-        now = self._clock()
-        before = now - self._broker.state.bounds.payload_idle_ms
+        clock, idle_ms = self._clock, self._broker.state.bounds.payload_idle_ms
+        before = 0 if clock.expiry_paused else clock.retention() - idle_ms
         for each in await available(self._store.abandon(before)):
             client, _ = naming.parse_queue(each.name) or ("", 0)
             self._abandoned += 1
             self._delivered.abandoned(
                 rules.UnfinishedPayload(client, each.name, each.pieces, each.size)
             )
-        await available(self._store.clean(now, before))
+        await available(self._store.clean(clock.time_of_day(), before))
 
     def counts(self) -> dict[str, int]:
         """Return the figures for the status, a moment old."""

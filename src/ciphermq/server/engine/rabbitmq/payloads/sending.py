@@ -21,6 +21,7 @@ from ciphermq.server.broker import Broker
 from ciphermq.server.broker import payloads as rules
 from ciphermq.server.catalog.payloads import PayloadState, SharedPayload
 from ciphermq.server.catalog.topology import PostgresTopology
+from ciphermq.server.engine.clock import BrokerClock
 from ciphermq.server.engine.interface import Published, PublishRequest
 from ciphermq.server.engine.rabbitmq.payloads.turns import PublishTurns, done
 from ciphermq.server.engine.rabbitmq.publisher import ConfirmedPublisher
@@ -42,7 +43,7 @@ class PayloadPublishes:
         topology: ClusterTopology,
         publishes: ClientPublishes,
         publisher: ConfirmedPublisher,
-        clock: Callable[[], int],
+        clock: BrokerClock,
         on_delete: Callable[[], None],
     ) -> None:
         """`on_delete` is called when there are pieces that nobody needs."""
@@ -51,14 +52,14 @@ class PayloadPublishes:
             shared.v1_published,
             publishes.publish,
             publisher,
-            clock,
+            clock.retention,
             broker.state.bounds.dedup_window_ms,
         )
         self._broker = broker
         self._topology = topology
         self._publishes = publishes
         self._publisher = publisher
-        self._clock = clock
+        self._clock = clock.time_of_day
         self._on_delete = on_delete
         self._turns = PublishTurns(publisher)
         """By client for messages, by queue for pieces."""

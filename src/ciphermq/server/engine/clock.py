@@ -1,0 +1,143 @@
+"""A broker's times, and what a jump of the system's clock does to each.
+
+===============  ========================================  ====================================
+time             is for                                    when the system's clock jumps
+===============  ========================================  ====================================
+`steady`         ack timeouts, back-offs, deduplication    stays
+`time_of_day`    delays, and the times that are stored     follows
+`trusted`        expiry                                    follows backwards at once, forwards
+                                                           when a client's HELLO agrees
+`retention`      deleting unfinished payloads              is the earlier of steady and trusted
+===============  ========================================  ====================================
+
+Expiry can't be undone, and a clock that jumps ahead is often wrong. So it waits for a second
+opinion. A clock can be as wrong at the start, so nothing expires before the first client either.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from typing import Final
+
+from ciphermq import limits
+from ciphermq.clock import SteadyClock, now_ms
+from ciphermq.telemetry import get_logger
+
+_LEAST_JUMP_MS: Final = 500
+"""A smaller difference between the clocks is ignored. NTP makes such corrections gradually, and to
+both clocks alike."""
+_INTERVAL: Final = 1.0
+"""Seconds between two comparisons of the clocks. No event tells a process of a jump."""
+
+_log = get_logger("engine")
+
+
+def _awake_ms() -> int:
+    """The clock of the event loop's timers, which stands still while the machine is suspended."""
+    return time.monotonic_ns() // 1_000_000
+
+
+class BrokerClock:
+    """The steady clock, and how far the time of day is from it. Times are in ms since 1970."""
+
+    def __init__(
+        self,
+        steady: Callable[[], int] | None = None,
+        system: Callable[[], int] = now_ms,
+        awake: Callable[[], int] = _awake_ms,
+    ) -> None:
+        """`steady` begins at the time of `system`, which may be set at any time."""
+        self.steady = steady or SteadyClock()
+        self._system = system
+        self._awake = awake
+        self._suspended_ms = self.steady() - awake()
+        self._agreed_ms = 0
+        """The `offset_ms` with which a client last agreed."""
+        self._listeners: list[Callable[[], None]] = []
+        self.offset_ms = 0
+        """The time of day less the steady time."""
+        self.expiry_paused = False
+        """Whether nothing expires, because no client has come since the start."""
+        self.jumps = 0
+
+    # --- times --------------------------------------------------------------------------------
+
+    def time_of_day(self) -> int:
+        """Return the system's time, as of the last `check`."""
+        return self.steady() + self.offset_ms
+
+    @property
+    def unconfirmed_ms(self) -> int:
+        """How far the clock has jumped forwards since a client agreed with it."""
+        return max(0, self.offset_ms - self._agreed_ms)
+
+    def trusted(self) -> int:
+        """Return the time of day, without jumps forwards that no client has confirmed."""
+        return self.time_of_day() - self.unconfirmed_ms
+
+    def retention(self) -> int:
+        """Return the time by which old records are deleted."""
+        return min(self.steady(), self.trusted())
+
+    # --- changes ------------------------------------------------------------------------------
+
+    def on_change(self, listener: Callable[[], None]) -> None:
+        """Call `listener` whenever deadlines have to be worked out again."""
+        self._listeners.append(listener)
+
+    def _changed(self) -> None:
+        for listener in self._listeners:
+            listener()
+
+    def pause_expiry(self) -> None:
+        """Let nothing expire until the first client comes whose clock doesn't disagree."""
+        self.expiry_paused = True
+        self._changed()
+
+    async def watch(self) -> None:
+        """Notice jumps until cancelled."""
+        while True:
+            self.check()
+            await asyncio.sleep(_INTERVAL)
+
+    def check(self) -> None:
+        """Follow the system's clock if it has jumped."""
+        before, system, awake, after = self.steady(), self._system(), self._awake(), self.steady()
+        if after - before > _LEAST_JUMP_MS // 2:
+            return  # the process was stopped between the readings, which would look like a jump
+        suspended_ms = after - awake - self._suspended_ms
+        if suspended_ms > _LEAST_JUMP_MS:
+            self._suspended_ms += suspended_ms
+            _log.warning("the clock jumped: the machine was suspended", seconds=suspended_ms / 1000)
+            self.jumps += 1
+            self._changed()
+        jump_ms = system - after - self.offset_ms
+        if abs(jump_ms) > _LEAST_JUMP_MS:
+            self.offset_ms += jump_ms
+            self.jumps += 1
+            said = f"the system's clock jumped {'forwards' if jump_ms > 0 else 'backwards'}"
+            if self.unconfirmed_ms > _LEAST_JUMP_MS:
+                said += ": nothing expires by the new time until a client connects that agrees"
+            _log.warning(said, seconds=abs(jump_ms) / 1000)
+            self._changed()
+
+    def hear(self, client_ms: int) -> None:
+        """Take the time in a client's HELLO as a second opinion; 0: the client states none."""
+        self.check()
+        if not client_ms:
+            # A broker whose clients all state no time must still let messages expire.
+            if self.expiry_paused:
+                self.expiry_paused = False
+                self._changed()
+            return
+        off_ms = abs(client_ms - self.time_of_day())
+        # After a jump of less than the allowed skew, a client is near both times.
+        if off_ms > limits.CLOCK_SKEW * 1000 or off_ms > abs(client_ms - self.trusted()):
+            return
+        if self.unconfirmed_ms > _LEAST_JUMP_MS:
+            _log.info("a client's clock agrees with the new time: messages expire by it")
+        if self.expiry_paused or self._agreed_ms != self.offset_ms:
+            self._agreed_ms, self.expiry_paused = self.offset_ms, False
+            self._changed()
