@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from ciphermq import connect
+from ciphermq import connect, group_records
 from ciphermq.client import Client
 from ciphermq.client.group_log import GroupLog
 from ciphermq.errors import (
@@ -25,6 +25,7 @@ from ciphermq.errors import (
 from ciphermq.model import grouprecord
 from ciphermq.model.grouprecord import GroupRecord
 from ciphermq.sealing.groups import open_keys
+from ciphermq.server.key_directory import KeyDirectory
 from support.broker import Broker
 from support.deployment import Deployment
 
@@ -237,6 +238,39 @@ async def test_two_machines_whose_records_have_diverged(
     assert keys_of(alice, last) >= {record.public_key for record in signed}
     for client in (bob, carol):
         assert (last.public_key in keys_of(client, last, *signed)) == (client.name in members)
+
+
+async def test_a_removal_that_the_broker_lost_is_made_again(
+    deployment: Deployment, broker: Broker, alice: Client, bob: Client, tmp_path: Path
+) -> None:
+    first = await alice.groups.create(GROUP, ["bob"])
+    copy = shutil.copytree(deployment.identity("alice"), tmp_path / "other machine")
+
+    async def lose(*_: object) -> bool:
+        return False
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(broker.server.context.keys, "put_group", lose)
+        await alice.groups.remove(GROUP, "bob")
+    async with connect(broker.url, identity=copy) as twin:
+        assert (await twin.groups.renew(GROUP)).clients == ("alice", "bob")
+    await alice.groups.keep()
+    last = await bob.groups.show(GROUP)
+    assert (last.clients, last.key_id == first.key_id) == (("alice",), False)
+
+
+async def test_a_server_that_has_not_been_told_of_a_removal_lets_no_record_undo_it(
+    broker: Broker, alice: Client, bob: Client
+) -> None:
+    first = await alice.groups.create(GROUP, ["bob"])
+    other = KeyDirectory(broker.engine, broker.catalog, lambda: alice.identity.verifier)
+    await other.load_groups()
+    removal = await alice.groups.remove(GROUP, "bob")
+    fields = {name: getattr(first, name) for name in GroupRecord.__struct_fields__}
+    renewal = GroupRecord(**fields | {"version": removal.version + 1})
+    signed = group_records.make(alice.identity.signer, renewal)
+    with pytest.raises(PreconditionFailed):
+        await other.put_group(GROUP, signed, first.version, removal.not_before_ms)
 
 
 async def test_a_group_that_another_machine_made_anew_gets_no_former_key(

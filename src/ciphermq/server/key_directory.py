@@ -182,7 +182,10 @@ class KeyDirectory:
         # One at a time: two records that are made from the same one can't both be stored.
         async with self._registering:
             before = self._groups.get(group)
-            if verified.version != (before.version if before else 0):
+            # Another server may have stored a removal that this one has not been told of yet.
+            await self._load_group(group)
+            stored = self._groups.get(group)
+            if verified.version != (stored.version if stored else 0):
                 self._check_place(group, replaces)
             await self._make_inbox(group, verified.owner, "the group")
             with _refusing("the group's record"):
