@@ -170,5 +170,6 @@ def test_nearly_every_fault_of_a_batch_has_a_vector() -> None:
     missing = {"batch", "batch-too-old", "duplicate-conflict", "unknown-key", "onex-not-enabled"}
     missing |= {"payload-incomplete"}  # found when its pieces are put together
     # What a queue of sealed AMQP takes depends on its rule, not on the bytes of a message.
+    missing |= {"route-not-allowed"}  # depends on the receiver's arguments
     missing |= {"message-moved", "not-sealed", "rule-not-taken", "sender-not-allowed"}
     assert {batch["error"] for batch in VECTORS["refused"]} == set(CLASSES) - missing

@@ -69,7 +69,7 @@ COMMANDS: Final[Mapping[str, tuple[Callable[..., None] | typer.Typer, ...]]] = {
 
 app = typer.Typer(
     name="ciphermq",
-    help="A message queue whose broker can't read, forge or swap messages, and loses none.",
+    help="A message queue whose broker can't read, forge or swap messages.",
     no_args_is_help=True,
     pretty_exceptions_enable=False,
     rich_markup_mode="markdown",

@@ -131,6 +131,13 @@ class KeyCache:
         if ids.group_owner(client) is not None:
             group = await group_record(self._context, client)
             self._warn(client, group.version, group_records.warning(group, now_ms()))
+            crls = self._context.identity.verifier.revocation_lists
+            if any(not crl.serials.isdisjoint(group.certificates) for crl in crls):
+                _log.warning(
+                    "a revoked certificate has had this group's key, and can open what is sealed "
+                    "to it: its owner must run `ciphermq groups renew`",
+                    group=client,
+                )
             key = ReceiverKey(client, group.key_id, group.suite, group.public_key)
             return _VerifiedKey(key, group.not_after_ms, group.clients)
         record = await self.record(client)
