@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable, Mapping
 from contextlib import ExitStack
+from datetime import timedelta
 from pathlib import Path
 from typing import Any, Self, TypeVar
 
@@ -25,19 +26,23 @@ from ciphermq.group_records import VerifiedGroup
 from ciphermq.key_records import VerifiedRecord
 from ciphermq.model.message import Payload
 from ciphermq.model.topology import ExchangeType
+from ciphermq.quantities import Seconds
 from ciphermq.v1.client.sync_peers import V1Peers
 
 T = TypeVar("T")
 
 
 class Client:
-    """See `ciphermq.client.client.Client`. Made by `connect`."""
+    """See `ciphermq.client.client.Client`. Made by `connect`.
+
+    It is closed when the program has dropped it and all that it has made."""
 
     def __init__(self, loop: Loop, client: connection.Client) -> None:
         self._loop = loop
         self._client = client
         self._receivers: list[Receiver] = []
         self._closed = False
+        loop.when_dropped(client.close)
 
     @property
     def name(self) -> str:
@@ -87,7 +92,7 @@ class Client:
         inbox: Inbox | None = None,
         prefetch: int = limits.DEFAULT_PREFETCH,
         limit: int | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         name: str | None = None,
         max_payload: int = limits.PAYLOAD_IN_MEMORY,
         directory: str | Path | None = None,
@@ -154,7 +159,7 @@ class Client:
         return Relay(self._loop, relay)
 
     def drain(
-        self, outbox: Outbox, *, limit: float | None = None, progress: Progress | None = None
+        self, outbox: Outbox, *, limit: Seconds | None = None, progress: Progress | None = None
     ) -> int:
         """Send everything in `outbox`, wait until it is confirmed, and return the number of
         messages."""
@@ -169,7 +174,7 @@ class Client:
         to: str,
         payload: Payload,
         *,
-        timeout: float = limits.REPLY_TIMEOUT,
+        timeout: Seconds = limits.REPLY_TIMEOUT,
         headers: Mapping[str, str] | None = None,
         content_type: str | None = None,
     ) -> Message:
@@ -311,7 +316,7 @@ class Client:
 
         Does nothing in a forked child: the connection is its parent's.
         """
-        if self._closed or self._loop.over:
+        if self._closed or self._loop.over or not self._loop.closing():
             return
         self._closed = True
         if self._loop.inside:
@@ -368,7 +373,11 @@ class Groups:
         return self._loop.run(self._groups.names())
 
     def create(
-        self, name: str, members: Iterable[str] = (), *, days: int = limits.GROUP_RECORD_DAYS
+        self,
+        name: str,
+        members: Iterable[str] = (),
+        *,
+        days: int | timedelta = limits.GROUP_RECORD_DAYS,
     ) -> VerifiedGroup:
         """Make a group with these clients and this one, and its queue. `days`: how long each record
         is valid."""
@@ -382,7 +391,7 @@ class Groups:
         """Remove members. They can't open what is sealed for the group from its new record on."""
         return self._loop.run(self._groups.remove(name, *members))
 
-    def renew(self, name: str, *, days: int | None = None) -> VerifiedGroup:
+    def renew(self, name: str, *, days: int | timedelta | None = None) -> VerifiedGroup:
         """Sign a new record with the same members."""
         return self._loop.run(self._groups.renew(name, days=days))
 

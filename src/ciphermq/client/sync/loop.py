@@ -9,8 +9,10 @@ import sys
 import threading
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
+from functools import partial
 from typing import Any, ParamSpec, TypeVar
 
+from ciphermq.client.finaliser import Finaliser
 from ciphermq.errors import UsageError
 from ciphermq.net.forking import forked
 
@@ -20,30 +22,42 @@ T = TypeVar("T")
 _CLOSED = "this client is closed"
 
 
-class Loop:
-    """An event loop in a thread. Made by `running_loop`."""
+class _LoopThread:
+    """An event loop and its thread. It refers to no `Loop`, so that those can be collected."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
         self.users = 1
         """Clients that have not stopped it."""
-        self._process = os.getpid()
-        self._ended = False
-        # Reentrant: a signal handler may call `start` while it runs.
-        self._starting = threading.RLock()
-        self._thread = threading.Thread(target=self._run, name="ciphermq client", daemon=True)
-        self._thread.start()
+        self.process = os.getpid()
+        self.ended = False
+        # Reentrant: a signal handler may call `Loop.start` while it runs.
+        self.starting = threading.RLock()
+        self.thread = threading.Thread(target=self._run, name="ciphermq client", daemon=True)
+        self.thread.start()
 
     def _run(self) -> None:
         asyncio.set_event_loop(self.loop)
         self.loop.run_forever()
-        with self._starting:
-            self._ended = True
+        with self.starting:
+            self.ended = True
         # Otherwise callers would wait forever for work that was added at the last moment.
         self.loop.run_until_complete(_cancel_others())
         with suppress(RuntimeError):  # this needs another thread, and the interpreter may be ending
             self.loop.run_until_complete(self.loop.shutdown_default_executor())
         self.loop.close()
+
+
+class Loop:
+    """One client's use of an event loop in a thread. Made by `running_loop`.
+
+    The client holds it, and so does all that the client has made: senders, receivers, messages.
+    """
+
+    def __init__(self, running: _LoopThread) -> None:
+        self.loop = running.loop
+        self._running = running
+        self._finaliser: Finaliser | None = None
 
     # --- who may use it -------------------------------------------------------------------------
 
@@ -51,18 +65,18 @@ class Loop:
     def over(self) -> bool:
         """Whether the loop can do no more work: it has ended, belongs to another process, or the
         interpreter is ending, which stops all other threads."""
-        return self._ended or os.getpid() != self._process or sys.is_finalizing()
+        return self._running.ended or os.getpid() != self._running.process or sys.is_finalizing()
 
     @property
     def inside(self) -> bool:
         """Whether the caller is in the loop's own thread, and would wait for itself."""
-        return threading.get_ident() == self._thread.ident
+        return threading.get_ident() == self._running.thread.ident
 
     def check(self) -> None:
         """Raise `UsageError` if the loop can do no more work."""
-        if os.getpid() != self._process:
-            raise UsageError(forked(self._process))
-        if self._ended:
+        if os.getpid() != self._running.process:
+            raise UsageError(forked(self._running.process))
+        if self._running.ended:
             raise UsageError(_CLOSED)
         if sys.is_finalizing():
             raise UsageError("the interpreter is ending: this client can't be used any more")
@@ -72,9 +86,9 @@ class Loop:
     def start(self, work: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
         """Start `work` in the loop. Raises `UsageError` if it could never run."""
         try:
-            if os.getpid() != self._process:  # another thread may have held the lock at the fork
+            if os.getpid() != self._running.process:  # a thread may have held the lock at the fork
                 self.check()
-            with self._starting:
+            with self._running.starting:
                 self.check()
                 return asyncio.run_coroutine_threadsafe(work, self.loop)
         except BaseException:
@@ -93,23 +107,44 @@ class Loop:
 
     def call(self, function: Callable[..., object], *args: object) -> None:
         """Have the loop's thread call `function` soon; does nothing once the loop has ended."""
-        if os.getpid() != self._process:
-            raise UsageError(forked(self._process))
+        if os.getpid() != self._running.process:
+            raise UsageError(forked(self._running.process))
         with suppress(RuntimeError):  # the loop is closed
             self.loop.call_soon_threadsafe(function, *args)
 
+    # --- end ------------------------------------------------------------------------------------
+
     def stop(self) -> None:
         """End the thread, unless other clients use it."""
-        self.users -= 1
-        if self.users or self.over:
+        self._running.users -= 1
+        if self._running.users or self.over:
             return
         self.call(self.loop.stop)
-        if not self.inside:
-            self._thread.join()
+        self.join()
+
+    def join(self) -> None:
+        """Wait for the thread's end, if `stop` has ended it."""
+        if not self._running.users and not self.inside:
+            self._running.thread.join()
 
     def stop_after(self, work: Coroutine[Any, Any, object]) -> None:
         """Do `work`, then `stop`; for callers in that thread, which can't wait."""
         self.loop.create_task(work).add_done_callback(lambda _: self.stop())
+
+    def when_dropped(self, close: Callable[[], Coroutine[Any, Any, object]]) -> None:
+        """Run `close` in the loop, then `stop`, once nothing refers to this object any more.
+        `close` must not refer to it."""
+        self._finaliser = Finaliser(self, partial(_close_dropped, Loop(self._running), close))
+
+    def closing(self) -> bool:
+        """The client is being closed. Returns False if `when_dropped` has begun that already."""
+        return self._finaliser is None or self._finaliser.cancel()
+
+
+def _close_dropped(loop: Loop, close: Callable[[], Coroutine[Any, Any, object]]) -> None:
+    # The garbage collector runs in any thread, also in one that the loop waits for.
+    if not loop.over:
+        loop.call(lambda: loop.stop_after(close()))
 
 
 def _new_loop() -> asyncio.AbstractEventLoop:
@@ -124,21 +159,28 @@ def _new_loop() -> asyncio.AbstractEventLoop:
 def running_loop() -> Loop:
     """A loop for one client.
 
-    Where gevent has replaced threads by greenlets, all clients share one: a thread can run only one
-    event loop, and it must be asyncio's own, whose waiting gevent has replaced, too.
+    Where gevent or eventlet has replaced threads by greenlets, all clients share one: a thread can
+    run only one event loop, and it must be asyncio's own, whose waiting they have replaced, too.
     """
     global _shared
-    monkey = sys.modules.get("gevent.monkey")
-    if monkey is None or not monkey.is_module_patched("threading"):
-        return Loop(_new_loop())
-    if _shared is None or not _shared.users or _shared.over:
-        _shared = Loop(asyncio.new_event_loop())
+    if not _threads_are_greenlets():
+        return Loop(_LoopThread(_new_loop()))
+    if _shared is None or not _shared.users or Loop(_shared).over:
+        _shared = _LoopThread(asyncio.new_event_loop())
     else:
         _shared.users += 1
-    return _shared
+    return Loop(_shared)
 
 
-_shared: Loop | None = None
+_shared: _LoopThread | None = None
+
+
+def _threads_are_greenlets() -> bool:
+    gevent, eventlet = sys.modules.get("gevent.monkey"), sys.modules.get("eventlet.patcher")
+    return bool(
+        (gevent and gevent.is_module_patched("threading"))
+        or (eventlet and eventlet.is_monkey_patched("thread"))
+    )
 
 
 def patiently(future: concurrent.futures.Future[T]) -> T:

@@ -17,6 +17,7 @@ from ciphermq.client.receiving.subscription import Subscription
 from ciphermq.client.sync.loop import Loop
 from ciphermq.errors import UsageError
 from ciphermq.model.bitmap import Bitmap
+from ciphermq.quantities import Seconds, to_seconds
 
 T = TypeVar("T")
 
@@ -32,7 +33,7 @@ class Receiver:
         *,
         inbox: Inbox | None,
         limit: int | None,
-        timeout: float | None,
+        timeout: Seconds | None,
         answer: Answer,
         arrivals: ArrivalQueue,
     ) -> None:
@@ -43,7 +44,7 @@ class Receiver:
         self._buffer = ReceiveBuffer(
             queue, inbox, limit, self._on_unflushed, answer, partial(loop.call, source.allow_for)
         )
-        self._timeout = timeout
+        self._timeout = to_seconds(timeout)
         self._flushed_at = time.monotonic()
         self._timed = False
         """Whether `_flush_committed` will run."""

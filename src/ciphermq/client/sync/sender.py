@@ -10,7 +10,7 @@ from datetime import datetime
 from itertools import islice
 from typing import Any, Self, TypeVar
 
-from ciphermq.client.payloads.content import Readable
+from ciphermq.client.payloads.reader import Readable
 from ciphermq.client.payloads.sending import ByteProgress
 from ciphermq.client.sending import relay as relaying
 from ciphermq.client.sending import sender as sending
@@ -19,6 +19,7 @@ from ciphermq.client.sending.bulk import Chunk, Progress
 from ciphermq.client.sync.loop import Loop, patiently, result_of
 from ciphermq.errors import Refused
 from ciphermq.model.message import OutgoingMessage, Payload
+from ciphermq.quantities import Seconds
 
 T = TypeVar("T")
 
@@ -36,8 +37,8 @@ class Sender:
         *,
         headers: Mapping[str, str] | None = None,
         content_type: str | None = None,
-        ttl: float | None = None,
-        delay: float | None = None,
+        ttl: Seconds | None = None,
+        delay: Seconds | None = None,
         at: datetime | None = None,
     ) -> str:
         """Send one message, wait until the broker has it on disk, and return the message's id."""
@@ -53,8 +54,8 @@ class Sender:
         *,
         headers: Mapping[str, str] | None = None,
         content_type: str | None = None,
-        ttl: float | None = None,
-        delay: float | None = None,
+        ttl: Seconds | None = None,
+        delay: Seconds | None = None,
         at: datetime | None = None,
     ) -> concurrent.futures.Future[str]:
         """The first half of `send`: waits only until there is room for the message, and returns a
@@ -72,9 +73,9 @@ class Sender:
         *,
         headers: Mapping[str, str] | None = None,
         content_type: str | None = None,
-        ttl: float | None = None,
+        ttl: Seconds | None = None,
         progress: ByteProgress | None = None,
-        delay: float | None = None,
+        delay: Seconds | None = None,
         at: datetime | None = None,
     ) -> str:
         """Send a file of any size as one message, and return the message's id; see
@@ -96,9 +97,9 @@ class Sender:
         self,
         messages: Iterable[Payload | OutgoingMessage],
         *,
-        ttl: float | None = None,
+        ttl: Seconds | None = None,
         progress: Progress | None = None,
-        delay: float | None = None,
+        delay: Seconds | None = None,
         at: datetime | None = None,
     ) -> int:
         """Send all of `messages` in order, wait until the broker has them, and return how many.
@@ -179,7 +180,7 @@ class Relay:
         """Why the broker accepts no more messages for some route."""
         return self._relay.refusal
 
-    def drained(self, limit: float | None = None) -> None:
+    def drained(self, limit: Seconds | None = None) -> None:
         """Wait until all stored messages have been confirmed, at most `limit` seconds."""
         self._loop.run(self._relay.drained(limit))
 
