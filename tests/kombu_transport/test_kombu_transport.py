@@ -5,7 +5,6 @@ from __future__ import annotations
 import socket
 import threading
 import time
-from collections.abc import Callable, Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -18,58 +17,10 @@ import ciphermq.kombu  # noqa: F401 - a test may import too little of Kombu
 from ciphermq import sync
 from ciphermq.errors import ConnectFailed, IdentityNotFound, Unroutable, UsageError
 from ciphermq.kombu.connection import ConnectionSettings, read_settings
-from ciphermq.settings import AccessRule
 from support.background import background_broker
 from support.broker import Broker
 from support.deployment import Deployment, make_deployment
-
-Connect = Callable[..., Connection]
-ACCEPT = ["json", "application/data", "text/plain"]
-
-
-@pytest.fixture(scope="module")
-def deployment(tmp_path_factory: pytest.TempPathFactory) -> Deployment:
-    return make_deployment(tmp_path_factory.mktemp("kombu"), ["shop", "bob", "web", "worker"])
-
-
-@pytest.fixture(scope="module")
-def broker(deployment: Deployment) -> Iterator[Broker]:
-    rule = AccessRule(
-        clients=("web", "worker"),
-        actions=("publish", "consume", "configure"),
-        objects=("queue:shared.*", "exchange:shared.*"),
-    )
-    with background_broker(deployment, access={"rules": (rule,)}) as broker:
-        yield broker
-
-
-@pytest.fixture
-def connect(deployment: Deployment, broker: Broker) -> Iterator[Connect]:
-    made: list[Connection] = []
-
-    def connect(identity: str = "shop", path: str = "", options: str = "") -> Connection:
-        directory = deployment.load(identity).path
-        made.append(Connection(f"{broker.url}/{path}?identity={directory}{options}"))
-        return made[-1]
-
-    yield connect
-    for connection in made:
-        connection.release()
-
-
-def drained(connection: Connection, *queues: Queue, count: int, **options: Any) -> list[Any]:
-    """The bodies of so many messages, acked."""
-    found: list[Any] = []
-
-    def take(body: Any, message: Any) -> None:
-        found.append(body)
-        message.ack()
-
-    with Consumer(connection, list(queues), callbacks=[take], accept=ACCEPT, **options):
-        while len(found) < count:
-            connection.drain_events(timeout=20)
-    return found
-
+from support.kombu_connections import Connect, drained, wait_until
 
 # --- exchanges and queues -------------------------------------------------------------------------
 
@@ -318,9 +269,56 @@ def test_what_a_url_says() -> None:
         read_settings("localhost")
 
 
-def test_there_is_one_broker() -> None:
-    with pytest.raises(UsageError, match="one URL, not 2"):
+def test_transport_options_say_the_same_as_the_url() -> None:
+    url = "cmq://?senders=a,web-*&max_age=1h&control_max_age=6m&max_size=1MB&strict_routes=true"
+    options = {
+        "senders": ["a", "web-*"],
+        "max_age": timedelta(hours=1),
+        "control_max_age": 360,
+        "max_size": 1_000_000,
+        "strict_routes": True,
+        "max_retries": 3,  # Kombu's
+        "visibility_timeout": 60,  # another transport's
+    }
+    expected = ConnectionSettings(
+        senders=("a", "web-*"),
+        max_age=3600,
+        control_max_age=360,
+        max_size=1_000_000,
+        strict_routes=True,
+    )
+    assert read_settings(url) == read_settings("cmq://", options) == expected
+    assert read_settings(url, options) == expected
+
+
+@pytest.mark.parametrize(
+    ("query", "options", "named"),
+    [
+        ("control_max_age=300", {}, "above 300"),
+        ("max_age=0", {}, "max_age"),
+        ("max_age=", {}, "max_age"),
+        ("strict_routes", {}, "strict_routes"),
+        ("strict_routes=maybe", {}, "strict_routes"),
+        ("max_size=lots", {}, "max_size"),
+        ("", {"max_age": True}, "max_age"),
+        ("", {"max_age": [60]}, "max_age"),
+        ("", {"senders": 7}, "senders"),
+        ("", {"strict_route": True}, "strict_routes"),
+        ("", {"MAX-AGE": 60}, "max_age"),
+        ("senders=*", {"senders": ["web"]}, "senders"),
+    ],
+)
+def test_a_mistake_in_a_check_is_refused(query: str, options: dict[str, Any], named: str) -> None:
+    with pytest.raises(UsageError, match=named):
+        read_settings(f"cmq://?{query}", options)
+
+
+def test_failover_urls_are_refused_with_the_url_to_use(connect: Connect) -> None:
+    with pytest.raises(UsageError, match=r"one URL, not 2.*cmq://one,two"):
         Connection("cmq://one;cmq://two").transport.establish_connection()
+    url = connect().hostname
+    with Connection(f"{url};{url}") as connection:
+        assert connection.connect()
 
 
 def test_an_identity_is_missing() -> None:
@@ -348,10 +346,3 @@ def test_the_broker_goes_away(tmp_path: Path) -> None:
             Producer(connection).publish("task", routing_key="q", retry=True)
         with pytest.raises(OperationalError, match=r"0\.3 s"):
             queue.purge()
-
-
-def wait_until(condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + 10
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.01)

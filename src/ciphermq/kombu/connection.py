@@ -1,4 +1,4 @@
-"""One Kombu connection: what its URL says, and a client that runs in a thread of its own.
+"""The settings of one Kombu connection, from its URL and its transport options.
 
 ::
 
@@ -7,34 +7,22 @@
 
 from __future__ import annotations
 
-import atexit
-import concurrent.futures
 import math
-import socket
-import sys
-from collections.abc import Callable, Coroutine
-from contextlib import suppress
-from typing import Any, Final, TypeVar
+from collections.abc import Callable, Mapping, Sequence
+from difflib import get_close_matches
+from typing import Any, Final
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 import msgspec
-from kombu.exceptions import OperationalError
 
 from ciphermq import limits
-from ciphermq.client import connecting
-from ciphermq.client.client import Client
-from ciphermq.client.receiving.messages import Message
-from ciphermq.client.sync.loop import result_of, running_loop
-from ciphermq.errors import UsageError, WaitTimeout
+from ciphermq.errors import UsageError
 from ciphermq.net.address import SCHEME
-from ciphermq.telemetry import get_logger
+from ciphermq.quantities import parse_duration, parse_size, to_seconds
 
-T = TypeVar("T")
-
-_OPTIONS: Final = ("identity", "to", "senders", "timeout")
-_ANYBODY: Final = "*"
-
-_log = get_logger("client.kombu")
+_CONTROL_MAX_AGE: Final = 2.0 * limits.CLOCK_SKEW
+"""Seconds for which a control command counts. A fresh command from a machine whose clock is behind
+looks as old as the allowed clock skew."""
 
 
 class ConnectionSettings(msgspec.Struct, frozen=True):
@@ -49,174 +37,129 @@ class ConnectionSettings(msgspec.Struct, frozen=True):
     to: tuple[str, ...] = ()
     """Who can read the messages; empty: this identity."""
     senders: tuple[str, ...] = ()
-    """Whose messages are taken; empty: this identity's and those of `to`."""
+    """Whose messages are accepted; empty: this identity's and those of the clients in `to`."""
     timeout: float = limits.SEND_TIMEOUT
     """Seconds that a call waits for the broker."""
+    max_size: int | None = None
+    """Bytes above which a message is refused; None: no limit."""
+    max_age: float | None = None
+    """Seconds after which a message is refused, from when it was sent or due; None: never."""
+    control_max_age: float = _CONTROL_MAX_AGE
+    """Takes the place of `max_age` for Celery's control commands."""
+    strict_routes: bool = False
+    """Whether a message is refused unless this connection has declared the route to its queue."""
+    dead_letters_from: tuple[str, ...] = ()
+    """Queues whose messages may arrive in another queue as dead letters."""
 
 
-def read_settings(url: str) -> ConnectionSettings:
-    """What `url` says. Raises `UsageError` for one that says something else."""
+def read_settings(
+    url: str, transport_options: Mapping[str, Any] | None = None
+) -> ConnectionSettings:
+    """The settings in a broker URL and in Kombu's transport options.
+
+    Raises:
+        UsageError: An option is unknown or invalid, or has two different values.
+    """
     parts = urlsplit(url)
     if parts.scheme != SCHEME:
         raise UsageError(f"{url!r} is no broker's URL: it must begin with {SCHEME}://")
-    options = dict(parse_qsl(parts.query, keep_blank_values=True))
-    if unknown := options.keys() - set(_OPTIONS):
+    given = parse_qsl(parts.query, keep_blank_values=True)
+    if unknown := {name for name, _ in given} - _READERS.keys():
         raise UsageError(
             f"the broker's URL has an unknown option {min(unknown)!r}: there are "
-            f"{', '.join(_OPTIONS)}"
+            f"{', '.join(_READERS)}"
         )
-    name = unquote(parts.path).strip("/")
+    # The last of a repeated option counts, so that a deployment can append to a URL.
+    values = {
+        name: _read(name, text)
+        for name, text in dict(given).items()
+        if text or name not in _MAY_BE_EMPTY
+    }
+    for name, value in _own_options(transport_options or {}).items():
+        if values.setdefault(name, value) != value:
+            raise UsageError(f"{name} has one value in the URL and another as a transport option")
+    prefix = unquote(parts.path).strip("/")
     return ConnectionSettings(
         url=f"{SCHEME}://{parts.netloc}" if parts.netloc else None,
-        prefix=f"{name}." if name else "",
-        identity=options.get("identity") or None,
-        to=_names(options.get("to", "")),
-        senders=_names(options.get("senders", "")),
-        timeout=_seconds(options.get("timeout") or limits.SEND_TIMEOUT),
+        prefix=f"{prefix}." if prefix else "",
+        **values,
     )
 
 
-def _seconds(text: str | float) -> float:
+def check_one_url(urls: Sequence[str]) -> None:
+    """Raise `UsageError` for Kombu's failover URLs: the client does the failover by itself."""
+    different = list(dict.fromkeys(url.strip() for url in urls if url.strip()))
+    if len(different) > 1:
+        servers = ",".join(dict.fromkeys(urlsplit(url).netloc for url in different))
+        raise UsageError(
+            f"give one URL, not {len(different)}; it can name several servers: {SCHEME}://{servers}"
+        )
+
+
+def _own_options(options: Mapping[str, Any]) -> dict[str, Any]:
+    """The values of our transport options. Other names may be Kombu's, or another transport's."""
+    for name in options.keys() - _TRANSPORT_OPTIONS:
+        # A misspelt option would leave a check switched off.
+        if meant := get_close_matches(str(name).lower(), _TRANSPORT_OPTIONS, n=1, cutoff=0.8):
+            raise UsageError(f"there is no transport option {name!r}: write {meant[0]!r}")
+    return {
+        name: _read(name, value)
+        for name, value in options.items()
+        if name in _TRANSPORT_OPTIONS and value is not None
+    }
+
+
+def _read(name: str, value: Any) -> Any:
     try:
-        seconds = float(text)
-    except ValueError:
-        seconds = 0.0
-    if 0 < seconds < math.inf:
-        return seconds
-    raise UsageError(f"the broker's URL has timeout={text}: it is a number of seconds above 0")
+        return _READERS[name](value)
+    except (UsageError, TypeError) as error:
+        raise UsageError(f"the broker's option {name}={value}: {error}") from None
 
 
-def _names(text: str) -> tuple[str, ...]:
+def _names(value: str | Sequence[str]) -> tuple[str, ...]:
+    text = value if isinstance(value, str) else ",".join(value)
     return tuple(name.strip() for name in text.split(",") if name.strip())
 
 
-class BrokerLink:
-    """A connected client, and how other threads use it. It belongs to the process that made it."""
-
-    def __init__(self, settings: ConnectionSettings, connect_timeout: float | None) -> None:
-        self.settings = settings
-        self.wakeup = Wakeup()
-        """Set when something has come for the application."""
-        self._event_failure: str | None = None
-        """Why the last event was not sent; None if it was."""
-        self._loop = running_loop()
-        try:
-            self.client: Client = self.run(self._connected(connect_timeout))
-        except BaseException:
-            self._loop.stop()
-            self.wakeup.close()
-            raise
-        # Celery leaves its pooled connections open, and the broker would take the end of the
-        # process for a crash. The processes of Celery's pool run no `atexit` functions.
-        atexit.register(self.close)
-        if (signals := sys.modules.get("celery.signals")) is not None:
-            signals.worker_process_shutdown.connect(self._on_process_shutdown)
-
-    async def _connected(self, connect_timeout: float | None) -> Client:
-        client = await result_of(
-            connecting.connect(
-                self.settings.url,
-                identity=self.settings.identity,
-                connect_timeout=connect_timeout or limits.CONNECT_TIMEOUT,
-                request_timeout=min(self.settings.timeout, limits.REQUEST_TIMEOUT),
-                send_timeout=self.settings.timeout,
-            )
-        )
-        # Messages are sealed for this identity, too, before it receives any.
-        await client.register_key()
-        return client
-
-    @property
-    def usable(self) -> bool:
-        """Whether it can still work: it is open, and in its own process."""
-        return not self._loop.over
-
-    def run(self, work: Coroutine[Any, Any, T]) -> T:
-        """Do `work` in the client's thread, and return its result.
-
-        For a `WaitTimeout` it raises the error that Celery's applications know. Kombu doesn't
-        publish again after it, since the message may be stored."""
-        try:
-            return self._loop.run(work)
-        except WaitTimeout as error:
-            raise OperationalError(str(error)) from error
-
-    def start(self, work: Coroutine[Any, Any, None]) -> None:
-        """Send an event or a command to all workers by `work`, without waiting for it.
-
-        An error is logged once, since a worker has an event every two seconds."""
-        self._loop.start(work).add_done_callback(self._note_end)
-
-    def _note_end(self, work: concurrent.futures.Future[None]) -> None:
-        if work.cancelled():
-            return
-        error = work.exception()
-        reason = None if error is None else str(error)
-        if reason is not None and reason != self._event_failure:
-            _log.warning("events, and commands to all workers, are not sent", reason=reason)
-        self._event_failure = reason
-
-    def call(self, function: Callable[..., object], *args: object) -> None:
-        """Call `function` in the client's thread soon."""
-        self._loop.call(function, *args)
-
-    def takes(self, message: Message) -> bool:
-        """Whether the application takes messages of this sender. Otherwise it is a dead letter
-        now."""
-        settings, sender = self.settings, message.sender
-        allowed = settings.senders or (self.client.name, *settings.to)
-        if sender is not None and (sender in allowed or _ANYBODY in allowed):
-            return True
-        _log.warning(
-            "a message was refused, since its sender is no part of this application",
-            queue=message.queue,
-            sender=sender,
-        )
-        message.reject("sender-refused", f"{sender} is not among the application's senders")
-        return False
-
-    def _on_process_shutdown(self, **_: object) -> None:
-        self.close()
-
-    def close(self) -> None:
-        """Wait for what is being sent, and close the client."""
-        atexit.unregister(self.close)
-        if self.usable:
-            try:
-                self.run(self.client.close())
-            finally:
-                self._loop.stop()
-        self.wakeup.close()
+def _seconds(value: Any, above: float = 0) -> float:
+    wanted = f"it is a number of seconds above {above:g}, or a duration such as 15m"
+    try:
+        seconds = parse_duration(value) if isinstance(value, str) else to_seconds(value)
+    except UsageError as error:
+        raise UsageError(f"{wanted} ({error})") from None
+    if isinstance(seconds, bool) or not above < seconds < math.inf:
+        raise UsageError(wanted)
+    return float(seconds)
 
 
-class Wakeup:
-    """Wakes a thread that waits for messages, which come in the client's own thread.
+def _size(value: Any) -> int:
+    size = parse_size(value) if isinstance(value, str) else value
+    if isinstance(size, bool) or not 1 <= size < math.inf:
+        raise UsageError("it is a number of bytes above 0, or a size such as 10MB")
+    return int(size)
 
-    An event loop such as Celery's waits for file descriptors only, so this is a pair of sockets.
-    """
 
-    def __init__(self) -> None:
-        self._reader, self._writer = socket.socketpair()
-        self._writer.setblocking(False)
+def _switch(value: Any) -> bool:
+    word = str(value).strip().lower()
+    if word not in {"true", "yes", "on", "1", "false", "no", "off", "0"}:
+        raise UsageError("it is true or false")
+    return word in {"true", "yes", "on", "1"}
 
-    def fileno(self) -> int:
-        """The descriptor that can be read after `set`."""
-        return self._reader.fileno()
 
-    def set(self) -> None:
-        """End the present or next `wait`. Any thread may call it."""
-        with suppress(OSError):  # it is full, so it is set, or it is closed
-            self._writer.send(b"\0")
+_READERS: Final[Mapping[str, Callable[[Any], object]]] = {
+    "identity": str,
+    "to": _names,
+    "timeout": _seconds,
+    "senders": _names,
+    "max_size": _size,
+    "max_age": _seconds,
+    "control_max_age": lambda value: _seconds(value, above=limits.CLOCK_SKEW),
+    "strict_routes": _switch,
+    "dead_letters_from": _names,
+}
 
-    def wait(self, timeout: float | None) -> bool:
-        """Wait for `set`, at most `timeout` seconds; return whether it was called."""
-        self._reader.settimeout(timeout)
-        try:
-            return bool(self._reader.recv(4096))
-        except (TimeoutError, BlockingIOError):
-            return False
+_MAY_BE_EMPTY: Final = frozenset({"identity", "to", "senders", "timeout", "dead_letters_from"})
+"""An empty value is the default. For a check, it would switch the check off."""
 
-    def close(self) -> None:
-        """Close the sockets."""
-        self._reader.close()
-        self._writer.close()
+_TRANSPORT_OPTIONS: Final = _READERS.keys() - {"identity", "to", "timeout"}
+"""What a consumer accepts can also be set as a transport option."""

@@ -1,9 +1,9 @@
 """Receives from one queue in the client's thread, for an application in others.
 
 The broker redelivers unacked messages after a lost connection, while the application may still be
-at work on them. So a consumer knows by their ids what the application has. A message that comes
+at work on them. So a consumer remembers which messages the application has. A message that comes
 again takes the place of its former delivery, and one whose ack was lost is acked again. Neither is
-shown twice.
+delivered to the application twice.
 """
 
 from __future__ import annotations
@@ -14,10 +14,13 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from ciphermq import limits
+from ciphermq.client.client import Client
 from ciphermq.client.receiving.inbox import UnsealedBatch
 from ciphermq.client.receiving.messages import Message
 from ciphermq.client.receiving.receiver import messages_of
-from ciphermq.kombu.connection import BrokerLink
+from ciphermq.kombu.admission import AdmittedMessage, MessageAdmission
+from ciphermq.kombu.prefetch import ChannelPrefetch
+from ciphermq.kombu.wakeup import Wakeup
 
 _REMEMBERED: Final = 4096
 """Acked messages whose ids are kept, in case the broker has not got the ack."""
@@ -25,96 +28,151 @@ _REMEMBERED: Final = 4096
 Answer = Callable[[Message], None]
 """How the application settles a message: `Message.ack`, say."""
 
+_Key = tuple[str | None, str]
+
+
+def _key(message: Message) -> _Key:
+    # A sender chooses its ids: without its name, its message could take the place of another's.
+    return message.sender, message.id
+
 
 class QueueConsumer:
-    """A consumer of one queue. Its methods may be called in any thread."""
+    """A consumer of one queue. Other threads use only `ready`, `failure` and `cancelled`."""
 
-    def __init__(self, link: BrokerLink, queue: str, prefetch: int) -> None:
-        self.ready: deque[Message] = deque()
-        """Messages that have come, for the application to take."""
+    def __init__(
+        self,
+        client: Client,
+        queue: str,
+        admission: MessageAdmission,
+        prefetch: ChannelPrefetch,
+        wakeup: Wakeup,
+    ) -> None:
+        """`queue`: the broker's name."""
+        self.ready: deque[AdmittedMessage] = deque()
+        """Messages that have arrived, for the application to take."""
         self.failure: Exception | None = None
-        """Why no more will come."""
-        self._link = link
-        self._held: dict[str, Message] = {}
-        """The latest delivery of each message that is not settled, by id."""
-        self._acked: OrderedDict[str, None] = OrderedDict()
-        self._cancelled = False
-        link.run(self._start(queue, prefetch))
-
-    async def _start(self, queue: str, prefetch: int) -> None:
-        client = self._link.client
-        self._source = client.source(queue, prefetch=prefetch)
+        """Why no more will arrive."""
+        self.credit = 0
+        """Messages that the broker may still deliver."""
+        self.cancelled = False
+        self._wakeup = wakeup
+        self._client = client
+        self._admission = admission
+        self._prefetch = prefetch
+        self._held: dict[_Key, Message] = {}
+        """The latest delivery of each message that is not settled."""
+        self._acked: OrderedDict[_Key, None] = OrderedDict()
+        # A source gives credit in steps of its first prefetch. With larger steps than one, a free
+        # process of a worker would wait until other tasks have ended too.
+        self._source = client.source(queue, prefetch=1, **admission.client_options)
+        self._source.set_prefetch(0)
         self._arrivals = client.arrivals(self._source, limits.PAYLOAD_IN_MEMORY, None)
+        prefetch.add(self)
         self._task = asyncio.get_running_loop().create_task(self._run())
 
     async def _run(self) -> None:
         try:
-            while self._held or not self._cancelled:
+            while self._held or not self.cancelled:
                 if ready := self._arrivals.ready(lambda _: False):
                     self._receive(ready)
                 elif self._arrivals.waiting:
                     await self._arrivals.fetch()
                 elif found := await self._source.take(1):
-                    self._arrivals.add(found)
-                else:
-                    # A task may take, or wait, longer than the ack time-out: `take` renews it.
+                    self._arrivals.add(self._admission.from_senders(found))
+                elif self._held or not self.cancelled:
+                    # A task may take, or wait, longer than the ack timeout: `take` renews it.
                     await self._source.wait(self._source.renewal, None, None)
+            self._arrivals.close()
             await self._source.close()
         except Exception as error:  # noqa: BLE001 - whatever it is, the application must get it
             self.failure = error
-            self._link.wakeup.set()
+            self._wakeup.set()
+        self._prefetch.remove(self)
 
     def _receive(self, arrivals: Sequence[UnsealedBatch]) -> None:
-        for message in messages_of(arrivals, self._link.client.requests.reply):
-            if message.id in self._held:
-                self._held[message.id] = message
-            elif message.id in self._acked:
+        for message in messages_of(arrivals, self._client.requests.reply):
+            key = _key(message)
+            if key in self._held:
+                self._held[key] = message
+            elif key in self._acked:
                 message.ack()
-            elif self._cancelled:
+            elif self.cancelled:
                 message.release()
-            elif self._link.takes(message):
-                self._held[message.id] = message
-                self.ready.append(message)
-                self._link.wakeup.set()
+            elif (accepted := self._admission.accept(message)) is not None:
+                self._held[key] = message
+                self.credit = max(0, self.credit - 1)
+                self.ready.append(accepted)
+                self._wakeup.set()
+        self._prefetch.update()
 
     def settle(self, message: Message, answer: Answer) -> None:
         """Settle a message that came from here."""
-        self._link.call(self._settle, message.id, answer)
+        self._settle(_key(message), answer)
+        self._prefetch.update()
 
-    def _settle(self, known: str, answer: Answer) -> None:
-        message = self._held.pop(known, None)
+    def _settle(self, key: _Key, answer: Answer) -> None:
+        message = self._held.pop(key, None)
         if message is None:
             return
+        # First, or the source would give the freed credit to this queue, whichever is next.
+        self._source.set_prefetch(self.unacked + self.credit)
         answer(message)
         if answer is Message.ack:
-            self._acked[known] = None
+            self._acked[key] = None
             if len(self._acked) > _REMEMBERED:
                 self._acked.popitem(last=False)
-        if self._cancelled:
+        if self.cancelled:
             self._source.wake()
-        self._link.wakeup.set()  # now the application may have another one
+        self._wakeup.set()  # now the application may have another one
 
-    def set_prefetch(self, prefetch: int) -> None:
-        """Change how many unacked messages it may hold."""
-        self._link.call(self._source.set_prefetch, prefetch)
+    # --- prefetch.LimitedConsumer ---------------------------------------------------------------
 
-    def cancel(self) -> None:
+    @property
+    def unacked(self) -> int:
+        """Messages that have arrived and are not settled."""
+        return len(self._held)
+
+    def grant(self, credit: int) -> None:
+        """Let the broker deliver so many more messages."""
+        if credit > self.credit:
+            self.credit = credit
+            self._source.set_prefetch(self.unacked + credit)
+
+    def requeue_newest(self) -> bool:
+        """Requeue a message that the application has not taken; False if there is none."""
+        try:
+            message = self.ready.pop().message
+        except IndexError:
+            return False
+        self._settle(_key(message), Message.release)
+        return True
+
+    # --- end ------------------------------------------------------------------------------------
+
+    @property
+    def ended(self) -> bool:
+        """Whether it is cancelled, and all its messages are settled."""
+        return self._task.done() and self.failure is None
+
+    async def cancel(self) -> None:
         """Receive no more. What the application has taken can still be settled."""
-        if self._link.usable:
-            self._link.run(self._cancel())
-
-    async def _cancel(self) -> None:
-        self._cancelled = True
-        while self.ready:
-            self._settle(self.ready.popleft().id, Message.release)
+        if self.cancelled:
+            return
+        self.cancelled = True
+        # The broker first: it would deliver the requeued messages here again.
         await self._source.end()
+        while self.requeue_newest():
+            pass
+        self._prefetch.update()
         self._source.wake()
+        self._wakeup.set()
 
-
-async def fetch_one(link: BrokerLink, queue: str) -> Message | None:
-    """Fetch the oldest message of a queue, to be settled in the client's thread; None if none
-    waits."""
-    found = [message for message in await link.client.fetch(queue, 1) if link.takes(message)]
-    for message in found[1:]:  # the rest of its batch
-        message.release()
-    return found[0] if found else None
+    async def close(self) -> None:
+        """Requeue all unsettled messages, and wait until the broker has the acks."""
+        await self.cancel()
+        for key in list(self._held):
+            self._settle(key, Message.release)
+        await self._task
+        if self.failure is not None:
+            self._arrivals.close()
+            await self._source.close()

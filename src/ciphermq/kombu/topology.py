@@ -8,99 +8,138 @@ Kombu's name through an exchange.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from contextlib import suppress
 from hashlib import sha256
-from typing import Any, Final
+from typing import Any, NamedTuple
 
-from ciphermq.client.receiving.subscription import Subscription
-from ciphermq.errors import NotFound, PreconditionFailed, UsageError
-from ciphermq.kombu.connection import BrokerLink
+from ciphermq.client.client import Client
+from ciphermq.errors import AccessRefused, NotFound, PreconditionFailed, UsageError
+from ciphermq.kombu import celery_hooks
+from ciphermq.kombu.arguments import (
+    DEAD_LETTER_EXCHANGE,
+    DEAD_LETTER_KEY,
+    queue_properties,
+    warn_ignored,
+)
+from ciphermq.kombu.keepalive import KeepAlive
+from ciphermq.kombu.routes import SHORT_LIVED, DeclaredRoutes, Destination
 from ciphermq.model import ids
-from ciphermq.model.topology import ExchangeType
+from ciphermq.model.topology import ExchangeType, QueueSpec
 
-_SHORT_LIVED: Final = "kombu.queues"
-"""The exchange to the short-lived queues."""
 
-Destination = tuple[str, str]
-"""An exchange and a routing key. The exchange "" is the default one, whose keys are queues."""
+class QueueCounts(NamedTuple):
+    """What AMQP's answer to a declaration says of a queue."""
+
+    messages: int = 0
+    consumers: int = 0
 
 
 class KombuTopology:
     """Declares, finds and deletes. Names are Kombu's unless said otherwise."""
 
-    def __init__(self, link: BrokerLink) -> None:
-        self._link = link
-        self._prefix = link.settings.prefix
+    def __init__(self, client: Client, prefix: str, keep_alive: KeepAlive) -> None:
+        self.routes = DeclaredRoutes()
+        self._client = client
+        self._prefix = prefix
+        self._keep_alive = keep_alive
         self._queues: dict[str, str] = {}
         """The broker's names of queues that are known to exist."""
-        self._kept: dict[str, Subscription] = {}
-        """Subscriptions without credit, which keep the broker from deleting short-lived queues."""
-        self._exchanges: dict[str, str] = {}
-        """The types of declared exchanges."""
+
+    async def close(self) -> None:
+        """Let the broker delete this connection's short-lived queues."""
+        await self._keep_alive.release(self)
 
     # --- queues -------------------------------------------------------------------------------
 
     def _short_lived(self, queue: str) -> str:
         digest = sha256(f"{self._prefix}{queue}".encode()).hexdigest()
-        return ids.reply_queue(self._link.client.name, digest[:24])
+        return ids.reply_queue(self._client.name, digest[:24])
 
     async def find(self, queue: str) -> str | None:
         """The broker's name of a queue; None if there is no such queue."""
-        if queue not in self._queues:
-            for name in (self._prefix + queue, self._short_lived(queue)):
-                if await self._row(name) is not None:
-                    self._queues[queue] = name
-        return self._queues.get(queue)
+        if queue in self._queues:
+            return self._queues[queue]
+        for name in (self._short_lived(queue), self._prefix + queue):
+            if await self._row("queues", name) is not None:
+                self._queues[queue] = name
+                return name
+        return None
 
-    async def _row(self, name: str) -> dict[str, Any] | None:
-        async for row in self._link.client.rows("queues", name):
+    async def _row(self, what: str, name: str) -> dict[str, Any] | None:
+        async for row in self._client.rows(what, name):
             if row["name"] == name:
                 return row
         return None
 
-    async def waiting(self, queue: str) -> int | None:
-        """How many messages wait in a queue; None if there is no such queue."""
+    async def counts(self, queue: str) -> QueueCounts | None:
+        """The waiting messages and the consumers of a queue; None if there is no such queue."""
         name = await self.find(queue)
-        row = None if name is None else await self._row(name)
+        row = None if name is None else await self._row("queues", name)
         if row is None:
             self._queues.pop(queue, None)
             return None
-        return int(row["messages_ready"])
+        return self._counts_in(row)
+
+    def _counts_in(self, row: dict[str, Any] | None) -> QueueCounts:
+        if row is None:  # this client may declare the queue, but not see it
+            return QueueCounts()
+        # A keep-alive consumer is none of the application's.
+        own = self._keep_alive.is_consuming(row["name"])
+        return QueueCounts(row["messages_ready"], max(0, row["consumers"] - own))
 
     async def declare_queue(
-        self, queue: str, *, short_lived: bool, exclusive: bool, ttl_ms: int
-    ) -> None:
+        self, queue: str, arguments: Mapping[str, Any], *, short_lived: bool, exclusive: bool
+    ) -> QueueCounts:
         """Make a queue. An existing one stays as it is, with what operators have set."""
-        client = self._link.client
-        if short_lived and queue in self._kept and self._kept[queue].failure is None:
-            return
         name = self._short_lived(queue) if short_lived else self._prefix + queue
-        if exclusive and await self._row(name) is not None:
-            # What a killed program of the same name has left in it is for nobody.
-            with suppress(NotFound, PreconditionFailed):
-                await client.delete_queue(name, if_unused=True)
-        if name != client.name:  # the inbox is there already
-            with suppress(PreconditionFailed):
-                await client.declare_queue(name, **({"ttl_ms": ttl_ms} if ttl_ms else {}))
-        if short_lived:
-            await self.declare_exchange(_SHORT_LIVED, ExchangeType.DIRECT)
-            await client.bind(self._prefix + _SHORT_LIVED, name, queue)
-            keeping = self._kept[queue] = client.source(name, prefetch=0)
-            keeping.start()
+        properties = queue_properties(queue, arguments, self._prefix, short_lived=short_lived)
+        if "dead_letter_exchange" in properties:
+            route = (arguments[DEAD_LETTER_EXCHANGE], arguments.get(DEAD_LETTER_KEY))
+            self.routes.dead_letters[queue] = route
+        if not (short_lived and self._keep_alive.share(name, self)):
+            if exclusive and await self._row("queues", name) is not None:
+                # What a killed program of the same name has left in it is for nobody.
+                with suppress(NotFound, PreconditionFailed):
+                    await self._client.delete_queue(name, if_unused=True)
+            if name != self._client.name:  # the inbox is there already
+                await self._declare(queue, name, properties)
+            if short_lived:
+                await self.declare_exchange(SHORT_LIVED, ExchangeType.DIRECT)
+                await self._client.bind(self._prefix + SHORT_LIVED, name, queue)
+                await self._keep_alive.keep(name, self, exclusive=exclusive)
         self._queues[queue] = name
+        if short_lived and celery_hooks.is_results(queue):
+            return QueueCounts()  # Celery declares it with every call of a task, and reads no count
+        row = await self._row("queues", name)
+        if row is not None:
+            _warn_of_differences(queue, properties, row)
+        return self._counts_in(row)
+
+    async def _declare(self, queue: str, name: str, properties: dict[str, Any]) -> None:
+        try:
+            await self._client.declare_queue(name, **properties)
+        except PreconditionFailed:
+            pass
+        except AccessRefused as error:
+            if "dead_letter_exchange" not in properties:
+                raise
+            # The queue still works, and keeps its dead letters in ``dead.<name>``.
+            del properties["dead_letter_exchange"]
+            properties.pop("dead_letter_key", None)
+            await self._declare(queue, name, properties)
+            warn_ignored(queue, DEAD_LETTER_EXCHANGE, str(error))
 
     async def delete_queue(self, queue: str, *, if_unused: bool, if_empty: bool) -> int:
         """Delete a queue; return how many messages it had."""
         name = await self.find(queue)
         self._queues.pop(queue, None)
-        if (keeping := self._kept.pop(queue, None)) is not None:
-            await keeping.close()
-        if name is None or name == self._link.client.name:
+        self.routes.bindings.pop(queue, None)
+        await self._keep_alive.drop(self._short_lived(queue))
+        if name is None or name == self._client.name:
             return 0
         try:
-            return await self._link.client.delete_queue(
-                name, if_unused=if_unused, if_empty=if_empty
-            )
+            return await self._client.delete_queue(name, if_unused=if_unused, if_empty=if_empty)
         except (NotFound, PreconditionFailed):
             return 0
 
@@ -108,29 +147,30 @@ class KombuTopology:
 
     async def declare_exchange(self, exchange: str, kind: str) -> None:
         """Make an exchange. Raises `UsageError` for a type that there is not."""
-        if self._exchanges.get(exchange) == kind:
+        if self.routes.exchanges.get(exchange) == kind:
             return
         if kind not in {each.value for each in ExchangeType}:
             raise UsageError(f"exchange {exchange!r}: there is no type {kind!r}")
-        await self._link.client.declare_exchange(self._prefix + exchange, kind)
-        self._exchanges[exchange] = kind
+        await self._client.declare_exchange(self._prefix + exchange, kind)
+        self.routes.exchanges[exchange] = kind
 
     async def delete_exchange(self, exchange: str, *, if_unused: bool) -> None:
         """Delete an exchange, if it is there."""
-        self._exchanges.pop(exchange, None)
+        self.routes.exchanges.pop(exchange, None)
         with suppress(NotFound):
-            await self._link.client.delete_exchange(self._prefix + exchange, if_unused=if_unused)
+            await self._client.delete_exchange(self._prefix + exchange, if_unused=if_unused)
 
     async def bind(self, exchange: str, queue: str, key: str) -> None:
         """Have an exchange route to a queue."""
         name = await self.find(queue) or self._prefix + queue
-        await self._link.client.bind(self._prefix + exchange, name, key)
+        await self._client.bind(self._prefix + exchange, name, key)
+        self.routes.bindings[queue].add((exchange, key))
 
     async def unbind(self, exchange: str, queue: str, key: str) -> None:
         """The reverse of `bind`."""
         name = await self.find(queue) or self._prefix + queue
         with suppress(NotFound):
-            await self._link.client.unbind(self._prefix + exchange, name, key)
+            await self._client.unbind(self._prefix + exchange, name, key)
 
     # --- publishing ---------------------------------------------------------------------------
 
@@ -138,10 +178,38 @@ class KombuTopology:
         """Where to send what Kombu publishes; the second only if the first leads to no queue."""
         if exchange:
             return [(self._prefix + exchange, key)]
-        await self.declare_exchange(_SHORT_LIVED, ExchangeType.DIRECT)
-        plain, short_lived = ("", self._prefix + key), (self._prefix + _SHORT_LIVED, key)
+        await self.declare_exchange(SHORT_LIVED, ExchangeType.DIRECT)
+        plain, short_lived = ("", self._prefix + key), (self._prefix + SHORT_LIVED, key)
         return [short_lived, plain] if transient else [plain, short_lived]
 
     def broadcasts(self, exchange: str) -> bool:
         """Whether an exchange may have several listeners, or none."""
-        return self._exchanges.get(exchange, ExchangeType.DIRECT) != ExchangeType.DIRECT
+        return self.routes.exchanges.get(exchange, ExchangeType.DIRECT) != ExchangeType.DIRECT
+
+    async def declare_broadcast(self, exchange: str) -> bool:
+        """Declare the exchange of one of Celery's `Broadcast` queues, which otherwise only a worker
+        does. Returns whether it did."""
+        if exchange in self.routes.exchanges:
+            return False
+        kind = celery_hooks.broadcast_type(exchange)
+        if kind is not None:
+            await self.declare_exchange(exchange, kind)
+        return kind is not None
+
+    async def needs_queue(self, exchange: str) -> bool:
+        """Whether it is an error that no queue took a message sent through `exchange`."""
+        if not exchange or exchange in self.routes.exchanges:
+            return not self.broadcasts(exchange)
+        row = await self._row("exchanges", self._prefix + exchange)
+        return row is None or row["type"] != ExchangeType.FANOUT
+
+
+def _warn_of_differences(queue: str, properties: dict[str, Any], row: dict[str, Any]) -> None:
+    defaults = QueueSpec(row["name"])
+    for name, wanted in properties.items():
+        if (found := row.get(name, getattr(defaults, name))) != wanted:
+            warn_ignored(
+                queue,
+                f"for {name}={wanted!r}",
+                f"the queue exists with {found!r}; see `ciphermq queues update`",
+            )

@@ -17,12 +17,13 @@ from typing import Any, Final, NamedTuple, TypeVar
 from amqp.protocol import queue_declare_ok_t
 from kombu.exceptions import ChannelError
 from kombu.transport import virtual
+from kombu.transport.base import to_rabbitmq_queue_arguments
 from kombu.utils.uuid import uuid
 
-from ciphermq import __version__, limits
+from ciphermq import __version__
+from ciphermq.client.finaliser import Finaliser
 from ciphermq.client.receiving.messages import Message
 from ciphermq.errors import (
-    BatchError,
     ConnectFailed,
     ConnectionLost,
     NotFound,
@@ -30,11 +31,16 @@ from ciphermq.errors import (
     TlsFailed,
     TransportError,
     Unavailable,
-    UsageError,
 )
-from ciphermq.kombu.connection import BrokerLink, read_settings
-from ciphermq.kombu.consumer import Answer, QueueConsumer, fetch_one
-from ciphermq.kombu.publishing import decode, publish
+from ciphermq.kombu import celery_hooks, results
+from ciphermq.kombu.admission import AdmittedMessage
+from ciphermq.kombu.arguments import warn_ignored
+from ciphermq.kombu.connection import check_one_url, read_settings
+from ciphermq.kombu.consumer import Answer, QueueConsumer
+from ciphermq.kombu.link import BrokerLink
+from ciphermq.kombu.payload import decode_body
+from ciphermq.kombu.prefetch import ChannelPrefetch
+from ciphermq.kombu.publishing import publish
 from ciphermq.kombu.topology import KombuTopology
 from ciphermq.net import address
 
@@ -47,6 +53,12 @@ T = TypeVar("T")
 class UnackedMessages(virtual.QoS):
     """What settles each message that the application has, by delivery tag, and how many it may
     have."""
+
+    def __init__(self, channel: Channel, prefetch_count: int = 0) -> None:
+        super().__init__(channel, prefetch_count)
+        # Kombu's finaliser refers to the channel, which would keep a dropped connection from ever
+        # being collected. The link requeues the messages instead.
+        self._on_collect.cancel()
 
     def ack(self, delivery_tag: int) -> None:
         """The message is done."""
@@ -86,6 +98,7 @@ class Channel(virtual.Channel):
     def __init__(self, connection: Transport, **options: Any) -> None:
         super().__init__(connection, **options)
         self._tags = count(1)
+        self._prefetch = ChannelPrefetch()
 
     def _do(self, work: Coroutine[Any, Any, T]) -> T:
         return self.connection.link.run(work)
@@ -104,11 +117,16 @@ class Channel(virtual.Channel):
     ) -> None:
         """Make an exchange; every exchange is durable."""
         if exchange and not passive:
+            _warn_of(exchange, arguments)
             self._do(self.connection.topology.declare_exchange(exchange, type or "direct"))
 
     def exchange_delete(self, exchange: str, if_unused: bool = False, nowait: bool = False) -> None:
         """Delete an exchange. Its queues stay."""
         self._do(self.connection.topology.delete_exchange(exchange, if_unused=if_unused))
+
+    def prepare_queue_arguments(self, arguments: dict[str, Any], **options: Any) -> Any:
+        """Add the options of Kombu's `Queue`, such as `message_ttl`, to its arguments."""
+        return to_rabbitmq_queue_arguments(arguments, **options)
 
     def queue_declare(
         self, queue: str | None = None, passive: bool = False, **options: Any
@@ -116,22 +134,20 @@ class Channel(virtual.Channel):
         """Make a queue, or with `passive` only look whether it is there."""
         topology = self.connection.topology
         queue = queue or f"amq.gen-{uuid()}"
-        if passive:
-            waiting = self._do(topology.waiting(queue))
-            if waiting is None:
-                raise _not_found(queue)
-            return queue_declare_ok_t(queue, waiting, 0)
-        arguments = options.get("arguments") or {}
         exclusive = bool(options.get("exclusive"))
-        self._do(
-            topology.declare_queue(
+        counts = self._do(
+            topology.counts(queue)
+            if passive
+            else topology.declare_queue(
                 queue,
+                options.get("arguments") or {},
                 short_lived=exclusive or bool(options.get("auto_delete")),
                 exclusive=exclusive,
-                ttl_ms=int(arguments.get("x-message-ttl") or 0),
             )
         )
-        return queue_declare_ok_t(queue, 0, 0)
+        if counts is None:
+            raise _not_found(queue)
+        return queue_declare_ok_t(queue, *counts)
 
     def queue_delete(
         self, queue: str, if_unused: bool = False, if_empty: bool = False, **options: Any
@@ -150,6 +166,7 @@ class Channel(virtual.Channel):
     ) -> None:
         """Have an exchange route to a queue."""
         if exchange:
+            _warn_of(queue, arguments)
             self._do(self.connection.topology.bind(exchange, queue, routing_key or ""))
 
     def queue_unbind(
@@ -169,7 +186,8 @@ class Channel(virtual.Channel):
         return 0 if name is None else self._do(self.connection.link.client.purge(name))
 
     def _size(self, queue: str) -> int:
-        return self._do(self.connection.topology.waiting(queue)) or 0
+        counts = self._do(self.connection.topology.counts(queue))
+        return 0 if counts is None else counts.messages
 
     # --- messages -----------------------------------------------------------------------------
 
@@ -179,20 +197,14 @@ class Channel(virtual.Channel):
         """Publish a message; see `publishing.publish`."""
         exchange, key = exchange or "", routing_key or ""
         message["properties"]["delivery_info"] = {"exchange": exchange, "routing_key": key}
-        publish(self.connection.link, self.connection.topology, message, exchange, key)
+        publish(self.connection.link, message, exchange, key)
 
     def basic_qos(
         self, prefetch_size: int = 0, prefetch_count: int = 0, apply_global: bool = False
     ) -> None:
-        """Allow `prefetch_count` unacked messages; 0: any number."""
+        """Allow `prefetch_count` unacked messages, from all queues together; 0: any number."""
         self.qos.prefetch_count = prefetch_count
-        for consumer in self.connection.consumers:
-            if consumer.channel is self:
-                consumer.source.set_prefetch(self._prefetch)
-
-    @property
-    def _prefetch(self) -> int:
-        return self.qos.prefetch_count or limits.DEFAULT_PREFETCH
+        self.connection.link.call(self._prefetch.set_limit, prefetch_count)
 
     def basic_consume(
         self,
@@ -203,47 +215,47 @@ class Channel(virtual.Channel):
         **options: Any,
     ) -> None:
         """Show the messages of a queue to `callback`."""
-        name = self._do(self.connection.topology.find(queue))
-        if name is None:
+        _warn_of(queue, options.get("arguments"))
+        link = self.connection.link
+        source = link.run(link.consume(queue, self._prefetch))
+        if source is None:
             raise _not_found(queue)
-        source = QueueConsumer(self.connection.link, name, self._prefetch)
+        result_queue = results.register(queue, partial(link.cancel, source))
         self._consumers.add(consumer_tag)
         self.connection.consumers.append(
-            ChannelConsumer(self, consumer_tag, source, callback, no_ack)
+            ChannelConsumer(self, queue, consumer_tag, source, callback, no_ack, result_queue)
         )
 
     def basic_cancel(self, consumer_tag: str) -> None:
         """Show no more messages of a consumer. Its unacked ones can still be settled."""
-        self._consumers.discard(consumer_tag)
+        if consumer_tag not in self._consumers:  # a green pool cancels after it has closed
+            return
+        self._consumers.remove(consumer_tag)
         for consumer in list(self.connection.consumers):
             if consumer.channel is self and consumer.tag == consumer_tag:
                 self.connection.consumers.remove(consumer)
-                consumer.source.cancel()
+                self.connection.link.cancel(consumer.source)
 
     def basic_get(self, queue: str, no_ack: bool = False, **options: Any) -> virtual.Message | None:
         """The oldest message of a queue; None if none waits."""
         link = self.connection.link
-        name = self._do(self.connection.topology.find(queue))
-        message = None if name is None else self._do(fetch_one(link, name))
-        if message is None:
+        accepted = self._do(link.fetch(queue))
+        if accepted is None:
             return None
-
-        def settle(answer: Answer) -> None:
-            # Celery looks at a task's state and puts it back. That is no failed try, and a back-off
-            # would have the state come after a newer one.
-            link.call(Message.release if answer is Message.nack else answer, message)
-
-        return self.opened(message, settle, "", no_ack=no_ack)
+        settle = partial(link.call, link.settle_fetched, accepted.message)
+        return self.opened(accepted, settle, "", no_ack=no_ack)
 
     def opened(
-        self, message: Message, settle: Callable[[Answer], None], consumer_tag: str, *, no_ack: bool
-    ) -> virtual.Message | None:
-        """The message as Kombu knows it; None if it is none of Kombu's."""
-        try:
-            raw = decode(message.payload if message.file is None else message.file.read_bytes())
-        except BatchError:
-            settle(Message.reject)
-            return None
+        self,
+        accepted: AdmittedMessage,
+        settle: Callable[[Answer], None],
+        consumer_tag: str,
+        *,
+        no_ack: bool,
+    ) -> virtual.Message:
+        """The message as Kombu knows it."""
+        message = accepted.message
+        raw = {**accepted.head, "body": decode_body(message)}
         tag = next(self._tags)
         properties = raw["properties"]
         properties["delivery_tag"] = tag
@@ -272,6 +284,11 @@ class Channel(virtual.Channel):
         self.connection.drain_events(self.connection, timeout=timeout)
 
 
+def _warn_of(name: str, arguments: dict[str, Any] | None) -> None:
+    for argument in arguments or ():
+        warn_ignored(name, argument)
+
+
 def _not_found(queue: str) -> ChannelError:
     return ChannelError(f"NOT_FOUND - no queue {queue!r}", (50, 10), "Channel.queue_declare", "404")
 
@@ -280,25 +297,37 @@ class ChannelConsumer(NamedTuple):
     """What a channel consumes, and what shows it."""
 
     channel: Channel
+    queue: str
     tag: str
     source: QueueConsumer
     callback: Callable[[virtual.Message], object]
     no_ack: bool
+    result_queue: results.ResultQueue | None
 
-    @property
-    def may_show(self) -> bool:
-        """Whether a message has come, and the application may have more. Raises why none will."""
+    def show_next(self) -> bool:
+        """Show a message, if one has come and the application may have more. Raises why none will
+        come."""
         if self.source.failure is not None:
             raise self.source.failure
-        return bool(self.source.ready) and self.channel.qos.can_consume()
-
-    def show(self) -> None:
-        """Show the next message."""
-        message = self.source.ready.popleft()
-        settle = partial(self.source.settle, message)
-        shown = self.channel.opened(message, settle, self.tag, no_ack=self.no_ack)
-        if shown is not None:
-            self.callback(shown)
+        transport = self.channel.connection
+        if self.source.cancelled:
+            if self in transport.consumers:  # by a later thread, not by the application
+                results.end_if_in_background()
+                transport.consumers.remove(self)
+                self.channel.basic_consume(self.queue, self.no_ack, self.callback, self.tag)
+            return False
+        if not self.channel.qos.can_consume():
+            return False
+        try:
+            accepted = self.source.ready.popleft()
+        except IndexError:
+            return False
+        # The other consumers are next.
+        transport.consumers.remove(self)
+        transport.consumers.append(self)
+        settle = partial(transport.link.call, self.source.settle, accepted.message)
+        self.callback(self.channel.opened(accepted, settle, self.tag, no_ack=self.no_ack))
+        return True
 
 
 class Transport(virtual.Transport):
@@ -326,6 +355,7 @@ class Transport(virtual.Transport):
     def __init__(self, client: Any, **options: Any) -> None:
         super().__init__(client, **options)
         self.consumers: list[ChannelConsumer] = []
+        celery_hooks.install(self.driver_type)
 
     def driver_version(self) -> str:
         """The version of CipherMQ."""
@@ -340,26 +370,29 @@ class Transport(virtual.Transport):
     def establish_connection(self) -> Transport:
         """Connect. A worker process does it after its fork, as Kombu's connections do."""
         kombu = self.client
-        if len(kombu.alt) > 1:
-            raise UsageError(f"there is one broker, so give one URL, not {len(kombu.alt)}")
-        self.link = BrokerLink(read_settings(kombu.hostname or "cmq://"), kombu.connect_timeout)
-        self.topology = KombuTopology(self.link)
+        check_one_url(kombu.alt)
+        settings = read_settings(kombu.hostname or "cmq://", kombu.transport_options)
+        self.link = BrokerLink(settings, kombu.connect_timeout)
+        self.topology = self.link.topology
+        Finaliser(self, self.link.close_soon)
         super().establish_connection()
         return self
 
     def close_connection(self, connection: Transport) -> None:
-        """Return unsettled messages, and close the client."""
+        """Requeue unsettled messages, and wait for what is being sent."""
         try:
             super().close_connection(connection)
         finally:
             self.link.close()
 
-    def _collect(self, connection: Transport) -> None:
-        """Forget the connection in a forked child: it is the parent's."""
+    def _collect(self, connection: Transport | None) -> None:
+        """Drop the connection without waiting: after an error, or in a forked child, which leaves
+        it to its parent."""
         self.channels.clear()
         self._avail_channels.clear()
         self.consumers.clear()
-        self.link.wakeup.close()
+        if connection is not None:
+            self.link.close_soon()
 
     def verify_connection(self, connection: Transport) -> bool:
         """Whether the connection can be used, perhaps after a wait for the broker."""
@@ -368,14 +401,7 @@ class Transport(virtual.Transport):
     # --- events -------------------------------------------------------------------------------
 
     def _show_next(self) -> bool:
-        for consumer in list(self.consumers):
-            if consumer.may_show:
-                # The others are next.
-                self.consumers.remove(consumer)
-                self.consumers.append(consumer)
-                consumer.show()
-                return True
-        return False
+        return any(consumer.show_next() for consumer in list(self.consumers))
 
     def drain_events(self, connection: Transport, timeout: float | None = None) -> None:
         """Show the next message. Raises `TimeoutError` if none comes in time."""

@@ -1,0 +1,175 @@
+"""Which messages an application accepts. Any other becomes a dead letter, and is logged.
+
+A signature proves who sent a message, where to and when. It doesn't keep the broker from delivering
+the message from another queue, or again much later. So a consumer checks all three. The broker
+learns only the reason's code, since a text could quote what is sealed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple
+
+from ciphermq.client.receiving.inbox import UnsealedBatch
+from ciphermq.client.receiving.messages import Message
+from ciphermq.clock import now_ms
+from ciphermq.errors import MalformedBatch
+from ciphermq.kombu import celery_hooks
+from ciphermq.kombu.connection import ConnectionSettings
+from ciphermq.kombu.payload import decode_head, eta_of
+from ciphermq.kombu.routes import DeclaredRoutes, Destination, without_prefix
+from ciphermq.model.ids import DEAD_PREFIX, is_client_id
+from ciphermq.telemetry import get_logger
+
+_ANYBODY: Final = "*"
+_MOST_WARNINGS: Final = 100
+"""Undeclared routes that a connection logs. A topic exchange can have any number of keys."""
+
+_SENDER: Final = "sender-refused"
+_ROUTE: Final = "route-not-allowed"
+_AGE: Final = "too-old"
+_FORMAT: Final = "rejected"
+_EXPLANATIONS: Final = {
+    _SENDER: "its sender is not among the application's senders",
+    _ROUTE: "it was sent to another application or queue",
+    _AGE: "it is older than the maximum age",
+    _FORMAT: "it was not sent by Kombu",
+}
+
+_log = get_logger("client.kombu")
+
+
+class AdmittedMessage(NamedTuple):
+    """A message that the application may have."""
+
+    message: Message
+    head: dict[str, Any]
+    """All of the Kombu message but its body."""
+
+
+class MessageAdmission:
+    """Checks the messages of one queue, in the client's thread."""
+
+    def __init__(
+        self, settings: ConnectionSettings, client: str, routes: DeclaredRoutes, queue: str
+    ) -> None:
+        """`client`: this identity's name; `queue`: Kombu's name."""
+        self._settings = settings
+        self._client = client
+        self._routes = routes
+        self._queue = queue
+        self._senders: Sequence[str] | None = settings.senders or (client, *settings.to)
+        """The names of the accepted senders; None: all signed messages that the client passes."""
+        # The client's check of routes knows neither Kombu's names nor its bindings.
+        self.client_options: dict[str, Any] = {
+            "routes": ["queue:*", "exchange:*"],
+            "max_size": settings.max_size,
+        }
+        """For the client's `source`."""
+        if _ANYBODY in settings.senders:
+            self._senders = None
+        elif any("*" in name or "/" in name for name in settings.senders):
+            self._senders = None
+            self.client_options["senders"] = settings.senders
+
+    @property
+    def fetch_options(self) -> dict[str, Any]:
+        """For the client's `fetch`, which downloads a large payload before it returns."""
+        if self._senders is None:
+            return self.client_options
+        return {**self.client_options, "senders": [*filter(is_client_id, self._senders)]}
+
+    def from_senders(self, arrivals: Sequence[UnsealedBatch]) -> list[UnsealedBatch]:
+        """The batches of accepted senders. Called before any large payload is downloaded."""
+        accepted = []
+        for arrival in arrivals:
+            if self._is_sender(arrival.origin.sender):
+                accepted.append(arrival)
+            else:
+                self._log_refusal(_SENDER, arrival.origin.sender)
+                arrival.delivery.nack(arrival.live, requeue=False, reason=_SENDER, detail="")
+        return accepted
+
+    def accept(self, message: Message) -> AdmittedMessage | None:
+        """The message with its head; None if it was refused."""
+        if not self._is_sender(message.sender):
+            reason = _SENDER
+        else:
+            try:
+                head = decode_head(message)
+            except MalformedBatch:
+                reason = _FORMAT
+            else:
+                if not self._route_fits(message, head):
+                    reason = _ROUTE
+                elif self._is_too_old(message, head):
+                    reason = _AGE
+                else:
+                    return AdmittedMessage(message, head)
+        self._log_refusal(reason, message.sender)
+        message.reject(reason)
+        return None
+
+    def _log_refusal(self, reason: str, sender: str | None) -> None:
+        _log.warning(
+            f"a message was refused, since {_EXPLANATIONS[reason]}",
+            queue=self._queue,
+            sender=sender,
+            code=reason,
+        )
+
+    def _is_sender(self, sender: str | None) -> bool:
+        return sender is not None and (self._senders is None or sender in self._senders)
+
+    def _route_fits(self, message: Message, head: dict[str, Any]) -> bool:
+        signed = (message.exchange, message.routing_key)
+        # 1. Who reads a dead-letter queue expects any route. The inbox has the empty one.
+        if message.queue.startswith(DEAD_PREFIX) or (
+            signed == ("", "") and message.queue == self._client
+        ):
+            return True
+        # 2. A broker could deliver a task of "staging" to a worker of "production".
+        route = without_prefix(signed, self._settings.prefix)
+        if route is None:
+            return False
+        if self._is_declared(route):
+            return True
+        # 3. The prefix "shop" is also the start of "shop.eu", and every prefix starts with none.
+        # The route as the sender named it shows where its prefix ended.
+        named = head["properties"].get("delivery_info") or {}
+        if (named.get("exchange", route[0]), named.get("routing_key", route[1])) != route:
+            return False
+        # 4. An honest broker delivers a message that names another queue only as a dead letter.
+        if self._settings.strict_routes or (not route[0] and message.dead is None):
+            return False
+        # 5. An operator, a producer or an earlier deployment may have made this route.
+        self._warn_of(route)
+        return True
+
+    def _is_declared(self, route: Destination) -> bool:
+        routes, queue = self._routes, self._queue
+        if routes.leads(route, queue):
+            return True
+        sources = (*self._settings.dead_letters_from, *routes.dead_letter_sources(queue, route[1]))
+        return any(routes.leads(route, source) for source in sources)
+
+    def _warn_of(self, route: Destination) -> None:
+        warned = self._routes.warned
+        if (self._queue, route) not in warned and len(warned) < _MOST_WARNINGS:
+            warned.add((self._queue, route))
+            _log.warning(
+                "a message came by a route that this program has not declared; "
+                "strict_routes would refuse it",
+                queue=self._queue,
+                exchange=route[0],
+                routing_key=route[1],
+            )
+
+    def _is_too_old(self, message: Message, head: dict[str, Any]) -> bool:
+        max_age, since_ms = self._settings.max_age, message.sent_ms
+        if celery_hooks.is_control(self._queue) or celery_hooks.is_control(message.exchange):
+            # A broker could replay last week's `shutdown` or `revoke`.
+            max_age = self._settings.control_max_age
+        elif max_age is not None and (eta := eta_of(head)) is not None:
+            since_ms = max(since_ms, int(eta.timestamp() * 1000))
+        return max_age is not None and now_ms() - since_ms > max_age * 1000

@@ -1,0 +1,99 @@
+"""RabbitMQ's queue arguments as the properties of a queue. One that has no equivalent is logged."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import lru_cache
+from typing import Any, Final
+
+from ciphermq.errors import UsageError
+from ciphermq.kombu import celery_hooks
+from ciphermq.telemetry import get_logger
+
+DEAD_LETTER_EXCHANGE: Final = "x-dead-letter-exchange"
+DEAD_LETTER_KEY: Final = "x-dead-letter-routing-key"
+
+_LIMITS: Final = {"x-max-length": "max_messages", "x-max-length-bytes": "max_bytes"}
+_STORAGE: Final = frozenset(
+    {
+        *("x-queue-type", "x-queue-mode", "x-queue-version", "x-queue-leader-locator"),
+        *("x-queue-master-locator", "x-quorum-initial-group-size", "x-ha-policy"),
+    }
+)
+"""These say how RabbitMQ stores a queue, which a program doesn't notice."""
+
+_log = get_logger("client.kombu")
+
+
+def queue_properties(
+    queue: str, arguments: Mapping[str, Any], prefix: str, *, short_lived: bool
+) -> dict[str, Any]:
+    """The properties for `Client.declare_queue`. Raises `UsageError` for a malformed value."""
+    left = {name: value for name, value in arguments.items() if value is not None}
+    properties = _dead_letter_route(queue, left, prefix) | _limits(queue, left)
+    if "x-delivery-limit" in left and (redeliveries := _number(left, "x-delivery-limit")) >= 0:
+        properties["max_tries"] = redeliveries + 1
+    if "x-message-ttl" in left:
+        ttl_ms = _number(left, "x-message-ttl")
+        if not ttl_ms:
+            warn_ignored(queue, "x-message-ttl", "a message is always queued, so 0 is not possible")
+        # An expired message becomes a dead letter, and a monitor that was killed would leave
+        # thousands. Events and commands are deleted with their queue instead.
+        elif not (
+            short_lived and (celery_hooks.is_events(queue) or celery_hooks.is_control(queue))
+        ):
+            properties["ttl_ms"] = ttl_ms
+    if short_lived:
+        left.pop("x-expires", None)  # the broker deletes the queue when it is unused
+    for name, value in left.items():
+        if name not in _STORAGE or value == "stream":
+            warn_ignored(queue, name)
+    return properties
+
+
+def _dead_letter_route(queue: str, left: dict[str, Any], prefix: str) -> dict[str, Any]:
+    if DEAD_LETTER_EXCHANGE not in left:
+        return {}
+    exchange, key = left.pop(DEAD_LETTER_EXCHANGE), left.pop(DEAD_LETTER_KEY, None)
+    if exchange:
+        if key is None and prefix:
+            _warn_once(
+                "a message that was sent straight to this queue has the prefix in its routing key, "
+                f"so the dead-letter exchange may not route it: set {DEAD_LETTER_KEY}",
+                queue,
+            )
+        route = {"dead_letter_exchange": f"{prefix}{exchange}"}
+        return route if key is None else {**route, "dead_letter_key": key}
+    if not key:
+        warn_ignored(queue, DEAD_LETTER_EXCHANGE, f"the default one needs {DEAD_LETTER_KEY}")
+        return {}
+    return {"dead_letter_exchange": "", "dead_letter_key": f"{prefix}{key}"}
+
+
+def _limits(queue: str, left: dict[str, Any]) -> dict[str, Any]:
+    rejects = left.pop("x-overflow", "drop-head") == "reject-publish"
+    found = {name: _number(left, name) for name in _LIMITS if name in left}
+    if rejects:
+        return {_LIMITS[name]: limit for name, limit in found.items()}
+    # A program that expects the oldest messages to be dropped must not be made to wait instead.
+    for name in found:
+        warn_ignored(queue, name, "a full queue drops nothing: set x-overflow to reject-publish")
+    return {}
+
+
+def _number(left: dict[str, Any], name: str) -> int:
+    value = left.pop(name)
+    try:
+        return int(value)
+    except (TypeError, ValueError, OverflowError):
+        raise UsageError(f"the queue argument {name} is a number, not {value!r}") from None
+
+
+def warn_ignored(owner: str, argument: str, why: str = "CipherMQ has no equivalent") -> None:
+    """Log, once, that an argument of a queue, exchange, binding or consumer has no effect."""
+    _warn_once(f"the argument {argument} has no effect: {why}", owner)
+
+
+@lru_cache(maxsize=1024)
+def _warn_once(text: str, name: str) -> None:
+    _log.warning(text, name=name)

@@ -1,0 +1,74 @@
+"""Keeps the broker from deleting short-lived queues that nobody consumes from yet.
+
+The broker deletes a reply queue that has no consumer for `limits.REPLY_QUEUE_UNUSED` seconds. A
+program may ask for a task's result later than that, so it holds a consumer without credit on the
+queue. All of this runs in the client's thread.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from typing import Final, NamedTuple
+
+from ciphermq import limits
+from ciphermq.client.client import Client
+from ciphermq.client.receiving.subscription import Subscription
+
+_MOST: Final = limits.MAX_CONSUMERS_PER_CONNECTION // 4
+"""Queues that a client keeps alive, the most recently declared ones. Celery declares one for each
+thread that calls a task, and doesn't say when the thread has ended."""
+
+
+class _KeptQueue(NamedTuple):
+    consumer: Subscription
+    holders: set[object]
+    exclusive: bool
+
+
+class KeepAlive:
+    """The keep-alive consumers of one client, by the broker's name of their queue."""
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        self._kept: OrderedDict[str, _KeptQueue] = OrderedDict()
+
+    def share(self, queue: str, holder: object) -> bool:
+        """Keep `queue` for `holder` too, if it is kept already and still exists."""
+        kept = self._kept.get(queue)
+        if kept is None or kept.consumer.failure is not None:
+            return False
+        kept.holders.add(holder)
+        self._kept.move_to_end(queue)
+        return True
+
+    def is_consuming(self, queue: str) -> bool:
+        """Whether one of the consumers of `queue` is from here."""
+        kept = self._kept.get(queue)
+        return kept is not None and kept.consumer.failure is None
+
+    async def keep(self, queue: str, holder: object, *, exclusive: bool) -> None:
+        """Keep a queue that has just been declared, until its last holder is released."""
+        if self.share(queue, holder):
+            return
+        failed = self._kept.pop(queue, None)
+        consumer = self._client.source(queue, prefetch=0)
+        self._kept[queue] = _KeptQueue(consumer, {holder}, exclusive)
+        consumer.start()
+        if failed is not None:
+            await failed.consumer.close()
+        # An exclusive queue lasts as long as its connection.
+        for name in [name for name, kept in self._kept.items() if not kept.exclusive][:-_MOST]:
+            await self.drop(name)
+
+    async def drop(self, queue: str) -> None:
+        """Keep `queue` no longer, whoever holds it."""
+        if (kept := self._kept.pop(queue, None)) is not None:
+            await kept.consumer.close()
+
+    async def release(self, holder: object) -> None:
+        """Keep nothing for `holder` any longer."""
+        for kept in self._kept.values():
+            kept.holders.discard(holder)
+        for name, kept in list(self._kept.items()):
+            if not kept.holders and self._kept.get(name) is kept:
+                await self.drop(name)

@@ -1,0 +1,55 @@
+"""A Kombu message as the payload of a sealed one::
+
+JSON with all but the body, "\\n", the body
+"""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import Any
+
+from kombu.utils.json import dumps, loads
+
+from ciphermq.client.receiving.messages import Message
+from ciphermq.errors import MalformedBatch
+
+
+def encode(message: dict[str, Any]) -> bytes:
+    """A Kombu message as a payload."""
+    body = message["body"]
+    head = dumps({name: value for name, value in message.items() if name != "body"})
+    return b"\n".join((head.encode(), body.encode() if isinstance(body, str) else bytes(body)))
+
+
+def decode_head(message: Message) -> dict[str, Any]:
+    """All of a Kombu message but its body. Raises `MalformedBatch` for any other message."""
+    if message.file is None:
+        payload = message.payload
+        line = payload[: payload.find(b"\n") + 1]
+    else:
+        with message.file.open("rb") as file:
+            line = file.readline()
+    try:
+        head: dict[str, Any] = loads(line)
+        maps = (head.get("headers") or {}, head["properties"].get("delivery_info") or {})
+        if line.endswith(b"\n") and all(isinstance(each, dict) for each in maps):
+            return head
+    # Kombu's JSON also has decimals, dates and UUIDs, whose parsers raise errors of their own.
+    except (ValueError, TypeError, LookupError, AttributeError, ArithmeticError, RecursionError):
+        pass
+    raise MalformedBatch("this message was not sent by Kombu")
+
+
+def decode_body(message: Message) -> bytes:
+    """The body of a message whose head could be decoded."""
+    payload = message.payload if message.file is None else message.file.read_bytes()
+    return payload.partition(b"\n")[2]
+
+
+def eta_of(head: dict[str, Any]) -> datetime | None:
+    """When Celery wants a task to run; None: at once."""
+    try:
+        at = datetime.fromisoformat((head.get("headers") or {})["eta"])
+    except (KeyError, TypeError, ValueError):
+        return None
+    return at.replace(tzinfo=UTC) if at.tzinfo is None else at

@@ -1,0 +1,65 @@
+"""The routes that a connection has declared, to check a message's signed route against.
+
+A sender signs the exchange and the routing key, and the broker chooses the queue. What the broker
+says about its bindings proves nothing, so only the application's own declarations count here.
+Names are Kombu's, without the prefix.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable
+from typing import Final
+
+from ciphermq.model.topology import ExchangeType
+from ciphermq.patterns import matches_topic
+
+SHORT_LIVED: Final = "kombu.queues"
+"""The exchange that takes the place of the default one for short-lived queues."""
+
+Destination = tuple[str, str]
+"""An exchange and a routing key. The exchange "" is the default one, whose keys are queues."""
+
+
+def without_prefix(signed: Destination, prefix: str) -> Destination | None:
+    """A signed route as Kombu names it; None if it is outside the prefix."""
+    exchange, key = signed
+    if not (exchange or key).startswith(prefix):
+        return None
+    if not exchange:
+        return "", key.removeprefix(prefix)
+    exchange = exchange.removeprefix(prefix)
+    return "" if exchange == SHORT_LIVED else exchange, key
+
+
+class DeclaredRoutes:
+    """Exchanges, bindings and dead-letter routes."""
+
+    def __init__(self) -> None:
+        self.exchanges: dict[str, str] = {}
+        """The type of each exchange."""
+        self.bindings: defaultdict[str, set[Destination]] = defaultdict(set)
+        """The bindings of each queue. They stay after an unbind, as their messages do."""
+        self.dead_letters: dict[str, tuple[str, str | None]] = {}
+        """The dead-letter exchange and key of each queue that has them."""
+        self.warned: set[tuple[str, Destination]] = set()
+        """Queues, each with an undeclared route that was logged."""
+
+    def leads(self, route: Destination, queue: str) -> bool:
+        """Whether `route` names `queue`, or matches one of its bindings."""
+        exchange, key = route
+        if not exchange:
+            return key == queue
+        kind = self.exchanges.get(exchange)
+        return any(
+            kind == ExchangeType.FANOUT
+            or (matches_topic(pattern, key) if kind == ExchangeType.TOPIC else pattern == key)
+            for bound_to, pattern in self.bindings.get(queue, ())
+            if bound_to == exchange
+        )
+
+    def dead_letter_sources(self, queue: str, key: str) -> Iterable[str]:
+        """The queues whose dead letters with the routing key `key` go to `queue`."""
+        for source, (exchange, own_key) in self.dead_letters.items():
+            if self.leads((exchange, key if own_key is None else own_key), queue):
+                yield source

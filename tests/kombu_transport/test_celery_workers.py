@@ -1,0 +1,77 @@
+"""Real workers: every pool from its start to a warm shutdown, and a rolling deployment."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from celery import Celery
+
+from support.broker import Broker
+from support.celery_apps import Application, application
+from support.kombu_connections import SOON, Connect, wait_until
+
+
+@pytest.fixture
+def shop(tmp_path: Path, connect: Connect) -> Iterator[Application]:
+    with application(tmp_path, connect(path=tmp_path.name).hostname) as made:
+        yield made
+
+
+@pytest.fixture
+def app(shop: Application) -> Iterator[Celery]:
+    with Celery(broker=shop.url, backend="rpc://", set_as_current=False) as app:
+        yield app
+        app.pool.force_close_all()
+
+
+@pytest.mark.parametrize("pool", ["prefork", "solo", "threads", "gevent", "eventlet"])
+def test_a_pool_from_start_to_warm_shutdown(
+    shop: Application, app: Celery, broker: Broker, pool: str
+) -> None:
+    early = app.send_task("tasks.add", [1, 2])
+    worker = shop.worker("w", "-P", pool, "-c", "2", "--without-mingle", "--task-events")
+    assert early.get(timeout=SOON) == 3
+    # A green pool begins to listen for commands after the worker is ready.
+    wait_until(lambda: app.control.ping(timeout=1, limit=1))
+
+    held = app.send_task("tasks.hold", [pool])
+    wait_until((shop.directory / f"{pool}-begun").exists, lambda: shop.log("w"))
+    worker.terminate()
+    shop.wait_for("w", "Warm shutdown")
+    (shop.directory / f"{pool}-may-end").touch()
+    assert held.get(timeout=SOON) == pool
+    shop.check_clean_end("w", worker)
+
+    # The task in work is acked. The one that it called is done, or waits for the next worker.
+    with app.connection_for_read() as connection:
+        waiting = []
+        while (message := connection.default_channel.basic_get("celery", no_ack=True)) is not None:
+            waiting.append(message.headers["task"])
+    done = (shop.directory / f"{pool}-follows").exists()
+    assert waiting == ([] if done else ["tasks.note"])
+    assert broker.queue(f"dead.{shop.directory.name}.celery") == (-1, -1)
+
+
+def test_a_revoked_task_does_not_run_after_a_rolling_deployment(
+    shop: Application, app: Celery
+) -> None:
+    old = shop.worker("old", "-P", "solo", "--without-mingle")
+    # No worker has this task, as with one whose countdown has not ended.
+    task = app.send_task("tasks.note", ["charged"], queue="later")
+    assert app.control.revoke(task.id, reply=True, timeout=SOON, limit=1)
+    new = shop.worker("new", "-P", "solo")
+    # A starting worker waits a second for the others, which is too short on a busy machine.
+    for _ in range(5):
+        if "all alone" not in shop.log("new"):
+            break
+        new.kill()
+        new.wait()
+        new = shop.worker("new", "-P", "solo")
+    old.kill()
+    app.control.add_consumer("later")
+    wait_until(
+        lambda: "Discarding revoked" in shop.log("new") or (shop.directory / "charged").exists()
+    )
+    assert not (shop.directory / "charged").exists()

@@ -1,0 +1,35 @@
+"""What the tests of the Kombu transport share."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import Any
+
+from kombu import Connection, Consumer, Queue
+
+Connect = Callable[..., Connection]
+ACCEPT = ["json", "application/data", "text/plain"]
+SOON = 60.0
+
+
+def drained(connection: Connection, *queues: Queue, count: int, **options: Any) -> list[Any]:
+    """The bodies of so many messages, acked."""
+    found: list[Any] = []
+
+    def take(body: Any, message: Any) -> None:
+        found.append(body)
+        message.ack()
+
+    with Consumer(connection, list(queues), callbacks=[take], accept=ACCEPT, **options):
+        while len(found) < count:
+            connection.drain_events(timeout=SOON)
+    return found
+
+
+def wait_until(condition: Callable[[], object], explain: Callable[[], str] = str) -> None:
+    """Fail the test, with what `explain` returns, unless `condition` becomes true."""
+    deadline = time.monotonic() + SOON
+    while not condition():
+        assert time.monotonic() < deadline, explain()
+        time.sleep(0.01)
