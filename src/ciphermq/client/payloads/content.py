@@ -16,7 +16,6 @@ from pathlib import Path
 from typing import Final, NamedTuple, Protocol, TypeVar
 
 from ciphermq import limits
-from ciphermq.client.payloads.reader import Readable as Readable  # noqa: PLC0414
 from ciphermq.client.payloads.reader import SourceReader, version_of
 from ciphermq.errors import UsageError
 from ciphermq.net.threads import in_daemon_thread, in_thread
