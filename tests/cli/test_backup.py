@@ -50,8 +50,10 @@ def test_what_is_backed_up_comes_back(
     assert status == 0
     assert again == {**done, "directory": str(restored), "warnings": again["warnings"]}
     before, after = contents(deployment.server_dir), contents(restored)
-    assert set(after) == set(before)
-    del before["data/catalog.db"], after["data/catalog.db"]
+    assert set(after) == {*before, "data/storage.marker"}
+    del after["data/storage.marker"]
+    for name in ("data/catalog.db", "data/journal/bounds"):  # the same in other bytes
+        del before[name], after[name]
     assert after == before
 
     async def keys() -> list[bytes | None]:
@@ -125,13 +127,15 @@ def test_parts_that_are_elsewhere_go_back_there(deployment: Deployment, tmp_path
     text = deployment.config.read_text()
     deployment.config.write_text(text.replace('"data"', json.dumps(str(elsewhere))))
     before = contents(elsewhere / "journal")
+    del before["bounds"]
     backup = backed_up(deployment, tmp_path / "backup")
     restored = tmp_path / "restored"
-    assert run(["restore", str(backup), str(restored)]) == 2, "the old ones are still there"
+    words = ["restore", str(backup), str(restored), "--in-place"]
+    assert run(words) == 2, "the old ones are still there"
     assert not restored.exists()
     shutil.rmtree(elsewhere)
-    assert run(["restore", str(backup), str(restored)]) == 0
-    assert contents(elsewhere / "journal") == before
+    assert run(words) == 0
+    assert contents(elsewhere / "journal").items() > before.items()
 
 
 @pytest.mark.parametrize("command", ["backup", "restore"])

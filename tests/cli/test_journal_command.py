@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from ciphermq.cli.broker.journal import journal_in
+from ciphermq.cli.broker.journal import locate
 from ciphermq.cli.main import run
 from cli.stored import Writer, damage, run_json
 
@@ -21,7 +21,7 @@ def data(tmp_path: Path) -> Path:
 
 
 def test_the_journal_is_found_from_any_of_its_parents(data: Path) -> None:
-    assert journal_in(data.parent) == journal_in(data) == journal_in(data / "journal")
+    assert {locate(path)[0] for path in (data.parent, data, data / "journal")} == {data / "journal"}
 
 
 def test_a_sound_log(data: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -215,6 +215,10 @@ class SimDisk:
 
     # --- names ----------------------------------------------------------------------------------
 
+    def free(self, directory: Path) -> int:
+        del directory
+        return max(0, self.capacity - self._used())
+
     def names(self, directory: Path) -> list[str]:
         self._check_alive()
         if directory not in self._directories:

@@ -10,7 +10,8 @@ from faults import SimDisk
 
 from ciphermq.errors import CipherMQError, JournalDamaged
 from ciphermq.limits import KIB
-from ciphermq.server.journal import Journal, Location
+from ciphermq.server.journal import Journal, Location, OsFiles
+from ciphermq.server.journal.bounds import BoundsFile
 from ciphermq.server.journal.segments import list_segments, segment_path
 from ciphermq.server.journal.writer import JournalWriter
 
@@ -32,6 +33,12 @@ class SteppedJournal(Journal):
         while not self.stepped.queue.empty() or self.stepped._held is not None:
             self.stepped.step()
         self.stepped.priority.waiting()
+
+    def stop(self) -> None:
+        """Close as a broker does that stops in order; `close` alone leaves what a kill does."""
+        self.drain()
+        self.stepped.record_closed()
+        self.close()
 
 
 class Owner:
@@ -116,6 +123,11 @@ class Owner:
 
     def drop_oldest(self) -> bool:
         """Copy what is live in the oldest segment, if it is due, and drop it."""
+        before = self._snapshots
+        self.journal.rotate_if_due()
+        if self._snapshots != before:
+            self.written.append((self.journal._next_lsn - 1, SNAPSHOT, self._snapshot_meta(), None))
+            self.drain()
         segment = self.journal.oldest_due()
         if segment is None:
             return False
@@ -138,15 +150,21 @@ def found_on(disk: SimDisk) -> list[Record]:
 
 
 class Log:
-    """A closed log of several segments, to be damaged."""
+    """A log of several segments, to be damaged. Its broker was killed, unless it has `stopped`."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, stopped: bool = False) -> None:
         self.disk = SimDisk()
         owner = Owner(self.disk)
         for i in range(14):
             owner.append(1, b"meta %d" % i, random.Random(i).randbytes(i * 250))
             owner.append(2, b"ack %d" % i)
             owner.drain()
+        owner.append(2, b"in a group of its own, which a crash may tear")
+        owner.append(1, b"last", b"l" * 300)
+        owner.append(2, b"ack of the last")
+        owner.drain()
+        if stopped:
+            owner.journal.stop()
         owner.journal.close()
         self.records: list[Record] = owner.written
         self.located = owner.located
@@ -157,6 +175,20 @@ class Log:
 
     def copy(self) -> SimDisk:
         return self.disk.after_crash("all")
+
+
+def segment_contents(disk: SimDisk) -> dict[str, bytes]:
+    """The segments in the log's directory, by name."""
+    contents = disk.contents()
+    paths = (segment_path(DIRECTORY, segment) for segment in list_segments(disk, DIRECTORY))
+    return {path.name: contents[path] for path in paths}
+
+
+def drop_as_a_broker(path: Path) -> None:
+    """Delete the oldest segment of a log on the real file system, as compaction does."""
+    file = BoundsFile(OsFiles(), path.parent)
+    file.write(file.current()._replace(first=file.current().first + 1))
+    path.unlink()
 
 
 def open_log(disk: SimDisk) -> tuple[Owner | None, str]:

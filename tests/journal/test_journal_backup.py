@@ -9,7 +9,7 @@ import time
 from pathlib import Path
 
 import pytest
-from journal_harness import Threaded
+from journal_harness import Threaded, drop_as_a_broker
 from test_journal_roundtrip import Owner
 
 from ciphermq.errors import JournalDamaged, JournalError
@@ -135,7 +135,7 @@ def test_a_segment_dropped_before_it_was_opened_starts_the_copy_anew(
             if path == segment_path(tmp_path / "log", 1):
                 Dropping.opened += 1
                 if Dropping.opened == 2:
-                    path.unlink()
+                    drop_as_a_broker(path)
             return super().open(path, create=create, write=write)
 
     monkeypatch.setattr(tools, "OsFiles", Dropping)

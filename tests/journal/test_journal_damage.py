@@ -21,6 +21,7 @@ from ciphermq.server.journal.format import (
     encode_group,
     new_header,
 )
+from ciphermq.server.journal.scan import walk
 from ciphermq.server.journal.segments import list_segments, segment_path
 from ciphermq.server.journal.tools import verify
 
@@ -92,11 +93,12 @@ def test_bytes_missing_from_any_closed_segment_stop_the_start() -> None:
             assert "ciphermq journal repair" in message
 
 
-def test_a_last_segment_cut_anywhere_is_an_unfinished_end() -> None:
+def test_a_last_segment_cut_after_its_first_group_is_an_unfinished_end() -> None:
     log = Log()
     path = segment_path(DIRECTORY, log.segments[-1])
     whole = len(log.content(-1))
-    for size in range(0, whole, 97):
+    *_, (_, first), _ = walk(log.disk, DIRECTORY, print)
+    for size in range(first.end, whole, 29):
         disk = log.copy()
         del disk.content(path)[size:]
         found = found_on(disk)
@@ -192,12 +194,14 @@ def test_swapped_segments_are_named() -> None:
 def test_a_log_whose_only_segment_lost_everything_is_damage() -> None:
     """A number above 1 shows that there was a log before: it is not a new one."""
     log = Log()
+    log.disk.unlink(DIRECTORY / "bounds")  # as an older version has left it
     for segment in log.segments[:-1]:
         log.disk.unlink(segment_path(DIRECTORY, segment))
     del log.content(-1)[BLOCK_SIZE:]
     owner, message = open_log(log.copy())
     assert owner is None
     assert "all of it is lost" in message
+    assert verify(DIRECTORY, files=log.copy()).problems
 
 
 def rewrite(log: Log, change: Callable[[SegmentHeader], tuple[int, int]]) -> str:

@@ -112,7 +112,6 @@ def test_a_failing_callback_stops_the_journal_instead_of_hanging_it() -> None:
 
 def test_an_error_while_opening_names_the_file() -> None:
     disk = SimDisk()
-    disk.fault = fail_at(2, errno.EROFS)
     owner = Owner(disk)
     owner.journal.close()
     disk.fault = lambda _name, _number: OSError(errno.EROFS, "Read-only file system", "/log/x")
@@ -326,39 +325,59 @@ def test_a_disk_of_less_than_a_segment_can_be_emptied_too() -> None:
     owner.append(2, b"ack of all")
     owner.drain()
     owner.release_before(owner.confirmed + 1)
-    assert not owner.drop_oldest()
-    refused = owner.append(1, b"payload", b"p" * 3000)
-    owner.drain()
-    assert refused in owner.refused
+    acked = owner.confirmed
     assert owner.drop_oldest()
+    assert not owner.journal.full
     lsn = owner.append(1, b"payload", b"p" * 3000)
     owner.drain()
     assert owner.confirmed == lsn
     assert owner.failure is None
     written = owner.written
     owner.journal.close()
-    assert found_on(disk) == [record for record in written if record[0] > refused - 2]
+    assert found_on(disk) == [record for record in written if record[0] > acked]
 
 
-def test_without_relief_the_tail_is_ended_once() -> None:
-    """Copies of copies would else use up the reserve."""
+def test_copies_are_not_copied_again_while_the_disk_stays_full() -> None:
     disk = SimDisk(150 * KIB)
     owner = Owner(disk, reserve=60 * KIB, segment_size=200 * KIB)
     fill(owner)
-    owner.release_before(owner.confirmed + 1)
-    assert not owner.drop_oldest()
-    owner.append(2, b"ack")
-    owner.drain()
-    disk.capacity = 61 * KIB  # somebody else has taken what is gained
+    owner.release_before(owner.confirmed - 3)
     assert owner.drop_oldest()
+    for _ in range(10):
+        owner.append(4, b"ids to deduplicate" * 100, essential=True)
+    owner.drain()
     for _ in range(20):
-        owner.append(2, b"ack" + bytes(2000))
+        disk.capacity -= disk.free(DIRECTORY)  # somebody else takes what is gained
+        owner.append(2, b"ack")
         owner.append(1, b"payload", b"p" * 30_000)
         owner.drain()
         assert not owner.drop_oldest()
     assert owner.failure is None
-    assert not owner.journal.stats().reserve_whole
+    assert owner.journal.full
     assert owner.journal.stepped.rotations == 2
+
+
+def test_the_reserve_takes_back_a_part_if_all_does_not_fit() -> None:
+    """Otherwise another program takes the space that the next segment's copies need."""
+    disk = SimDisk(100 * KIB)
+    owner = Owner(disk, reserve=200 * KIB)
+    assert 60 * KIB < owner.journal.stats().reserve < 100 * KIB
+    assert disk.free(DIRECTORY) > 0
+
+
+def test_a_start_takes_from_the_reserve_where_overwriting_needs_space() -> None:
+    """As on a copy-on-write file system."""
+    disk = SimDisk()
+    owner = Owner(disk, reserve=40 * KIB)
+    owner.append(1, b"payload", b"p" * 3000)
+    owner.journal.stop()
+
+    def full(name: str, _number: int) -> OSError | None:
+        whole = len(disk.contents()[DIRECTORY / "reserve"]) == 40 * KIB
+        return OSError(errno.ENOSPC, "full") if whole and name == "write" else None
+
+    disk.fault = full
+    assert Owner(disk, reserve=40 * KIB).written == owner.written
 
 
 def test_a_disk_too_full_for_the_reserve_still_starts() -> None:

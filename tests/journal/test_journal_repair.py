@@ -7,7 +7,16 @@ import random
 
 import pytest
 from faults import SimDisk
-from journal_harness import DIRECTORY, SNAPSHOT, Log, Owner, Record, found_on, open_log
+from journal_harness import (
+    DIRECTORY,
+    SNAPSHOT,
+    Log,
+    Owner,
+    Record,
+    found_on,
+    open_log,
+    segment_contents,
+)
 
 from ciphermq.errors import JournalDamaged, JournalError, JournalFailed, JournalFull, JournalInUse
 from ciphermq.server.journal.format import BLOCK_SIZE
@@ -46,7 +55,7 @@ def test_all_but_the_damaged_group_is_kept() -> None:
     location = log.located[lsn]
     assert location is not None
     log.disk.content(segment_path(DIRECTORY, location.segment))[location.offset - 30] ^= 1
-    before = log.disk.contents()
+    before = segment_contents(log.disk)
     segments = list_segments(log.disk, DIRECTORY)
 
     done = repair(DIRECTORY, files=log.disk)
@@ -58,9 +67,7 @@ def test_all_but_the_damaged_group_is_kept() -> None:
     assert done.lost[0].offset <= location.offset
     assert "fails its checksum" in done.lost[0].describe()
     assert done.aside is not None
-    assert contents_below(log.disk, done.aside.name) == {
-        path.name: data for path, data in before.items()
-    }
+    assert contents_below(log.disk, done.aside.name) == before
     new = list_segments(log.disk, DIRECTORY)
     assert new[0] == segments[-1] + 1
     assert verify(DIRECTORY, files=log.disk).problems == []
@@ -127,7 +134,7 @@ def test_a_log_with_nothing_good_becomes_an_empty_one() -> None:
         content[:] = random.Random(index).randbytes(len(content))
     done = repair(DIRECTORY, files=log.disk)
     assert done.records == 0
-    assert len(done.lost) == len(log.segments)
+    assert len({problem.path for problem in done.lost}) == len(log.segments)
     assert found_on(log.disk) == []
     owner = Owner(log.disk)
     owner.append(1, b"meta")
@@ -169,7 +176,7 @@ def test_a_crash_at_any_call_of_a_repair_is_made_good_by_the_next() -> None:
     wanted = found_on(whole)
     calls = len(whole.calls)
     assert calls > 20
-    originals = {path.name: data for path, data in log.disk.contents().items()}
+    originals = segment_contents(log.disk)
     for call in range(calls):
         for seed in range(3):
             disk = log.copy()

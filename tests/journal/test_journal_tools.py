@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from journal_harness import DIRECTORY, Log, Threaded
+from journal_harness import DIRECTORY, Log, Threaded, drop_as_a_broker, segment_contents
 
 from ciphermq.errors import JournalError
 from ciphermq.server.journal import OsFiles
@@ -23,7 +23,7 @@ def test_a_good_log_is_counted() -> None:
     assert found.records == len(log.records)
     assert found.payloads == sum(1 for record in log.records if record[3] is not None)
     assert found.segments == len(log.segments)
-    assert found.size == sum(map(len, log.disk.contents().values()))
+    assert found.size == sum(map(len, segment_contents(log.disk).values()))
     assert progress == sorted(progress)
     assert progress[-1][0] <= progress[-1][1] == found.size
 
@@ -87,8 +87,8 @@ class Dropping(OsFiles):
         if path == segment_path(path.parent, 2):
             self.opened += 1
             if self.opened == 2:
-                segment_path(path.parent, 1).unlink()
-                path.unlink()
+                drop_as_a_broker(segment_path(path.parent, 1))
+                drop_as_a_broker(path)
         return super().open(path, create=create, write=write)
 
 

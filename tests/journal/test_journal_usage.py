@@ -10,7 +10,7 @@ import pytest
 from faults import SimDisk
 from hypothesis import given
 from hypothesis import strategies as st
-from journal_harness import DIRECTORY, Owner, Threaded
+from journal_harness import DIRECTORY, Owner, Threaded, segment_contents
 
 from ciphermq.errors import PayloadDamaged, SegmentDropped
 from ciphermq.limits import KIB
@@ -68,11 +68,32 @@ def test_less_than_two_dead_segments_wait_until_space_is_short() -> None:
     assert usage.due(urgent=True) == 1
 
 
+def test_a_full_disk_is_compacted_for_what_is_dead_in_any_segment() -> None:
+    for dead in (1, 5, 8):
+        usage = filled(live=10)
+        for _ in range(10):
+            usage.released(Location(dead, 0, 1_000, 0))
+        assert usage.due(urgent=False) is None
+        assert usage.due(urgent=True) == 1
+        # Copies that would use up the reserve are not begun.
+        assert usage.due(urgent=True, room=5_000) == (1 if dead == 1 else None)
+
+
+def test_a_dead_oldest_segment_goes_before_the_disk_is_full() -> None:
+    usage = filled(live=10)
+    for _ in range(10):
+        usage.released(Location(1, 0, 1_000, 0))
+    assert usage.due(urgent=False, room=200_000) is None
+    assert usage.due(urgent=False, room=50_000) == 1
+
+
 def test_an_only_segment_is_ended_when_it_is_dead_and_its_rest_can_be_copied() -> None:
-    assert filled(live=0, segments=1).tail_due(room=0)
+    assert filled(live=0, segments=1).tail_due(room=2 * BLOCK_SIZE)
+    assert not filled(live=0, segments=1).tail_due(room=0)  # no next segment could be made
     assert filled(live=4, segments=1).tail_due(room=1 << 20)
     assert not filled(live=4, segments=1).tail_due(room=1_000)  # its copies would use up the rest
-    assert not filled(live=6, segments=1).tail_due(room=1 << 20)
+    assert filled(live=8, segments=1).tail_due(room=1 << 20)
+    assert not filled(live=10, segments=1).tail_due(room=1 << 20)
     assert not filled(live=0, segments=2).tail_due(room=1 << 20)  # the older one goes first
     small = SegmentUsage(1 << 20)
     small.added(1)
@@ -101,7 +122,7 @@ def test_the_same_is_live_after_a_restart(sizes: list[int], seed: int) -> None:
     again = Owner(disk)
     after = again.journal.stats()
     assert (after.segments, after.size, after.live) == (before.segments, before.size, before.live)
-    assert after.size == sum(map(len, disk.contents().values()))
+    assert after.size == sum(map(len, segment_contents(disk).values()))
     places = [place for place in again.located.values() if place is not None]
     random.Random(seed).shuffle(places)
     for place in places:

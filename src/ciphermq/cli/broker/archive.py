@@ -7,7 +7,7 @@ A backup is a directory with these files::
     server.crt  server.key  ca.crt  crl.pem  at-rest.key
     aes.key  database-password  database-ca.crt  rabbitmq-password  rabbitmq-ca.crt
     catalog.db       one consistent copy; not of PostgreSQL, which has its own tools (pg_dump)
-    journal/         segments, up to some moment during the backup
+    journal/         segments, up to some moment during the backup, and their bounds
 
 The names in a backup are fixed, whatever the configuration calls the files. Restoring puts each
 file where the restored configuration looks for it. A backup holds the server's keys and must be
@@ -16,6 +16,7 @@ kept as private as they are. Like the broker itself, it reveals no message conte
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import hashlib
 import os
@@ -29,10 +30,13 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from ciphermq import system
+from ciphermq.cli.broker.placement import CATALOG, JOURNAL, Placement, single_files
 from ciphermq.errors import StoreError, UsageError
 from ciphermq.keystore import disk
 from ciphermq.server.catalog.copying import check_catalog, copy_catalog
-from ciphermq.server.journal import tools
+from ciphermq.server.journal import OsFiles, tools
+from ciphermq.server.storage.inspection import BrokerStorage, inspect
+from ciphermq.server.storage.marker import INNER, Marker, journal_id, write_marker
 from ciphermq.settings import load_server_settings
 
 if TYPE_CHECKING:
@@ -41,8 +45,6 @@ if TYPE_CHECKING:
 FORMAT: Final = 1
 MANIFEST: Final = "MANIFEST.json"
 CONFIG: Final = "config.toml"
-CATALOG: Final = "catalog.db"
-JOURNAL: Final = "journal"
 _PRIVATE_DIRECTORY: Final = 0o700
 
 Progress = Callable[[int, int], None]
@@ -62,6 +64,10 @@ class Manifest(msgspec.Struct, frozen=True):
     software: str
     files: dict[str, File]
     format: int = FORMAT
+    source: str = ""
+    """The server's directory."""
+    catalog: str = ""
+    """The identity of the catalog, which may be in PostgreSQL."""
 
 
 class Summary(msgspec.Struct, frozen=True):
@@ -79,6 +85,8 @@ class Summary(msgspec.Struct, frozen=True):
     elsewhere: str = ""
     """What is not in the backup: the PostgreSQL database with the catalog, and queues in
     RabbitMQ."""
+    placed: list[str] = msgspec.field(default_factory=list)
+    """What a restore did with parts that the configuration has outside of its directory."""
     warnings: list[str] = msgspec.field(default_factory=list)
     """What the operator must look at before a restored broker is started."""
 
@@ -88,68 +96,124 @@ def back_up(config: Path, target: Path, *, progress: Progress | None = None) -> 
     the copy.
 
     The broker may be running. `target` only appears once it is complete. `UsageError` when `target`
-    exists and is not empty; `JournalError`, `CatalogError` or `StoreError` when a part can't be
-    copied.
+    exists and is not empty; `JournalError`, `CatalogError` or `StoreError` when a part is missing
+    or can't be copied.
     """
     settings = load_server_settings(config)
+    storage = BrokerStorage(settings.storage.directory, settings, config)
+    found = asyncio.run(inspect(storage, database=False))
+    if found.losses:  # a backup without them must not take the place of a whole one
+        raise storage.refusal(found.losses)
+    catalog = next((each.catalog for each in found.markers.values()), "")
     with _explained("the backup"), disk.new_directory(target) as work:
         _copy(config, work / CONFIG)
-        for name, path in _single_files(settings).items():
+        for name, path in single_files(settings).items():
             _copy(path, work / name)
         if settings.database is None and settings.storage.catalog_path.exists():
             copy_catalog(settings.storage.catalog_path, work / CATALOG)
-        if settings.storage.journal_directory.exists():
+        if tools.has_log(OsFiles(), settings.storage.journal_directory):
             source, copy = settings.storage.journal_directory, work / JOURNAL
             tools.copy(source, copy, progress=progress)
             copy.chmod(_PRIVATE_DIRECTORY)
         paths = [path for path in sorted(work.rglob("*")) if path.is_file()]
         files = {str(path.relative_to(work)): _measure(path) for path in paths}
         made = datetime.now(UTC).isoformat(timespec="seconds")
-        manifest = Manifest(made=made, software=version("ciphermq"), files=files)
+        manifest = Manifest(
+            made=made,
+            software=version("ciphermq"),
+            files=files,
+            source=str(config.parent.resolve()),
+            catalog=catalog,
+        )
         disk.write_file(work / MANIFEST, msgspec.json.format(msgspec.json.encode(manifest)))
         summary = _check(work / JOURNAL, work / CATALOG, files)
     return msgspec.structs.replace(summary, directory=str(target), elsewhere=_elsewhere(settings))
 
 
-def restore(backup: Path, target: Path, *, progress: Progress | None = None) -> Summary:
+def restore(
+    backup: Path, target: Path, *, in_place: bool = False, progress: Progress | None = None
+) -> Summary:
     """Restore `backup` to the server directory `target`, which must be new or empty.
 
-    Files that the restored configuration names outside of it must not exist. Each file is compared
-    with the manifest after it is written. `StoreError` when the backup is incomplete or damaged.
+    What the configuration has outside of the server's directory goes back there if `in_place` is
+    set, or `target` is the directory that was backed up. Otherwise everything goes into `target`,
+    and the configuration is changed accordingly. Nothing is overwritten, and an interrupted restore
+    can be run again. `StoreError` when the backup is incomplete or damaged.
     """
     manifest = _read_manifest(backup)
-    total = sum(file.size for file in manifest.files.values())
-    done = 0
     with (
         _explained("the restore"),
         disk.new_directory(target) as work,
         contextlib.ExitStack() as undo,
     ):
-        _copy(backup / CONFIG, work / CONFIG)
-        settings = load_server_settings(work / CONFIG, secrets=False)
-        places = _Places(settings)
-        for name, file in manifest.files.items():
-            place = work / CONFIG if name == CONFIG else places.of(name)
-            if name != CONFIG:
-                if not place.is_relative_to(work):
-                    undo.callback(place.unlink, missing_ok=True)
-                _copy(backup / name, place)
-            if _measure(place) != file:
-                raise StoreError(
-                    f"{backup / name} doesn't match the manifest: the backup is damaged, or was "
-                    "changed"
-                )
+        _restore_file(backup, CONFIG, manifest.files[CONFIG], work / CONFIG)
+        places = Placement(work / CONFIG, target)
+        files = {name: file for name, file in manifest.files.items() if name != CONFIG}
+        if manifest.source:
+            in_place = in_place or manifest.source == str(target.resolve())
+        else:  # a backup of an older version doesn't say where it is from
+            in_place = in_place or _obstacle(places, files) is None
+        placed = [] if in_place else places.bring_inside()
+        placed += [f"{name} is in {path}" for name, path in places.outside().items()]
+        if (path := _obstacle(places, files)) is not None:
+            raise UsageError(f"{path} exists already: a restore overwrites nothing")
+        _begin(places, undo)
+        total, done = sum(file.size for file in files.values()), 0
+        for name, file in files.items():
+            if not (path := places.of(name)).exists():
+                undo.callback(path.unlink, missing_ok=True)
+                _restore_file(backup, name, file, path)
             done += file.size
             if progress is not None:
                 progress(done, total)
         summary = _check(places.journal, places.catalog, manifest.files)
+        restored = Marker(journal_id(places.journal), manifest.catalog, accepted=True)
+        write_marker(places.data / INNER, restored)
         undo.pop_all()
     return msgspec.structs.replace(
         summary,
         directory=str(target),
-        elsewhere=_elsewhere(settings),
+        elsewhere=_elsewhere(places.settings),
+        placed=placed,
         warnings=_rolled_back(target / CONFIG, manifest.made),
     )
+
+
+def _obstacle(places: Placement, files: dict[str, File]) -> Path | None:
+    """Return a file that is in the way. One that equals the backup's is not."""
+    wanted = {places.of(name): file for name, file in files.items()}
+    there = [*wanted, places.catalog, *places.journal.glob("[!.]*")]
+    there.append(places.catalog.with_name(f"{places.catalog.name}-wal"))
+    for path in there:
+        if path.exists() and (path not in wanted or _measure(path) != wanted[path]):
+            return path
+    return None
+
+
+def _begin(places: Placement, undo: contextlib.ExitStack) -> None:
+    """Keep brokers from starting with a part of the data, should the restore be interrupted."""
+    path = places.data / INNER
+    if path.exists():
+        undo.callback(disk.write_file, path, path.read_bytes(), mode=disk.PUBLIC, replace=True)
+    else:
+        undo.callback(path.unlink, missing_ok=True)
+    write_marker(path, Marker(restoring=True))
+
+
+def _restore_file(backup: Path, name: str, file: File, path: Path) -> None:
+    """Copy a file of a backup, which gets its name only when it is whole and checked."""
+    part = path.with_name(f".{path.name}.part")
+    part.unlink(missing_ok=True)
+    try:
+        _copy(backup / name, part)
+        if _measure(part) != file:
+            raise StoreError(
+                f"{backup / name} doesn't match the manifest: the backup is damaged, or was changed"
+            )
+        part.rename(path)
+    finally:
+        part.unlink(missing_ok=True)
+    disk.sync_directory(path.parent)
 
 
 def _rolled_back(config: Path, made: str) -> list[str]:
@@ -173,48 +237,6 @@ def _rolled_back(config: Path, made: str) -> list[str]:
             "members (`ciphermq groups show`), and remove again whoever was removed since then"
         )
     return found
-
-
-class _Places:
-    """The paths that a restored configuration has for the parts of a backup. None of them may
-    exist."""
-
-    def __init__(self, settings: ServerSettings) -> None:
-        self.journal = settings.storage.journal_directory
-        self.catalog = settings.storage.catalog_path
-        self._single = {**_single_files(settings), CATALOG: self.catalog}
-        for path in (*self._single.values(), self.journal):
-            if path.exists():
-                raise UsageError(f"{path} exists already: a restore overwrites nothing")
-
-    def of(self, name: str) -> Path:
-        """The path for the file `name` of a backup."""
-        if name in self._single:
-            return self._single[name]
-        directory, _, segment = name.partition("/")
-        # A manifest that somebody has changed must not write to other places.
-        if directory != JOURNAL or not segment or segment != Path(segment).name:
-            raise StoreError(f"the manifest names {name!r}, which is no file of a backup")
-        return self.journal / segment
-
-
-def _single_files(settings: ServerSettings) -> dict[str, Path]:
-    """The configured paths of single files, by their names in a backup."""
-    files: dict[str, Path | None] = {
-        "server.crt": settings.tls.cert_path,
-        "server.key": settings.tls.key_path,
-        "ca.crt": settings.tls.ca_cert_path,
-        "crl.pem": settings.tls.crl_path,
-        "at-rest.key": settings.storage.at_rest_key_path,
-    }
-    if settings.encryption is not None:
-        files["aes.key"] = settings.encryption.aes_key_path
-    if settings.database is not None:
-        files["database-password"] = settings.database.password_path
-        files["database-ca.crt"] = settings.database.ca_cert_path
-    files["rabbitmq-password"] = settings.engine.password_path
-    files["rabbitmq-ca.crt"] = settings.engine.ca_cert_path
-    return {name: path for name, path in files.items() if path is not None}
 
 
 def _elsewhere(settings: ServerSettings) -> str:
@@ -247,7 +269,7 @@ def _read_manifest(backup: Path) -> Manifest:
 def _check(journal: Path, catalog: Path, files: dict[str, File]) -> Summary:
     """Read and check the copied journal and catalog."""
     records, damaged = 0, []
-    if any(journal.glob("segment-*")):
+    if tools.has_log(OsFiles(), journal):
         found = tools.verify(journal)
         records = found.records
         damaged = [

@@ -53,6 +53,15 @@ def restore(
     directory: Annotated[
         Path, typer.Argument(help="The server's directory, new or empty.", show_default=False)
     ],
+    in_place: Annotated[
+        bool,
+        typer.Option(
+            "--in-place",
+            help="Put what the configuration has outside of the server's directory, such as an "
+            "absolute storage.directory, back there. That is the default for the directory that "
+            "was backed up; any other one gets all parts, and a changed configuration.",
+        ),
+    ] = False,
     as_json: JsonOption = False,
 ) -> None:
     """Put a backup back in place, and check every byte of it.
@@ -67,7 +76,7 @@ def restore(
     from ciphermq.cli.common.output import bar
 
     with bar("restoring", shown=not as_json) as progress:
-        done = put_back(backup, directory, progress=progress)
+        done = put_back(backup, directory, in_place=in_place, progress=progress)
     _show("restored to", done, as_json=as_json)
 
 
@@ -81,6 +90,8 @@ def _show(what: str, done: Summary, *, as_json: bool) -> None:
             f"{what} {done.directory}: {done.files} files, {done.size} bytes; "
             f"{done.records} journal records and {done.keys} key records"
         )
+        for sentence in done.placed:
+            print(printable(sentence))
         if done.elsewhere:
             print(f"not in it: {done.elsewhere}; use its own tools (pg_dump, pg_restore)")
         for problem in done.damaged:

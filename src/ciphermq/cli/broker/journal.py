@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+import contextlib
+import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from ciphermq.cli.broker.backup import CONFIG
 from ciphermq.cli.common.errors import STORED
 from ciphermq.cli.common.options import JsonOption, YesOption, confirm
-from ciphermq.cli.common.output import print_json, print_table
+from ciphermq.cli.common.output import print_json, print_table, printable
+from ciphermq.errors import ConfigError, UsageError
 
 if TYPE_CHECKING:
     from ciphermq.server.journal.tools import Problem
+    from ciphermq.server.storage.inspection import BrokerStorage, Inspection
 
 group = typer.Typer(
     name="journal", no_args_is_help=True, help="Check a broker's journal, or repair a damaged one."
@@ -21,35 +26,88 @@ group = typer.Typer(
 DirectoryArgument = Annotated[
     Path,
     typer.Argument(
-        help="The broker's data directory (or the journal in it).",
+        help="The server's directory or its config.toml; or its data directory, or the journal in "
+        "that.",
         exists=True,
-        file_okay=False,
         show_default=False,
     ),
 ]
 
 
-def journal_in(directory: Path) -> Path:
-    """Find the journal: in a data directory, in a server's directory, or the directory itself."""
+def locate(path: Path) -> tuple[Path, BrokerStorage | None]:
+    """Return the journal that a path stands for, and the rest of its broker's state, if any."""
+    from ciphermq.server.journal import OsFiles, tools
+    from ciphermq.server.storage.inspection import BrokerStorage
+    from ciphermq.settings import load_server_settings
     from ciphermq.settings.server import JOURNAL_DIRECTORY
 
-    for place in (directory / JOURNAL_DIRECTORY, directory / "data" / JOURNAL_DIRECTORY):
-        if place.is_dir():
-            return place
-    return directory
+    def configured(config: Path) -> BrokerStorage:
+        settings = load_server_settings(config, secrets=False)
+        return BrokerStorage(settings.storage.directory, settings, config)
+
+    if not path.is_dir():
+        storage = configured(path)
+        return storage.journal, storage
+    data = path
+    if not (path / JOURNAL_DIRECTORY).is_dir():
+        with contextlib.suppress(ConfigError):  # a journal can be checked without it
+            storage = configured(path / CONFIG)
+            return storage.journal, storage
+        if (path / "data" / JOURNAL_DIRECTORY).is_dir():
+            data = path / "data"
+        elif path.absolute().name == JOURNAL_DIRECTORY:
+            data = path.absolute().parent
+        elif tools.has_log(OsFiles(), path):
+            return path, None
+    for config in (data / CONFIG, data.absolute().parent / CONFIG):
+        with contextlib.suppress(ConfigError):
+            if (storage := configured(config)).directory.resolve() == data.resolve():
+                return data / JOURNAL_DIRECTORY, storage
+    return data / JOURNAL_DIRECTORY, BrokerStorage(data)
+
+
+def _inspect(storage: BrokerStorage | None) -> Inspection:
+    """Look at all but the journal's contents, and read the whole of a catalog in SQLite."""
+    import asyncio
+
+    from ciphermq.server.catalog.copying import find_damage
+    from ciphermq.server.storage.inspection import Inspection, Loss, LostPart, inspect
+
+    if storage is None:
+        return Inspection([], {}, None, None)
+    found = asyncio.run(inspect(storage))
+    if found.unchecked is not None:
+        print(printable(f"the catalog is not checked: {found.unchecked}"), file=sys.stderr)
+    elif found.catalog and not storage.in_postgres and (damage := find_damage(storage.catalog)):
+        reason = f"the catalog is damaged ({damage})"
+        found.losses.append(Loss(LostPart.UNREADABLE_CATALOG, storage.catalog, reason))
+    return found
+
+
+def _problems(found: Inspection) -> list[Problem]:
+    from ciphermq.server.journal.tools import Problem
+
+    return [Problem(loss.path, 0, 0, loss.reason) for loss in found.losses]
 
 
 @group.command()
 def verify(directory: DirectoryArgument, as_json: JsonOption = False) -> None:
-    """Read the whole journal and list what is damaged. Changes nothing; a broker may be
-    running."""
+    """Read the whole journal and list what is damaged or missing, also of the catalog and its key.
+
+    Changes nothing; a broker may be running.
+    """
     import msgspec
 
     from ciphermq.cli.common.output import bar
-    from ciphermq.server.journal import tools
+    from ciphermq.server.journal import OsFiles, tools
 
-    with bar("verifying", shown=not as_json) as progress:
-        found = tools.verify(journal_in(directory), progress=progress)
+    journal, storage = locate(directory)
+    others = _problems(_inspect(storage))
+    found = tools.JournalCheck(0, 0, 0, 0, 0, [], None)
+    if not others or tools.has_log(OsFiles(), journal):
+        with bar("verifying", shown=not as_json) as progress:
+            found = tools.verify(journal, progress=progress)
+    found.problems.extend(others)
     if as_json:
         print_json(msgspec.to_builtins(found, enc_hook=str))
     else:
@@ -68,7 +126,7 @@ def _print_problems(problems: list[Problem]) -> None:
     for problem in problems:
         print(problem.describe())
     if problems:
-        print("damaged: `ciphermq journal repair` copies everything undamaged into a new journal")
+        print("damaged: `ciphermq journal repair` accepts the loss, and keeps everything undamaged")
     else:
         print("sound")
 
@@ -77,30 +135,66 @@ def _print_problems(problems: list[Problem]) -> None:
 def repair(
     directory: DirectoryArgument, yes: YesOption = False, as_json: JsonOption = False
 ) -> None:
-    """Copy everything undamaged into a new journal, and keep the old files beside it.
+    """Accept the loss of what is damaged or missing, so that the broker starts with the rest.
 
-    The broker must be stopped. An undamaged journal stays as it is.
+    Copies everything undamaged into a new journal, and keeps the old files beside it. Sets a
+    catalog aside that is damaged or whose key is lost. Deletes nothing. The broker must be stopped.
+    Run it as the broker's user.
     """
     import msgspec
 
     from ciphermq.cli.common.output import bar
+    from ciphermq.server.journal import OsFiles, tools
+    from ciphermq.server.journal.repair import Repaired
     from ciphermq.server.journal.repair import repair as repair_journal
+    from ciphermq.server.storage.acceptance import accept, check_acceptable
 
-    journal = journal_in(directory)
-    confirm(f"Copy everything undamaged in {journal} into a new journal?", yes=yes)
-    with bar("salvaging", shown=not as_json) as progress:
-        done = repair_journal(journal, progress=progress)
+    journal, storage = locate(directory)
+    found = _inspect(storage)
+    if storage is not None:
+        check_acceptable(storage, found)
+    others = _problems(found)
+    lost = "".join(f"{problem.describe()}. " for problem in others)
+    confirm(f"{lost}Keep everything undamaged of {journal}, and give up the rest?", yes=yes)
+    done = Repaired(changed=False, records=0, lost=[], snapshot="", aside=None)
+    if not others or tools.has_log(OsFiles(), journal) or any(journal.glob("repaired-*")):
+        with bar("salvaging", shown=not as_json) as progress:
+            done = repair_journal(journal, progress=progress)
+    replaced = []
+    if storage is not None and (others or (done.changed and found.markers)):
+        replaced = accept(storage, found)
+        done = msgspec.structs.replace(done, changed=True, lost=[*done.lost, *others])
     if as_json:
-        print_json(msgspec.to_builtins(done, enc_hook=str))
+        print_json({**msgspec.to_builtins(done, enc_hook=str), "replaced": replaced})
     elif not done.changed:
         print(f"undamaged: {done.records} records, nothing was changed")
     else:
-        print(f"repaired: {done.records} records are in the new journal")
+        print(f"repaired: {done.records} records are in the {'new ' if done.aside else ''}journal")
         for problem in done.lost:
             print(f"lost: {problem.describe()}")
-        if done.snapshot:
-            print(done.snapshot)
-        print(f"the old files are in {done.aside}")
+        for sentence in filter(None, (done.snapshot, *replaced)):
+            print(sentence)
+        if done.aside is not None:
+            print(f"the old files are in {done.aside}")
+
+
+@group.command("start-empty")
+def start_empty(directory: DirectoryArgument, as_json: JsonOption = False) -> None:
+    """Let a broker that has had data start with an empty data directory.
+
+    Without this it refuses to, since its volume may only be unmounted. Deletes nothing, and refuses
+    a directory that has data. Run it as the broker's user.
+    """
+    from ciphermq.server.storage import acceptance
+
+    _, storage = locate(directory)
+    if storage is None:
+        raise UsageError(f"{directory} holds a journal, and this command deletes nothing")
+    acceptance.start_empty(storage)
+    if as_json:
+        print_json({"directory": str(storage.directory)})
+    else:
+        print(f"the next start makes a new journal and catalog in {storage.directory}")
 
 
 @group.command()
@@ -110,7 +204,7 @@ def stats(directory: DirectoryArgument, as_json: JsonOption = False) -> None:
 
     from ciphermq.server.journal import tools
 
-    rows = tools.stats(journal_in(directory))
+    rows = tools.stats(locate(directory)[0])
     if as_json:
         print_json(msgspec.to_builtins(rows))
         return

@@ -31,6 +31,8 @@ from ciphermq.server.move.contents import count_messages, is_empty
 from ciphermq.server.move.note import MoveFile, MoveNote, MoveStep
 from ciphermq.server.move.presence import server_present
 from ciphermq.server.server import EngineMove, Server
+from ciphermq.server.storage import marker
+from ciphermq.server.storage.inspection import check_before_start
 from ciphermq.settings import EngineSection, ServerSettings, check_files, load_server_settings
 from ciphermq.telemetry import get_logger
 from ciphermq.telemetry.logs import Logging
@@ -123,6 +125,7 @@ async def _serve(
         else:
             broker.reread()
 
+    await check_before_start(settings, config)
     # Set before the files are read, so that a SIGHUP during that time is not lost.
     loop.add_signal_handler(signal.SIGHUP, hung_up)
     broker = assemble(settings, logs, config)
@@ -131,6 +134,7 @@ async def _serve(
     others: list[asyncio.Task[None]] = []
 
     def serves(where: HostPort) -> None:
+        marker.record(settings, config, broker.context.catalog.identity)
         ready()
         _spare_collector()
         _say_ready(where, broker.zmq_where, broker.web.where, as_json=as_json)
@@ -140,6 +144,8 @@ async def _serve(
 
     try:
         await broker.run(ready=serves, stop=stop)
+        if broker.move is not None and settings.engine.kind == "rabbitmq":  # no journal is left
+            marker.record(settings, config, broker.context.catalog.identity)
         return not asked and any(each.done() for each in watching)
     finally:
         for each in [*watching, *others]:

@@ -45,6 +45,18 @@ def check_catalog(path: Path) -> int:
         raise CatalogError(f"{path}: the catalog can't be read: {error}") from error
 
 
+def find_damage(path: Path) -> str:
+    """Read a whole catalog; return what is damaged, or nothing. `CatalogError` if that fails."""
+    try:
+        with contextlib.closing(_open_read_only(path)) as connection:
+            (found,) = connection.execute("PRAGMA integrity_check(1)").fetchone()
+    except sqlite3.Error as error:
+        if error.sqlite_errorcode & 0xFF != sqlite3.SQLITE_CORRUPT:
+            raise CatalogError(f"{path}: the catalog can't be read: {error}") from error
+        return str(error)
+    return "" if found == "ok" else " ".join(found.split())
+
+
 def _open_read_only(path: Path) -> sqlite3.Connection:
     return sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro", uri=True)
 

@@ -50,6 +50,9 @@ class Catalog(Protocol):
     called on the event loop's thread, and none blocks it.
     """
 
+    identity: str
+    """What tells this catalog from all others; empty before the start."""
+
     async def start(self) -> None:
         """Open and, if necessary, migrate the catalog; raise `CatalogError` if that fails."""
 

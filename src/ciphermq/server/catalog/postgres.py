@@ -24,6 +24,7 @@ from ciphermq import limits
 from ciphermq.errors import CatalogError, KeyRecordRolledBack
 from ciphermq.server.catalog import postgres_schema as schema
 from ciphermq.server.catalog.at_rest import ANOTHER_AES_KEY, AtRestKey
+from ciphermq.server.catalog.identity import CHECK, FIRST_CHECK, of_postgres
 from ciphermq.server.catalog.interface import KeyEntry, V1Publication
 from ciphermq.server.catalog.pending import MessageRow, MetadataNotes, PendingMetadata, PendingRows
 from ciphermq.server.catalog.postgres_pool import PostgresPool
@@ -39,7 +40,6 @@ T = TypeVar("T")
 Connection = Any
 """An asyncpg connection; asyncpg has no type hints."""
 
-_CHECK: Final = "at_rest_check"
 _VERSION_SIZE: Final = 8
 _MIGRATION_TIMEOUT: Final = 3600.0
 _FAILURES: Final = (OSError, asyncpg.PostgresError, asyncpg.InterfaceError)
@@ -69,6 +69,7 @@ class PostgresCatalog(MetadataNotes):
     ) -> None:
         """`waiting`: where metadata waits for the database; None: only in memory."""
         super().__init__(metadata_days, max_pending)
+        self.identity = ""
         self._database = database
         self._pool = PostgresPool(database)
         self._key = key
@@ -126,6 +127,8 @@ class PostgresCatalog(MetadataNotes):
                     )
                     await self._migrate(connection)
                     await self._check_key(connection)
+                    if found := await of_postgres(connection):
+                        self.identity = found.name
                 await self._check_v1_key(connection)
         except _FAILURES as error:
             raise self._pool.failed(error) from None
@@ -166,12 +169,13 @@ class PostgresCatalog(MetadataNotes):
                 _log.info("uses a table of CipherMQ 1.x", table=table)
 
     async def _check_key(self, connection: Connection) -> None:
-        check = await connection.fetchval(schema.GET_SETTING, _CHECK)
+        check = await connection.fetchval(schema.GET_SETTING, CHECK)
         if check is None:
-            await connection.execute(schema.PUT_SETTING, _CHECK, self._key.check_value())
+            await connection.execute(schema.PUT_SETTING, CHECK, self._key.check_value())
         elif not self._key.matches(check) and self._key.derived:
             _log.warning(ANOTHER_AES_KEY, where=self._pool.where)
-            await connection.execute(schema.REPLACE_SETTING, _CHECK, self._key.check_value())
+            await connection.execute(schema.PUT_SETTING, FIRST_CHECK, check)
+            await connection.execute(schema.REPLACE_SETTING, CHECK, self._key.check_value())
         elif not self._key.matches(check):
             raise CatalogError(
                 f"{self._pool.where}: the at-rest key is not the one this catalog was made with; "

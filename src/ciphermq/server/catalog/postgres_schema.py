@@ -113,7 +113,7 @@ COLUMNS: Final = """
 # --- keys -------------------------------------------------------------------------------------
 
 GET_SETTING: Final = "SELECT value FROM ciphermq_settings WHERE name = $1"
-PUT_SETTING: Final = "INSERT INTO ciphermq_settings VALUES ($1, $2)"
+PUT_SETTING: Final = "INSERT INTO ciphermq_settings VALUES ($1, $2) ON CONFLICT DO NOTHING"
 REPLACE_SETTING: Final = "UPDATE ciphermq_settings SET value = $2 WHERE name = $1"
 
 GET_KEY: Final = "SELECT version, sealed FROM ciphermq_keys WHERE client = $1"

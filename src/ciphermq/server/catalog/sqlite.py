@@ -26,6 +26,7 @@ from ciphermq import limits
 from ciphermq.errors import CatalogError, KeyRecordRolledBack
 from ciphermq.server.catalog import sqlite_schema
 from ciphermq.server.catalog.at_rest import ANOTHER_AES_KEY, AtRestKey
+from ciphermq.server.catalog.identity import FIRST_CHECK, of_sqlite
 from ciphermq.server.catalog.interface import KeyEntry, V1Publication
 from ciphermq.server.catalog.pending import MetadataNotes
 from ciphermq.telemetry import Counters, get_logger
@@ -65,6 +66,7 @@ class SqliteCatalog(MetadataNotes):
         max_pending: int = limits.MAX_PENDING_METADATA,
     ) -> None:
         super().__init__(metadata_days, max_pending)
+        self.identity = ""
         self._path = path
         self._key = key
         self._clock = clock
@@ -276,6 +278,8 @@ class SqliteCatalog(MetadataNotes):
             connection.execute("PRAGMA synchronous = NORMAL")
             sqlite_schema.migrate(connection)
             self._check_key(connection)
+            if found := of_sqlite(connection):
+                self.identity = found.name
         except BaseException:
             connection.close()
             raise
@@ -291,6 +295,8 @@ class SqliteCatalog(MetadataNotes):
                 )
             elif not self._key.matches(row[0]) and self._key.derived:
                 _log.warning(ANOTHER_AES_KEY, where=str(self._path))
+                query = "INSERT OR IGNORE INTO settings VALUES (?, ?)"
+                connection.execute(query, (FIRST_CHECK, row[0]))
                 query = "UPDATE settings SET value = ? WHERE name = 'at_rest_check'"
                 connection.execute(query, (self._key.check_value(),))
             elif not self._key.matches(row[0]):
@@ -363,7 +369,8 @@ class SqliteCatalog(MetadataNotes):
             return CatalogError(f"{self._path}: the disk is full: free some space")
         return CatalogError(
             f"{self._path}: the catalog can't be used: {error}; if the file is damaged, restore "
-            "it from a backup, or move it away and have clients register their keys again"
+            "it from a backup, or run `ciphermq journal repair` and have clients register their "
+            "keys again"
         )
 
 

@@ -11,6 +11,7 @@ import errno
 import fcntl
 import os
 import re
+import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, Protocol
@@ -61,6 +62,9 @@ class Files(Protocol):
     def truncate(self, fd: int, size: int) -> None: ...
     def preallocate(self, fd: int, size: int) -> None:
         """Allocate `size` bytes on the device, or raise ENOSPC (then the size is undefined)."""
+
+    def free(self, directory: Path) -> int:
+        """Return the free bytes of the file system, as far as it knows: a quota may allow less."""
 
     def names(self, directory: Path) -> list[str]: ...
     def make_directory(self, directory: Path) -> None:
@@ -133,6 +137,11 @@ class OsFiles:
                 raise
             for offset in range(self.size(fd), size, len(_ZEROS)):  # slow, but always works
                 write_all(self, fd, [_ZEROS[: size - offset]], offset)
+
+    def free(self, directory: Path) -> int:
+        found = os.statvfs(directory)
+        # Some FUSE file systems report no size at all.
+        return found.f_bavail * found.f_frsize if found.f_blocks else sys.maxsize
 
     def names(self, directory: Path) -> list[str]:
         return [path.name for path in directory.iterdir()]

@@ -10,7 +10,9 @@ has appended its live records again. The modules:
 
     writer     the thread that writes, syncs and confirms groups
     recovery   a start: replays the log, cuts off a torn end, stops at damage
-    segments   the files, how much of each is live, and the disk space reserved for a full disk
+    segments   the files, and how much of each is live
+    bounds     which segments the log begins and ends with, so that a missing one is noticed
+    reserve    the disk space that is held back for a full disk
     disk       the only module that reads and writes files
 """
 
@@ -26,6 +28,7 @@ import msgspec
 
 from ciphermq import limits
 from ciphermq.errors import JournalFailed, UsageError
+from ciphermq.server.journal.bounds import BoundsFile
 from ciphermq.server.journal.checksum import crc32
 from ciphermq.server.journal.disk import Buffer, Files, OsFiles
 from ciphermq.server.journal.format import BLOCK_SIZE, JournalEntry, Location
@@ -39,7 +42,8 @@ from ciphermq.server.journal.recovery import (
     recover,
 )
 from ciphermq.server.journal.repair import check_repaired
-from ciphermq.server.journal.segments import Readers, Reserve, SegmentUsage, lock_directory
+from ciphermq.server.journal.reserve import Reserve
+from ciphermq.server.journal.segments import Readers, SegmentUsage, lock_directory
 from ciphermq.server.journal.writer import (
     ENTRY_OVERHEAD,
     Drop,
@@ -47,6 +51,7 @@ from ciphermq.server.journal.writer import (
     OnDurable,
     OnFailed,
     OnRefused,
+    Probe,
     Rotate,
     Stop,
     failed,
@@ -58,8 +63,6 @@ Snapshot = Callable[[], tuple[int, bytes]]
 
 MAX_SIZE: Final = 1 << 30
 """The maximum size of a segment, group or record, so that lengths and offsets are below 2**32."""
-_NO_SPACE_LEFT: Final = -(1 << 62)
-"""So low that refused records can't make room again: the next record begins a new segment."""
 
 
 class JournalStats(msgspec.Struct, frozen=True):
@@ -115,7 +118,6 @@ class Journal:
         self._space_left = 0  # bytes left in the last segment that was begun
         self._rotations = 0  # segments begun, counted as the writer does
         self._refunded = 0  # how much of `writer.refunded` is in `_space_left` already
-        self._tail_ended = False  # ended early, since space became short
         self._next_lsn = 1
         self._appended_bytes = 0
         self._patient: list[JournalEntry] = []  # appended, and not with the writer yet
@@ -137,9 +139,12 @@ class Journal:
             self._files.make_directory(self._directory)
             self._lock_fd = lock_directory(self._files, self._directory)
             check_repaired(self._files, self._directory)
-            recovered = recover(self._files, self._directory, replay, self._usage, resume)
-            self._go_on_after(recovered)
             self._reserve.open()
+            bounds = BoundsFile(self._files, self._directory)
+            recovered = recover(
+                self._files, self._directory, replay, self._usage, resume, bounds, self._reserve
+            )
+            self._go_on_after(recovered, bounds)
         except OSError as error:
             self.close()
             raise failed(self._directory, error) from error
@@ -148,7 +153,7 @@ class Journal:
             raise
         return recovered.report
 
-    def _go_on_after(self, recovered: Recovered) -> None:
+    def _go_on_after(self, recovered: Recovered, bounds: BoundsFile) -> None:
         self._next_lsn = recovered.last.lsn + 1 if recovered.last is not None else 1
         if recovered.tail is not None:
             self._space_left = self._segment_size - recovered.tail.end
@@ -158,11 +163,13 @@ class Journal:
             tail=recovered.tail,
             sequence=recovered.sequence,
             last=recovered.last,
+            bounds=bounds,
             reserve=self._reserve,
             usage=self._usage,
             readers=self._readers,
             max_group=self._max_group,
         )
+        self._writer.open()
 
     def start(
         self,
@@ -210,6 +217,7 @@ class Journal:
                 self.hurry()
                 self._writer.queue.put(Stop())
                 self._thread.join()
+                self._writer.record_closed()
             self._writer.close()
         self._readers.close()
         self._reserve.close()
@@ -232,9 +240,9 @@ class Journal:
         A `patient` record is written with the next one that is not, or when `hurry` is called.
 
         `kind` is 1 to 255. `payload` is not copied and must not change. When the disk is full,
-        records with a payload are refused unless they are `essential`: set that for copies that
-        allow a segment to be dropped. When the segment is full, a new one begins with
-        ``snapshot()``, before this record. Raises `JournalFailed` after `on_failed`.
+        records with a payload are refused unless they are `essential`: set that for all that is
+        written again so that a segment can be dropped. When the segment is full, a new one begins
+        with ``snapshot()``, before this record. Raises `JournalFailed` after `on_failed`.
         """
         writer = self._writer
         if writer is None or self._closed or writer.failure is not None:
@@ -289,9 +297,12 @@ class Journal:
             self._refunded = writer.refunded
             if size <= self._space_left:
                 return
+        _check_size("a record", size, 1)
+        self._rotate(writer)
+
+    def _rotate(self, writer: JournalWriter) -> None:
         if self._snapshot is None:
             raise UsageError(f"the journal {self._directory} was not started")
-        _check_size("a record", size, 1)
         kind, meta = self._snapshot()
         self.hurry()
         writer.queue.put(Rotate())
@@ -362,16 +373,38 @@ class Journal:
         To drop it, append its live records again (`essential`), wait until they are durable, and
         call `drop_oldest`.
         """
-        urgent = not self._reserve.whole or (self._writer is not None and self._writer.short)
-        if urgent and not self._tail_ended and self._usage.tail_due(room=self._reserve.held):
-            # The disk has room for little more than one segment. The last segment is never dropped,
-            # so end it early; otherwise no space could be freed. Do this once while space is short,
-            # since repeated copies would use it up.
-            self._tail_ended = True
-            self._space_left = _NO_SPACE_LEFT
-        elif not urgent:
-            self._tail_ended = False
-        return self._usage.due(urgent=urgent)
+        return self._usage.due(urgent=self.full, room=self.room)
+
+    def can_compact(self, segment: int) -> bool:
+        """Whether the disk still has room for copies of the live records of a segment."""
+        return self._usage.fits(segment, self.room)
+
+    def rotate_if_due(self) -> None:
+        """Begin a new segment if the disk is full, and compacting the only one would free space.
+
+        The last segment is never dropped. Calls `snapshot`, as `append` does.
+        """
+        writer = self._running()
+        under_way = writer.rotations != self._rotations
+        if self.full and not under_way and self._usage.tail_due(room=self.room):
+            self._rotate(writer)
+
+    def probe(self) -> None:
+        """Have the writer look at the disk, for `full` and `room`. Call this now and then."""
+        self._running().queue.put(Probe())
+
+    @property
+    def full(self) -> bool:
+        """Whether the disk has no room for new payloads."""
+        writer = self._writer
+        if writer is None:
+            return False
+        return writer.short or not self._reserve.whole or writer.free < self._usage.least_gain
+
+    @property
+    def room(self) -> int:
+        """The bytes that essential records may take: the free space and the reserve."""
+        return self._reserve.held + (max(0, self._writer.free) if self._writer else 0)
 
     def drop_oldest(self, segment: int) -> Future[None]:
         """Delete the oldest segment, after everything appended before is durable."""

@@ -23,6 +23,10 @@ from ciphermq.server.journal.format import BLOCK_SIZE, GROUP_SIZE, RECORD_SIZE, 
 from ciphermq.server.journal.scan import SegmentScan
 from ciphermq.server.journal.segments import ClosedSegment, list_segments, segment_path
 
+CACHE: Final = "index"
+"""The directory, in that of the log, of the pages and the checkpoint. All follows from the log."""
+CHECKPOINT: Final = "checkpoint"
+"""The file in it that holds a mark."""
 _TAIL: Final = 1 * limits.MIB
 """Bytes that are compared: enough to have a batch among them, whose id is unique."""
 

@@ -10,6 +10,8 @@ a torn end only if no good group follows them in the file and no segment follows
 group may have a complete index and torn payloads. So the payloads of the last group are checked
 too, but only if nothing at all follows it.
 
+The log must also reach as far as its `bounds` say, at both ends. What they cover is never torn.
+
 Bytes that can be read may still be missing on the device: if a sync failed just before, the kernel
 shows pages that it could not write. So the last group is written again, and file and directory are
 synced, before any message is served. (Everything before it was synced, or it would not be there.)
@@ -25,9 +27,11 @@ from typing import Final
 import msgspec
 
 from ciphermq.errors import JournalDamaged
+from ciphermq.server.journal.bounds import BoundsFile
 from ciphermq.server.journal.disk import Files, write_all
 from ciphermq.server.journal.format import BLOCK_SIZE, RECORD_SIZE, Location, SegmentHeader
 from ciphermq.server.journal.marks import Mark, WrittenGroup
+from ciphermq.server.journal.reserve import Reserve
 from ciphermq.server.journal.scan import Gap, ScannedGroup, SegmentScan, walk
 from ciphermq.server.journal.segments import (
     ActiveSegment,
@@ -65,6 +69,8 @@ class RecoveryReport(msgspec.Struct, frozen=True):
     """None if the log ended cleanly."""
     since: int = 0
     """The last record that was not read, because a mark stands for it; 0: all were read."""
+    unchecked: bool = False
+    """Whether an older version wrote the log last, so that nothing shows where it should begin."""
 
     def describe(self) -> str:
         """Describe the result in a sentence, for the broker's log."""
@@ -74,6 +80,8 @@ class RecoveryReport(msgspec.Struct, frozen=True):
         )
         if self.since:
             found += f", beginning from the checkpoint at record {self.since}"
+        if self.unchecked:
+            found += "; an older version wrote them, so a missing first segment would go unnoticed"
         if self.cut is None:
             return f"{found}; the journal ends cleanly"
         return (
@@ -95,9 +103,9 @@ def damaged(directory: Path, gap: Gap) -> JournalDamaged:
     """Return the error that stops a start: the file, the offset, the reason and the remedy."""
     return JournalDamaged(
         f"{gap.path}: damaged at offset {gap.start}: {gap.reason}. The disk or another program "
-        "changed the journal; this start changed nothing. Run `ciphermq journal repair "
-        f"{directory}` to copy everything undamaged into a new journal (it keeps the damaged "
-        "files), or restore a backup"
+        "changed the journal; this start changed nothing. Put the file back, restore a backup, or "
+        f"accept the loss with `ciphermq journal repair {directory}`, which keeps everything "
+        "undamaged, and the damaged files"
     )
 
 
@@ -106,14 +114,16 @@ def recover(
     directory: Path,
     replay: Replay,
     usage: SegmentUsage,
-    resume: Resume = lambda: None,
+    resume: Resume,
+    bounds: BoundsFile,
+    reserve: Reserve,
 ) -> Recovered:
     """Replay the log in `directory`, cut off its torn end, and make the rest durable.
 
     If `resume` returns a mark, which must fit the log, only the records after it are replayed.
     Raises `JournalDamaged`, and any exception of `replay` or the file system.
     """
-    return _Recovery(files, directory, replay, usage, resume).run()
+    return _Recovery(files, directory, replay, usage, resume, bounds).run(reserve)
 
 
 class _Last:
@@ -137,7 +147,9 @@ class _Recovery:
         replay: Replay,
         usage: SegmentUsage,
         resume: Resume,
+        bounds: BoundsFile,
     ) -> None:
+        self._bounds = bounds
         self._resume = resume
         self._since = 0
         self._proven = 0  # the last record that a mark has seen on the disk
@@ -155,7 +167,7 @@ class _Recovery:
         self._payload_bytes = 0
         self._overhead = 0
 
-    def run(self) -> Recovered:
+    def run(self, reserve: Reserve) -> Recovered:
         begun = time.monotonic()
         before: _Last | None = None
         last: _Last | None = None
@@ -175,7 +187,11 @@ class _Recovery:
         elif last is not None:
             self._deliver(last.group)
         self._account()
-        tail = self._settle(last)
+        end = last.group if last else None
+        self._check_bounds(end)
+        bounds = self._bounds.bounds
+        # On a copy-on-write file system even writing the last group again needs free space.
+        tail = reserve.retry(lambda: self._settle(last), end.end - end.start if end else BLOCK_SIZE)
         count, size, _ = self._usage.totals()
         report = RecoveryReport(
             segments=count,
@@ -185,6 +201,7 @@ class _Recovery:
             seconds=time.monotonic() - begun,
             cut=self._cut,
             since=self._since,
+            unchecked=end is not None and (bounds is None or bounds.outgrown(end)),
         )
         return Recovered(
             report=report,
@@ -203,11 +220,17 @@ class _Recovery:
         size = gap.end - gap.start
         self._cut = Cut(path=gap.path, offset=gap.start, size=size, reason=gap.reason)
 
+    def _check_bounds(self, end: ScannedGroup | None) -> None:
+        bounds, segments = self._bounds, list_segments(self._files, self._directory)
+        if gaps := bounds.missing_at_start(segments, end) + bounds.missing_at_end(segments, end):
+            raise damaged(self._directory, gaps[0])
+
     def _torn_payload(self, group: ScannedGroup) -> bool:
         """Whether `group` is the end of the log and has a payload that was only partly written."""
         if self._cut is not None or group.segment != self._last_segment():
             return False
-        if group.records[-1][0] <= self._proven:
+        known = self._bounds.bounds
+        if group.records[-1][0] <= self._proven or (known and group.sequence <= known.sequence):
             return False  # the group was on the disk, and was damaged since
         with SegmentScan(self._files, self._directory, group.segment) as scan:
             bad = scan.bad_payloads(group)
@@ -271,9 +294,6 @@ class _Recovery:
         files = self._files
         segments = list_segments(files, self._directory)
         keep = last.group.segment if last else 0
-        if last is None and segments and segments[0] != 1:
-            gap = Gap(segment_path(self._directory, segments[0]), 0, 0, "all of it is lost", True)
-            raise damaged(self._directory, gap)
         for segment in reversed(segments):
             if segment > keep:  # it was just being created and holds no group
                 files.unlink(segment_path(self._directory, segment))

@@ -10,20 +10,27 @@ A repair can be interrupted at any time and run again. Its steps::
 <number> is that of the first new segment. It is higher than all old ones, so old and new segments
 can't be confused. A start that finds ``repaired-`` asks the operator to finish the repair. Files
 that held data are never deleted.
+
+If only something at the ends of the log is missing, the rest is a whole log. Then nothing is copied
+and the bounds alone are changed, which a full disk allows, too.
 """
 
 from __future__ import annotations
 
+import contextlib
 import re
-from collections.abc import Iterator
+from collections import deque
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
 from ciphermq.errors import JournalDamaged, JournalError, JournalFull
+from ciphermq.server.journal.bounds import BoundsFile
 from ciphermq.server.journal.disk import NO_SPACE, Files, OsFiles, write_all
 from ciphermq.server.journal.format import BLOCK_SIZE, JournalEntry, Record, encode_group
+from ciphermq.server.journal.marks import CACHE, CHECKPOINT
 from ciphermq.server.journal.scan import Gap, ScannedGroup, SegmentScan, walk
 from ciphermq.server.journal.segments import (
     ActiveSegment,
@@ -54,7 +61,7 @@ class Repaired(msgspec.Struct, frozen=True):
     snapshot: str
     """What replaced the log's lost first snapshot; empty if it was not lost."""
     aside: Path | None
-    """The directory of the old files."""
+    """The directory of the old files; None if they stay in use."""
 
 
 def check_repaired(files: Files, directory: Path) -> None:
@@ -75,8 +82,8 @@ def repair(
 ) -> Repaired:
     """Salvage the log in `directory`, or finish an interrupted repair of it.
 
-    Needs as much free disk space as the log takes. Raises `JournalInUse`, `JournalFull`,
-    `JournalFailed`, and `JournalError` if there is no log.
+    Needs as much free disk space as the log takes, unless only its ends are missing. Raises
+    `JournalInUse`, `JournalFull`, `JournalFailed`, and `JournalError` if there is no log.
     """
     files = OsFiles() if files is None else files
     try:
@@ -105,6 +112,14 @@ def _repair(files: Files, directory: Path, progress: Progress | None) -> Repaire
     found = verify(directory, files=files, progress=progress)
     if not found.problems:
         return Repaired(changed=False, records=found.records, lost=[], snapshot="", aside=None)
+    lost = found.problems if found.torn is None else [*found.problems, found.torn]
+    gaps: list[Gap] = []
+    end = _last_group(files, directory, gaps.append)
+    whole = not gaps and not any(problem.lsn for problem in lost)
+    if whole and (end is not None or not found.segments):
+        _delete_checkpoint(files, directory)
+        BoundsFile(files, directory).write_as_found(end)
+        return Repaired(changed=True, records=found.records, lost=lost, snapshot="", aside=None)
     work = directory / _WORK
     _clear(files, work)
     first = list_segments(files, directory)[-1] + 1
@@ -119,10 +134,23 @@ def _repair(files: Files, directory: Path, progress: Progress | None) -> Repaire
     files.rename(work, directory / name)
     files.sync_directory(directory)
     aside = _finish(files, directory, name)
-    lost = found.problems if found.torn is None else [*found.problems, found.torn]
     return Repaired(
         changed=True, records=salvage.records, lost=lost, snapshot=salvage.snapshot, aside=aside
     )
+
+
+def _last_group(
+    files: Files, directory: Path, on_gap: Callable[[Gap], None]
+) -> ScannedGroup | None:
+    last = deque(walk(files, directory, on_gap), maxlen=1)
+    return last[0][1] if last else None
+
+
+def _delete_checkpoint(files: Files, directory: Path) -> None:
+    """Delete the checkpoint: it would fit the log, and name batches that are lost."""
+    with contextlib.suppress(FileNotFoundError):
+        files.unlink(directory / CACHE / CHECKPOINT)
+        files.sync_directory(directory / CACHE)
 
 
 def _clear(files: Files, work: Path) -> None:
@@ -148,6 +176,7 @@ def _finish(files: Files, directory: Path, name: str) -> Path:
         files.rename(segment_path(done, segment), segment_path(directory, segment))
     files.sync_directory(directory)
     files.sync_directory(done)
+    BoundsFile(files, directory).write_as_found(_last_group(files, directory, _ignore))
     files.remove_directory(done)
     files.sync_directory(directory)
     return aside

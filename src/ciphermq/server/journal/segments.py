@@ -1,4 +1,4 @@
-"""Segment files: their names, writing, reading, live records, and the reserve of disk space."""
+"""Segment files: their names, writing, reading, and how much of each is live."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import contextlib
 import errno
 import mmap
 import re
+import sys
 import threading
 from collections import OrderedDict
 from collections.abc import Iterator, Sequence
@@ -14,13 +15,21 @@ from typing import Final, NamedTuple
 
 from ciphermq.errors import JournalInUse, PayloadDamaged, SegmentDropped
 from ciphermq.server.journal.checksum import crc32
-from ciphermq.server.journal.disk import NO_SPACE, Buffer, Files, write_all
+from ciphermq.server.journal.disk import Buffer, Files, write_all
 from ciphermq.server.journal.format import BLOCK_SIZE, Location, SegmentHeader, new_header
 
 _NAME: Final = re.compile(r"segment-([0-9a-f]{12})")
 _OPEN_READERS: Final = 64
 """How many segments are kept open for reading. That is far below any descriptor limit, and most
 reads are in the oldest segments and the last one."""
+_COPY_OVERHEAD: Final = 48
+"""Bytes that compaction appends for a record beside what is live of it: 32 to deduplicate its
+batch, and the longer meta of a copy."""
+_LEAST_GAIN: Final = 64
+"""On a full disk, compaction begins when it frees this part of a segment's size: 1 MiB."""
+_MOST_COPIED: Final = 16
+"""Until a whole segment's size is dead, compaction goes through this many bytes at most for each
+byte that it frees."""
 
 
 def segment_path(directory: Path, segment: int) -> Path:
@@ -232,6 +241,8 @@ class Written(NamedTuple):
     payload_bytes: int
     overhead: int
     """Headers and metas of the records with a payload."""
+    carried: int = 0
+    """What compaction wrote, and would write again, although it is no payload's record."""
 
 
 class ClosedSegment(NamedTuple):
@@ -246,7 +257,7 @@ class ClosedSegment(NamedTuple):
 
 
 class _Segment:
-    __slots__ = ("fixed", "live_bytes", "live_records", "overhead", "records", "size")
+    __slots__ = ("carried", "fixed", "live_bytes", "live_records", "overhead", "records", "size")
 
     def __init__(self) -> None:
         self.size = BLOCK_SIZE
@@ -255,6 +266,31 @@ class _Segment:
         self.overhead = 0  # headers and metas of these records
         self.live_records = 0
         self.live_bytes = 0  # payloads only
+        self.carried = 0  # see `Written`; only what was written since the start
+
+    @property
+    def live(self) -> int:
+        """The bytes of live payloads, with their headers and metas."""
+        if not self.records:
+            return 0
+        return self.live_bytes + self.overhead * self.live_records // self.records
+
+    @property
+    def gain(self) -> int:
+        """The bytes that compacting it frees; nothing if it holds only what compaction wrote."""
+        return self.size - self.fixed - self.live - self.carried - self.records * _COPY_OVERHEAD
+
+    def fits(self, room: int, *, begun: bool = False) -> bool:
+        """Whether its live records can be copied in `room` bytes, and leave some for acks.
+
+        To begin takes a larger margin than to go on: a pause leaves copies that free nothing yet.
+        """
+        if not self.live_records:
+            return True
+        need = self.live + self.fixed  # the copies may begin a new segment
+        if begun:
+            return (need + self.live_records * _COPY_OVERHEAD) * 8 <= room * 7
+        return (need + self.records * _COPY_OVERHEAD) * 4 <= room * 3
 
     def add(self, other: _Segment, sign: int) -> None:
         self.size += sign * other.size
@@ -263,6 +299,7 @@ class _Segment:
         self.overhead += sign * other.overhead
         self.live_records += sign * other.live_records
         self.live_bytes += sign * other.live_bytes
+        self.carried += sign * other.carried
 
 
 class SegmentUsage:
@@ -276,7 +313,9 @@ class SegmentUsage:
 
     def __init__(self, segment_size: int) -> None:
         self._lock = threading.Lock()
-        self._slack = 2 * (segment_size - BLOCK_SIZE)
+        self._capacity = segment_size - BLOCK_SIZE
+        self.least_gain = segment_size // _LEAST_GAIN
+        """A disk with less free space than this counts as full."""
         self._segments: dict[int, _Segment] = {}
         self._all = _Segment()
         self._all.size = self._all.fixed = 0
@@ -331,6 +370,7 @@ class SegmentUsage:
                 info.overhead += group.overhead
                 info.live_records += group.payloads
                 info.live_bytes += group.payload_bytes
+                info.carried += group.carried
 
     def released(self, location: Location) -> None:
         """Count a payload as no longer live."""
@@ -346,118 +386,57 @@ class SegmentUsage:
         with self._lock:
             return next(iter(self._segments), None)
 
-    def due(self, *, urgent: bool) -> int | None:
+    def due(self, *, urgent: bool, room: int = sys.maxsize) -> int | None:
         """Return the oldest segment if it should be compacted now.
 
-        That is the case when more than half of the log is dead and, unless `urgent`, the dead part
-        is as large as two segments. Without that minimum, a log of records without payloads could
-        be compacted endlessly: they are needed for a while, and so are copied, but never count as
-        live.
+        `room` is the space that copies may take. If they fit, the segment is due when
+
+        - more than half of the log is dead, and the dead part is as large as two segments. Without
+          that minimum, a log of records without payloads could be compacted endlessly: they are
+          needed for a while, and so are copied, but never count as live.
+        - it is nearly all dead, and the log is larger than `room`: the disk may soon be full.
+        - the disk is full (`urgent`), and compaction frees space, here or in a later segment.
         """
         with self._lock:
             if len(self._segments) < 2:
                 return None
-            useful = self._all.size - self._all.fixed
-            dead = useful - self._live()
-            if dead * 2 <= useful or (dead < self._slack and not urgent):
+            number, oldest = next(iter(self._segments.items()))
+            if not oldest.fits(room):
                 return None
-            return next(iter(self._segments))
+            useful = self._all.size - self._all.fixed
+            dead = useful - self._all.live
+            if dead * 2 > useful and dead >= 2 * self._capacity:
+                return number
+            if self._all.size > room and oldest.gain > oldest.live * _MOST_COPIED:
+                return number
+            return number if urgent and dead >= self.least_gain and self._frees_space() else None
+
+    def _frees_space(self) -> bool:
+        """Whether it is worth compacting all segments from the oldest up to some later one."""
+        gain = size = 0
+        for info in self._segments.values():
+            gain += info.gain
+            size += info.size - info.fixed
+            if gain >= max(self.least_gain, min(size // _MOST_COPIED, self._capacity)):
+                return True
+        return False
 
     def tail_due(self, *, room: int) -> bool:
-        """Whether to end the only segment early because space is short, so that it can be dropped.
+        """Whether to end the only segment of a full disk early, so that it can be dropped.
 
-        That is the case when more than half of it is dead, the dead part is large enough, and the
-        live part fits well into `room`, the number of bytes that its copies may take.
+        `room` is the space that the next segment and the copies may take.
         """
         with self._lock:
-            if len(self._segments) != 1:
-                return False
-            useful = self._all.size - self._all.fixed
-            live = self._live()
-            dead = useful - live
-            return dead * 2 > useful and dead * 16 >= self._slack and live * 2 <= room
+            only = len(self._segments) == 1
+            fits = room >= 2 * self._all.fixed and self._all.fits(room - self._all.fixed)
+            return only and fits and self._frees_space()
 
-    def _live(self) -> int:
-        total = self._all
-        if not total.records:
-            return 0
-        return total.live_bytes + total.overhead * total.live_records // total.records
+    def fits(self, segment: int, room: int) -> bool:
+        """Whether the rest of a segment that is being compacted can be copied in `room` bytes."""
+        with self._lock:
+            return self._segments[segment].fits(room, begun=True)
 
     def totals(self) -> tuple[int, int, int]:
         """Return the number of segments, the bytes of all files, and the live bytes."""
         with self._lock:
-            return len(self._segments), self._all.size, self._live()
-
-
-NAME: Final = "reserve"
-_STEPS: Final = 32
-"""The number of parts in which the reserve is released: 4 MiB each for 128 MiB. Other programs may
-take what the journal doesn't use of a part."""
-
-
-class Reserve:
-    """A preallocated file that is shortened when the disk is full.
-
-    Acks, compaction copies and all other records that help to free space may use the released
-    space. Publishes may not, and wait until the reserve is complete again. Only the writer thread
-    uses it.
-    """
-
-    def __init__(self, files: Files, directory: Path, size: int) -> None:
-        self._files = files
-        self._directory = directory
-        self.size = size
-        self.held = 0
-        """Bytes of the device that it holds now."""
-        self._fd = -1
-
-    @property
-    def whole(self) -> bool:
-        """Whether none of it is used, so that publishes may be written."""
-        return self.held >= self.size
-
-    def open(self) -> None:
-        """Open or create the file; if the disk is too full for that, it is just not `whole`."""
-        path = self._directory / NAME
-        if not self.size and NAME not in self._files.names(self._directory):
-            return
-        try:
-            self._fd = self._files.open(path)
-        except FileNotFoundError:
-            self._fd = self._files.open(path, create=True)
-        self.held = self._files.size(self._fd)
-        if self.held > self.size:
-            self.held = self.size
-            self._files.truncate(self._fd, self.held)
-        self.remake()
-
-    def remake(self) -> bool:
-        """Try to allocate the whole reserve again; return whether that worked."""
-        if self.whole:
-            return True
-        try:
-            self._files.preallocate(self._fd, self.size)
-            self._files.sync(self._fd)
-        except OSError as error:
-            if error.errno not in NO_SPACE:
-                raise
-            self._files.truncate(self._fd, self.held)
-            return False
-        self.held = self.size
-        return True
-
-    def give(self, need: int) -> bool:
-        """Release at least `need` bytes, or all that is left; return False if nothing is left."""
-        if not self.held:
-            return False
-        step = max(1, self.size // _STEPS)
-        parts = -(-need // step)
-        self.held = max(0, self.held - parts * step)
-        self._files.truncate(self._fd, self.held)
-        self._files.sync(self._fd)  # some file systems free blocks only with the next commit
-        return True
-
-    def close(self) -> None:
-        if self._fd >= 0:
-            self._files.close(self._fd)
-            self._fd = -1
+            return len(self._segments), self._all.size, self._all.live

@@ -12,9 +12,10 @@ import msgspec
 
 from ciphermq import limits
 from ciphermq.errors import JournalDamaged, JournalError
+from ciphermq.server.journal.bounds import BoundsFile
 from ciphermq.server.journal.disk import Files, OsFiles, write_all
 from ciphermq.server.journal.recovery import damaged
-from ciphermq.server.journal.scan import Gap, walk
+from ciphermq.server.journal.scan import Gap, ScannedGroup, walk
 from ciphermq.server.journal.segments import list_segments, segment_path
 
 Progress = Callable[[int, int], None]
@@ -34,6 +35,8 @@ class Problem(msgspec.Struct, frozen=True):
 
     def describe(self) -> str:
         """Describe the problem in one line."""
+        if not self.offset and not self.size:
+            return f"{self.path}: {self.reason}"
         return f"{self.path}: at offset {self.offset}, {self.size} bytes: {self.reason}"
 
 
@@ -72,10 +75,13 @@ def verify(
     """
     files = OsFiles() if files is None else files
     total, segments = extent(files, directory)
+    before, listed = BoundsFile(files, directory), list_segments(files, directory)
+    end: ScannedGroup | None = None
     gaps: list[Gap] = []
     problems: list[Problem] = []
     groups = records = payloads = done = 0
     for scan, group in walk(files, directory, gaps.append, shrinking=True):
+        end = group
         groups += 1
         records += len(group.records)
         payloads += sum(1 for record in group.records if record[3] is not None)
@@ -85,6 +91,13 @@ def verify(
         done += group.end - group.start
         if progress is not None:
             progress(min(done, total), total)
+    after = BoundsFile(files, directory)
+    gaps += after.missing_at_start(listed, end)
+    # A running broker may have dropped all that was listed, before it was read.
+    overtaken = after.bounds is not None and bool(listed) and after.bounds.first > listed[0]
+    if not (overtaken and after.bounds != before.bounds):
+        lost = before.missing_at_end(listed, end)
+        gaps = [gap._replace(followed=gap.followed or bool(lost)) for gap in gaps] + lost
     torn: Problem | None = None
     for gap in gaps:
         problem = Problem(gap.path, gap.start, gap.end - gap.start, gap.reason)
@@ -123,13 +136,25 @@ def stats(directory: Path, *, files: Files | None = None) -> list[SegmentStats]:
     return list(rows.values())
 
 
-def extent(files: Files, directory: Path) -> tuple[int, int]:
-    """Return the bytes and number of all segments, or raise `JournalError` if there are none."""
+def has_log(files: Files, directory: Path) -> bool:
+    """Whether a directory has segments, or bounds by which it should have some."""
     try:
-        segments = list_segments(files, directory)
+        if list_segments(files, directory):
+            return True
+    except FileNotFoundError:
+        return False
+    found = BoundsFile(files, directory)
+    return found.damaged or (found.bounds is not None and found.bounds.last > 0)
+
+
+def extent(files: Files, directory: Path) -> tuple[int, int]:
+    """Return the bytes and number of all segments, or raise `JournalError` if there is no log."""
+    try:
+        found = has_log(files, directory)
+        segments = list_segments(files, directory) if found else []
     except OSError as error:
         raise JournalError(f"{directory}: can't be read ({error.strerror})") from error
-    if not segments:
+    if not found:
         raise JournalError(
             f"{directory} holds no journal (no file segment-…). Give the directory that the "
             "broker's configuration names under [storage]"
@@ -165,7 +190,6 @@ class BackedUp(msgspec.Struct, frozen=True):
     records: int
     size: int
     last_lsn: int
-    last_segment: int
 
 
 def copy(directory: Path, target: Path, *, progress: Progress | None = None) -> BackedUp:
@@ -180,6 +204,7 @@ def copy(directory: Path, target: Path, *, progress: Progress | None = None) -> 
         files.make_directory(target)
         if list_segments(files, target):
             raise JournalError(f"{target} holds a journal already: give an empty directory")
+        before = BoundsFile(files, directory)
         with _opened(files, directory) as sources:
             done = 0
             for segment, fd in sources.items():
@@ -188,10 +213,16 @@ def copy(directory: Path, target: Path, *, progress: Progress | None = None) -> 
                     if progress is not None:
                         progress(min(done, total), total)
             files.sync_directory(target)
-            return _check(files, directory, target, sources)
+            copied, end = _check(files, directory, target, sources)
+        after, segments = BoundsFile(files, directory), list(sources)
+        if gaps := after.missing_at_start(segments, end) + before.missing_at_end(segments, end):
+            raise damaged(directory, gaps[0])
+        if after.bounds is not None:
+            BoundsFile(files, target).write_as_found(end, journal=after.bounds.journal)
     except OSError as error:
         where = error.filename or target
         raise JournalError(f"{where}: the copy failed ({error.strerror or error})") from error
+    return copied
 
 
 @contextlib.contextmanager
@@ -237,10 +268,15 @@ def _copy_file(files: OsFiles, source: int, path: Path) -> Iterator[int]:
         files.close(target)
 
 
-def _check(files: OsFiles, directory: Path, target: Path, sources: dict[int, int]) -> BackedUp:
-    """Read the copy as a start of the broker would, and cut off a half-written group."""
+def _check(
+    files: OsFiles, directory: Path, target: Path, sources: dict[int, int]
+) -> tuple[BackedUp, ScannedGroup | None]:
+    """Read the copy as a start of the broker would, and cut off a half-written group.
+
+    Returns what it holds, and its last group.
+    """
     try:
-        copied, torn = _walk(files, directory, target)
+        copied, end, torn = _walk(files, directory, target)
     except JournalDamaged:
         # On a full disk the broker removes a half-written group and writes another in its place, so
         # a copy of the last segment may hold parts of both. A second copy is consistent.
@@ -249,12 +285,13 @@ def _check(files: OsFiles, directory: Path, target: Path, sources: dict[int, int
         for _ in _copy_file(files, sources[last], segment_path(target, last)):
             pass
         files.sync_directory(target)
-        copied, torn = _walk(files, directory, target)
+        copied, end, torn = _walk(files, directory, target)
+    last = end.segment if end else 0
     for segment in sources:
-        if segment > copied.last_segment:  # the broker was just making it: it holds no group
+        if segment > last:  # the broker was just making it: it holds no group
             files.unlink(segment_path(target, segment))
             files.sync_directory(target)
-    if torn is not None and torn.path == segment_path(target, copied.last_segment):
+    if torn is not None and torn.path == segment_path(target, last):
         fd = files.open(torn.path)
         try:
             files.truncate(fd, torn.start)
@@ -262,10 +299,12 @@ def _check(files: OsFiles, directory: Path, target: Path, sources: dict[int, int
         finally:
             files.close(fd)
     size, segments = extent(files, target) if copied.groups else (0, 0)
-    return msgspec.structs.replace(copied, size=size, segments=segments)
+    return msgspec.structs.replace(copied, size=size, segments=segments), end
 
 
-def _walk(files: OsFiles, directory: Path, target: Path) -> tuple[BackedUp, Gap | None]:
+def _walk(
+    files: OsFiles, directory: Path, target: Path
+) -> tuple[BackedUp, ScannedGroup | None, Gap | None]:
     torn: Gap | None = None
 
     def on_gap(gap: Gap) -> None:
@@ -274,10 +313,14 @@ def _walk(files: OsFiles, directory: Path, target: Path) -> tuple[BackedUp, Gap 
             raise damaged(directory, gap._replace(path=directory / gap.path.name))
         torn = gap
 
-    groups = records = last_lsn = last_segment = 0
-    for _, group in walk(files, target, on_gap):
+    end: ScannedGroup | None = None
+    groups = records = 0
+    for _, end in walk(files, target, on_gap):
         groups += 1
-        records += len(group.records)
-        last_lsn, last_segment = group.records[-1][0], group.segment
-    copied = BackedUp(0, groups, records, 0, last_lsn, last_segment)
-    return copied, torn
+        records += len(end.records)
+    last_lsn = end.records[-1][0] if end else 0
+    return (
+        BackedUp(segments=0, groups=groups, records=records, size=0, last_lsn=last_lsn),
+        end,
+        torn,
+    )

@@ -24,6 +24,7 @@ from typing import Final
 
 from ciphermq import limits
 from ciphermq.errors import CipherMQError, JournalError, JournalFailed, JournalFull
+from ciphermq.server.journal.bounds import FILE_SIZE, Bounds, BoundsFile
 from ciphermq.server.journal.disk import NO_SPACE, Files
 from ciphermq.server.journal.format import (
     BLOCK_SIZE,
@@ -34,10 +35,10 @@ from ciphermq.server.journal.format import (
     encode_group,
 )
 from ciphermq.server.journal.marks import WrittenGroup
+from ciphermq.server.journal.reserve import Reserve
 from ciphermq.server.journal.segments import (
     ActiveSegment,
     Readers,
-    Reserve,
     SegmentUsage,
     Written,
     create_segment,
@@ -76,15 +77,19 @@ class Drop:
         self.done: Future[None] = Future()
 
 
+class Probe:
+    """A queue item: look at the disk's free space, and whether the oldest segment is there."""
+
+
 class Stop:
     """A queue item: the last one."""
 
 
-Item = JournalEntry | Rotate | Drop | Stop
+Item = JournalEntry | Rotate | Drop | Probe | Stop
 
 
 class JournalWriter:
-    """Takes items from `queue` in order. Only the constructor runs outside its thread."""
+    """Takes items from `queue` in order. Only `open` and `close` run outside its thread."""
 
     def __init__(
         self,
@@ -94,6 +99,7 @@ class JournalWriter:
         tail: ActiveSegment | None,
         sequence: int,
         last: WrittenGroup | None,
+        bounds: BoundsFile,
         reserve: Reserve,
         usage: SegmentUsage,
         readers: Readers,
@@ -109,7 +115,9 @@ class JournalWriter:
         self.refunded = 0
         """Bytes of the records refused in the present segment, which thus don't fill it."""
         self.short = False
-        """Whether the last record with a payload was refused."""
+        """Whether records were refused, and the disk has had no room for them since."""
+        self.free = 0
+        """Free bytes of the disk, beside the reserve: as last seen, less what was written since."""
         self.resumed = (0, 0)
         """Set by the owner: the last record whose refusal was reported to everybody concerned, and
         the first record appended after that."""
@@ -127,15 +135,23 @@ class JournalWriter:
         self._tail = tail
         self._last_segment = tail.header.segment if tail else 0
         self._sequence = sequence
+        self._bounds_file = bounds
+        self._bounds = bounds.current()
         self._reserve = reserve
         self._usage = usage
         self._readers = readers
         self._max_group = max_group
         self._held: Item | None = None
         self._last_refused = 0
+        self._refused_size = 0  # of the largest record that was last refused
         self._full = False  # a write found the disk full since the last check
         self._next_check = 0.0
         self._next_remake = 0.0
+
+    def open(self) -> None:
+        """Record the bounds of the log as recovery has left it, and allocate the reserve."""
+        self._record_end()
+        self._probe()
 
     def run(self) -> None:
         """Process items until a `Stop`."""
@@ -157,8 +173,10 @@ class JournalWriter:
                     self._commit(self._gather(item))
                 elif isinstance(item, Rotate):
                     self._rotate()
-                else:
+                elif isinstance(item, Drop):
                     self._drop(item)
+                else:
+                    self._probe()
             except OSError as error:
                 self._fail(failed(self._directory, error), error)
             except JournalFailed as error:
@@ -215,6 +233,8 @@ class JournalWriter:
                 tail.header.segment, tail.end - size, self._sequence, group[-1].lsn
             )
             self._account(tail, size, group)
+            if tail.header.segment != self._bounds.last:
+                self._record_end()
             self.on_durable(placed)
             if tail.end - tail.uncached >= _UNCACHE_EVERY:
                 self._uncache(tail)
@@ -242,23 +262,23 @@ class JournalWriter:
         if ended >= self._next_check:
             self._next_check = ended + _CHECK_EVERY
             if not self._files.linked(tail.fd):
-                raise JournalFailed(
-                    f"{tail.path} was deleted while the broker ran: what is written to it is "
-                    "lost. Restore the directory from a backup and start again"
-                )
+                raise _deleted(tail.path)
 
     def _account(self, tail: ActiveSegment, size: int, group: list[JournalEntry]) -> None:
-        payloads = payload_bytes = overhead = 0
+        payloads = payload_bytes = overhead = carried = 0
         for entry in group:
             if entry.payload is not None:
                 payloads += 1
                 payload_bytes += len(entry.payload)
                 overhead += RECORD_SIZE + len(entry.meta)
+                if not entry.essential:
+                    self.short = False
+            elif entry.essential:
+                carried += ENTRY_OVERHEAD + len(entry.meta)
         first = tail.end == BLOCK_SIZE + size
         snapshot = RECORD_SIZE + len(group[0].meta) if first else 0
-        if payloads:
-            self.short = False
-        written = Written(size, snapshot, payloads, payload_bytes, overhead)
+        written = Written(size, snapshot, payloads, payload_bytes, overhead, carried - snapshot)
+        self.free -= size
         self._usage.wrote(tail.header.segment, written)
         # `_size` counts a header for each record, and the group has one for all of them.
         self.settled_bytes += size + (len(group) - 1) * GROUP_SIZE
@@ -291,14 +311,52 @@ class JournalWriter:
                 JournalError(f"segment {drop.segment} is not the oldest closed one: it stays")
             )
             return
-        self._files.unlink(segment_path(self._directory, drop.segment))
+        self._record(self._bounds._replace(first=drop.segment + 1))
+        with contextlib.suppress(FileNotFoundError):  # somebody was quicker, and nothing is lost
+            self._files.unlink(segment_path(self._directory, drop.segment))
         self._readers.forget(drop.segment)
         self._files.sync_directory(self._directory)
         self._usage.dropped(drop.segment)
         self._next_remake = 0.0
+        self._probe()
         drop.done.set_result(None)
 
+    # --- bounds -------------------------------------------------------------------------------
+
+    def _record_end(self, *, closed: bool = False) -> None:
+        """Record that the log reaches the last group, which is synced."""
+        bounds, tail = Bounds(self._bounds.journal, closed=closed), self._tail
+        if tail is not None:
+            bounds = bounds._replace(
+                first=self._usage.oldest() or tail.header.segment,
+                last=tail.header.segment,
+                marker=tail.header.marker,
+                sequence=self._sequence,
+            )
+        self._record(bounds)
+
+    def _record(self, bounds: Bounds) -> None:
+        try:
+            self._reserve.retry(lambda: self._bounds_file.write(bounds), FILE_SIZE)
+        except OSError as error:
+            # The log of an older version has no bounds yet, and must be emptied all the same.
+            if error.errno not in NO_SPACE or self._bounds_file.bounds is not None:
+                raise
+        self._bounds = bounds
+
     # --- when the disk is full ----------------------------------------------------------------
+
+    def _probe(self) -> None:
+        """Take back what there is room for of the reserve, and note the free space."""
+        if (oldest := self._usage.oldest()) is not None:
+            try:
+                self._files.stamp(path := segment_path(self._directory, oldest))
+            except FileNotFoundError:
+                raise _deleted(path) from None
+        # If the reserve can't be completed, nothing is free, whatever the file system reports.
+        self.free = self._files.free(self._directory) if self._reserve.remake() else 0
+        if self.free >= self._usage.least_gain + self._refused_size:
+            self.short = False
 
     def _make_room(
         self, tail: ActiveSegment, group: list[JournalEntry], size: int, error: OSError
@@ -310,6 +368,7 @@ class JournalWriter:
             raise error
         tail.cut()
         self._full = True
+        self.free = 0
         self._next_remake = time.monotonic() + _CHECK_EVERY
         rest = self._refuse(group)
         if len(rest) == len(group):
@@ -327,6 +386,7 @@ class JournalWriter:
         """Refuse the records that must wait for space; return the others."""
         rest: list[JournalEntry] = []
         refused: list[int] = []
+        largest = 0
         for entry in group:
             if entry.payload is None or entry.essential:
                 rest.append(entry)
@@ -334,8 +394,10 @@ class JournalWriter:
                 refused.append(entry.lsn)
                 self.settled_bytes += _size(entry)
                 self.refunded += _size(entry)
+                largest = max(largest, _size(entry))
         if refused:
             self.short = True
+            self._refused_size = largest
             self._last_refused = refused[-1]
             need = self._reserve.size // limits.MIB
             self.on_refused(
@@ -372,6 +434,12 @@ class JournalWriter:
         self._full = not self._reserve.remake()
         return not self._full
 
+    def record_closed(self) -> None:
+        """Record where the log ends, after the thread has ended: no shorter log is this one."""
+        if self.failure is None:
+            with contextlib.suppress(OSError):  # the former bounds hold, as after a crash
+                self._record_end(closed=True)
+
     def close(self) -> None:
         """Close the last segment, after the thread has ended."""
         if self._tail is not None:
@@ -383,6 +451,13 @@ def _size(entry: JournalEntry) -> int:
     """Return the bytes that a record takes in the log if it is alone in its group."""
     payload = entry.payload
     return ENTRY_OVERHEAD + len(entry.meta) + (0 if payload is None else len(payload))
+
+
+def _deleted(path: Path) -> JournalFailed:
+    return JournalFailed(
+        f"{path} was deleted while the broker ran, and the messages in it are lost. Restore a "
+        f"backup, or accept the loss with `ciphermq journal repair {path.parent}`"
+    )
 
 
 def failed(directory: Path, error: OSError) -> JournalFailed:

@@ -25,12 +25,12 @@ from ciphermq.server.broker.queues import PageRef
 from ciphermq.server.engine.embedded.page_files import PageFiles
 from ciphermq.server.journal import Files, Journal
 from ciphermq.server.journal.disk import write_all
-from ciphermq.server.journal.marks import Mark
+from ciphermq.server.journal.marks import CHECKPOINT, Mark
 from ciphermq.telemetry import get_logger
 
 _MAGIC: Final = b"CMQCHKP1"
 _HEAD: Final = len(_MAGIC) + 4
-_NAME: Final = "checkpoint"
+_NAME: Final = CHECKPOINT
 _NEW: Final = "checkpoint.tmp"
 _LEAST: Final = 8
 """The broker makes a checkpoint at its end after this part of the usual number of records: fewer
@@ -109,6 +109,9 @@ class CheckpointFile:
         try:
             write_all(files, fd, [_MAGIC, crc32(body).to_bytes(4, "big"), body], 0)
             files.sync(fd)
+        except OSError:
+            files.unlink(directory / _NEW)  # a full disk needs the space
+            raise
         finally:
             files.close(fd)
         files.rename(directory / _NEW, directory / _NAME)

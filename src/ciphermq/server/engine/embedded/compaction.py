@@ -4,6 +4,9 @@ It works in small steps and waits until each is durable, so that publishes and d
 meanwhile and get their share of the disk. A batch that is acked during its copying is either not
 copied, or its ack comes after the copy in the log, where a replay finds it.
 
+On a full disk the copies take the journal's reserve. Compaction pauses whenever they would use it
+up, since the broker would stop then, and nobody could consume or purge.
+
 Batches in pages are copied a page at a time, and go into a new page then.
 
 A batch whose bytes are damaged can't be copied, but the rest of its data is. So the loss stays
@@ -28,6 +31,8 @@ from ciphermq.telemetry import get_logger
 _STEP_BATCHES: Final = 256
 _STEP_BYTES: Final = limits.MIB
 _STEP_SLICES: Final = 16
+_DEDUP_BYTES: Final = 40
+"""What a batch takes in a DEDUP record: id and fingerprint, and a share of its sender's name."""
 
 _log = get_logger("engine")
 
@@ -135,8 +140,21 @@ class Compactor:
 
     def consider(self) -> None:
         """Start compacting if a segment should be dropped and no compaction is running."""
-        if self._task is None and not self._stopped and self._journal.oldest_due() is not None:
+        if self._task is None and not self._stopped and self._due() is not None:
             self._task = asyncio.get_running_loop().create_task(self._run())
+
+    def _due(self) -> int | None:
+        """Return the segment to drop now."""
+        journal = self._journal
+        journal.rotate_if_due()
+        segment = journal.oldest_due()
+        if segment is not None and journal.full:
+            # If the ids of recent batches don't fit, wait until they leave the dedup window.
+            end = self._segments.end_of_oldest(self._last_lsn())
+            recent = sum(piece.count for piece in self._broker.state.dedup.before(end))
+            if recent * _DEDUP_BYTES > journal.room:
+                return None
+        return segment
 
     async def stop(self) -> None:
         """Stop compacting. A half-copied segment is compacted again after the next start."""
@@ -147,7 +165,7 @@ class Compactor:
 
     async def _run(self) -> None:
         try:
-            while not self._stopped and (segment := self._journal.oldest_due()) is not None:
+            while not self._stopped and (segment := self._due()) is not None:
                 await self._drop(segment)
         except (JournalError, Refused) as error:
             # The journal has failed or is closing; its own callbacks report that.
@@ -167,7 +185,8 @@ class Compactor:
         while self._broker.copy_dedup(end, _STEP_SLICES):
             await self._synced()
         while await self._copy_some(segment, end):
-            pass
+            if not self._journal.can_compact(segment):
+                return
         if left := self._segments.live_in(segment):
             raise RuntimeError(f"segment {segment} still has {left} batches: it stays")
         await asyncio.wrap_future(self._journal.drop_oldest(segment))
@@ -185,12 +204,12 @@ class Compactor:
         batches = iter(state.batches.values())
         found = deque(self._segments.batches_in(segment, end, batches, paged=paged))
         if found:
-            while found:
+            while found and self._journal.can_compact(segment):
                 await self._step(segment, found)
         elif page is not None and state.pager is not None:
             opened = state.pager.open(page)
             found.extend(entry.pos for entry in opened if segment_of(entry.batch.place) == segment)
-            while found:
+            while found and self._journal.can_compact(segment):
                 await self._step(segment, found)
             state.pager.close(page)
         else:

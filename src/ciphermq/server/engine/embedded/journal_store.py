@@ -37,11 +37,13 @@ from ciphermq.server.engine.embedded.payload_cache import (
 from ciphermq.server.engine.interface import Sealed
 from ciphermq.server.engine.queue_state import log_abandoned
 from ciphermq.server.journal import Files, Journal, Location, OsFiles, RecoveryReport
-from ciphermq.server.journal.marks import Mark, beginnings, misfit
+from ciphermq.server.journal.marks import CACHE, Mark, beginnings, misfit
 from ciphermq.telemetry import get_logger
 
-_CACHE: Final = "index"
-"""The directory of pages and checkpoint, in that of the journal."""
+_CARRIED: Final = frozenset({RecordKind.COPY, RecordKind.DEDUP})
+"""The records that compaction writes."""
+_PROBE_EVERY: Final = 1.0
+"""Seconds between two looks at the disk: space is freed and taken without any record, too."""
 
 
 class StoreOptions(msgspec.Struct, frozen=True):
@@ -71,7 +73,7 @@ class JournalStore:
         """The seqs of batches whose copies by compaction are not durable yet, by the copy's lsn."""
         self.segments = Segments(self.journal)
         files = options.files or OsFiles()
-        self.pages = PageFiles(files, directory / _CACHE, self.segments, options.page_file)
+        self.pages = PageFiles(files, directory / CACHE, self.segments, options.page_file)
         self.checkpoint = CheckpointFile(files, self.pages)
         self.resumed = 0
         """The record from which the start went on; 0: it read the whole journal."""
@@ -93,6 +95,7 @@ class JournalStore:
         self._acks_wait = False
         """Whether acks wait for other records, until `write_acks`."""
         self._ack_timer: asyncio.TimerHandle | None = None
+        self._probe_timer: asyncio.TimerHandle | None = None
         self._after_group: Callable[[bool], None]
         self._on_failure: Callable[[Exception], None]
 
@@ -207,11 +210,24 @@ class JournalStore:
             on_failed=lambda error: post(self._on_failed, error),
         )
         self._acks_wait = True
+        self._probe_timer = loop.call_later(_PROBE_EVERY, self._probe)
+
+    def _probe(self) -> None:
+        """Act on what the journal last saw of the disk, and have it look again."""
+        self._probe_timer = self._loop.call_later(_PROBE_EVERY, self._probe)
+        if self.failure is None:
+            self._after_group(True)
+            if self.space.short and not self.journal.full:
+                self.space.stored()
+            self.journal.probe()
 
     def stop_waiting(self) -> None:
         """Write every ack at once from now on, because the engine stops."""
         self._acks_wait = False
         self.write_acks()
+        self.space.stop()
+        if self._probe_timer is not None:
+            self._probe_timer.cancel()
 
     # --- appending ----------------------------------------------------------------------------
 
@@ -224,7 +240,7 @@ class JournalStore:
         patient = kind == RecordKind.ACK and self._acks_wait
         try:
             lsn = self.journal.append(
-                kind, meta, payload, essential=kind == RecordKind.COPY, patient=patient
+                kind, meta, payload, essential=kind in _CARRIED, patient=patient
             )
         except (JournalError, UsageError) as error:
             raise self.unavailable() from error
@@ -472,7 +488,7 @@ class DiskSpaceLog:
             )
 
     def stored(self) -> None:
-        """Note that a batch was stored while the disk was `short` of space."""
+        """Note that a batch was stored, or would fit, while the disk was `short` of space."""
         if self._timer is None:
             loop = asyncio.get_running_loop()
             self._timer = loop.call_later(_STEADY, self._over)

@@ -1,0 +1,141 @@
+"""Where a restore puts each file, if the restored configuration names places outside its target."""
+
+from __future__ import annotations
+
+import os
+import re
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from ciphermq import textfile
+from ciphermq.errors import StoreError, UsageError
+from ciphermq.keystore import disk
+from ciphermq.settings import load_server_settings
+from ciphermq.settings.server import ENVIRONMENT_DELIMITER, ENVIRONMENT_PREFIX
+
+if TYPE_CHECKING:
+    from ciphermq.settings import ServerSettings
+
+CATALOG: Final = "catalog.db"
+JOURNAL: Final = "journal"
+_DATA: Final = "data"
+_SETTINGS: Final = {
+    "server.crt": ("tls", "cert_path"),
+    "server.key": ("tls", "key_path"),
+    "ca.crt": ("tls", "ca_cert_path"),
+    "crl.pem": ("tls", "crl_path"),
+    "at-rest.key": ("storage", "at_rest_key_path"),
+    "aes.key": ("encryption", "aes_key_path"),
+    "database-password": ("database", "password_path"),
+    "database-ca.crt": ("database", "ca_cert_path"),
+    "rabbitmq-password": ("engine", "password_path"),
+    "rabbitmq-ca.crt": ("engine", "ca_cert_path"),
+    _DATA: ("storage", "directory"),
+}
+"""The setting that has the path of each part, by the part's name in a backup."""
+_SECTION: Final = re.compile(r"\s*\[+\s*([^\]]*?)\s*\]")
+
+
+def _configured(settings: ServerSettings) -> dict[str, Path]:
+    found = {
+        name: getattr(getattr(settings, section), key, None)
+        for name, (section, key) in _SETTINGS.items()
+    }
+    return {name: path for name, path in found.items() if path is not None}
+
+
+def single_files(settings: ServerSettings) -> dict[str, Path]:
+    """Return the configured paths of single files, by their names in a backup."""
+    return {name: path for name, path in _configured(settings).items() if name != _DATA}
+
+
+class Placement:
+    """The paths for the parts of a backup, by the restored configuration `config`.
+
+    The configuration is in a temporary directory, which becomes `target` at the end.
+    """
+
+    def __init__(self, config: Path, target: Path) -> None:
+        self._config = config
+        self._work = config.parent.resolve()
+        self._target = target.resolve()
+        self._load()
+
+    def _load(self) -> None:
+        self.settings = load_server_settings(self._config, secrets=False)
+        self._paths = {name: self._now(path) for name, path in _configured(self.settings).items()}
+        self.data = self._paths[_DATA]
+        self.journal = self.data / self.settings.storage.journal_directory.name
+        self.catalog = self.data / self.settings.storage.catalog_path.name
+
+    def _now(self, path: Path) -> Path:
+        """An absolute path may lead into the target, which doesn't exist yet."""
+        path = path.resolve()
+        inside = path.is_relative_to(self._target)
+        return self._work / path.relative_to(self._target) if inside else path
+
+    def is_outside(self, path: Path) -> bool:
+        """Whether a path is not in the target."""
+        return not path.is_relative_to(self._work)
+
+    def outside(self) -> dict[str, Path]:
+        """Return the parts that go outside of the target."""
+        return {name: path for name, path in self._paths.items() if self.is_outside(path)}
+
+    def of(self, name: str) -> Path:
+        """Return the path for the file `name` of a backup."""
+        if name == CATALOG:
+            return self.catalog
+        if name in self._paths and name != _DATA:
+            return self._paths[name]
+        directory, _, file = name.partition("/")
+        # A manifest that somebody has changed must not write to other places.
+        if directory != JOURNAL or file in {"", ".."} or file != Path(file).name:
+            raise StoreError(f"the manifest names {name!r}, which is no file of a backup")
+        return self.journal / file
+
+    def bring_inside(self) -> list[str]:
+        """Change the configuration so that all parts are in the target; return what was changed.
+
+        A path from the environment stays, since it would overrule the file.
+
+        Raises:
+            UsageError: A setting is written in a way that can't be changed here.
+        """
+        moved = {name: path for name, path in self.outside().items() if not _in_environment(name)}
+        if not moved:
+            return []
+        text = textfile.decode(self._config.read_bytes())
+        for name in moved:
+            text = _with_value(text, *_SETTINGS[name], name)
+        disk.write_file(self._config, text.encode(), replace=True)
+        self._load()
+        said = []
+        for name, former in moved.items():
+            setting = ".".join(_SETTINGS[name])
+            if self.is_outside(self._paths[name]):
+                raise UsageError(
+                    f"{setting} of the backup's configuration is {former}, outside of "
+                    f"{self._target}, and can't be changed: use --in-place to restore it there"
+                )
+            said.append(f'{setting} is now "{name}", not {former}')
+        return said
+
+
+def _in_environment(name: str) -> bool:
+    variable = (ENVIRONMENT_PREFIX + ENVIRONMENT_DELIMITER.join(_SETTINGS[name])).upper()
+    return variable in map(str.upper, os.environ)
+
+
+def _with_value(text: str, section: str, key: str, value: str) -> str:
+    """Return TOML with another string for a key; the former line stays as a comment."""
+    lines, current = [], ""
+    for line in text.splitlines():
+        if header := _SECTION.match(line):
+            current = header[1] + "."
+        name, equals, _ = line.partition("=")
+        if equals and re.sub(r"""[\s"']""", "", current + name) == f"{section}.{key}":
+            lines += [f"# before the restore: {line.strip()}", f'{name}= "{value}"']
+        else:
+            lines.append(line)
+    return "\n".join(lines) + "\n"

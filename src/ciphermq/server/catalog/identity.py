@@ -1,0 +1,91 @@
+"""What tells one catalog from another, read without creating or changing the catalog.
+
+Each catalog has had a random value from its first start on: the check of its at-rest key. Its name
+is derived from that, so dumps and backups of any age have it, too. When a derived key changes and
+the check with it, the first one is kept as ``first_check``.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import sqlite3
+from collections.abc import Mapping
+from hashlib import sha256
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from ciphermq.errors import CatalogError
+from ciphermq.server.catalog.postgres_pool import PostgresPool
+from ciphermq.settings import DatabaseSection
+
+SQLITE: Final = "sqlite:"
+POSTGRES: Final = "postgres:"
+CHECK: Final = "at_rest_check"
+FIRST_CHECK: Final = "first_check"
+_DAMAGED: Final = frozenset({sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB})
+
+
+class CatalogIdentity(NamedTuple):
+    """A catalog's name, and what shows whether an at-rest key is its own."""
+
+    name: str
+    """`SQLITE` or `POSTGRES`, and 32 hexadecimal digits."""
+    key_check: bytes
+
+
+def _identity(kind: str, settings: Mapping[str, bytes]) -> CatalogIdentity | None:
+    if CHECK not in settings:
+        return None
+    first = settings.get(FIRST_CHECK, settings[CHECK])
+    return CatalogIdentity(kind + sha256(first).hexdigest()[:32], settings[CHECK])
+
+
+def of_sqlite(connection: sqlite3.Connection) -> CatalogIdentity | None:
+    """Return the identity of an open SQLite catalog; None if no broker has used it."""
+    if not connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'settings'").fetchone():
+        return None
+    return _identity(SQLITE, dict(connection.execute("SELECT name, value FROM settings")))
+
+
+async def of_postgres(connection: Any) -> CatalogIdentity | None:
+    """Return the identity of the catalog in a database; None if no broker has used it."""
+    if await connection.fetchval("SELECT to_regclass('ciphermq_settings')::text") is None:
+        return None
+    return _identity(
+        POSTGRES, dict(await connection.fetch("SELECT name, value FROM ciphermq_settings"))
+    )
+
+
+def read_sqlite(path: Path) -> CatalogIdentity | None:
+    """Return the identity of the catalog in a file; None if there is none.
+
+    Raises:
+        ValueError: The file is damaged.
+        CatalogError: It can't be read now.
+    """
+    try:
+        if not path.exists():
+            return None
+        connection = sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro", uri=True)
+        with contextlib.closing(connection):
+            return of_sqlite(connection)
+    except (sqlite3.Error, OSError) as error:
+        code = getattr(error, "sqlite_errorcode", 0)
+        if code & 0xFF in _DAMAGED:
+            raise ValueError(f"the catalog is damaged ({error})") from error
+        why = "the disk is full" if code == sqlite3.SQLITE_IOERR_SHMSIZE else error
+        raise CatalogError(f"{path}: the catalog can't be read: {why}") from error
+
+
+async def read_postgres(database: DatabaseSection) -> CatalogIdentity | None:
+    """Return the identity of the catalog in PostgreSQL; None if there is none.
+
+    Raises:
+        CatalogError: The database can't be reached.
+    """
+    pool = PostgresPool(database)
+    await pool.start()
+    try:
+        return await pool.ask(of_postgres)
+    finally:
+        await pool.stop()

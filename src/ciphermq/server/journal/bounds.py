@@ -1,0 +1,191 @@
+"""The bounds of a log: which segments it begins and ends with.
+
+Segments are numbered, so one that is missing in the middle leaves a gap. One that is missing at
+either end leaves a log that looks whole. The file ``bounds`` shows that it is not. Big-endian::
+
+    file = slot at 0 | slot at 512          the valid slot of the higher generation counts
+    slot = 8s "CMQBNDS1" | u64 generation | 16s journal id | u64 first segment | u64 last segment
+           | 8s marker of the last segment | u64 sequence | u8 closed | u32 crc of all before
+
+The file never claims more than a crash at any moment leaves:
+
+- `last` and `sequence` rise after that group is synced, and before it is confirmed.
+- `first` rises before the former first segment is deleted.
+- A change overwrites the older slot, in place. So a torn write leaves the newer one, and a full
+  disk needs no room for it.
+
+Brokers of commit 79108110 and older ignore the file, and go on appending and compacting. A log that
+has outgrown its bounds was used by one of them, and its bounds are made anew.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import struct
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from ciphermq.server.journal.checksum import crc32
+from ciphermq.server.journal.disk import Files, write_all
+from ciphermq.server.journal.format import BLOCK_SIZE, BadBytes
+from ciphermq.server.journal.scan import Gap, ScannedGroup, SegmentScan
+from ciphermq.server.journal.segments import list_segments, segment_path
+
+NAME: Final = "bounds"
+_NEW: Final = "bounds.tmp"
+_MAGIC: Final = b"CMQBNDS1"
+_SLOT: Final = struct.Struct(">8sQ16sQQ8sQ?")
+_SLOT_SIZE: Final = 512
+FILE_SIZE: Final = 2 * _SLOT_SIZE
+
+
+class Bounds(NamedTuple):
+    """What a log holds at least. All numbers are 0 in a log without groups."""
+
+    journal: bytes
+    """A random id, which stays through compactions, repairs and backups."""
+    first: int = 0
+    last: int = 0
+    marker: bytes = bytes(8)
+    """That of the last segment: another log's segment of the same number has another."""
+    sequence: int = 0
+    """A group in the last segment that was synced."""
+    closed: bool = False
+    """Whether the log was closed after that group."""
+
+    def outgrown(self, end: ScannedGroup | None) -> bool:
+        """Whether a log that ends with `end` was written by a broker that keeps no bounds."""
+        if end is None or end.segment < self.last:
+            return False
+        if self.closed:
+            return end.segment > self.last or end.sequence > self.sequence
+        # A crash may come between the first group of a segment and the change of the bounds.
+        return (end.segment, end.start) > (self.last + 1, BLOCK_SIZE)
+
+
+class BoundsFile:
+    """The bounds of the log in a directory."""
+
+    def __init__(self, files: Files, directory: Path) -> None:
+        """Read the file, if there is one."""
+        self._files = files
+        self._directory = directory
+        self._generation = 0
+        self.path = directory / NAME
+        self.bounds: Bounds | None = None
+        """None if the file is missing or damaged."""
+        self.damaged = False
+        try:
+            fd = files.open(self.path, write=False)
+        except FileNotFoundError:
+            return
+        try:
+            data = files.pread(fd, FILE_SIZE, 0)
+        finally:
+            files.close(fd)
+        slots = [slot for at in (0, _SLOT_SIZE) if (slot := _decode(data[at:]))]
+        if slots:
+            self._generation, self.bounds = max(slots)
+        self.damaged = not slots
+
+    def current(self) -> Bounds:
+        """Return the bounds, or those of a new log if there are none."""
+        return self.bounds or Bounds(os.urandom(16))
+
+    def write(self, bounds: Bounds) -> None:
+        """Replace the bounds, durably. After an `OSError` the file has the old or the new ones."""
+        generation = self._generation + 1
+        slot = _SLOT.pack(_MAGIC, generation, *bounds)
+        slot = (slot + crc32(slot).to_bytes(4, "big")).ljust(_SLOT_SIZE, b"\0")
+        if self.bounds is not None and NAME in self._files.names(self._directory):
+            self._put(self.path, slot, generation % 2 * _SLOT_SIZE, create=False)
+        else:
+            new = self._directory / _NEW
+            if _NEW in self._files.names(self._directory):
+                self._files.unlink(new)
+            self._put(new, slot + slot, 0, create=True)
+            self._files.rename(new, self.path)
+            self._files.sync_directory(self._directory)
+        self._generation, self.bounds, self.damaged = generation, bounds, False
+
+    def _put(self, path: Path, data: bytes, offset: int, *, create: bool) -> None:
+        fd = self._files.open(path, create=create)
+        try:
+            write_all(self._files, fd, [data], offset)
+            self._files.sync(fd)
+        finally:
+            self._files.close(fd)
+
+    def write_as_found(self, end: ScannedGroup | None, *, journal: bytes | None = None) -> None:
+        """Make the bounds those of the closed log in the directory, whose last group is `end`."""
+        bounds = Bounds(journal or self.current().journal, closed=True)
+        if end is not None:
+            bounds = bounds._replace(
+                first=list_segments(self._files, self._directory)[0],
+                last=end.segment,
+                marker=self._marker(end.segment) or bounds.marker,
+                sequence=end.sequence,
+            )
+        self.write(bounds)
+
+    def missing_at_start(self, segments: list[int], end: ScannedGroup | None) -> list[Gap]:
+        """Return what is missing before `segments`, of a log whose last group is `end`.
+
+        If a broker is running, the bounds must have been read after both.
+        """
+        if self.damaged:
+            reason = "the file is damaged, so nothing shows whether segments are missing"
+            return [Gap(self.path, 0, 0, reason, followed=True)]
+        bounds = self.bounds
+        if bounds is None or not bounds.first or not segments or bounds.outgrown(end):
+            return []
+        return self._missing(bounds.first, min(segments[0] - 1, bounds.last))
+
+    def missing_at_end(self, segments: list[int], end: ScannedGroup | None) -> list[Gap]:
+        """Return what is missing after `end`, the last good group of `segments`.
+
+        If a broker is running, the bounds must have been read before both.
+        """
+        bounds = self.bounds
+        if bounds is None or not bounds.last:
+            if end is None and segments and segments[0] != 1:
+                return [self._gap(segments[0], 0, "all of it is lost")]
+            return []
+        if not segments or segments[-1] < bounds.last:
+            return self._missing(segments[-1] + 1 if segments else bounds.first, bounds.last)
+        if end is None or end.segment < bounds.last:
+            return [self._gap(bounds.last, 0, "all of it is lost")]
+        if self._marker(bounds.last) not in (None, bounds.marker):
+            return [self._gap(bounds.last, 0, "the segment belongs to another journal")]
+        if end.segment == bounds.last and end.sequence < bounds.sequence:
+            reason = f"groups {end.sequence + 1} to {bounds.sequence} were confirmed and are lost"
+            return [self._gap(bounds.last, end.end, reason)]
+        return []
+
+    def _marker(self, segment: int) -> bytes | None:
+        with (
+            contextlib.suppress(FileNotFoundError, BadBytes),
+            SegmentScan(self._files, self._directory, segment) as scan,
+        ):
+            scan.read_header()
+            return scan.header.marker
+        return None
+
+    def _missing(self, first: int, last: int) -> list[Gap]:
+        if first > last:
+            return []
+        more = f", and so are all up to {segment_path(self._directory, last).name}"
+        return [self._gap(first, 0, f"the segment is missing{more if last > first else ''}")]
+
+    def _gap(self, segment: int, offset: int, reason: str) -> Gap:
+        return Gap(segment_path(self._directory, segment), offset, offset, reason, followed=True)
+
+
+def _decode(data: bytes) -> tuple[int, Bounds] | None:
+    """Return the generation and the bounds of a slot; None if it is not valid."""
+    body, crc = data[: _SLOT.size], data[_SLOT.size : _SLOT.size + 4]
+    if not body.startswith(_MAGIC) or crc != crc32(body).to_bytes(4, "big"):
+        return None
+    _, generation, *members = _SLOT.unpack(body)
+    return generation, Bounds(*members)

@@ -1,0 +1,126 @@
+"""The reserve: disk space that the journal holds back, so that a full disk can be emptied."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final, TypeVar
+
+from ciphermq import limits
+from ciphermq.server.journal.disk import NO_SPACE, Files
+
+NAME: Final = "reserve"
+_STEPS: Final = 256
+_LARGEST_STEP: Final = 64 * limits.KIB
+"""The reserve is released in steps of a 256th, and of this size at most. What the journal doesn't
+use of a step is soon taken by whatever has filled the disk, and by the broker's own logs."""
+_LEFT_STEPS: Final = 4
+"""Steps that a reserve which can't be completed leaves free, for the catalog and audit trail."""
+_FOR_A_START: Final = limits.MIB
+"""Free space that a start needs before the journal is open: SQLite's shared memory and write-ahead
+log, and the audit trail."""
+
+T = TypeVar("T")
+
+
+class Reserve:
+    """A preallocated file that is shortened when the disk is full.
+
+    Acks, compaction copies and all other records that help to free space may use the released
+    space. Publishes may not, and wait until the reserve is complete again. After the start only
+    the writer thread changes it.
+    """
+
+    def __init__(self, files: Files, directory: Path, size: int) -> None:
+        self._files = files
+        self._path = directory / NAME
+        self._step = max(1, min(size // _STEPS, _LARGEST_STEP))
+        self.size = size
+        self.held = 0
+        """Bytes of the device that it holds now."""
+        self._fd = -1
+
+    @property
+    def whole(self) -> bool:
+        """Whether none of it is used, so that publishes may be written."""
+        return self.held >= self.size
+
+    def open(self) -> None:
+        """Open the file, if there is one. `remake` gives it its size."""
+        with contextlib.suppress(FileNotFoundError):
+            self._fd = self._files.open(self._path)
+            self.held = self._files.size(self._fd)
+
+    def remake(self) -> bool:
+        """Allocate the whole reserve, or as much as there is room for; return whether it is whole.
+
+        A part matters, too: the space of one dropped segment is needed to compact the next.
+        """
+        if self.held > self.size:
+            self.held = self.size
+            self._files.truncate(self._fd, self.held)
+        if self.whole or self._grow(self.size):
+            return True
+        steps = self._files.free(self._path.parent) // self._step - _LEFT_STEPS
+        steps = min(steps, (self.size - self.held - 1) // self._step)
+        while steps > 0 and not self._grow(self.held + steps * self._step):
+            steps //= 2  # a quota allows less than the file system reports
+        return False
+
+    def _grow(self, size: int) -> bool:
+        try:
+            if self._fd < 0:
+                self._fd = self._files.open(self._path, create=True)
+            self._files.preallocate(self._fd, size)
+            self._files.sync(self._fd)
+        except OSError as error:
+            if error.errno not in NO_SPACE:
+                raise
+            if self._fd >= 0:
+                self._files.truncate(self._fd, self.held)
+            return False
+        self.held = size
+        return True
+
+    def give(self, need: int) -> bool:
+        """Release at least `need` bytes, or all that is left; return False if nothing is left."""
+        if not self.held:
+            return False
+        self.held = max(0, self.held + need // -self._step * self._step)
+        self._files.truncate(self._fd, self.held)
+        self._files.sync(self._fd)  # some file systems free blocks only with the next commit
+        return True
+
+    def retry(self, write: Callable[[], T], need: int) -> T:
+        """Call `write` until the disk has room for it, releasing `need` bytes after each failure.
+
+        Raises the `OSError` of a full disk when the reserve is used up.
+        """
+        while True:
+            try:
+                return write()
+            except OSError as error:
+                if error.errno not in NO_SPACE or not self.give(need):
+                    raise
+
+    def close(self) -> None:
+        if self._fd >= 0:
+            self._files.close(self._fd)
+            self._fd = -1
+
+
+def make_room_for_a_start(files: Files, directory: Path) -> None:
+    """Release a little of the reserve of the log in `directory` if its disk is full.
+
+    The journal takes back what is left of that when it is opened. Never fails: the start itself
+    reports a journal that is missing, in use or unreadable.
+    """
+    with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
+        need = _FOR_A_START - files.free(directory)
+        if need > 0:
+            stack.callback(files.close, files.lock(directory))
+            reserve = Reserve(files, directory, limits.JOURNAL_RESERVE)
+            stack.callback(reserve.close)
+            reserve.open()
+            reserve.give(need)

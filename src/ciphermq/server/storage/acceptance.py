@@ -1,0 +1,86 @@
+"""Lets a broker start again without what is lost. Nothing here deletes a file."""
+
+from __future__ import annotations
+
+from itertools import count
+from pathlib import Path
+
+from ciphermq.errors import CatalogError, JournalInUse, UsageError
+from ciphermq.keystore import disk
+from ciphermq.server.catalog.at_rest import AtRestKey
+from ciphermq.server.catalog.identity import POSTGRES
+from ciphermq.server.move.presence import is_server_absent
+from ciphermq.server.storage.inspection import BrokerStorage, Inspection, LostPart
+from ciphermq.server.storage.marker import INNER, Marker, journal_id, write_marker
+
+
+def check_acceptable(storage: BrokerStorage, found: Inspection) -> None:
+    """Raise an error that says what to do instead if `accept` can't help, or a broker runs."""
+    parts = {loss.part for loss in found.losses}
+    if parts & {LostPart.EVERYTHING, LostPart.RESTORE}:
+        raise storage.refusal(found.losses)
+    if parts:
+        _check_stopped(storage)
+    if LostPart.KEY in parts and storage.in_postgres:
+        raise CatalogError(
+            "the key records in PostgreSQL need their at-rest key, and other servers may still use "
+            "them. Copy the key from a backup or another server. If it is lost for good, name an "
+            "empty database under [database], and run this command again"
+        )
+
+
+def accept(storage: BrokerStorage, found: Inspection) -> list[str]:
+    """Make what is there the broker's state; return a sentence for each file that was changed.
+
+    A catalog that can't be read or decrypted is set aside. It can be repeated after a crash.
+    """
+    parts, done = {loss.part for loss in found.losses}, []
+    catalog = found.catalog.name if found.catalog else ""
+    if parts & {LostPart.KEY, LostPart.UNREADABLE_CATALOG}:
+        done.append(f"the old catalog is in {_set_aside(storage.catalog)}")
+        catalog = ""
+    elif found.unchecked is not None or storage.settings is None:
+        # A catalog that was not looked at is still expected.
+        former = next((each.catalog for each in found.markers.values()), "")
+        catalog = former if found.unchecked or former.startswith(POSTGRES) else catalog
+    key = storage.settings.storage.at_rest_key_path if storage.settings else None
+    if not catalog and key is not None and not key.exists():
+        AtRestKey.create(key)
+        done.append(f"{key} is a new at-rest key")
+    marker = Marker(journal_id(storage.journal), catalog, str(storage.directory), accepted=True)
+    write_marker(storage.directory / INNER, marker)
+    return done
+
+
+def _set_aside(catalog: Path) -> Path:
+    names = (catalog.with_name(f"damaged-catalog-{number}") for number in count(1))
+    aside = next(path for path in names if not (path / catalog.name).exists())
+    disk.make_private_directory(aside)
+    # The write-ahead log goes first: SQLite would apply it to a new catalog.
+    for suffix in ("-wal", "-shm", ""):
+        if (path := catalog.with_name(catalog.name + suffix)).exists():
+            path.rename(aside / path.name)
+    disk.sync_directory(aside)
+    disk.sync_directory(catalog.parent)
+    return aside
+
+
+def start_empty(storage: BrokerStorage) -> None:
+    """Let the next start make a new journal and catalog in an empty data directory.
+
+    Raises:
+        UsageError: The directory has data.
+        JournalInUse: A broker is running.
+    """
+    if not storage.is_empty():
+        raise UsageError(
+            f"{storage.directory} has data, and this command deletes nothing. To go on without "
+            f"what is lost, run `ciphermq journal repair {storage.config or storage.directory}`"
+        )
+    _check_stopped(storage)
+    write_marker(storage.directory / INNER, Marker(directory=str(storage.directory), accepted=True))
+
+
+def _check_stopped(storage: BrokerStorage) -> None:
+    if storage.directory.is_dir() and not is_server_absent(storage.directory):
+        raise JournalInUse(f"{storage.directory} is in use by a broker: stop that one first")

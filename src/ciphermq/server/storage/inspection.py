@@ -1,0 +1,260 @@
+"""Finds the parts of a broker's state that are missing, or belong to another broker.
+
+Missing segments are found by the journal itself, when it is read. Checkpoints and pages are a
+cache, and large payloads are batches in the journal.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from enum import Enum, auto
+from pathlib import Path
+from typing import NamedTuple
+
+from ciphermq.errors import CatalogError, CipherMQError, ConfigError, JournalDamaged
+from ciphermq.server.catalog.at_rest import AtRestKey
+from ciphermq.server.catalog.identity import (
+    POSTGRES,
+    SQLITE,
+    CatalogIdentity,
+    read_postgres,
+    read_sqlite,
+)
+from ciphermq.server.journal import OsFiles
+from ciphermq.server.journal.bounds import BoundsFile
+from ciphermq.server.journal.reserve import make_room_for_a_start
+from ciphermq.server.journal.tools import has_log
+from ciphermq.server.journal.writer import failed
+from ciphermq.server.move.note import MoveFile
+from ciphermq.server.storage.marker import (
+    INNER,
+    OUTER,
+    Marker,
+    journal_id,
+    outer_paths,
+    read_marker,
+)
+from ciphermq.settings import ServerSettings
+from ciphermq.settings.server import CATALOG_FILE, JOURNAL_DIRECTORY
+from ciphermq.telemetry import get_logger
+
+_log = get_logger("server")
+
+
+class LostPart(Enum):
+    """What a loss is about."""
+
+    EVERYTHING = auto()
+    RESTORE = auto()
+    MARKER = auto()
+    JOURNAL = auto()
+    CATALOG = auto()
+    UNREADABLE_CATALOG = auto()
+    KEY = auto()
+
+
+class Loss(NamedTuple):
+    """A part that is missing, or is not the broker's own."""
+
+    part: LostPart
+    path: Path
+    reason: str
+
+
+class BrokerStorage(NamedTuple):
+    """A data directory, with its broker's configuration if that is known."""
+
+    directory: Path
+    settings: ServerSettings | None = None
+    config: Path | None = None
+
+    @property
+    def journal(self) -> Path:
+        return self.directory / JOURNAL_DIRECTORY
+
+    @property
+    def catalog(self) -> Path:
+        """The file of the catalog, unless that is in PostgreSQL."""
+        return self.directory / CATALOG_FILE
+
+    @property
+    def in_postgres(self) -> bool:
+        return self.settings is not None and self.settings.database is not None
+
+    def is_empty(self) -> bool:
+        """Whether there is neither a journal with records nor a catalog's file."""
+        return not (has_log(OsFiles(), self.journal) or self.catalog.exists())
+
+    def refusal(self, losses: list[Loss]) -> CipherMQError:
+        """Return the error that names each loss, and says what the operator can do."""
+        said = "; ".join(f"{loss.path}: {loss.reason}" for loss in losses)
+        parts, where = {loss.part for loss in losses}, self.config or self.directory
+        if LostPart.RESTORE in parts:
+            return JournalDamaged(f"{said}. Run the same `ciphermq restore` again")
+        if LostPart.EVERYTHING in parts:
+            return JournalDamaged(
+                f"{said}. Mount its volume, or restore a backup. To go on without any of the "
+                f"former messages and keys, run `ciphermq journal start-empty {where}`"
+            )
+        kind = JournalDamaged if parts & {LostPart.JOURNAL, LostPart.MARKER} else CatalogError
+        return kind(
+            f"{said}. Put the right one back, restore a backup, or accept the loss with "
+            f"`ciphermq journal repair {where}`"
+        )
+
+
+class Inspection(NamedTuple):
+    """What `inspect` found."""
+
+    losses: list[Loss]
+    markers: dict[Path, Marker]
+    """Those that count."""
+    catalog: CatalogIdentity | None
+    """None if there is none, or it is `unchecked`."""
+    unchecked: CipherMQError | None
+    """Why the catalog could not be looked at."""
+
+
+async def inspect(storage: BrokerStorage, *, database: bool = True) -> Inspection:
+    """Compare the parts of a broker's state with its markers. Changes nothing.
+
+    Args:
+        storage: Without a configuration, only what is in the data directory is compared.
+        database: Whether a catalog in PostgreSQL is looked at.
+
+    Raises:
+        JournalFailed: The data directory can't be read.
+    """
+    losses: list[Loss] = []
+    markers = _markers(storage, losses)
+    catalog, unchecked, kind = None, None, ""
+    try:
+        if not storage.in_postgres:
+            catalog, kind = read_sqlite(storage.catalog), SQLITE
+        elif database and markers and storage.settings and storage.settings.database:
+            catalog, kind = await read_postgres(storage.settings.database), POSTGRES
+    except (CatalogError, ConfigError) as error:
+        unchecked = error
+    except ValueError as error:
+        losses.append(Loss(LostPart.UNREADABLE_CATALOG, storage.catalog, str(error)))
+    try:
+        for path, marker in markers.items():
+            if whole := _whole_loss(storage, path, marker):
+                return Inspection([whole], markers, catalog, unchecked)
+            losses += _journal_losses(storage, marker)
+            if kind and marker.catalog.startswith(kind):
+                losses += _catalog_losses(storage, marker, catalog)
+            elif marker.catalog.startswith(SQLITE) and _lacks_keys_to_move(storage):
+                reason = "the catalog is missing, with the key records that are to move"
+                losses.append(Loss(LostPart.CATALOG, storage.catalog, reason))
+        if catalog is not None and storage.settings is not None:
+            losses += _key_losses(storage.settings, catalog)
+    except OSError as error:
+        raise failed(storage.directory, error) from error
+    return Inspection(list(dict.fromkeys(losses)), markers, catalog, unchecked)
+
+
+def _markers(storage: BrokerStorage, losses: list[Loss]) -> dict[Path, Marker]:
+    """Return the markers that count, the inner one first; add damaged ones to `losses`."""
+    paths = [storage.directory / INNER]
+    if storage.settings is not None and storage.config is not None:
+        paths += outer_paths(storage.settings, storage.config)
+    found: dict[Path, Marker] = {}
+    for path in paths:
+        try:
+            marker = read_marker(path)
+        except JournalDamaged as error:
+            losses.append(Loss(LostPart.MARKER, path, str(error)))
+            continue
+        if marker is not None:
+            found[path] = marker
+            if marker.accepted and path == paths[0]:
+                break
+    return found
+
+
+def _whole_loss(storage: BrokerStorage, path: Path, marker: Marker) -> Loss | None:
+    if marker.restoring:
+        return Loss(LostPart.RESTORE, storage.directory, "a restore into it was interrupted")
+    if marker.journal and storage.is_empty() and journal_id(storage.journal) != marker.journal:
+        reason = f"there is no data, but the marker {path} says that this broker has had some"
+        return Loss(LostPart.EVERYTHING, storage.directory, reason)
+    return None
+
+
+def _journal_losses(storage: BrokerStorage, marker: Marker) -> list[Loss]:
+    if not marker.journal or journal_id(storage.journal) == marker.journal:
+        return []
+    file = BoundsFile(OsFiles(), storage.journal)
+    if file.damaged:
+        return []  # the journal reports that itself
+    if file.bounds is not None:
+        return [Loss(LostPart.JOURNAL, storage.journal, "the journal is not this broker's")]
+    if has_log(OsFiles(), storage.journal):
+        reason = "the file is missing, so nothing shows whether the journal is whole"
+        return [Loss(LostPart.JOURNAL, file.path, reason)]
+    return [Loss(LostPart.JOURNAL, storage.journal, "the journal is missing, with all messages")]
+
+
+def _catalog_losses(
+    storage: BrokerStorage, marker: Marker, catalog: CatalogIdentity | None
+) -> list[Loss]:
+    if catalog is not None and catalog.name == marker.catalog:
+        return []
+    path, what = storage.catalog, "the catalog"
+    if storage.config is not None and storage.settings and storage.settings.database:
+        path = storage.config
+        what = f"the catalog in the PostgreSQL database {storage.settings.database.dbname!r}"
+    why = "is missing, with all key records" if catalog is None else "is not this broker's"
+    return [Loss(LostPart.CATALOG, path, f"{what} {why}")]
+
+
+def _lacks_keys_to_move(storage: BrokerStorage) -> bool:
+    """Whether a move to a cluster is about to copy a catalog's file that is not there."""
+    if storage.settings is None or not storage.in_postgres or storage.catalog.exists():
+        return False
+    note = MoveFile(storage.settings.storage.move_path).read()
+    return note is not None and note.under_way
+
+
+def _key_losses(settings: ServerSettings, catalog: CatalogIdentity) -> list[Loss]:
+    path = settings.storage.at_rest_key_path
+    if path is None:  # derived from encryption.aes_key, which may change
+        return []
+    if not path.exists():
+        return [Loss(LostPart.KEY, path, "the at-rest key is missing")]
+    # The start itself reports a malformed file, and opens a wrapped one: each wrong PIN counts.
+    with contextlib.suppress(CatalogError):
+        if not AtRestKey.load(path).matches(catalog.key_check):
+            reason = "the at-rest key is not the one this catalog was made with"
+            return [Loss(LostPart.KEY, path, reason)]
+    return []
+
+
+async def check_before_start(settings: ServerSettings, config: Path) -> None:
+    """Raise an error that names what is missing of a broker's state, before any part is made anew.
+
+    Raises:
+        JournalError: The journal or the whole data directory is missing, or another broker's.
+        CatalogError: The catalog or its key is, or the catalog can't be read.
+    """
+    storage = BrokerStorage(settings.storage.directory, settings, config)
+    make_room_for_a_start(OsFiles(), storage.journal)
+    found = await inspect(storage)
+    if found.losses:
+        raise storage.refusal(found.losses)
+    if found.unchecked is not None:
+        raise found.unchecked
+    with contextlib.suppress(OSError, JournalDamaged):
+        if not found.markers and storage.is_empty():
+            _warn_of_other_directories(storage.directory, config)
+
+
+def _warn_of_other_directories(directory: Path, config: Path) -> None:
+    for path in sorted(config.parent.glob(OUTER)):
+        if (marker := read_marker(path)) is not None and marker.journal:
+            _log.warning(
+                f"the broker starts empty in {directory}, although it has had data in "
+                f"{marker.directory}: check storage.directory",
+                marker=str(path),
+            )

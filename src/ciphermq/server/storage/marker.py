@@ -1,0 +1,148 @@
+"""Markers: small JSON files that say which journal and which catalog a broker has.
+
+One is in the data directory, and ties its parts together. A copy is outside, since a volume that
+was not mounted looks like the directory of a new broker. Only a broker writes that copy. A command
+that replaces the state (repair, restore, start-empty) sets `accepted` in the inner marker instead,
+which overrules the copies until a broker has rewritten them all.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from hashlib import sha256
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from ciphermq.errors import JournalDamaged
+from ciphermq.keystore import disk
+from ciphermq.server.journal import OsFiles
+from ciphermq.server.journal.bounds import BoundsFile
+from ciphermq.settings import ServerSettings
+from ciphermq.telemetry import get_logger
+
+INNER: Final = "storage.marker"
+OUTER: Final = "storage-*.marker"
+
+_log = get_logger("server")
+
+
+class Marker(msgspec.Struct, frozen=True):
+    """The parts that a broker has. An empty id stands for a part that it has not, or not yet."""
+
+    journal: str = ""
+    catalog: str = ""
+    """See `ciphermq.server.catalog.identity`."""
+    directory: str = ""
+    """The data directory, for whoever reads the file."""
+    accepted: bool = False
+    restoring: bool = False
+    """Whether a restore into the data directory has begun and not ended."""
+
+
+def read_marker(path: Path) -> Marker | None:
+    """Return the marker in a file; None if there is none that this user can see.
+
+    Raises:
+        JournalDamaged: The file is no marker.
+    """
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=Marker)
+    except (FileNotFoundError, NotADirectoryError, PermissionError):
+        return None
+    except (OSError, ValueError) as error:
+        raise JournalDamaged(f"the marker can't be read ({error})") from error
+
+
+def write_marker(path: Path, marker: Marker) -> None:
+    """Make a file hold `marker`, durably, or raise `OSError`. An equal file is left alone."""
+    text = msgspec.json.format(msgspec.json.encode(marker)) + b"\n"
+    with contextlib.suppress(OSError, JournalDamaged):
+        found = read_marker(path)
+        if found and msgspec.structs.replace(found, directory=marker.directory) == marker:
+            return
+    disk.make_private_directory(path.parent)
+    # It holds no secret, and the broker must be able to read what root has written.
+    disk.write_file(path, text, mode=disk.PUBLIC, replace=True)
+
+
+def journal_id(directory: Path) -> str:
+    """Return the id of the journal in a directory; empty if there is none."""
+    bounds = BoundsFile(OsFiles(), directory).bounds
+    return "" if bounds is None else bounds.journal.hex()
+
+
+def outer_paths(settings: ServerSettings, config: Path) -> list[Path]:
+    """Return where the copy of the marker may be, the best place first.
+
+    That is beside the configuration, with the logs, or in the user's directory for state.
+    """
+    data, home = _plain(settings.storage.directory), _plain(config.parent)
+    # A deployment that is moved as a whole keeps the marker beside its configuration.
+    beside = home / _outer_name(data.relative_to(home) if data.is_relative_to(home) else data)
+    others = filter(None, (settings.logging.directory, _state_home()))
+    outside = [place for place in others if not _plain(place).is_relative_to(data)]
+    return [beside, *(place / _outer_name(data) for place in outside)]
+
+
+def _plain(path: Path) -> Path:
+    # Links are not followed: one may lead elsewhere while a volume is not mounted.
+    return Path(os.path.normpath(path.absolute()))
+
+
+def _outer_name(data: Path) -> str:
+    """Each data directory has its own, since several servers may share a configuration."""
+    return OUTER.replace("*", sha256(os.fsencode(data)).hexdigest()[:12])
+
+
+def _state_home() -> Path | None:
+    state = Path(os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state"))  # noqa: PTH111
+    return state / "ciphermq" if state.is_absolute() else None
+
+
+def record(settings: ServerSettings, config: Path, catalog: str) -> None:
+    """Write the markers of a broker whose journal and `catalog` are open, or were until now.
+
+    Never fails: a broker with a full disk or a read-only configuration must still serve.
+    """
+    storage = settings.storage
+    inner = storage.directory / INNER
+    try:
+        # A server of a cluster has nothing in its journal, and may lose its data directory.
+        used = settings.engine.kind == "embedded" or any(
+            storage.journal_directory.glob("segment-*")
+        )
+        journal = journal_id(storage.journal_directory) if used else ""
+        marker = Marker(journal, catalog, str(storage.directory))
+        before = read_marker(inner)
+        write_marker(
+            inner, msgspec.structs.replace(marker, accepted=bool(before and before.accepted))
+        )
+        if _write_copies(outer_paths(settings, config), marker, inner):
+            write_marker(inner, marker)
+    except (OSError, JournalDamaged) as error:
+        _log.warning("the marker can't be written", path=str(inner), reason=str(error))
+
+
+def _write_copies(paths: list[Path], marker: Marker, inner: Path) -> bool:
+    """Update the copies, or make one in the first place that allows it; return if none is stale."""
+    existing = [path for path in paths if os.path.exists(path)]  # noqa: PTH110  (never raises)
+    stale = False
+    for path in existing or paths:
+        try:
+            write_marker(path, marker)
+        except OSError as error:
+            if existing:
+                stale = True
+                _log.warning(f"{path} can't be updated ({error.strerror}): copy {inner} there")
+        else:
+            if not existing:
+                return True
+    if not existing:
+        _log.warning(
+            "no directory outside of storage.directory can be written, so a volume that is not "
+            f"mounted would go unnoticed: copy {inner} to {paths[0]}"
+        )
+    return not stale
