@@ -127,3 +127,18 @@ async def test_cant_acknowledge_deliveries_of_another_connection(
         assert (broker.counter("acks"), broker.counter("nacks")) == (1, 1)
         holder.transport.send(frames.AckFrame(1, delivery.tag, b""))
         await broker.until(lambda broker: broker.queue("bob") == (0, 0))
+
+
+async def test_cant_send_its_dead_letters_into_anothers_queue(
+    broker: Broker, alice: Client, bob: Client, mallory: Client
+) -> None:
+    """Bob would get Alice's message a second time, with her signature."""
+    assert broker.settings.access.foreign_dead_letters == "refuse"  # as `ciphermq init` writes it
+    for target, ends_in in (("bob", "dead.to-bob"), ("mallory", "mallory")):
+        queue = f"to-{target}"
+        await mallory.declare_queue(queue, dead_letter_exchange="", dead_letter_key=target)
+        await alice.sender(["bob", "mallory"], queue=queue).send(SECRET)
+        (message,) = await mallory.fetch(queue)
+        message.reject("to the dead letters")
+        await broker.until(lambda broker, name=ends_in: broker.queue(name) == (1, 0), 60)
+    assert broker.queue("bob") == (0, 0)

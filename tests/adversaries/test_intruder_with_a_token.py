@@ -7,11 +7,26 @@ from pathlib import Path
 
 import pkcs11
 import pytest
-from adversary_kit import Join, add_with_token, batch, intercept, key_of, keys_in, opens
+from adversary_kit import (
+    Join,
+    add_with_token,
+    batch,
+    intercept,
+    key_of,
+    key_record,
+    keys_in,
+    opens,
+    refusal_of,
+)
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding
 from pkcs11 import Attribute, KeyType, Mechanism, ObjectClass, exceptions
 
 from ciphermq.client import Client
-from ciphermq.errors import TokenAway
+from ciphermq.errors import KeyRecordRevoked, TokenAway
+from ciphermq.model import envelope, keyrecord
+from ciphermq.pki.authority import REVOCATION_LIST
+from ciphermq.wire.cmq2 import frames
 from support.broker import Broker
 from support.deployment import Deployment
 from support.softhsm import PIN, SoftHsm
@@ -61,3 +76,21 @@ async def test_cant_continue_after_the_token_is_pulled_out(
         opens(second, [identity.current_key])
     with pytest.raises(TokenAway):
         batch("carol", identity.signer, key_of(alice.identity))
+
+
+async def test_what_it_has_signed_counts_until_the_certificate_is_revoked(
+    deployment: Deployment, broker: Broker, join: Join, alice: Client, hsm: SoftHsm
+) -> None:
+    """The limit of the test above: a key record for the intruder's own key outlasts the token."""
+    add_with_token(deployment, "carol", hsm)
+    carol = await join("carol")
+    await carol.register_key()
+    record = key_record("carol", carol.identity.signer)
+    hsm.pull_out()
+    await carol.ask(frames.KeyPut, record=record)
+    (receiver,) = envelope.read_header(await intercept(broker, alice, "carol")).receivers
+    assert receiver.key_id == keyrecord.parse(record).record.key_id
+    deployment.revoke("carol")
+    crl = x509.load_pem_x509_crl((deployment.ca_dir / REVOCATION_LIST).read_bytes())
+    alice.identity.install_crl(crl.public_bytes(Encoding.DER))
+    assert await refusal_of(broker, alice, "carol", record) is KeyRecordRevoked

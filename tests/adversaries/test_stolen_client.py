@@ -12,6 +12,7 @@ from adversary_kit import (
     batch,
     command,
     deliver,
+    group_keys,
     intercept,
     key_of,
     keys_in,
@@ -90,3 +91,15 @@ async def test_cant_use_a_locked_identity(
     assert (await command(*send, stolen))[0] != 0
     assert (await command(*send, deployment.identity("mallory")))[0] == 0
     assert await received(broker, bob) == [("mallory", SECRET)]
+
+
+async def test_deleted_keys_do_not_protect_what_was_sent_to_a_group(
+    broker: Broker, alice: Client, bob: Client, mallory: Client
+) -> None:
+    """Each record of a group gives all its keys to the member's present key."""
+    await bob.groups.create("bob/jobs", ["mallory"])
+    old = await intercept(broker, alice, "bob/jobs")
+    await mallory.rotate_key()
+    record = await bob.groups.renew("bob/jobs")
+    assert len(mallory.identity.keys.prune(now_ms() + 1000 * 86_400_000)) == 1
+    assert opens(old, group_keys(mallory, record))
