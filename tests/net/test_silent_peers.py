@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from http import HTTPStatus
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -52,8 +53,8 @@ def peer() -> Iterator[Callable[..., socket.socket]]:
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, 2500), hard))
     made: list[socket.socket] = []
 
-    def connect(port: int, data: bytes = b"") -> socket.socket:
-        made.append(socket.create_connection(("127.0.0.1", port), timeout=30))
+    def connect(port: int, data: bytes = b"", source: str = "127.0.0.1") -> socket.socket:
+        made.append(socket.create_connection(("127.0.0.1", port), 30, (source, 0)))
         made[-1].sendall(data)
         made[-1].setblocking(False)
         return made[-1]
@@ -132,6 +133,19 @@ async def test_the_oldest_silent_peer_is_displaced_at_the_limit_on_connections(
     assert not server.listener.acceptor.full("zmq:1"), "other listeners displace them too"
 
 
+async def test_a_new_connection_is_not_displaced_before_it_could_speak(
+    start: Callable[..., Any], peer: Callable[..., socket.socket], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(handshakes, "STALL", 600)
+    monkeypatch.setattr(handshakes, "GRACE_PER_PEER", 600)
+    server = start(options=NO_TIMEOUT, max_connections=2)
+    slow, *_ = (peer(server.port) for _ in range(10))
+    await until(lambda: server.listener.counters["accepted"] >= 2)
+    slow.sendall(HELLO)
+    assert await asyncio.get_running_loop().sock_recv(slow, 1) == HELLO[:1], "a ServerHello"
+    assert server.listener.counters["refused"] == 0
+
+
 async def test_peers_that_stall_after_their_client_hello_are_displaced(
     start: Callable[..., Any], peer: Callable[..., socket.socket], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -145,6 +159,23 @@ async def test_peers_that_stall_after_their_client_hello_are_displaced(
     await until(lambda: [is_closed(each) for each in stalled] == [True, False, False])
     counters = server.listener.counters
     assert (counters["displaced"], counters["refused"], counters["tls_failed"]) == (1, 1, 0)
+
+
+async def test_one_host_with_many_handshakes_does_not_keep_another_waiting(
+    start: Callable[..., Any], peer: Callable[..., socket.socket], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(handshakes, "STALL", 600)
+    monkeypatch.setattr(limits, "MAX_HANDSHAKES", 1)
+    server = start(options=NO_TIMEOUT)
+    pending = server.listener._handshakes
+    stalled = [peer(server.port, HELLO, "127.0.0.2") for _ in range(20)]
+    await until(lambda: len(list(pending._queued)) == 19)
+    alice = asyncio.create_task(server.dial("alice", options=NO_TIMEOUT))
+    await until(lambda: len(list(pending._queued)) == 20)
+    for each in stalled[:2]:
+        each.close()
+    await until(alice.done)
+    assert alice.result().link.open
 
 
 async def test_clients_that_connect_at_once_wait_and_displace_nobody(
@@ -203,12 +234,14 @@ async def test_a_peer_that_resets_while_it_is_queued_leaves_nothing(
     monkeypatch.setattr(limits, "MAX_HANDSHAKES", 1)
     server = start(options=NO_TIMEOUT)
     active, queued = peer(server.port, HELLO), peer(server.port, HELLO)
-    await until(lambda: len(server.listener._handshakes._queued) == 1)
+    await until(lambda: server.listener._handshakes._active and server.listener._handshakes._queued)
     queued.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
     queued.close()
     active.close()
+    server.listener._handshakes._context = begun = Mock(return_value=server.certificates.server())
     await until(lambda: server.listener.connections == 0)
     await server.dial("alice")
+    assert begun.call_count == 1, "only alice's handshake was begun"
     assert [each for each in caplog.records if each.name == "asyncio"] == []
 
 

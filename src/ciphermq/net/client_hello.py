@@ -74,6 +74,15 @@ class HelloReader:
         self.ended = not data
         return self.ended or not is_incomplete(self.data)
 
+    def has_left(self) -> bool:
+        """Whether the peer has closed or reset the connection since the last `read`."""
+        try:
+            return not self.socket.recv(1, socket.MSG_PEEK)
+        except BlockingIOError:
+            return False
+        except OSError:
+            return True
+
     def watch(self, readable: Callable[[], object]) -> None:
         """Call `readable` whenever there is something to `read`."""
         asyncio.get_running_loop().add_reader(self.socket, readable)

@@ -4,9 +4,11 @@ delays a client.
 A connection passes three stages, all within one handshake timeout:
 
 1. *Silent*: its ClientHello is not complete. It has no TLS state, so only the limit on connections
-   bounds this stage. At that limit, the oldest silent connection is displaced by each new one.
+   bounds this stage. At that limit, the oldest silent connection is displaced by each new one,
+   after a grace period in which new ones wait in the kernel.
 2. *Queued*: its ClientHello waits for one of `limits.MAX_HANDSHAKES` places. When many clients
-   reconnect at once they wait here, and each handshake that has begun can finish.
+   reconnect at once they wait here, and each handshake that has begun can finish. Hosts are served
+   round-robin: answering a ClientHello costs a signature, and one host can send thousands.
 3. *Active*: TLS runs. Anybody can replay a ClientHello and then stall, so if no handshake has
    succeeded for `STALL` seconds, the oldest ones are displaced by queued connections.
 """
@@ -17,7 +19,7 @@ import asyncio
 import math
 import ssl
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from socket import socket
 from typing import Any, Final
@@ -33,9 +35,14 @@ from ciphermq.wire.cmq2.machine import Role
 
 STALL: Final = 1.0
 """Seconds after which a handshake counts as stalled: three round trips to the other side of the
-earth. A queued client waits this long for every `limits.MAX_HANDSHAKES` stalled peers before it."""
+earth."""
 
-_MOST_STARTS: Final = 16
+GRACE_PER_PEER: Final = 0.0005
+"""Seconds for which a new connection can't be displaced, times the number of silent ones. A client
+needs a moment for its ClientHello; and however few places are left, 2,000 peers a second pass
+through them, so that the kernel's queue keeps moving."""
+
+_MOST_STARTS: Final = 4
 """Handshakes begun in one iteration of the event loop: each holds up messages for a signature."""
 
 
@@ -55,10 +62,45 @@ class _Pending(HelloReader):
     """A connection in any of the three stages."""
 
     timeout: asyncio.TimerHandle
+    accepted_at = 0.0
     active_since = 0.0
     connection: _AcceptedConnection | None = None
     aborted = False
     displaced = False
+
+    @property
+    def host(self) -> str:
+        return self.peer.rpartition(":")[0]
+
+
+class _RoundRobin:
+    """Connections in the order of their arrival for each host, and round-robin among the hosts."""
+
+    def __init__(self) -> None:
+        self._hosts: OrderedDict[str, OrderedDict[_Pending, None]] = OrderedDict()
+
+    def __bool__(self) -> bool:
+        return bool(self._hosts)
+
+    def __iter__(self) -> Iterator[_Pending]:
+        return (pending for waiting in self._hosts.values() for pending in waiting)
+
+    def __contains__(self, pending: _Pending) -> bool:
+        return pending in self._hosts.get(pending.host, ())
+
+    def __delitem__(self, pending: _Pending) -> None:
+        del self._hosts[pending.host][pending]
+        if not self._hosts[pending.host]:
+            del self._hosts[pending.host]
+
+    def add(self, pending: _Pending) -> None:
+        self._hosts.setdefault(pending.host, OrderedDict())[pending] = None
+
+    def rotate(self) -> _Pending:
+        """Return the next connection, and put its host behind the others."""
+        pending = next(iter(self))
+        self._hosts.move_to_end(pending.host)
+        return pending
 
 
 class PendingHandshakes:
@@ -76,7 +118,7 @@ class PendingHandshakes:
         self._options = options
         self._buffers = ReadBuffers()
         self._silent: OrderedDict[_Pending, None] = OrderedDict()
-        self._queued: OrderedDict[_Pending, None] = OrderedDict()
+        self._queued = _RoundRobin()
         self._active: OrderedDict[_Pending, None] = OrderedDict()
         self._succeeded_at = -math.inf
         self._starting = False
@@ -86,14 +128,21 @@ class PendingHandshakes:
 
     def add(self, sock: socket, peer: str) -> None:
         """Take over an accepted, non-blocking socket."""
-        pending = _Pending(sock, peer)
-        pending.timeout = asyncio.get_running_loop().call_later(
-            self._options.handshake_timeout, self._time_out, pending
-        )
+        loop, pending = asyncio.get_running_loop(), _Pending(sock, peer)
+        pending.accepted_at = loop.time()
+        pending.timeout = loop.call_later(self._options.handshake_timeout, self._time_out, pending)
         self._silent[pending] = None
         self._acceptor.handshaking += 1
         if not self._read(pending):
             pending.watch(partial(self._read, pending))
+
+    def backpressure(self) -> float:
+        """Seconds until another connection should be accepted; 0: now."""
+        if not self._silent or self._acceptor.connections < self._acceptor.max_connections:
+            return 0
+        grace = min(STALL, len(self._silent) * GRACE_PER_PEER)
+        oldest = next(iter(self._silent))
+        return max(0, oldest.accepted_at + grace - asyncio.get_running_loop().time())
 
     def close(self) -> None:
         """End all connections."""
@@ -111,7 +160,7 @@ class PendingHandshakes:
         else:
             pending.unwatch()
             del self._silent[pending]
-            self._queued[pending] = None
+            self._queued.add(pending)
             self._start_soon()
         return True
 
@@ -124,17 +173,23 @@ class PendingHandshakes:
         self._starting = False
         if self._stall_timer is not None:
             self._stall_timer.cancel()
-        for _ in range(min(len(self._queued), _MOST_STARTS)):
+        for _ in range(_MOST_STARTS):
+            if not self._queued:
+                return
             if len(self._active) >= limits.MAX_HANDSHAKES and not self._displace_stalled():
                 loop = asyncio.get_running_loop()
                 self._stall_timer = loop.call_later(self._until_stalled(), self._start_soon)
                 return
-            self._start(self._queued.popitem(last=False)[0])
+            self._start(self._queued.rotate())
         self._start_soon()
 
     def _start(self, pending: _Pending) -> None:
+        if pending.has_left():  # it has given up waiting, and is not worth a signature
+            self._fail(pending, EOFError(), probed=False)
+            return
         loop, context = asyncio.get_running_loop(), self._context()
         pending.active_since = loop.time()
+        del self._queued[pending]
         self._active[pending] = None
         connection = _AcceptedConnection(
             context,

@@ -94,6 +94,9 @@ class TcpListener:
         for _ in range(_MOST_ACCEPTS):
             if self._socket is None:
                 return
+            if seconds := self._handshakes.backpressure():
+                self._accept_in(seconds)
+                return
             try:
                 sock, name = self._socket.accept()
             except (BlockingIOError, ConnectionAbortedError):
@@ -117,12 +120,15 @@ class TcpListener:
     def _pause(self, error: OSError) -> None:
         """Out of descriptors or memory: current connections go on, new ones wait in the kernel."""
         self.counters.add("accept_pauses")
-        self._accepting(False)
-        self._resume = asyncio.get_running_loop().call_later(_ACCEPT_PAUSE, self._try_again)
+        self._accept_in(_ACCEPT_PAUSE)
         advice = "; raise the limit of open files (ulimit -n)" if error.errno in _NO_FILES else ""
         failure = f"no connection can be accepted for now: {error.strerror}{advice}"
         self.acceptor.accept_failure = failure
         _log.error(failure, connections=self.connections)
+
+    def _accept_in(self, seconds: float) -> None:
+        self._accepting(False)
+        self._resume = asyncio.get_running_loop().call_later(seconds, self._try_again)
 
     def _try_again(self) -> None:
         self._accepting(True)
