@@ -127,7 +127,7 @@ def test_page_metrics_and_alerts_say_each_fault(tmp_path: Path, rabbitmq_shared:
         for query, alert in promised:
             server.until(query)
             server.until(f'ALERTS{{alertname="{alert}", alertstate="firing"}}')
-        window.look_like(1000, 480)
+        window.look_like(1000, 435)
         look(
             window,
             f"http://127.0.0.1:{page}/",
@@ -136,6 +136,7 @@ def test_page_metrics_and_alerts_say_each_fault(tmp_path: Path, rabbitmq_shared:
             "Messages in bob have waited",
             picture="page-faults.png",
         )
+        window.look_like(1100, 625)
         look(
             window,
             f"http://127.0.0.1:{metrics}/",

@@ -37,7 +37,8 @@ export function makeChart(chart) {
   const tip = make("div", "tip", make("time"), make("ul", "legend"));
   tip.setAttribute("role", "status");
   const plot = make("div", "plot", drawing, tip);
-  const head = make("div", "head", make("h2", "", chart.title), make("time"));
+  const title = chart.unit.startsWith(" ") ? `${chart.title} in${chart.unit}` : chart.title;
+  const head = make("div", "head", make("h2", "", title), make("time"));
   const figure = make("figure", "", head, plot, make("ul", "legend"));
   const state = { drawing, tip, pointedMs: null };
   states.set(figure, state);
@@ -155,6 +156,8 @@ function timeAxis(state, spanMs, left, right) {
 
 // An unknown value leaves a gap. "h0" makes a dot of a value that has no neighbours.
 function line(state, values, index) {
+  // The very first value is drawn over its whole step: a dot at the edge would be overlooked.
+  if (state.count === 1) values = [...values, ...values];
   const parts = values.map((value, at) => {
     if (value === null) return "";
     const x = state.x(timeOf(state, values.length - 1 - at));

@@ -8,7 +8,7 @@ import { spell } from "./values.js";
 
 const EVERY_MS = 2000;
 const TIMEOUT_MS = 15000; // a server that hangs must not look like one whose figures stand still
-const MOST_FIGURES_IN_A_ROW = 7;
+const MOST_FIGURES_IN_A_ROW = 6;
 const STORED = "ciphermq-key";
 const PERIODS = [["5 min", 300], ["15 min", 900], ["All", 3600]];
 
