@@ -12,17 +12,19 @@ time-outs, and receivers continue.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self
-from weakref import WeakSet, WeakValueDictionary
+from typing import TYPE_CHECKING, Any, Self, TypeVar
+from weakref import WeakSet, WeakValueDictionary, proxy
 
 from ciphermq import limits
 from ciphermq.client.connection.key_cache import KeyCache
 from ciphermq.client.context import ClientContext
+from ciphermq.client.finaliser import Finaliser
 from ciphermq.client.groups import Groups
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.payloads.receiving import ArrivalQueue
@@ -56,10 +58,15 @@ from ciphermq.wire.cmq2 import frames
 if TYPE_CHECKING:
     from ciphermq.v1.client.peers import V1Peers
 
+T = TypeVar("T")
+
+_closing: set[asyncio.Task[None]] = set()
+"""Tasks that close dropped clients: an event loop holds its tasks only weakly."""
+
 
 class Client:
     """A connection to the broker as one identity. Made by `connect`; use it in that event loop
-    only."""
+    only. It is closed when the program has dropped it and all that it has made."""
 
     def __init__(self, context: ClientContext, window: int) -> None:
         self._context = context
@@ -69,16 +76,36 @@ class Client:
         self._sealer = Sealer(context, self._key_cache)
         self._unsealer = Unsealer(context)
         self._v1: V1Peers | None = None
-        self.groups = Groups(context, self._key_cache.discard)
+        self.groups = self._made(Groups(context, self._key_cache.discard))
         """Names that messages are sealed for, and whose members share a queue."""
-        context.on_start = partial(self.groups.keep, starting=True)
-        context.hourly.append(self.groups.keep)
-        self.requests = Requests(context, self.sender, self.receiver, self._key_cache.speaks_for)
+        # What runs in the background must not refer to this object, or it is never collected.
+        background, weak = Groups(context, self._key_cache.discard), proxy(self)
+        context.on_start = partial(background.keep, starting=True)
+        context.hourly.append(background.keep)
+        self.requests = Requests(
+            context,
+            partial(Client.sender, weak),
+            partial(Client.receiver, weak),
+            self._key_cache.speaks_for,
+        )
         self._senders: WeakSet[Sender] = WeakSet()
         """Those that the application still holds, or that have unconfirmed messages."""
         self._receivers: list[Receiver] = []
         self._siblings: WeakValueDictionary[str, Siblings] = WeakValueDictionary()
         """The subscriptions of each queue."""
+        loop = asyncio.get_running_loop()
+        self._finaliser = Finaliser(
+            self, partial(_close_dropped, loop, context, self._publisher, self.requests)
+        )
+
+    def _made(self, made: T) -> T:
+        """`made`, which keeps this client open for as long as the program has it."""
+        vars(made)["_client"] = self
+        return made
+
+    def _reply(self, *reply: Any) -> Any:
+        """Answers a request. Receivers and messages hold this method, and so the client."""
+        return self.requests.reply(*reply)
 
     @property
     def name(self) -> str:
@@ -146,7 +173,7 @@ class Client:
             ),
         )
         self._senders.add(sender)
-        return sender
+        return self._made(sender)
 
     @property
     def v1(self) -> V1Peers:
@@ -155,7 +182,7 @@ class Client:
             with needing("CipherMQ 1.x"):
                 from ciphermq.v1.client.peers import V1Peers
 
-            self._v1 = V1Peers(self._context, self._publisher)
+            self._v1 = self._made(V1Peers(self._context, self._publisher))
         return self._v1
 
     onex = v1
@@ -208,7 +235,7 @@ class Client:
             limit=limit,
             timeout=to_seconds(timeout),
             acceptance=Acceptance.of(routes, senders, max_size),
-            answer=self.requests.reply,
+            answer=self.requests.reply if queue == self.requests.queue else self._reply,
             max_payload=max_payload,
             directory=self._directory(directory),
         )
@@ -239,7 +266,7 @@ class Client:
         max_size: int | None = None,
     ) -> Subscription:
         """Opened batches as they arrive, for the caller to settle. Receivers are built on this."""
-        return Subscription(
+        source = Subscription(
             self._context,
             self._unsealer,
             queue or self.name,
@@ -248,6 +275,7 @@ class Client:
             on_ending,
             Acceptance.of(routes, senders, max_size),
         )
+        return self._made(source)
 
     async def fetch(
         self,
@@ -264,7 +292,7 @@ class Client:
         opened = await self.fetch_opened(
             queue, messages, senders=senders, routes=routes, max_size=max_size
         )
-        return messages_of(opened, self.requests.reply)
+        return messages_of(opened, self._reply)
 
     async def fetch_opened(
         self,
@@ -301,7 +329,7 @@ class Client:
         confirmed so far.
         """
         self._context.connection.affinity.check()
-        return Relay(
+        relay = Relay(
             self._publisher,
             self._sealer,
             self.name,
@@ -311,6 +339,7 @@ class Client:
             close_timeout=self._context.timeouts.close,
             progress=progress,
         )
+        return self._made(relay)
 
     async def drain(
         self, outbox: Outbox, *, limit: Seconds | None = None, progress: Progress | None = None
@@ -581,6 +610,7 @@ class Client:
         if affinity.over:
             return
         affinity.check()
+        self._finaliser.cancel()
         hurried = error is not None and not isinstance(error, Exception)
         limit = 0.0 if hurried else self._context.timeouts.close
         # If one fails to close, the others are still closed. Last in, first out.
@@ -597,6 +627,30 @@ class Client:
 
     async def __aexit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
         await self.close(error)
+
+
+def _close_dropped(
+    loop: asyncio.AbstractEventLoop,
+    context: ClientContext,
+    publisher: OrderedPublisher,
+    requests: Requests,
+) -> None:
+    """Close what is left of a collected client. A sender with unconfirmed messages would have kept
+    it alive, so there is none."""
+
+    async def close() -> None:
+        async with AsyncExitStack() as stack:
+            stack.push_async_callback(context.close, context.timeouts.close)
+            stack.callback(publisher.close)
+            await requests.close(context.timeouts.close)
+
+    def start() -> None:
+        _closing.add(task := loop.create_task(close()))
+        task.add_done_callback(_closing.discard)
+
+    if not context.connection.affinity.over:
+        with suppress(RuntimeError):  # the loop has just been closed
+            loop.call_soon_threadsafe(start)
 
 
 def _in_milliseconds(properties: Mapping[str, Any]) -> dict[str, Any]:

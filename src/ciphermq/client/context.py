@@ -77,6 +77,8 @@ class ClientContext:
         """More to do in the hourly checks. They are called one after the other."""
         self.on_start: Callable[[], Awaitable[None]] | None = None
         """What to do once the client is connected. `close` waits for it."""
+        self.consumers: set[Callable[[float], Awaitable[None]]] = set()
+        """Each stops a running consumer within so many seconds; `close` calls those left."""
         self._starting: asyncio.Task[None] | None = None
         self._process = os.getpid()
         self._registered: BrokerConnection | None = None
@@ -107,6 +109,7 @@ class ClientContext:
 
     async def close(self, limit: float) -> None:
         """End the connection. Waits up to `limit` seconds for what was begun at the start."""
+        await asyncio.gather(*(stop(limit) for stop in self.consumers))
         tasks = [task for task in (self._starting, self._hourly_checks) if task is not None]
         # Tasks from before a fork wait for a thread of the parent.
         ours = self._process == os.getpid()

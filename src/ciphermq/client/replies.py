@@ -76,7 +76,7 @@ class Requests:
         """One for each client and queue, while it is in use: messages sent at the same time share
         batches."""
         self._token = secrets.token_hex(12)
-        self._queue = ids.reply_queue(context.name, self._token)
+        self.queue = ids.reply_queue(context.name, self._token)
         self._numbers = itertools.count(1)
         self._open: dict[str, _Request] = {}
         self._beginning = asyncio.Lock()
@@ -169,7 +169,7 @@ class Requests:
                 )
 
     async def _declare(self) -> None:
-        await self._context.request(frames.Declare, again=True, queue={"name": self._queue})
+        await self._context.request(frames.Declare, again=True, queue={"name": self.queue})
 
     async def _take(self) -> None:
         try:
@@ -184,7 +184,7 @@ class Requests:
             self._fail(error)
 
     async def _take_all(self) -> None:
-        async with self._receiver(self._queue) as replies:
+        async with self._receiver(self.queue) as replies:
             async for batch in replies.batches():
                 for message in batch:
                     await self._take_one(message)
@@ -228,4 +228,4 @@ class Requests:
         self._fail(ConnectionLost("the client was closed before the reply came"))
         with suppress(CipherMQError, TimeoutError):
             async with asyncio.timeout(limit):
-                await self._context.request(frames.Delete, limit=0.0, queue=self._queue)
+                await self._context.request(frames.Delete, limit=0.0, queue=self.queue)

@@ -87,6 +87,7 @@ class QueueSubscription:
         """Begin to consume, as soon as there is a connection."""
         self._begin_to_serve()
         self._context.connection.add_listener(self)
+        self._context.consumers.add(self.stop)
 
     def _begin_to_serve(self) -> None:
         self._serving = asyncio.get_running_loop().create_task(
@@ -154,6 +155,7 @@ class QueueSubscription:
             if self._serving is not None:
                 self._serving.cancel()
             self._context.connection.remove_listener(self)
+            self._context.consumers.discard(self.stop)
             self._buffer.clear()
             self._consumers.clear()
 

@@ -24,10 +24,12 @@ import time
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Final, Self, TypeVar
+from weakref import WeakMethod
 
 from ciphermq import limits
 from ciphermq.client import tracing
@@ -73,9 +75,9 @@ class Receiver:
         """See `Client.receiver`. `answer` sends the replies to its messages."""
         self.queue = queue
         self._context = context
-        self._source = Subscription(
-            context, unsealer, queue, name, prefetch, self._flush_acks, acceptance
-        )
+        # Weakly: the connection holds it, and would keep a dropped client from being collected.
+        on_ending = partial(_call_if_alive, WeakMethod(self._flush_acks))
+        self._source = Subscription(context, unsealer, queue, name, prefetch, on_ending, acceptance)
         self._arrivals = ArrivalQueue(
             unsealer, self._source, max_payload=max_payload, directory=directory
         )
@@ -294,6 +296,11 @@ class Receiver:
             self._buffer.flush_acks()
         except CipherMQError as error:
             self._source.fail(error)
+
+
+def _call_if_alive(method: WeakMethod[Callable[[], None]]) -> None:
+    if (alive := method()) is not None:
+        alive()
 
 
 class _Batches(AsyncIterator[Batch]):
