@@ -47,6 +47,16 @@ class Group:
     dead: tuple[str, str] | None = None
     """Source queue and reason."""
     recovered: bool = False
+    published: int = 0
+    """The record of its batch: a number can be published again after the window."""
+    moved: bool = False
+    """Whether it came as a dead letter or by a redrive."""
+    mixed: bool = False
+    """Whether its messages are dead letters for different reasons, or of different times."""
+
+    @property
+    def mergeable(self) -> bool:
+        return self.moved and all(message == Message() for message in self.messages.values())
 
     def bits(self, wanted: Callable[[Message], bool] = lambda _: True) -> int:
         return sum(1 << index for index, message in self.messages.items() if wanted(message))
@@ -124,6 +134,27 @@ class Model:
             self.queues[name].remove(group)
         return gone
 
+    def merge(self, name: str, group: Group) -> None:
+        """Before a delivery, a moved group takes over the later ones of its batch."""
+        if not group.mergeable or group.mixed:
+            return
+        queue = self.queues[name]
+        for other in queue[queue.index(group) + 1 :]:
+            if (
+                other.published == group.published
+                and other.mergeable
+                and other.boundary <= self.durable
+                and not other.bits() & group.bits()
+                and (other.dead or "-")[0] == (group.dead or "-")[0]
+                and 0 <= self.expires_ms(name, other) - self.expires_ms(name, group) <= 1000
+            ):
+                late = other.placed_ms - group.placed_ms > 60_000
+                group.mixed |= bool(group.dead) and (
+                    other.mixed or late or other.dead != group.dead
+                )
+                group.messages = dict(sorted((group.messages | other.messages).items()))
+                queue.remove(other)
+
     def bury(self, name: str, group: Group, bits: int, reason: str, now: int, end: int) -> None:
         spec = self.specs[name]
         target = f"dead.{name}"
@@ -148,6 +179,8 @@ class Model:
                 end,
                 group.v1,
                 (name, reason),
+                published=group.published,
+                moved=True,
             )
         )
 

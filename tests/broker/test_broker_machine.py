@@ -201,6 +201,7 @@ class BrokerMachine(RuleBasedStateMachine):
                     rig.now + ttl_s * 1000 if ttl_s else 0,
                     self.end,
                     v1,
+                    published=self.end,
                 )
             )
         self.stepped()
@@ -372,6 +373,7 @@ class BrokerMachine(RuleBasedStateMachine):
     def took(self, name: str, held: Unacked, *, v1: bool, shared: bool) -> None:
         group = self.model.next_out(name, self.rig.now, v1=v1)
         assert group is not None
+        self.model.merge(name, group)
         bits, suspects = self.model.together(group)
         assert held.suspects == suspects
         if suspects:
@@ -379,6 +381,8 @@ class BrokerMachine(RuleBasedStateMachine):
             self.watched[held.tag] = self.rig.now + 10_000
         elif shared:  # the first of them, however many
             bits &= (1 << held.bits.bit_length()) - 1
+        if group.mixed:  # the first, and those with its reason
+            bits &= held.bits | bits & -bits
         assert held.bits == bits
         assert group.v1 == held.entry.batch.v1
         assert group.number == number(held.entry.batch.batch_id)
@@ -588,6 +592,8 @@ class BrokerMachine(RuleBasedStateMachine):
                     group.expires_ms,
                     self.end + 1,
                     group.v1,
+                    published=group.published,
+                    moved=True,
                 )
             )
         try:
@@ -682,8 +688,8 @@ class BrokerMachine(RuleBasedStateMachine):
             unacked = sum(each.tag is not None for each in messages)
             assert info.messages_unacked == unacked
             assert info.messages_ready == len(messages) - unacked
-            assert info.batches == len(groups)
-            assert info.bytes == 100 * len(groups)
+            batches = len({(group.number, group.published) for group in groups})
+            assert (info.batches, info.bytes) == (batches, 100 * batches)
             assert info.messages_onex == sum(len(each.messages) for each in groups if each.v1)
         assert {info.spec.name for info in self.rig.broker.topology.queues()} == set(
             self.model.specs
@@ -714,7 +720,7 @@ class BrokerMachine(RuleBasedStateMachine):
         entries = [entry for queue in state.queues.values() for entry in queue.oldest(1000)]
         for queue in state.queues.values():
             mine = [entry for entry in entries if entry.queue is queue]
-            assert queue.batches == len(mine)
+            assert queue.batches == len({entry.batch.seq for entry in mine})
             assert queue.messages == sum(entry.live.bit_count() for entry in mine)
             assert not queue.held
         assert {id(entry) for entry in entries} == {

@@ -94,6 +94,81 @@ class EngineConformance:
         assert (await fetch_soon(engine, "dead.p")).batch_id == consumer.got[0].batch_id
         assert len(consumer.got) == 1
 
+    @pytest.mark.parametrize("limit", [{"max_messages": 2}, {"max_bytes": 25_000}])
+    async def test_an_update_limits_a_queue_that_is_in_use(
+        self, make: Make, limit: dict[str, int]
+    ) -> None:
+        engine = make()
+        await engine.start()
+        try:
+            inbox = QueueSpec("r", owner="r", inbox=True)
+            await engine.declare_queue(inbox)
+            await engine.update_queue("r", limit)
+            await engine.stop()
+            await (engine := make()).start()
+            assert (await engine.declare_queue(inbox)).spec.declared == inbox
+            await publish(engine, batch("r", size=10_000), batch("r", size=10_000))
+            with pytest.raises(QueueFull):
+                await publish(engine, batch("r", size=10_000))
+            await engine.update_queue("r", {name: 2 * most for name, most in limit.items()})
+            await publish(engine, batch("r", size=10_000))
+            _, consumer = await consume(engine, "r")
+            await until(lambda: len(consumer.got) == 3, "all three")
+            await engine.update_queue("r", {"max_tries": 1})
+            await engine.nack(consumer, consumer.got[0].tag, None, requeue=True)
+            assert (await fetch_soon(engine, "dead.r")).batch_id == consumer.got[0].batch_id
+            assert consumer.ended == []
+        finally:
+            await engine.stop()
+
+    async def test_an_update_gives_a_queue_a_time_to_live(self, engine: Engine) -> None:
+        await engine.update_queue("q", {"ttl_ms": 50})
+        await publish(engine, sent := batch())
+        assert (await fetch_soon(engine, "dead.q")).batch_id == sent.header.batch_id
+        with pytest.raises(NotFound):
+            await engine.update_queue("x", {"ttl_ms": 50})
+
+    async def test_dead_letters_of_a_batch_stay_one_batch(self, engine: Engine) -> None:
+        await publish(engine, batch(count=100))
+        _, consumer = await consume(engine)
+        await until(lambda: len(consumer.got) == 1, "the batch")
+        tag = consumer.got[0].tag
+        await asyncio.gather(
+            *(
+                engine.nack(consumer, tag, 1 << index, requeue=False, detail=str(index % 3))
+                for index in range(100)
+            )
+        )
+        await counted(engine, lambda: engine.queue("dead.q").batches == 1)
+        reader = object()
+        got = await engine.fetch("dead.q", client="r", owner=reader, messages=100)
+        assert {each.dead.detail: each.live for each in got} == {
+            str(first): sum(1 << index for index in range(first, 100, 3)) for first in range(3)
+        }
+        engine.release(reader)
+        assert await engine.redrive("dead.q") == 100
+        await until(lambda: len(consumer.got) == 2, "the redriven batch")
+        assert consumer.got[1].live.bit_count() == 100
+
+    async def test_a_dead_letter_waits_neither_for_its_batch_nor_over_a_stop(
+        self, make: Make
+    ) -> None:
+        await (engine := make()).start()
+        try:
+            await engine.declare_queue(QueueSpec("q"))
+            await publish(engine, batch(count=3))
+            _, consumer = await consume(engine)
+            await until(lambda: len(consumer.got) == 1, "the batch")
+            await engine.nack(consumer, consumer.got[0].tag, 0b001, requeue=False)
+            assert (await fetch_soon(engine, "dead.q")).live == 0b001
+            await engine.nack(consumer, consumer.got[0].tag, 0b010, requeue=False)
+            await engine.stop()
+            await (engine := make()).start()
+            assert (await fetch_soon(engine, "q")).live == 0b100
+            assert sum(each.live for each in await fetch(engine, "dead.q", 2)) == 0b011
+        finally:
+            await engine.stop()
+
     async def test_what_is_unknown_is_not_found(self, engine: Engine) -> None:
         for attempt in (
             engine.delete_queue("x"),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
-from itertools import chain
+from itertools import chain, islice
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -16,7 +16,7 @@ from ciphermq.model.envelope import Header, ReceiverRef
 from ciphermq.model.ids import DEAD_PREFIX, check_client_id, group_owner, is_batch_id
 from ciphermq.model.payload import parse_queue
 from ciphermq.model.suites import Suite
-from ciphermq.model.topology import Binding, ExchangeSpec, QueueInfo, QueueSpec
+from ciphermq.model.topology import QUEUE_PROPERTIES, Binding, ExchangeSpec, QueueInfo, QueueSpec
 from ciphermq.server.access.policy import (
     AUDIT_HEAD,
     BROKER,
@@ -28,6 +28,7 @@ from ciphermq.server.access.policy import (
     ResourceKind,
     format_rule,
 )
+from ciphermq.server.broker.merging import split_reasons
 from ciphermq.server.context import ServerContext, exchange_resource
 from ciphermq.server.engine.interface import Peeked
 from ciphermq.settings.access_rules import ObjectPattern, parse_question
@@ -52,6 +53,7 @@ from ciphermq.wire.cmq2.frames import (
     Status,
     Trace,
     Unbind,
+    Update,
 )
 
 RequestHandler = Callable[[ServerContext, str, Any], Awaitable[Any]]
@@ -149,6 +151,46 @@ def _spec(
     except msgspec.ValidationError as error:
         raise BadRequest(f"this {what} can't be declared: {error}") from error
     return spec
+
+
+async def update(context: ServerContext, client: str, frame: Update) -> None:
+    """Change properties of a queue or an inbox."""
+    context.access.require(client, Action.UPDATE, context.queue(frame.queue))
+    properties = frame.properties or {}
+    if unknown := sorted(set(properties) - set(QUEUE_PROPERTIES)):
+        raise BadRequest(
+            f"{unknown[0]!r} of a queue can't be updated; these can: {', '.join(QUEUE_PROPERTIES)}"
+        )
+    given = {name: value for name, value in properties.items() if value is not None}
+    try:
+        wanted = msgspec.convert({**given, "name": frame.queue}, QueueSpec)
+    except msgspec.ValidationError as error:
+        raise BadRequest(f"this queue can't be updated: {error}") from error
+    changes = {name: getattr(wanted, name) for name in properties}
+    info = context.engine.queue(frame.queue)
+    if info is not None:
+        spec = msgspec.structs.replace(info.spec, **changes)
+        if _dead_letter_route(spec) != _dead_letter_route(info.spec):
+            _check_new_route(context, client, spec)
+    elif changes.keys() & {"dead_letter_exchange", "dead_letter_key"}:
+        raise NotFound(f"there is no queue {frame.queue!r}; declare it first")
+    await context.engine.update_queue(frame.queue, changes)
+
+
+def _dead_letter_route(spec: QueueSpec) -> tuple[str | None, str | None]:
+    return spec.dead_letter_exchange, spec.dead_letter_key
+
+
+def _check_new_route(context: ServerContext, client: str, spec: QueueSpec) -> None:
+    """Check that the client may change where a queue's dead letters go."""
+    # They go with the rights of the queue's owner, which nobody else may borrow.
+    if client != spec.owner and not context.access.is_administrator(client):
+        raise AccessRefused(
+            f"{client!r} may not change where the dead letters of {spec.name!r} go: only its "
+            "owner or an administrator may"
+        )
+    if spec.dead_letter_exchange is not None:
+        _check_dead_letters(context, client, spec)
 
 
 async def delete(context: ServerContext, client: str, frame: Delete) -> int:
@@ -266,6 +308,7 @@ def _listed(context: ServerContext, queues: Iterable[QueueInfo]) -> Iterable[Lis
 def _queue_row(info: QueueInfo) -> Row:
     row: Row = msgspec.to_builtins(info)
     spec = row.pop("spec")
+    spec.pop("declared", None)
     defaults = {"owner": info.spec.owner, "inbox": info.spec.inbox}
     return {**defaults, **spec, **row}
 
@@ -371,9 +414,17 @@ async def peek(context: ServerContext, client: str, frame: Peek) -> list[Row]:
     context.access.require(client, Action.PEEK, context.queue(frame.queue))
     if not 1 <= frame.batches <= limits.MAX_PEEK:
         raise BadRequest(f"can't peek {frame.batches} batches; 1 to {limits.MAX_PEEK} are allowed")
-    return [
-        _peeked(found) for found in await context.engine.peek(frame.queue, batches=frame.batches)
-    ]
+    found = await context.engine.peek(frame.queue, batches=frame.batches)
+    parts = chain.from_iterable(map(_by_reason, found))
+    return [_peeked(each) for each in islice(parts, frame.batches)]
+
+
+def _by_reason(found: Peeked) -> list[Peeked]:
+    """Return a batch once for each reason for which messages of it are dead letters."""
+    if found.dead is None:
+        return [found]
+    parts = split_reasons(found.dead, found.live)
+    return [msgspec.structs.replace(found, dead=dead, live=live) for dead, live in parts]
 
 
 def _peeked(found: Peeked) -> Row:
@@ -480,6 +531,7 @@ async def _meant(
 
 HANDLERS: Final[Mapping[FrameType, RequestHandler]] = {
     FrameType.DECLARE: declare,
+    FrameType.UPDATE: update,
     FrameType.DELETE: delete,
     FrameType.BIND: bind,
     FrameType.UNBIND: unbind,

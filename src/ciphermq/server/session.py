@@ -137,6 +137,7 @@ class Session:
                 client=self.client,
                 max_payload=context.max_payload,
                 audit_head=context.audit.head,
+                takes_updates=True,
                 takes_crls=context.crls.numbers() if context.crls else {},
             )
         )

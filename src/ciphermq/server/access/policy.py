@@ -303,9 +303,13 @@ class Access:
             relation |= Relation.OWNER
         if client in resource.members:
             relation |= Relation.MEMBER
-        if self._allow_all or client in self._administrators:
+        if self.is_administrator(client):
             relation |= Relation.ADMINISTRATOR
         return relation
+
+    def is_administrator(self, client: str) -> bool:
+        """Whether `client` is an administrator, whom no rule restricts."""
+        return self._allow_all or client in self._administrators
 
     def require(self, client: str, action: Action, resource: Resource) -> None:
         """Raise `AccessRefused` unless `client` may do that.

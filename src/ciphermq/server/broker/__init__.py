@@ -16,6 +16,7 @@ replay.
 `deliveries`      what each connection has unacked, and until when
 `retries`         tries, back-off, time-outs, lost consumers
 `dead_letters`    dead-lettering and redriving messages
+`merging`         joining the dead letters and redriven messages of one batch
 `dedup`           recognising batches that were published before
 `records`         the kinds of journal records and their layouts
 `recovery`        replaying records; copies for compaction

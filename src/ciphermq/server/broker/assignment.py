@@ -25,6 +25,7 @@ from ciphermq import limits
 from ciphermq.model import bitmap
 from ciphermq.model.bitmap import Bitmap
 from ciphermq.server.broker.dead_letters import DeadLetters
+from ciphermq.server.broker.merging import first_reason, merge_siblings
 from ciphermq.server.broker.queues import Consumer, Queue, QueueEntry, Unacked
 from ciphermq.server.broker.state import BrokerState
 
@@ -118,6 +119,8 @@ class Assignment:
         untimed: bool,
     ) -> Unacked:
         """Deliver as many of the entry's messages as belong in one delivery."""
+        if entry.batch.seq in entry.queue.siblings:
+            merge_siblings(self._state, entry)
         bits = suspects = _suspects(entry)
         if not bits:
             bits = entry.ready
@@ -129,6 +132,8 @@ class Assignment:
                 bits &= (later & -later) - 1
             if consumer is not None:
                 bits = bitmap.lowest(bits, _part(entry, bits.bit_count(), consumer))
+        if entry.history is not None and (dead := entry.history.dead) and dead.parts:
+            _, bits = first_reason(dead, bits)  # a delivery states one reason
         entry.queue.take(entry, bits)
         return self._state.deliveries.give(
             entry,

@@ -25,6 +25,7 @@ from ciphermq.model.bitmap import Bitmap
 from ciphermq.model.envelope import Header
 from ciphermq.server.broker.assignment import Assignment
 from ciphermq.server.broker.dead_letters import DeadLetters
+from ciphermq.server.broker.merging import merge_siblings
 from ciphermq.server.broker.queues import (
     FULL,
     Consumer,
@@ -583,6 +584,8 @@ class Broker:
         state, queue = self.state, self.state.queue(name)
         found: list[QueueEntry] = []
         while len(found) < batches and size > 0 and (entry := queue.head(state.durable)):
+            if entry.batch.seq in queue.siblings:
+                merge_siblings(state, entry)
             queue.take(entry, entry.ready)
             found.append(entry)
             size -= state.size_of(entry.batch)

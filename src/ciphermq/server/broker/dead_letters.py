@@ -22,7 +22,7 @@ from ciphermq.model.bitmap import Bitmap
 from ciphermq.model.ids import DEAD_PREFIX
 from ciphermq.model.payload import parse_queue
 from ciphermq.model.topology import DeadInfo, QueueSpec
-from ciphermq.server.broker.queues import DeliveryHistory, Queue, QueueEntry
+from ciphermq.server.broker.queues import DeliveryHistory, Queue, QueueEntry, StoredBatch
 from ciphermq.server.broker.records import DeadRecord, RecordKind, RedriveRecord
 from ciphermq.server.broker.state import BrokerState
 from ciphermq.server.broker.topology import Topology
@@ -105,7 +105,7 @@ class DeadLetters:
                 if parse_queue(target.spec.name) is not None or not self.guard(spec, target.spec):
                     continue
                 try:
-                    target.check_room(bits.bit_count(), self._state.size_of(batch))
+                    self._check_room(target, batch, bits)
                 except QueueFull:
                     continue
                 targets.append(target)
@@ -115,6 +115,11 @@ class DeadLetters:
         if dead.spec.owner != spec.owner:
             self.guard(spec, dead.spec)  # it reports this; the messages have no other place
         return [dead]
+
+    def _check_room(self, target: Queue, batch: StoredBatch, bits: Bitmap) -> None:
+        """Raise `QueueFull` unless the messages fit. A queue holds a batch's bytes only once."""
+        size = 0 if target.holds(batch) else self._state.size_of(batch)
+        target.check_room(bits.bit_count(), size)
 
     def expire(self, entry: QueueEntry, now: int) -> None:
         """Dead-letter all messages of an expired entry that are not unacked."""
@@ -166,7 +171,7 @@ class DeadLetters:
             )
         if check is not None:
             check(target.spec)
-        target.check_room(bits.bit_count(), self._state.size_of(batch))
+        self._check_room(target, batch, bits)
         at_ms = state.times.of_day(now)
         record = RedriveRecord(
             entry.queue.id, entry.pos, bitmap.encode(bits, batch.count), target.id, at_ms

@@ -41,8 +41,11 @@ class Queue:
         self.unacked = 0
         """Messages that were delivered and not settled."""
         self.batches = 0
+        """A batch counts once, however many entries it has here."""
         self.bytes = 0
         """Of the sealed batches, and of the payloads that they announce."""
+        self.siblings: dict[int, int] = {}
+        """How many further entries a batch has here, by its seq: its messages came one by one."""
         self._payload_bytes: dict[int, int] = {}
         """The sizes of these payloads, by the entry's `pos`."""
         self.received = self.given = self.acked = 0
@@ -100,7 +103,7 @@ class Queue:
                 f"{spec.max_messages} messages and the batch has {messages}; receive some or "
                 "raise its max_messages"
             )
-        if self.bytes + size > spec.max_bytes:  # spares each batch a call
+        if size and self.bytes + size > spec.max_bytes:  # spares each batch a call
             self.check_bytes(self.bytes, size)
 
     def check_bytes(self, held: int, size: int) -> None:
@@ -134,8 +137,18 @@ class Queue:
         self.messages += messages
         if entry.batch.v1:
             self.v1_messages += messages
+        seq = entry.batch.seq
+        if entry.pos != seq and self.holds(entry.batch, besides=entry):
+            self.siblings[seq] = self.siblings.get(seq, 0) + 1
+            return
         self.batches += 1
         self.bytes += entry.batch.size
+
+    def holds(self, batch: StoredBatch, besides: QueueEntry | None = None) -> bool:
+        """Whether any messages of a batch are here."""
+        if batch.seq in self.siblings:
+            return True
+        return any(each.queue is self and each is not besides for each in batch.all_entries())
 
     def count_page(self, page: QueuePage, sign: int) -> None:
         """Add or subtract the batches of a page that nobody reads."""
@@ -161,8 +174,12 @@ class Queue:
             self.v1_messages -= messages
         if entry.live:
             return False
-        self.batches -= 1
-        self.bytes -= entry.batch.size
+        if self.siblings and (further := self.siblings.pop(entry.batch.seq, 0)):
+            if further > 1:
+                self.siblings[entry.batch.seq] = further - 1
+        else:
+            self.batches -= 1
+            self.bytes -= entry.batch.size
         if self._payload_bytes:
             self.bytes -= self._payload_bytes.pop(entry.pos, 0)
         return True
@@ -518,6 +535,11 @@ class DeliveryHistory(msgspec.Struct, gc=False, eq=False, weakref=False):
     """How often its messages' consumers were lost or timed out."""
     due_ms: int = 0
     """When its messages may first be delivered; 0: they may be already."""
+
+    @property
+    def levels(self) -> tuple[Levels, ...]:
+        """All that is counted for single messages."""
+        return self.tries, self.given, self.losses or {}
 
 
 class QueueEntry(msgspec.Struct, gc=False, eq=False, weakref=False):

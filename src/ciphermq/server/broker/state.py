@@ -271,6 +271,13 @@ class BrokerState:
             self.witness.keep(entry.batch)
         if entry.history is not None:
             entry.history.dead = dead
+            # A message that has left this entry may be coming back, with its counts reset.
+            for levels in entry.history.levels:
+                kept = {
+                    times: left for times, bits in levels.items() if (left := bits & entry.live)
+                }
+                levels.clear()
+                levels.update(kept)
         for other in others:
             entry.queue.messages += (other.live & ~entry.live).bit_count()
             entry.live |= other.live

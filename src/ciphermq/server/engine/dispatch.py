@@ -16,6 +16,7 @@ from typing import Final, Protocol
 from ciphermq import limits
 from ciphermq.errors import PayloadDamaged, Superseded, Unavailable
 from ciphermq.server.broker import Broker
+from ciphermq.server.broker.merging import first_reason
 from ciphermq.server.broker.queues import Consumer, StoredBatch, Unacked
 from ciphermq.server.broker.times import Times
 from ciphermq.server.engine.clock import BrokerClock
@@ -366,6 +367,9 @@ def delivery_of(held: Unacked, sealed: Sealed) -> Delivery:
     """Return the delivery in the form that the server gets."""
     entry = held.entry
     batch = entry.batch
+    dead = entry.history.dead if entry.history else None
+    if dead is not None and dead.parts:
+        dead, _ = first_reason(dead, held.bits)
     return Delivery(
         held.consumer.number if held.consumer else 0,
         held.tag,
@@ -378,5 +382,5 @@ def delivery_of(held: Unacked, sealed: Sealed) -> Delivery:
         batch.sender,
         batch.published_ms,
         sealed,
-        entry.history.dead if entry.history else None,
+        dead,
     )

@@ -7,8 +7,8 @@ are raised as subclasses of `ciphermq.errors.Refused`.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from typing import Protocol
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any, Protocol
 
 import msgspec
 
@@ -171,6 +171,13 @@ class Engine(Protocol):
     async def declare_queue(self, spec: QueueSpec) -> QueueInfo:
         """Create a durable queue; `PreconditionFailed` if it exists with other properties."""
 
+    async def update_queue(self, name: str, changes: Mapping[str, Any]) -> None:
+        """Give a queue other values for some of `QUEUE_PROPERTIES`, durably.
+
+        Its messages and consumers stay. Raises `NotFound`, `BadRequest`, or `PreconditionFailed`
+        for a change that the engine can't make.
+        """
+
     async def declare_exchange(self, spec: ExchangeSpec) -> None: ...
     async def delete_queue(
         self, name: str, *, if_empty: bool = False, if_unused: bool = False
@@ -280,6 +287,9 @@ class Engine(Protocol):
         Returned messages are delivered again after `delay_ms`. If that is None, they are delivered
         after the usual back-off, or at once if `tried` is false, which means that no try is
         counted. After a restart of the engine they are delivered at once.
+
+        Without the guarantee `partial_ack`, dead letters may wait for the rest of their batch to be
+        settled, and the awaitable doesn't wait for that.
         """
 
     def release(self, owner: object, *, lost: bool = False) -> None:

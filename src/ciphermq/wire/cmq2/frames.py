@@ -7,6 +7,7 @@ Four have a fixed binary layout, because every batch needs them::
               answers all up to `number` that have no other answer
     DELIVER   u32 consumer | u64 tag | u32 redeliveries | u8 flags (1: redelivered)
               | u64 published_ms | u16 n | bitmap[n] | u16 m | msgpack DeadInfo[m] | sealed batch
+              flag 2: no sealed batch; it is that of the last DELIVER that had a bitmap
     ACK       u64 number | u64 tag | u16 n | bitmap[n]          empty bitmap: all that is left
 
 The others are msgpack maps. Unknown members are ignored, so that both sides can add some. A request
@@ -64,6 +65,7 @@ class FrameType(IntEnum):
     PAGE = 33
     READ_PIECE = 34
     CRL_PUT = 35
+    UPDATE = 36
 
 
 class ConfirmKind(IntEnum):
@@ -144,6 +146,10 @@ class Hello(Packed, frozen=True):
     takes_crls: dict[str, int] = {}
     """Server only: the number of its CRL for each CA whose newer CRL it takes with CRL_PUT. A CA
     is the first 16 hexadecimal digits of the SHA-256 of its certificate."""
+    takes_updates: bool = False
+    """Server only: whether it knows UPDATE."""
+    takes_repeats: bool = False
+    """Client only: whether a DELIVER may leave out a sealed batch that it has just been sent."""
 
 
 class Ok(Packed, frozen=True):
@@ -215,6 +221,16 @@ class Declare(Packed, frozen=True):
     route: MessageRoute | None = None
     """For the queue of a payload's pieces: where the message will go that announces the payload.
     The server refuses now what it would refuse then."""
+
+
+class Update(Packed, frozen=True):
+    """Change properties of a queue. Only for a server whose HELLO had `takes_updates`. OK: None."""
+
+    TYPE: ClassVar = FrameType.UPDATE
+    request: int
+    queue: str
+    properties: dict[str, Any] | None = None
+    """New values for some of `ciphermq.model.topology.QUEUE_PROPERTIES`; nil: the default."""
 
 
 class Delete(Packed, frozen=True):
@@ -451,6 +467,7 @@ class Close(Packed, frozen=True):
 Request = (
     Nack
     | Declare
+    | Update
     | Delete
     | Bind
     | Unbind

@@ -117,6 +117,7 @@ RULES: Final[Mapping[FrameType, FrameRule]] = {
     FrameType.CANCELLED: FrameRule(frames.Cancelled, 0, _ASK),
     FrameType.CHECK_ACCESS: FrameRule(frames.CheckAccess, _ASK, 0),
     FrameType.PAGE: FrameRule(frames.Page, _ASK, 0),
+    FrameType.UPDATE: FrameRule(frames.Update, _ASK, 0),
     FrameType.READ_PIECE: FrameRule(frames.ReadPiece, _ASK, 0),
 }
 
@@ -208,6 +209,10 @@ _FLAG: Final = 1
 """`restart` in PUBLISH, `redelivered` in DELIVER."""
 _DUE: Final = 2
 """In PUBLISH: the time `due_ms` is before the sealed batch."""
+_REPEAT: Final = 2
+"""In DELIVER: the sealed batch is left out, see `RepeatedBatches`."""
+_DELIVER_FLAGS: Final = 16
+"""Where the flags are in the body of a DELIVER."""
 
 
 # --- to bytes -------------------------------------------------------------------------------
@@ -228,8 +233,8 @@ def _encode_confirm(frame: ConfirmFrame) -> list[Buffer]:
     return [_HEAD_CONFIRM.pack(length, FrameType.CONFIRM, frame.kind, frame.number)]
 
 
-def _encode_deliver(frame: DeliverFrame) -> list[Buffer]:
-    bitmap, dead, sealed = frame.bitmap, frame.dead, frame.sealed
+def _encode_deliver(frame: DeliverFrame, flags: int = 0) -> list[Buffer]:
+    bitmap, dead, sealed = frame.bitmap, frame.dead, b"" if flags & _REPEAT else frame.sealed
     length = 1 + _DELIVER.size + 4 + len(bitmap) + len(dead) + len(sealed)
     head = _HEAD_DELIVER.pack(
         length,
@@ -237,7 +242,7 @@ def _encode_deliver(frame: DeliverFrame) -> list[Buffer]:
         frame.consumer,
         frame.tag,
         frame.redeliveries,
-        frame.redelivered,
+        frame.redelivered | flags,
         frame.published_ms,
     )
     return [
@@ -401,6 +406,8 @@ class Cmq2Machine:
         self._filled = 0
         self._events: list[Frame] = []
         self._numbering = SequenceNumbers()
+        self._repeats: RepeatedBatches | None = None
+        """None unless the client's HELLO has `takes_repeats`."""
         self._note_states()
 
     # --- frames in, bytes out ---------------------------------------------------------------
@@ -422,7 +429,10 @@ class Cmq2Machine:
             raise LocalProtocolError(f"a {kind.name} frame of {length} bytes; at most {most}")
         if isinstance(frame, NUMBERED) and (wrong := self._numbering.check(frame)):
             raise LocalProtocolError(wrong)
+        if isinstance(frame, DeliverFrame) and frame.bitmap and self._repeats is not None:
+            return self._repeats.shorten(frame) or pieces
         if kind in _MOVING:
+            self._note_repeats(frame, self.role)
             self.ours = AFTER_OWN[self.ours, kind]
             if kind is FrameType.HELLO:  # the peer may not know of a CLOSE yet
                 self.theirs = AFTER_PEER.get((self.theirs, kind), self.theirs)
@@ -525,16 +535,54 @@ class Cmq2Machine:
                 f"the {self.role.peer.value} speaks version {frame.version} of the protocol; "
                 f"this side speaks version {VERSION}"
             )
+        if isinstance(frame, DeliverFrame) and self._repeats is not None:
+            frame = self._repeats.complete(frame, body[_DELIVER_FLAGS])
         if frame.TYPE in _MOVING:
+            self._note_repeats(frame, self.role.peer)
             self.theirs = AFTER_OWN[self.theirs, frame.TYPE]
             self.ours = AFTER_PEER.get((self.ours, frame.TYPE), self.ours)
             self._note_states()
         self._events.append(frame)
 
+    def _note_repeats(self, frame: Frame, sender: Role) -> None:
+        if sender is Role.CLIENT and isinstance(frame, Hello) and frame.takes_repeats:
+            self._repeats = RepeatedBatches()
+
     def _note_states(self) -> None:
         """Cache what the current states allow."""
         self._sendable = LENGTHS[self.role, self.ours]
         self._takeable = LENGTHS[self.role.peer, self.theirs]
+
+
+class RepeatedBatches:
+    """Sends a sealed batch once for consecutive deliveries of parts of it.
+
+    A seal can't be divided. Without this, a batch of 1,000 dead letters with a reason each would
+    cross the connection 1,000 times. Both sides keep the batch of the last DELIVER that had a
+    bitmap, so a connection that gets only whole batches keeps nothing.
+    """
+
+    def __init__(self) -> None:
+        self._last: Buffer = b""
+
+    def shorten(self, frame: DeliverFrame) -> list[Buffer] | None:
+        """Return the bytes of a DELIVER with a bitmap, if they need not have its batch."""
+        last, self._last = self._last, frame.sealed
+        # As `bytes`: views are compared item by item, which takes a hundred times as long.
+        same = last is frame.sealed or (
+            len(last) == len(frame.sealed) and bytes(last) == bytes(frame.sealed)
+        )
+        return _encode_deliver(frame, _REPEAT) if same and last else None
+
+    def complete(self, frame: DeliverFrame, flags: int) -> DeliverFrame:
+        """Return a received DELIVER with its batch; raise `MalformedFrame` if there is none."""
+        if not flags & _REPEAT:
+            if frame.bitmap:
+                self._last = frame.sealed
+            return frame
+        if frame.sealed or not self._last:
+            raise MalformedFrame("a DELIVER repeats a batch, and has one or follows none")
+        return msgspec.structs.replace(frame, sealed=self._last)
 
 
 # Publishes and acks are numbered for each connection, from 1 without gaps, so an answer needs only

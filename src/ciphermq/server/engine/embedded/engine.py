@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -238,6 +238,13 @@ class EmbeddedEngine:
         if info is None:
             raise NotFound(f"queue {spec.name!r} was deleted while it was being declared")
         return info
+
+    async def update_queue(self, name: str, changes: Mapping[str, Any]) -> None:
+        """Change properties of a queue, durably."""
+        self.arrivals.require(name)
+        self._broker.topology.update_queue(name, changes)
+        self._dispatch.wake()
+        await self._synced()
 
     async def declare_exchange(self, spec: ExchangeSpec) -> None:
         """Create a durable exchange, or check that the existing one is the same."""

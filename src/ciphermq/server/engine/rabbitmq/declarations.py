@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from typing import Any, Final, NamedTuple
 
+import msgspec
 from aiormq import Channel
 from aiormq.abc import DeliveredMessage
 from aiormq.exceptions import (
@@ -69,8 +71,24 @@ def has_limit(spec: QueueSpec) -> bool:
     return (spec.max_messages, spec.max_bytes) != (_DEFAULTS.max_messages, _DEFAULTS.max_bytes)
 
 
+def exceeded(spec: QueueSpec) -> list[str]:
+    """Return the limits, of those that RabbitMQ knows, that are higher than they were declared."""
+    declared = spec.declared or spec
+    return [
+        member
+        for member in ("max_messages", "max_bytes", "ttl_ms")
+        if (getattr(spec, member) or math.inf) > (getattr(declared, member) or math.inf)
+    ]
+
+
 def arguments(spec: QueueSpec) -> dict[str, Any]:
-    """Return the arguments of a queue in RabbitMQ."""
+    """Return the arguments of a queue in RabbitMQ, where they can never change.
+
+    They are those of its declaration, without the limits that another engine has raised since.
+    """
+    if spec.declared is not None:
+        unlimited = {member: getattr(_DEFAULTS, member) for member in exceeded(spec)}
+        spec = msgspec.structs.replace(spec.declared, **unlimited)
     found: dict[str, Any] = {**_QUORUM, **_NO_DELIVERY_LIMIT}
     if spec.name.startswith(DEAD_PREFIX) or spec.name in {EXPIRED, DUE, FOREIGN}:
         return found

@@ -17,7 +17,7 @@ What it delivers, and what goes back, is in `deliveries`.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
@@ -78,6 +78,7 @@ from ciphermq.server.engine.rabbitmq.reader import QueueReader, QueueReaders, re
 from ciphermq.server.engine.rabbitmq.silence import SilentNodes
 from ciphermq.server.engine.rabbitmq.tasks import EngineTasks
 from ciphermq.server.engine.rabbitmq.topology import READER, ClusterTopology
+from ciphermq.server.engine.rabbitmq.updated_limits import UpdatedLimits
 from ciphermq.server.engine.rabbitmq.v1.resending import V1Resends
 from ciphermq.server.engine.rabbitmq.v1.sharing import share_sealed
 from ciphermq.telemetry import Histogram, get_logger
@@ -163,6 +164,7 @@ class RabbitEngine:
             self._notices,
             max_queues=self._most_queues,
             on_delete=self._on_delete,
+            on_update=lambda: self._dispatch.wake(),  # noqa: PLW0108  (it is made below)
         )
         self.incoming = IncomingQueues(
             self._topology,
@@ -180,6 +182,7 @@ class RabbitEngine:
             self._topology,
             self._publisher,
             self._delayed,
+            UpdatedLimits(self._declarations),
             self.arrivals,
             self.clock,
             self._on_published,
@@ -273,6 +276,7 @@ class RabbitEngine:
             return
         self._tasks.running = False
         self._dispatch.stop()
+        self._returns.publish_waiting()
         await asyncio.gather(self._publishes.stop(), self._tasks.finish())
         try:
             async with asyncio.timeout(_STOP_TIMEOUT):
@@ -337,6 +341,12 @@ class RabbitEngine:
             return await self._publishing.declare(spec)
         return self._info(await self._topology.declare_queue(spec))
 
+    async def update_queue(self, name: str, changes: Mapping[str, Any]) -> None:
+        """Change properties of a queue for all servers, see `updated_limits`."""
+        await self._find(name)
+        self.arrivals.require(name)
+        await self._topology.update_queue(name, changes)
+
     async def declare_exchange(self, spec: ExchangeSpec) -> None:
         """Create an exchange for all servers, or check that the existing one is the same."""
         self._require_running()
@@ -348,7 +358,7 @@ class RabbitEngine:
         """Delete a queue for all servers; return how many messages were lost with it."""
         if parse_queue(name) is not None:
             return await self._publishing.delete(name)
-        queue = await self._find(name)
+        queue = await self._with_dead_letters(name)
         self.arrivals.require(name)
         waiting, consumers = await self._declarations.counts(name)
         here = sum(reader.queue.messages for reader in self._readers.of(name))
@@ -595,6 +605,7 @@ class RabbitEngine:
         self, queue: str, *, client: str, owner: object, messages: int, v1: bool = False
     ) -> list[Delivery]:
         """Deliver the oldest batches until they hold `messages` or none is left."""
+        await self._with_dead_letters(queue)
         reader = await self._reader(queue, client)
         found: list[Delivery] = []
         while messages > 0:
@@ -694,9 +705,15 @@ class RabbitEngine:
 
     # --- operators ----------------------------------------------------------------------------
 
+    async def _with_dead_letters(self, name: str) -> Queue:
+        """Return a queue, once RabbitMQ has the dead letters for it that wait at this server."""
+        queue = await self._find(name)
+        await asyncio.gather(*map(asyncio.shield, self._returns.publish_waiting(queue)))
+        return queue
+
     async def purge(self, queue: str) -> int:
         """Remove all messages that are not unacked; those in RabbitMQ count as one a batch."""
-        await self._find(queue)
+        await self._with_dead_letters(queue)
         self.arrivals.require(queue)
         here = sum(self._broker.purge(reader.key) for reader in self._readers.of(queue))
         if await self._payloads.announces(queue):
@@ -709,7 +726,7 @@ class RabbitEngine:
 
     async def peek(self, queue: str, *, batches: int) -> list[Peeked]:
         """Return the oldest batches: first those at this server, then those in RabbitMQ."""
-        found = await self._find(queue)
+        found = await self._with_dead_letters(queue)
         here = [
             peeked(entry, self._store.fresh(entry.batch.seq))
             for reader in self._readers.of(queue)
@@ -722,7 +739,7 @@ class RabbitEngine:
         self, queue: str, *, messages: int | None = None, check: RedriveCheck | None = None
     ) -> int:
         """Move dead letters back to their original queues; return how many messages."""
-        found = await self._find(queue)
+        found = await self._with_dead_letters(queue)
         self.arrivals.require(queue)
         await self._topology.learn()
         returned = 0

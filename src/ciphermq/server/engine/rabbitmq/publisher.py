@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Final, cast
 
 from aiormq import Channel
@@ -85,13 +85,15 @@ class ConfirmedPublisher:
         sender: str = "",
         limited: bool | None = None,
         check: Callable[[], None] | None = None,
+        admit: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         """Publish a message; return when it is durable in all queues that it is routed to.
 
         Tasks that are created one after the other publish in this order. With a `sender`, its
         messages keep their order also when a connection is lost and they are published again.
         `limited`: whether any of its queues can be full; None: not known. `check` is called before
-        each attempt, and raises why there must be none.
+        each attempt, and raises why there must be none; so is `admit`, for a message that is
+        `limited`, which no later one overtakes meanwhile.
 
         Raises `Unroutable`, `NotFound` for an exchange that is gone, `QueueFull`, `ResourceLimit`
         for a message that is too large, and `Unavailable`. After the last, the message may be
@@ -106,7 +108,14 @@ class ConfirmedPublisher:
         try:
             async with asyncio.timeout(self._timeout):
                 confirmed_on = await self._publish(
-                    order, number, sealed, properties, way, limited=limited, check=check
+                    order,
+                    number,
+                    sealed,
+                    properties,
+                    way,
+                    limited=limited,
+                    check=check,
+                    admit=admit,
                 )
         except TimeoutError:
             raise Unavailable(self._why_unconfirmed()) from None
@@ -130,6 +139,7 @@ class ConfirmedPublisher:
         *,
         limited: bool | None,
         check: Callable[[], None] | None,
+        admit: Callable[[], Awaitable[None]] | None,
     ) -> Channel:
         """Publish until RabbitMQ confirms; return the channel on which it has."""
         (exchange, key), failures, leaderless_until = way, 0, 0.0
@@ -144,6 +154,8 @@ class ConfirmedPublisher:
                 continue
             if check is not None:
                 check()
+            if admit is not None:
+                await admit()
             try:
                 connection = cast("NodeConnection", channel.connection)
                 await connection.publish(channel, body, properties, exchange, key)

@@ -32,6 +32,7 @@ from ciphermq.server.engine.rabbitmq.declarations import has_limit
 from ciphermq.server.engine.rabbitmq.delays import DelayedBatches
 from ciphermq.server.engine.rabbitmq.publisher import ConfirmedPublisher
 from ciphermq.server.engine.rabbitmq.topology import ClusterTopology
+from ciphermq.server.engine.rabbitmq.updated_limits import UpdatedLimits, updated_ttl_ms
 
 _MOST_ROUTES: Final = 10_000
 _FOR_NOW: Final = (QueueFull, Unavailable)
@@ -50,6 +51,7 @@ class ClientPublishes:
         topology: ClusterTopology,
         publisher: ConfirmedPublisher,
         delayed: DelayedBatches,
+        limits: UpdatedLimits,
         arrivals: Arrivals,
         clock: BrokerClock,
         on_published: Callable[[Header], None],
@@ -59,6 +61,7 @@ class ClientPublishes:
         self._topology = topology
         self._publisher = publisher
         self._delayed = delayed
+        self._limits = limits
         self._arrivals = arrivals
         self._clock = clock
         self._on_published = on_published
@@ -163,16 +166,20 @@ class ClientPublishes:
         self._last[route] = batch
         if len(self._last) > _MOST_ROUTES:
             del self._last[next(iter(self._last))]
+        key, queues = (client, header.batch_id), self._broker.state.queues
+        targets = [queues[name] for name in names if name in queues]
+        updated = [queue for queue in targets if self._limits.applies_to(queue)]
+        left_ms = updated_ttl_ms(targets)
+        if header.expires_ms:
+            own_ms = max(0, header.expires_ms - self._clock.trusted())
+            left_ms = min(own_ms, left_ms or own_ms)
         properties = messages.properties(
             messages.published(publish, now),
             batch,
-            expires_in_ms=max(0, header.expires_ms - self._clock.trusted())
-            if header.expires_ms
-            else None,
+            expires_in_ms=left_ms,
             copies=names[1:] if exactly else [],
             after=after,
         )
-        key, queues = (client, header.batch_id), self._broker.state.queues
         try:
             await self._publisher.publish(
                 publish.sealed,
@@ -182,6 +189,9 @@ class ClientPublishes:
                 sender=client,
                 limited=any(name not in queues or has_limit(queues[name].spec) for name in names),
                 check=partial(self._check_turn, key, [*names, _route_of(header)]),
+                admit=partial(self._limits.admit, updated, len(publish.sealed))
+                if updated
+                else None,
             )
         except Refused as error:
             if isinstance(error, _FOR_NOW):

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import lru_cache, partial
 from typing import Any, Final, TypeVar
 
@@ -30,6 +30,7 @@ from ciphermq.model.ids import DEAD_PREFIX
 from ciphermq.model.topology import Binding, ExchangeSpec, QueueSpec
 from ciphermq.server.broker import Broker
 from ciphermq.server.broker.queues import Queue
+from ciphermq.server.broker.topology import updated_spec
 from ciphermq.server.catalog.topology import PostgresTopology
 from ciphermq.server.engine.rabbitmq.declarations import RESERVED, Declarations
 from ciphermq.server.engine.rabbitmq.notices import (
@@ -38,6 +39,7 @@ from ciphermq.server.engine.rabbitmq.notices import (
     QUEUE,
     ServerNotices,
 )
+from ciphermq.server.engine.rabbitmq.updated_limits import check_update
 from ciphermq.telemetry import get_logger
 
 _log = get_logger("engine")
@@ -70,14 +72,17 @@ class ClusterTopology:
         *,
         max_queues: int,
         on_delete: Callable[[str], None],
+        on_update: Callable[[], None],
     ) -> None:
-        """`on_delete` is called with the name of a queue before it is forgotten."""
+        """`on_delete` is called with the name of a queue before it is forgotten, `on_update`
+        after a queue has got other properties."""
         self._broker = broker
         self._shared = shared
         self._declarations = declarations
         self._notices = notices
         self.max_queues = max_queues
         self._on_delete = on_delete
+        self._on_update = on_update
         self._changing = asyncio.Lock()
         """Held from reading the catalog until the answer is followed, or an older answer could undo
         a newer one."""
@@ -136,6 +141,8 @@ class ClusterTopology:
 
     def _follow_queue(self, name: str, spec: QueueSpec | None) -> None:
         queue = self._broker.state.queues.get(name)
+        if queue is not None and spec is not None and _is_update(queue.spec, spec):
+            self._follow_update(spec)
         # Messages may be on their way to a dead-letter queue that is not declared yet.
         expected = queue is not None and queue.is_dead and name not in self._declared
         if queue is not None and queue.spec != spec and not (expected and spec is None):
@@ -144,6 +151,13 @@ class ClusterTopology:
             self._declared.add(name)
             if name not in self._broker.state.queues:
                 self._broker.topology.add_queue(self._broker.state.port.append(0, b""), spec)
+
+    def _follow_update(self, spec: QueueSpec) -> None:
+        """Give a queue its new properties, and so the queues of its readers."""
+        for queue in self._broker.state.queues.values():
+            if queue.spec.name == spec.name:
+                self._broker.topology.change_queue(queue, spec, queue.entries())
+        self._on_update()
 
     def forget_queue(self, queue: Queue) -> None:
         """Forget a queue that is deleted."""
@@ -196,8 +210,26 @@ class ClusterTopology:
         self._broker.topology.check_queue(spec)
         return self._broker.state.queue(spec.name)
 
+    async def update_queue(self, name: str, changes: Mapping[str, Any]) -> None:
+        """Change properties of a queue."""
+
+        def change(before: QueueSpec) -> QueueSpec:
+            spec = updated_spec(before, changes)
+            check_update(before, spec)
+            return spec
+
+        async with self._changing:
+            self._follow_queue(name, await available(self._shared.update(name, change)))
+        self._notices.send(QUEUE + name)
+        self._broker.state.queue(name)  # another server may have deleted it
+
     async def _add(self, spec: QueueSpec) -> None:
-        await self._declarations.queue(spec)
+        try:
+            await self._declarations.queue(spec)
+        except PreconditionFailed:
+            # An updated queue that came from another engine may have got other arguments then.
+            if spec.declared is None:
+                raise
         async with self._changing:
             self._follow_queue(spec.name, await available(self._shared.add(spec)))
         self._notices.send(QUEUE + spec.name)
@@ -287,6 +319,11 @@ class ClusterTopology:
         await available(work)
         await self.learn()
         self._notices.send(EXCHANGES)
+
+
+def _is_update(before: QueueSpec, spec: QueueSpec) -> bool:
+    """Whether these are other settings of the same queue, and not those of a new one."""
+    return spec != before and spec.declared == (before.declared or before)
 
 
 async def until_done(work: Callable[[], Awaitable[T]], goes_on: Callable[[], bool]) -> T:

@@ -2,18 +2,24 @@
 
 When the broker moves messages to another queue, they wait there until RabbitMQ has confirmed a
 message with them. Only then is the original acknowledged.
+
+Such a message has the whole sealed batch. So dead letters wait for the rest of their batch to be
+settled, and then go as one message. That risks nothing: until then RabbitMQ has the original.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable
+from dataclasses import dataclass, field
 from functools import partial
+from typing import Final
 
 from aiormq.abc import DeliveredMessage
 
 from ciphermq.errors import NotFound, QueueFull, Refused, Unavailable, Unroutable
 from ciphermq.server.broker import Broker
+from ciphermq.server.broker.merging import merge_siblings
 from ciphermq.server.broker.queues import Queue, QueueEntry
 from ciphermq.server.engine.clock import BrokerClock
 from ciphermq.server.engine.interface import Sealed
@@ -29,7 +35,24 @@ from ciphermq.server.engine.rabbitmq.tasks import EngineTasks
 from ciphermq.server.engine.rabbitmq.topology import ClusterTopology
 from ciphermq.telemetry import get_logger
 
+_LINGER: Final = 0.5
+"""Seconds for which the first dead letters of a batch wait for further ones. The time doubles with
+each copy of the batch, so that a slow consumer causes few copies, too,"""
+_LONGEST_LINGER: Final = 64.0
+"""up to this."""
+
 _log = get_logger("engine")
+
+
+@dataclass
+class _PartlyDead:
+    """A batch of which some messages are dead letters, while others are not settled."""
+
+    source: QueueEntry
+    linger: float = _LINGER
+    waiting: list[QueueEntry] = field(default_factory=list)
+    """Dead letters that are not published yet."""
+    timer: asyncio.TimerHandle | None = None
 
 
 class Returns:
@@ -59,6 +82,8 @@ class Returns:
         self._copies = 0
         self._moved = False
         """Whether the broker has moved messages that are not published yet."""
+        self._partly_dead: dict[int, _PartlyDead] = {}
+        """By the batch's seq."""
         store.on_move = self._publish_soon
 
     # --- what the broker has moved ------------------------------------------------------------
@@ -70,17 +95,58 @@ class Returns:
 
     def publish_moved(self) -> list[asyncio.Task[None]]:
         """Publish the messages that the broker has moved to other queues; return the tasks."""
-        if not self._moved:
-            return []
+        ready = self._take_moved() if self._moved else []
+        for seq in [seq for seq, each in self._partly_dead.items() if not each.source.live]:
+            ready += _take_waiting(self._partly_dead.pop(seq))
+        return self._publish_all(ready) if ready else []
+
+    def _take_moved(self) -> list[QueueEntry]:
+        """Return the newly moved messages, except those that wait for the rest of their batch."""
         self._moved = False
-        state = self._broker.state
-        moved = [
-            entry
-            for entry in state.not_durable
-            if entry.live and state.queues.get(entry.queue.spec.name) is entry.queue
-        ]
+        state, ready = self._broker.state, []
+        moved = [entry for entry in state.not_durable if entry.live and self._is_moved(entry)]
         self._broker.durable(self._store.last_lsn)
-        return [self._tasks.track(self._move(entry)) for entry in moved]
+        for entry in moved:
+            seq = entry.batch.seq
+            if seq not in self._partly_dead:
+                source = next(iter(entry.batch.all_entries()))
+                if self._is_moved(source):
+                    ready.append(entry)
+                    continue
+                self._partly_dead[seq] = _PartlyDead(source)
+            batch = self._partly_dead[seq]
+            batch.waiting.append(entry)
+            if batch.timer is None:
+                loop = asyncio.get_running_loop()
+                batch.timer = loop.call_later(batch.linger, self._stop_lingering, batch)
+        return ready
+
+    def _is_moved(self, entry: QueueEntry) -> bool:
+        """Whether an entry is in a declared queue, and not in that of a reader."""
+        return self._broker.state.queues.get(entry.queue.spec.name) is entry.queue
+
+    def _stop_lingering(self, batch: _PartlyDead) -> None:
+        batch.linger = min(2 * batch.linger, _LONGEST_LINGER)
+        self._publish_all(_take_waiting(batch))
+
+    def publish_waiting(self, queue: Queue | None = None) -> list[asyncio.Task[None]]:
+        """Publish dead letters without waiting for the rest of their batches; return the tasks.
+
+        `queue`: only those that come from this reader's queue, or go to this queue.
+        """
+        tasks = self.publish_moved()
+        for batch in self._partly_dead.values():
+            if queue in (None, batch.source.queue, *(each.queue for each in batch.waiting)):
+                tasks += self._publish_all(_take_waiting(batch))
+        return tasks
+
+    def _publish_all(self, entries: list[QueueEntry]) -> list[asyncio.Task[None]]:
+        tasks = []
+        for entry in entries:
+            if entry.live:  # otherwise an earlier one has its messages, or its channel is lost
+                merge_siblings(self._broker.state, entry)
+                tasks.append(self._tasks.track(self._move(entry)))
+        return tasks
 
     async def _move(self, entry: QueueEntry) -> None:
         """Publish moved messages to their queue, then let go of the original."""
@@ -138,6 +204,9 @@ class Returns:
 
     async def return_ready(self, reader: QueueReader, *, sealed: bool = False) -> None:
         """Return the messages that no client has; `sealed`: only those that are not of 1.x."""
+        if not sealed:
+            # The original is acknowledged only after these, and the reader may be about to close.
+            await asyncio.gather(*map(asyncio.shield, self.publish_waiting(reader.queue)))
         unchanged, channel = [], reader.channel
         for entry in ready_entries(reader.queue):
             if sealed and entry.batch.v1:
@@ -206,3 +275,10 @@ class Returns:
             await self._publish(sealed, state, name, again=True)
         except QueueFull as error:  # until somebody receives
             raise Unavailable(str(error)) from error
+
+
+def _take_waiting(batch: _PartlyDead) -> list[QueueEntry]:
+    if batch.timer is not None:
+        batch.timer.cancel()
+    waiting, batch.waiting, batch.timer = batch.waiting, [], None
+    return waiting

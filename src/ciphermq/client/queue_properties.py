@@ -1,0 +1,57 @@
+"""The properties of queues, as programs give and get them."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Mapping
+from datetime import timedelta
+from typing import Any
+
+from ciphermq.client.context import ClientContext
+from ciphermq.errors import NotFound, Unavailable
+from ciphermq.model.topology import QUEUE_PROPERTIES, QueueSpec
+from ciphermq.wire.cmq2 import frames
+
+Rows = Callable[[str, str], AsyncIterator[dict[str, Any]]]
+"""`Client.rows`."""
+
+
+def in_milliseconds(properties: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the properties with a number of milliseconds for each `timedelta` that is a time."""
+    return {
+        name: -(-value // timedelta(milliseconds=1))  # rounded up: 0 would mean "no limit"
+        if isinstance(value, timedelta) and name.endswith("_ms")
+        else value
+        for name, value in properties.items()
+    }
+
+
+async def update_queue(context: ClientContext, name: str, properties: Mapping[str, Any]) -> None:
+    """See `Client.update_queue`."""
+    connection = await context.connection.wait_connected(context.timeouts.request)
+    # An older broker would end the connection, with all that is under way on it.
+    if not connection.hello.takes_updates:
+        raise Unavailable(
+            f"this broker ({connection.hello.software}) can't update queues: upgrade it"
+        )
+    await connection.request(frames.Update, queue=name, properties=in_milliseconds(properties))
+
+
+async def queue_info(rows: Rows, name: str) -> dict[str, Any]:
+    """See `Client.queue_info`."""
+    # Rows are sorted by name, so a name comes before all that begin with it.
+    row = await anext(rows("queues", name), None)
+    if row is None or row["name"] != name:
+        raise NotFound(f"there is no queue {name!r}, or this client may not see it")
+    defaults = QueueSpec(name)
+    bindings = [
+        {"exchange": each["exchange"], "routing_key": each["routing_key"]}
+        async for each in rows("bindings", name)
+        if each["queue"] == name
+    ]
+    return {
+        "name": name,
+        **{member: getattr(defaults, member) for member in QUEUE_PROPERTIES},
+        "messages_delayed": 0,
+        **row,
+        "bindings": bindings,
+    }

@@ -1,0 +1,129 @@
+"""Joins the messages of a batch again that have left their queue one by one.
+
+Each rejection makes an entry of its own among the dead letters, and a redrive one in the queue. A
+delivery carries the whole sealed batch, as does a message in RabbitMQ, however few of its messages
+are meant. So the entries of a batch in one queue become one before they are delivered. Dead letters
+keep their own reasons, as the `parts` of its `DeadInfo`.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from ciphermq.model import bitmap
+from ciphermq.model.bitmap import Bitmap
+from ciphermq.model.topology import DeadInfo, DeadPart
+from ciphermq.server.broker.queues import QueueEntry
+from ciphermq.server.broker.records import MergeRecord, RecordKind
+from ciphermq.server.broker.state import BrokerState
+
+_SAME_TIME_MS: Final = 60_000
+"""Dead letters with the same reason and detail within this time are shown with the first's."""
+_SAME_EXPIRY_MS: Final = 1000
+"""By how much a message may expire earlier because it has joined another's entry."""
+_MOST_REASON_BYTES: Final = 32 * 1024
+"""Of the reasons in one entry, as JSON. In RabbitMQ they are in a header, which must fit a frame
+(128 KiB by default)."""
+_PART_BYTES: Final = 32
+"""About what a part takes beside its texts."""
+
+
+def merge_siblings(state: BrokerState, entry: QueueEntry) -> None:
+    """Let an entry take over the messages of its batch's other entries in the same queue.
+
+    Only those that were never delivered from there: the others have a history of their own.
+    """
+    dead = entry.dead
+    if not _is_untouched(entry) or (dead is not None and dead.parts):
+        return
+    reasons = None if dead is None else ReasonMerger(dead, entry.live)
+    live, expires_ms, others = entry.live, entry.expires_ms, []
+    for other in entry.batch.all_entries():
+        if (
+            other.queue is entry.queue
+            and entry.pos < other.pos <= state.durable
+            and not other.live & live
+            and _is_untouched(other)
+            and (other.dead and other.dead.queue) == (dead and dead.queue)
+            and 0 <= other.expires_ms - expires_ms <= _SAME_EXPIRY_MS
+        ):
+            if reasons is not None and other.dead and not reasons.add(other.dead, other.live):
+                break
+            live |= other.live
+            others.append(other)
+    if others:
+        merged = None if reasons is None else reasons.merged()
+        record = MergeRecord(entry.queue.id, entry.pos, [each.pos for each in others], merged)
+        state.append(RecordKind.MERGE, record)
+        state.merge(entry, others, merged)
+
+
+def _is_untouched(entry: QueueEntry) -> bool:
+    """Whether an entry was moved to its queue, and its messages were not delivered from there."""
+    history = entry.history
+    if history is None or entry.held or entry.pos == entry.batch.seq:
+        return False
+    return not any(bits & entry.live for levels in history.levels for bits in levels.values())
+
+
+class ReasonMerger:
+    """Collects why messages of one batch and source queue are dead letters."""
+
+    def __init__(self, first: DeadInfo, bits: Bitmap) -> None:
+        self._messages: dict[DeadInfo, Bitmap] = {}
+        self._latest: dict[tuple[str, str], DeadInfo] = {}
+        self._bytes = 0
+        self.add(first, bits)
+
+    def add(self, dead: DeadInfo, bits: Bitmap) -> bool:
+        """Add messages, unless there is no room for their reasons; return whether there is."""
+        parts = [(self._known(each), those) for each, those in split_reasons(dead, bits)]
+        size = sum(
+            len(msgspec.json.encode((each.reason, each.detail))) + _PART_BYTES
+            for each, _ in parts
+            if each not in self._messages
+        )
+        if self._messages and size and self._bytes + size > _MOST_REASON_BYTES:
+            return False
+        self._bytes += size
+        for each, those in parts:
+            self._latest[each.reason, each.detail] = each
+            self._messages[each] = self._messages.get(each, 0) | those
+        return True
+
+    def _known(self, dead: DeadInfo) -> DeadInfo:
+        known = self._latest.get((dead.reason, dead.detail), dead)
+        return known if abs(dead.at_ms - known.at_ms) <= _SAME_TIME_MS else dead
+
+    def merged(self) -> DeadInfo:
+        """Return the reasons of all messages."""
+        (first, _), *others = self._messages.items()
+        parts = tuple(
+            DeadPart(tuple(bitmap.indices(bits)), each.reason, each.detail, each.at_ms)
+            for each, bits in others
+        )
+        return msgspec.structs.replace(first, parts=parts)
+
+
+def split_reasons(dead: DeadInfo, bits: Bitmap) -> list[tuple[DeadInfo, Bitmap]]:
+    """Return each reason that some of these messages have, without `parts`, and the messages."""
+    if not dead.parts:
+        return [(dead, bits)]
+    found = []
+    for part in dead.parts:
+        if those := bitmap.of(part.messages) & bits:
+            found.append((DeadInfo(dead.queue, part.reason, part.detail, part.at_ms), those))
+            bits &= ~those
+    return [(msgspec.structs.replace(dead, parts=()), bits), *found] if bits else found
+
+
+def first_reason(dead: DeadInfo, bits: Bitmap) -> tuple[DeadInfo, Bitmap]:
+    """Return the reason of the first of these messages, and all of them that have it."""
+    first = (bits & -bits).bit_length() - 1
+    for part in dead.parts:
+        if first in part.messages:
+            reason = DeadInfo(dead.queue, part.reason, part.detail, part.at_ms)
+            return reason, bitmap.of(part.messages) & bits
+    return split_reasons(dead, bits)[0]

@@ -1,0 +1,52 @@
+"""A DELIVER without its sealed batch, for a client that has just been sent it."""
+
+from __future__ import annotations
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from ciphermq.errors import MalformedFrame
+from ciphermq.wire.cmq2.frames import DeliverFrame, Hello
+from ciphermq.wire.cmq2.machine import Cmq2Machine, Role
+
+SIZE = 10_000
+
+
+def greeted(*, takes_repeats: bool) -> tuple[Cmq2Machine, Cmq2Machine]:
+    client, server = Cmq2Machine(Role.CLIENT), Cmq2Machine(Role.SERVER)
+    server.receive_data(b"".join(client.send(Hello(takes_repeats=takes_repeats))))
+    client.receive_data(b"".join(server.send(Hello())))
+    client.events()
+    return client, server
+
+
+def delivery(filler: int, bitmap: bytes = b"\1", *, redelivered: bool = False) -> DeliverFrame:
+    return DeliverFrame(1, 2, 0, redelivered, 3, bitmap, b"", bytes([filler]) * SIZE)
+
+
+@given(
+    st.lists(st.tuples(st.integers(0, 2), st.sampled_from([b"", b"\1"]), st.booleans())),
+    st.booleans(),
+)
+def test_the_client_gets_what_the_server_sent(
+    sent: list[tuple[int, bytes, bool]], takes_repeats: bool
+) -> None:
+    client, server = greeted(takes_repeats=takes_repeats)
+    frames = [delivery(filler, bitmap, redelivered=again) for filler, bitmap, again in sent]
+    for frame in frames:
+        client.receive_data(b"".join(server.send(frame)))
+    assert client.events() == frames
+
+
+def test_only_a_client_that_offers_it_is_sent_a_batch_once() -> None:
+    for takes_repeats, times in ((True, 1), (False, 20)):
+        _, server = greeted(takes_repeats=takes_repeats)
+        sent = sum(len(piece) for _ in range(20) for piece in server.send(delivery(1)))
+        assert sent // SIZE == times
+
+
+def test_a_repeat_of_nothing_is_a_fault() -> None:
+    client, server = greeted(takes_repeats=True)
+    server.send(delivery(1))
+    client.receive_data(b"".join(server.send(delivery(1))))
+    assert isinstance(client.fault, MalformedFrame)
