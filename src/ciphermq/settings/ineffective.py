@@ -101,7 +101,8 @@ def _listeners(settings: ServerSettings) -> Iterator[str]:
         ("server.zmq_address", server.zmq_address),
         ("http.address", http.address),
     ):
-        if address is not None and address.port and taken.setdefault(address, key) != key:
+        # Port 0 is any free port, so it is never taken.
+        if address is not None and address[1] and taken.setdefault(address, key) != key:
             yield f"{key} is the same as {taken[address]}: each needs a port of its own"
     if http.address is None:
         yield from _unused("http", http, "http.address is empty", but="address")
