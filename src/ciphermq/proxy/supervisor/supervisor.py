@@ -432,17 +432,21 @@ class Supervisor(ControlledProxy):
         """The new process serves: accept no clients or commands, and end after the last session."""
         if not self._handing_over:
             raise ProxyError("Nothing was handed over yet.")
+        self._handing_over = False  # it can't be aborted any more
         self._replaced = True
         self._owns_control = False
-        self._ending.set()
-        self._changing.release()
         if self._control is not None:
             self._control.close()
+        self._sockets.close()
+        try:
+            # RESTART answers at `_ending`, and no client may reach this process after that.
+            await self._workers.ask_all(lambda _: messages.StopAccepting(drain_backlog=False))
+        finally:
+            self._ending.set()
+            self._changing.release()
         if self._metrics is not None:
             await self._metrics.close()
         await self._statsd.close()
-        self._sockets.close()
-        await self._workers.ask_all(lambda _: messages.StopAccepting(drain_backlog=False))
 
     async def _on_steering(self, message: messages.Steering) -> Any:
         """Apply a message from the new process to the sessions that are left here."""
