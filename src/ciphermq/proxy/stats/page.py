@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from ciphermq import limits
 from ciphermq.http.server import Request, Response
-from ciphermq.http.site import Chart, Column, Figure, History, PageView, Site, Table
+from ciphermq.http.site import Column, Figure, History, PageView, Site, Table
 from ciphermq.proxy.control.rules import ControlledProxy
 from ciphermq.proxy.model import Farm, Target
 from ciphermq.proxy.statistics import Counts
@@ -115,8 +115,8 @@ class ProxyPage:
             "to clients": _in_kib(history.rates("bytes_sent")),
         }
         charts = [
-            Chart("Traffic", " KiB/s", history.step, traffic),
-            Chart("Sessions", "", history.step, {"sessions": history.values("active")}),
+            history.chart("Traffic", " KiB/s", traffic),
+            history.chart("Sessions", "", {"sessions": history.values("active")}),
         ]
         return PageView("Overview", warnings, figures, charts)
 
