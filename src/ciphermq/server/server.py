@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import resource
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -36,6 +37,7 @@ from ciphermq.server.tls_reload import KEPT_LISTS, TlsReloader, kept_lists
 from ciphermq.server.web import Web
 from ciphermq.settings import ServerSettings
 from ciphermq.settings.connections import rabbitmq_warnings
+from ciphermq.settings.ineffective import ineffective_settings
 from ciphermq.telemetry import Refusals, get_logger
 from ciphermq.telemetry.message_log import MessageLog
 from ciphermq.v1.connection import V1Connection
@@ -218,7 +220,9 @@ class Server:
         engine.on_group_change(self._reload_groups)
         engine.clock.pause_expiry()
         engine.guard_dead_letters(self.context.dead_letters.allows)
-        for sentence in (*self._settings.left_out, *rabbitmq_warnings(self._settings)):
+        settings = self._settings
+        warnings = (*rabbitmq_warnings(settings), *ineffective_settings(settings, os.environ))
+        for sentence in (*settings.left_out, *warnings):
             _log.warning(sentence)
         if (stray := self._tls.current.stray_key) is not None:
             _log.warning(stray)
@@ -486,8 +490,9 @@ class Server:
             **self.acceptor.counters.snapshot(),
             **context.counters.snapshot(),
         }
+        expiring = [*tls_state.warnings(now_ms), *self.web.client_certificates.warnings()]
         warnings: dict[str, int | float | str] = {
-            str(number): each for number, each in enumerate(tls_state.warnings(now_ms), 1)
+            str(number): each for number, each in enumerate(expiring, 1)
         }
         return {
             "server": server,
