@@ -15,13 +15,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import AsyncExitStack, suppress
-from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 from weakref import WeakSet, WeakValueDictionary, proxy
 
 from ciphermq import limits
+from ciphermq.client import queue_properties
 from ciphermq.client.connection.key_cache import KeyCache
 from ciphermq.client.context import ClientContext
 from ciphermq.client.finaliser import Finaliser
@@ -415,8 +415,42 @@ class Client:
         unknown property, a value out of bounds or an invalid name, `AccessRefused` for a client's
         inbox, `ResourceLimit` when the broker has as many queues as it may.
         """
-        queue = {"name": name, **_in_milliseconds(properties)}
+        queue = {"name": name, **queue_properties.in_milliseconds(properties)}
         await self._context.request(frames.Declare, again=True, queue=queue)
+
+    async def update_queue(self, name: str, **properties: Any) -> None:
+        """Change properties of a queue or an inbox. Its messages and receivers stay.
+
+        Programs may go on declaring the queue with its first properties.
+
+        Args:
+            name: The queue; `Client.name` for this client's inbox.
+            properties: Some of those of `declare_queue`. None restores a default. A lower limit
+                drops no message; `ttl_ms` also applies to the messages that wait; a shorter
+                `ack_timeout_ms` applies to receivers that start later.
+
+        Raises:
+            NotFound: There is no such queue.
+            AccessRefused: This client may not configure it.
+            BadRequest: A property is unknown or out of bounds, or it is a dead-letter queue.
+            PreconditionFailed: A cluster can't raise a limit above the declared one.
+            Unavailable: The broker is too old for this.
+            ConnectionLost: The connection ended before the answer; the call may be repeated.
+        """
+        await queue_properties.update_queue(self._context, name, properties)
+
+    async def queue_info(self, name: str) -> dict[str, Any]:
+        """A queue's properties, counts and bindings.
+
+        Returns:
+            A dict with `name`, `owner`, `inbox`, every property of `declare_queue`,
+            `messages_ready`, `messages_unacked`, `messages_delayed`, `batches`, `bytes`,
+            `consumers`, `oldest_ms`, and `bindings`: dicts of `exchange` and `routing_key`.
+
+        Raises:
+            NotFound: There is no such queue, or this client may not see it.
+        """
+        return await queue_properties.queue_info(self.rows, name)
 
     async def declare_exchange(
         self, name: str, kind: ExchangeType | str = ExchangeType.DIRECT
@@ -651,14 +685,3 @@ def _close_dropped(
     if not context.connection.affinity.over:
         with suppress(RuntimeError):  # the loop has just been closed
             loop.call_soon_threadsafe(start)
-
-
-def _in_milliseconds(properties: Mapping[str, Any]) -> dict[str, Any]:
-    """A queue's properties, with each `timedelta` as the broker takes it."""
-    # Rounded up: 0 would mean "no limit".
-    return {
-        name: -(-value // timedelta(milliseconds=1))
-        if isinstance(value, timedelta) and name.endswith("_ms")
-        else value
-        for name, value in properties.items()
-    }

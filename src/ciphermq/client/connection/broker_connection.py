@@ -492,7 +492,7 @@ async def open_connection(
     transport = await dial(
         url,
         context,
-        hello=Hello(software=SOFTWARE, now_ms=now_ms()),
+        hello=Hello(software=SOFTWARE, now_ms=now_ms(), takes_repeats=True),
         on_frame=connection.on_frame,
         on_lost=connection.on_lost,
         on_writable=connection.on_writable,

@@ -214,6 +214,18 @@ class Client:
         """
         self._loop.run(self._client.declare_queue(name, **properties))
 
+    def update_queue(self, name: str, **properties: Any) -> None:
+        """Change properties of a queue or an inbox. Its messages and receivers stay.
+
+        Arguments and errors are those of `ciphermq.client.client.Client.update_queue`.
+        """
+        self._loop.run(self._client.update_queue(name, **properties))
+
+    def queue_info(self, name: str) -> dict[str, Any]:
+        """A queue's properties, counts and bindings, as `ciphermq.client.client.Client.queue_info`
+        describes them. Raises `NotFound`."""
+        return self._loop.run(self._client.queue_info(name))
+
     def declare_exchange(self, name: str, kind: ExchangeType | str = ExchangeType.DIRECT) -> None:
         """Create an exchange that this client owns. Does nothing if it exists with the same kind.
 
