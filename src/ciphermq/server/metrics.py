@@ -40,6 +40,12 @@ FAMILIES: Final[tuple[Family, ...]] = (
     Family("info", "gauge", "1, labelled with the version that runs", ("version",)),
     Family("ready", "gauge", "1 when /health/ready says so, 0 otherwise"),
     Family("uptime_seconds", "gauge", "Since the start"),
+    Family("clock_steps", "counter", "Jumps of the system's clock"),
+    Family(
+        "clock_unconfirmed_seconds",
+        "gauge",
+        "Size of a jump forwards that no client's clock has confirmed; nothing expires by it",
+    ),
     Family("messages_published", "counter", "Messages that are stored and confirmed"),
     Family("messages_delivered", "counter", "Messages given to consumers, each time counted"),
     Family("messages_redelivered", "counter", "Those that may have been given out before"),
@@ -246,6 +252,8 @@ def _values(facts: BrokerFacts) -> Iterator[tuple[str, Values | Histogram]]:
     for name, value in {
         "ready": facts.ready,
         "uptime_seconds": facts.uptime,
+        "clock_steps": engine.clock.jumps,
+        "clock_unconfirmed_seconds": engine.clock.unconfirmed_ms / 1000,
         "messages_published": _number(stats, "published_messages"),
         "messages_delivered": _number(stats, "delivered_messages"),
         "messages_redelivered": _number(stats, "redelivered_messages"),
