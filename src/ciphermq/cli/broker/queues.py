@@ -1,22 +1,42 @@
-"""``ciphermq queues``: list, declare, delete."""
+"""``ciphermq queues``: list, show, declare, update, delete; and ``purge``, ``peek``, ``dead``."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Any
+from collections.abc import Awaitable, Callable
+from enum import StrEnum
+from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
 import typer
 
 from ciphermq import limits
-from ciphermq.cli.common.connecting import ConnectionOptions, ask, list_rows, with_administration
-from ciphermq.cli.common.options import DefaultsToList, JsonOption, YesOption, confirm
-from ciphermq.cli.common.output import counted, moment, print_json, print_table, report
+from ciphermq.cli.common.connecting import (
+    ConnectionOptions,
+    ask,
+    connected,
+    list_rows,
+    load_identity,
+    with_administration,
+)
+from ciphermq.cli.common.options import DefaultsToList, JsonOption, YesOption, confirm, run
+from ciphermq.cli.common.output import (
+    counted,
+    moment,
+    print_fields,
+    print_json,
+    print_table,
+    report,
+)
 from ciphermq.cli.common.values import DurationParser, SizeParser
-from ciphermq.errors import NotFound
+from ciphermq.errors import NotFound, UsageError
 
 if TYPE_CHECKING:
     from ciphermq.client.client import Client
 
-group = typer.Typer(name="queues", cls=DefaultsToList, help="List, declare and delete queues.")
+T = TypeVar("T")
+
+group = typer.Typer(
+    name="queues", cls=DefaultsToList, help="List, show, declare, update and delete queues."
+)
 
 QueueArgument = Annotated[str, typer.Argument(metavar="QUEUE", help="The queue's name.")]
 
@@ -64,71 +84,216 @@ def _kind(name: str, *, inbox: bool) -> str:
     return "queue" if parse_queue(name) is None else "payload"
 
 
+MaxMessagesOption = Annotated[
+    int | None,
+    typer.Option(min=1, help="Most messages in it. More are refused.", show_default=False),
+]
+MaxBytesOption = Annotated[
+    int | None,
+    typer.Option(
+        parser=SizeParser(min=1),
+        metavar="SIZE",
+        help="Most sealed bytes in it. More are refused.",
+        show_default=False,
+    ),
+]
+TtlOption = Annotated[
+    float | None,
+    typer.Option(
+        parser=DurationParser(min=0.001),
+        metavar="DURATION",
+        help="Longest time a message waits here before it goes to the dead letters.",
+        show_default=False,
+    ),
+]
+DeadLetterExchangeOption = Annotated[
+    str | None,
+    typer.Option(
+        help="The exchange that dead letters go to, instead of dead.QUEUE.", show_default=False
+    ),
+]
+DeadLetterKeyOption = Annotated[
+    str | None,
+    typer.Option(help="Their routing key, instead of their own.", show_default=False),
+]
+MaxTriesOption = Annotated[
+    int | None,
+    typer.Option(min=1, help="Failed tries until a message is dead.", show_default=False),
+]
+AckTimeoutOption = Annotated[
+    float | None,
+    typer.Option(
+        parser=DurationParser(min=0.001),
+        metavar="DURATION",
+        help="How long a receiver may hold a batch without acknowledging any of it.",
+        show_default=False,
+    ),
+]
+
+
+class PropertyOption(StrEnum):
+    """The options that set a queue's properties."""
+
+    MAX_MESSAGES = "max-messages"
+    MAX_BYTES = "max-bytes"
+    TTL = "ttl"
+    DEAD_LETTER_EXCHANGE = "dead-letter-exchange"
+    DEAD_LETTER_KEY = "dead-letter-key"
+    MAX_TRIES = "max-tries"
+    ACK_TIMEOUT = "ack-timeout"
+
+    @property
+    def member(self) -> str:
+        """The property's name in the protocol."""
+        name = self.replace("-", "_")
+        return f"{name}_ms" if self in (self.TTL, self.ACK_TIMEOUT) else name
+
+
 @group.command()
 @with_administration
 def declare(
     access: ConnectionOptions,
     queue: QueueArgument,
-    max_messages: Annotated[
-        int | None,
-        typer.Option(min=1, help="Most messages in it. More are refused.", show_default=False),
-    ] = None,
-    max_bytes: Annotated[
-        int | None,
-        typer.Option(
-            parser=SizeParser(min=1),
-            metavar="SIZE",
-            help="Most sealed bytes in it. More are refused.",
-            show_default=False,
-        ),
-    ] = None,
-    ttl: Annotated[
-        float | None,
-        typer.Option(
-            parser=DurationParser(min=0.001),
-            metavar="DURATION",
-            help="Longest time a message waits here before it goes to the dead letters.",
-            show_default=False,
-        ),
-    ] = None,
-    dead_letter_exchange: Annotated[
-        str | None,
-        typer.Option(help="Where dead letters go.  [default: dead.QUEUE]", show_default=False),
-    ] = None,
-    dead_letter_key: Annotated[
-        str | None,
-        typer.Option(help="Their routing key.  [default: their own]", show_default=False),
-    ] = None,
-    max_tries: Annotated[
-        int | None,
-        typer.Option(min=1, help="Failed tries until a message is dead.", show_default=False),
-    ] = None,
-    ack_timeout: Annotated[
-        float | None,
-        typer.Option(
-            parser=DurationParser(min=0.001),
-            metavar="DURATION",
-            help="How long a receiver may hold a batch without acknowledging any of it.",
-            show_default=False,
-        ),
-    ] = None,
+    max_messages: MaxMessagesOption = None,
+    max_bytes: MaxBytesOption = None,
+    ttl: TtlOption = None,
+    dead_letter_exchange: DeadLetterExchangeOption = None,
+    dead_letter_key: DeadLetterKeyOption = None,
+    max_tries: MaxTriesOption = None,
+    ack_timeout: AckTimeoutOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Make a queue, which you own. If it exists with the same properties, nothing happens."""
     from ciphermq.wire.cmq2 import frames
 
-    asked = {
-        "max_messages": max_messages,
-        "max_bytes": max_bytes,
-        "ttl_ms": _milliseconds(ttl),
-        "dead_letter_exchange": dead_letter_exchange,
-        "dead_letter_key": dead_letter_key,
-        "max_tries": max_tries,
-        "ack_timeout_ms": _milliseconds(ack_timeout),
-    }
-    spec = {"name": queue, **{key: value for key, value in asked.items() if value is not None}}
-    ask(access, frames.Declare, queue=spec)
+    given = _given(
+        max_messages,
+        max_bytes,
+        _milliseconds(ttl),
+        dead_letter_exchange,
+        dead_letter_key,
+        max_tries,
+        _milliseconds(ack_timeout),
+    )
+    ask(access, frames.Declare, queue={"name": queue, **given})
     report(f"queue {queue!r} exists", {"queue": queue}, as_json=as_json)
+
+
+@group.command()
+@with_administration
+def update(
+    access: ConnectionOptions,
+    queue: QueueArgument,
+    max_messages: MaxMessagesOption = None,
+    max_bytes: MaxBytesOption = None,
+    ttl: TtlOption = None,
+    dead_letter_exchange: DeadLetterExchangeOption = None,
+    dead_letter_key: DeadLetterKeyOption = None,
+    max_tries: MaxTriesOption = None,
+    ack_timeout: AckTimeoutOption = None,
+    reset: Annotated[
+        list[PropertyOption] | None,
+        typer.Option(
+            metavar="OPTION",
+            help="Restore the default of this option, such as ttl. May be repeated.",
+            show_default=False,
+        ),
+    ] = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Change the limits of a queue or an inbox, and show it. Other properties stay as they are.
+
+    A lower limit drops no message, but a shorter --ttl applies to those that wait, too. Programs
+    may go on declaring the queue as before.
+    """
+    changes = _given(
+        max_messages,
+        max_bytes,
+        _milliseconds(ttl),
+        dead_letter_exchange,
+        dead_letter_key,
+        max_tries,
+        _milliseconds(ack_timeout),
+    )
+    for option in dict.fromkeys(reset or ()):
+        if option.member in changes:
+            raise UsageError(f"--{option} and --reset {option} contradict each other")
+        changes[option.member] = None
+    if not changes:
+        raise UsageError("name what to change, such as --max-bytes 10GB or --reset ttl")
+
+    async def change(client: Client) -> dict[str, Any]:
+        await client.update_queue(queue, **changes)
+        return await client.queue_info(queue)
+
+    _print_queue(_administer(access, change), as_json=as_json)
+
+
+@group.command()
+@with_administration
+def show(access: ConnectionOptions, queue: QueueArgument, as_json: JsonOption = False) -> None:
+    """Show a queue's properties, what is in it, and its bindings."""
+    _print_queue(_administer(access, lambda client: client.queue_info(queue)), as_json=as_json)
+
+
+def _print_queue(info: dict[str, Any], *, as_json: bool) -> None:
+    if as_json:
+        print_json(info)
+        return
+    exchange = info["dead_letter_exchange"]
+    bindings = [f"{each['exchange']} {each['routing_key']!r}" for each in info["bindings"]]
+    print_fields(
+        {
+            "queue": info["name"],
+            "kind": _kind(info["name"], inbox=info["inbox"]),
+            "owner": info["owner"] or None,
+            "ready": info["messages_ready"],
+            "unacked": info["messages_unacked"],
+            "delayed": info["messages_delayed"],
+            "oldest ready": moment(info.get("oldest_ms")),
+            "batches": info["batches"],
+            "bytes": info["bytes"],
+            "consumers": info["consumers"],
+            "max-messages": _limit(info["max_messages"], limits.MAX_QUEUE_MESSAGES),
+            "max-bytes": _limit(info["max_bytes"], limits.MAX_QUEUE_BYTES),
+            "ttl": _duration(info["ttl_ms"]),
+            "max-tries": info["max_tries"],
+            "ack-timeout": _duration(info["ack_timeout_ms"]),
+            "dead-letter-exchange": "(the default exchange)" if exchange == "" else exchange,
+            "dead-letter-key": info["dead_letter_key"],
+            "bindings": ", ".join(bindings) or None,
+        }
+    )
+
+
+def _limit(value: int, default: int) -> int | None:
+    return None if value == default else value
+
+
+def _duration(milliseconds: int) -> str | None:
+    """A duration as it can be typed, in the largest unit that divides it; None for 0."""
+    if not milliseconds:
+        return None
+    units = {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1000, "ms": 1}
+    unit = next(unit for unit, size in units.items() if not milliseconds % size)
+    return f"{milliseconds // units[unit]}{unit}"
+
+
+def _administer(access: ConnectionOptions, work: Callable[[Client], Awaitable[T]]) -> T:
+    """Connect, by default as the administrator, and return what `work` does."""
+    identity = load_identity(access, administers=True)
+
+    async def connect_and_work() -> T:
+        async with connected(access, identity) as client:
+            return await work(client)
+
+    return run(connect_and_work())
+
+
+def _given(*values: int | str | None) -> dict[str, Any]:
+    """The properties that have a value; `values` are in the order of `PropertyOption`."""
+    pairs = zip(PropertyOption, values, strict=True)
+    return {option.member: value for option, value in pairs if value is not None}
 
 
 def _milliseconds(seconds: float | None) -> int | None:
@@ -251,23 +416,19 @@ def redrive(
 
     Those stay whose queue is full or deleted, or is another client's by now.
     """
-    from ciphermq.cli.common.connecting import connected, load_identity
-    from ciphermq.cli.common.options import run
+    dead = dead_queue(queue)
 
-    dead, identity = dead_queue(queue), load_identity(access, administers=True)
+    async def put_back(client: Client) -> tuple[int, int]:
+        try:
+            moved = await client.redrive(dead, count)
+        except NotFound:
+            if not await _has_no_dead_letters(client, dead):
+                raise
+            return 0, 0
+        rows = [row async for row in client.rows("queues", dead) if row["name"] == dead]
+        return moved, sum(row["messages_ready"] for row in rows)
 
-    async def put_back() -> tuple[int, int]:
-        async with connected(access, identity) as client:
-            try:
-                moved = await client.redrive(dead, count)
-            except NotFound:
-                if not await _has_no_dead_letters(client, dead):
-                    raise
-                return 0, 0
-            rows = [row async for row in client.rows("queues", dead) if row["name"] == dead]
-            return moved, sum(row["messages_ready"] for row in rows)
-
-    moved, left = run(put_back())
+    moved, left = _administer(access, put_back)
     said = f"{counted(moved, 'message')} put back from {dead!r}"
     if left and count is None:
         said += f"; {left:,} still there: the queue is full or deleted, or another client's"
@@ -293,22 +454,17 @@ async def _has_no_dead_letters(client: Client, dead: str) -> bool:
 
 def _peeked(access: ConnectionOptions, queue: str, count: int) -> list[dict[str, Any]]:
     """The first batches of a queue, with ids and times formatted for people."""
-    from ciphermq.cli.common.connecting import connected, load_identity
-    from ciphermq.cli.common.options import run
     from ciphermq.model.ids import message_id
 
-    identity = load_identity(access, administers=True)
+    async def look(client: Client) -> list[dict[str, Any]]:
+        try:
+            return await client.peek(queue, count)
+        except NotFound:
+            if await _has_no_dead_letters(client, queue):
+                return []
+            raise
 
-    async def look() -> list[dict[str, Any]]:
-        async with connected(access, identity) as client:
-            try:
-                return await client.peek(queue, count)
-            except NotFound:
-                if await _has_no_dead_letters(client, queue):
-                    return []
-                raise
-
-    rows = run(look())
+    rows = _administer(access, look)
     for row in rows:
         row["batch_id"] = message_id(row["batch_id"], 0)
         for name in ("created", "expires", "published"):
