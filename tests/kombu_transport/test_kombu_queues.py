@@ -50,14 +50,17 @@ def test_arguments_become_the_queues_properties(
 
 
 @pytest.mark.parametrize("exchange", ["dlx", ""])
+@pytest.mark.parametrize("order", ["failed-retry", "retry-failed", "elsewhere-failed-retry"])
 def test_an_expired_message_follows_the_dead_letter_exchange(
-    connect: Connect, exchange: str
+    connect: Connect, exchange: str, order: str
 ) -> None:
-    connection = connect(path=f"expiry{exchange}")
+    connection, elsewhere = (connect(path=f"{order}{exchange}") for _ in range(2))
     arguments = {"x-dead-letter-exchange": exchange, "x-dead-letter-routing-key": "failed"}
+    retry = Queue("retry", message_ttl=0.01, queue_arguments=arguments)
     failed = Queue("failed", Exchange("dlx"), "failed")(connection)
-    failed.declare()
-    Queue("retry", message_ttl=0.01, queue_arguments=arguments)(connection).declare()
+    queues = {"failed": failed, "retry": retry(connection), "elsewhere": retry(elsewhere)}
+    for name in order.split("-"):
+        queues[name].declare()
     Producer(connection).publish("job", routing_key="retry")
     assert drained(connection, failed, count=1) == ["job"]
 

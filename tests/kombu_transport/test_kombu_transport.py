@@ -193,7 +193,10 @@ def test_a_task_for_later_waits_at_the_broker(connect: Connect, broker: Broker) 
     assert datetime.now(UTC) >= at
 
 
-def test_a_lost_connection_shows_nothing_twice(connect: Connect, broker: Broker) -> None:
+@pytest.mark.parametrize("prefetch", [None, 4])
+def test_a_lost_connection_shows_nothing_twice(
+    connect: Connect, broker: Broker, prefetch: int | None
+) -> None:
     connection = connect(path="lost")
     queue = Queue("q")(connection)
     queue.declare()
@@ -201,7 +204,7 @@ def test_a_lost_connection_shows_nothing_twice(connect: Connect, broker: Broker)
     for number in range(3):
         producer.publish(number, routing_key="q")
     held: list[Any] = []
-    with Consumer(connection, [queue], on_message=held.append):
+    with Consumer(connection, [queue], on_message=held.append, prefetch_count=prefetch):
         while len(held) < 3:
             connection.drain_events(timeout=20)
         done = threading.Event()

@@ -11,10 +11,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import suppress
 from hashlib import sha256
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from ciphermq.client.client import Client
-from ciphermq.errors import AccessRefused, NotFound, PreconditionFailed, UsageError
+from ciphermq.errors import AccessRefused, NotFound, PreconditionFailed, Refused, UsageError
 from ciphermq.kombu import celery_hooks
 from ciphermq.kombu.arguments import (
     DEAD_LETTER_EXCHANGE,
@@ -26,6 +26,8 @@ from ciphermq.kombu.keepalive import KeepAlive
 from ciphermq.kombu.routes import SHORT_LIVED, DeclaredRoutes, Destination
 from ciphermq.model import ids
 from ciphermq.model.topology import ExchangeType, QueueSpec
+
+_DEAD_LETTER_ROUTE: Final = frozenset({"dead_letter_exchange", "dead_letter_key"})
 
 
 class QueueCounts(NamedTuple):
@@ -45,6 +47,8 @@ class KombuTopology:
         self._keep_alive = keep_alive
         self._queues: dict[str, str] = {}
         """The broker's names of queues that are known to exist."""
+        self._missing_routes: dict[str, tuple[str, dict[str, Any]]] = {}
+        """Queues whose dead-letter route the broker has refused: the broker's name, the route."""
 
     async def close(self) -> None:
         """Let the broker delete this connection's short-lived queues."""
@@ -95,15 +99,15 @@ class KombuTopology:
         name = self._short_lived(queue) if short_lived else self._prefix + queue
         properties = queue_properties(queue, arguments, self._prefix, short_lived=short_lived)
         if "dead_letter_exchange" in properties:
-            route = (arguments[DEAD_LETTER_EXCHANGE], arguments.get(DEAD_LETTER_KEY))
-            self.routes.dead_letters[queue] = route
+            named = (arguments[DEAD_LETTER_EXCHANGE], arguments.get(DEAD_LETTER_KEY))
+            self.routes.dead_letters[queue] = named
         if not (short_lived and self._keep_alive.share(name, self)):
             if exclusive and await self._row("queues", name) is not None:
                 # What a killed program of the same name has left in it is for nobody.
                 with suppress(NotFound, PreconditionFailed):
                     await self._client.delete_queue(name, if_unused=True)
             if name != self._client.name:  # the inbox is there already
-                await self._declare(queue, name, properties)
+                await self._declare(name, properties)
             if short_lived:
                 await self.declare_exchange(SHORT_LIVED, ExchangeType.DIRECT)
                 await self._client.bind(self._prefix + SHORT_LIVED, name, queue)
@@ -113,22 +117,35 @@ class KombuTopology:
             return QueueCounts()  # Celery declares it with every call of a task, and reads no count
         row = await self._row("queues", name)
         if row is not None:
+            route = {key: properties[key] for key in _DEAD_LETTER_ROUTE if key in properties}
+            if route and row.get("dead_letter_exchange") is None:
+                self._missing_routes[queue] = (name, route)
+                await self._set_dead_letter_route(queue)
+                row |= route
             _warn_of_differences(queue, properties, row)
         return self._counts_in(row)
 
-    async def _declare(self, queue: str, name: str, properties: dict[str, Any]) -> None:
+    async def _declare(self, name: str, properties: dict[str, Any]) -> None:
         try:
             await self._client.declare_queue(name, **properties)
         except PreconditionFailed:
             pass
-        except AccessRefused as error:
-            if "dead_letter_exchange" not in properties:
+        except AccessRefused:
+            # RabbitMQ lets a queue name a dead-letter exchange that is declared later.
+            rest = {key: properties[key] for key in properties.keys() - _DEAD_LETTER_ROUTE}
+            if rest == properties:
                 raise
-            # The queue still works, and keeps its dead letters in ``dead.<name>``.
-            del properties["dead_letter_exchange"]
-            properties.pop("dead_letter_key", None)
-            await self._declare(queue, name, properties)
-            warn_ignored(queue, DEAD_LETTER_EXCHANGE, str(error))
+            await self._declare(name, rest)
+
+    async def _set_dead_letter_route(self, queue: str) -> None:
+        """Without its route a queue still works, and keeps its dead letters in ``dead.<name>``."""
+        name, route = self._missing_routes.pop(queue)
+        try:
+            await self._client.update_queue(name, **route)
+        except Refused as error:
+            self._missing_routes[queue] = (name, route)
+            why = f"the exchange may not be declared yet, and then this is tried again ({error})"
+            warn_ignored(queue, DEAD_LETTER_EXCHANGE, why)
 
     async def delete_queue(self, queue: str, *, if_unused: bool, if_empty: bool) -> int:
         """Delete a queue; return how many messages it had."""
@@ -153,6 +170,9 @@ class KombuTopology:
             raise UsageError(f"exchange {exchange!r}: there is no type {kind!r}")
         await self._client.declare_exchange(self._prefix + exchange, kind)
         self.routes.exchanges[exchange] = kind
+        for queue, (wanted, _) in list(self.routes.dead_letters.items()):
+            if wanted == exchange and queue in self._missing_routes:
+                await self._set_dead_letter_route(queue)
 
     async def delete_exchange(self, exchange: str, *, if_unused: bool) -> None:
         """Delete an exchange, if it is there."""
