@@ -19,7 +19,7 @@ from ciphermq.model.suites import Suite
 from ciphermq.pki.dates import DAY_MS
 from ciphermq.server import client_certificates
 from ciphermq.settings.values import Address
-from ciphermq.wire.cmq2.frames import KeyPut
+from ciphermq.wire.cmq2.frames import KeyPut, Status
 from support.deployment import Deployment, make_deployment, now_ms
 
 ANYWHERE = {"address": Address("127.0.0.1", 0)}
@@ -76,8 +76,10 @@ async def test_senders_and_offline_receivers_are_told_of(
     await rig.broker.until(lambda _: "ciphermq identity renew receiver" in caplog.text)
     await rig.client("sender")
     await rig.client("fresh")
+    status = await (await rig.client("admin")).ask(Status)
+    assert [each.split()[4] for each in status["warnings"].values()] == ["sender", "receiver"]
     await leave_all(rig)
-    days = {"sender": 5, "receiver": 6, "fresh": 365}
+    days = {"sender": 5, "receiver": 6, "admin": 165, "fresh": 365}
     assert await metric(rig, "client_certificate_remaining_seconds") == days
     assert await metric(rig, "client_certificates_expiring", 1) == {"": 2}
     remaining = await metric(rig, "certificate_remaining_seconds")
