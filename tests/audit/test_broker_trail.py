@@ -54,6 +54,7 @@ async def test_who_did_what(deployment: Deployment) -> None:
         async with client(deployment, broker, "alice") as alice:
             await alice.declare_queue("orders", max_messages=5)
             await alice.declare_queue("orders", max_messages=5)  # as at each start of a program
+            await alice.update_queue("orders", max_messages=6)
             with pytest.raises(AccessRefused):
                 await alice.status()
         async with client(deployment, broker, "admin") as admin:
@@ -69,6 +70,7 @@ async def test_who_did_what(deployment: Deployment) -> None:
     assert [each for each in found if each[1] == "alice"] == [
         ("connected", "alice"),
         ("declared", "alice"),
+        ("updated", "alice"),
         ("access refused", "alice"),
         ("disconnected", "alice"),
     ]

@@ -20,6 +20,7 @@ from ciphermq.audit.files import TrailFiles
 from ciphermq.audit.heads import KeptHead, dump, keep_head, read_heads
 from ciphermq.audit.trail import Trail
 from ciphermq.audit.verify import Verdict, verify
+from ciphermq.clock import now_ms
 from ciphermq.errors import AuditError
 
 VECTORS = json.loads(Path(__file__).parents[1].joinpath("vectors/audit.json").read_text())
@@ -124,6 +125,14 @@ def test_old_entries_go_even_from_a_quiet_trail(directory: Path) -> None:
     days = [line["event"] for line in lines(directory) if line["event"].startswith("day")]
     assert (days[-1], len(days)) == ("day 39", 13)
     assert verify(directory).problems == []
+
+
+def test_a_clock_that_jumps_ahead_removes_nothing(files: TrailFiles, directory: Path) -> None:
+    for name, ahead_days in (("before", 0), ("ahead", 800), ("corrected", 0)):
+        files.append(events(name, at_ms=now_ms() + ahead_days * DAY_MS))
+    assert verify(directory).first == 1
+    # The file that was begun in the future is not written to until then.
+    assert len(list(directory.iterdir())) == 3
 
 
 def test_an_unfinished_line_is_cut_off(files: TrailFiles, directory: Path) -> None:

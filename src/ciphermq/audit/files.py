@@ -32,6 +32,7 @@ from ciphermq.audit.entries import (
     hash_of,
     make_line,
 )
+from ciphermq.clock import RetentionClock
 from ciphermq.keystore import disk
 
 
@@ -55,6 +56,7 @@ class TrailFiles:
         self._directory = directory
         self._most_bytes, self._keep_days = most_bytes, keep_days
         self._end: _End | None = None
+        self._retention = RetentionClock()
 
     def append(self, events: Sequence[Event], now_ms: int = 0) -> TrailHead:
         """Append `events`, or without any look at the trail at `now_ms`; begin it where there is
@@ -100,7 +102,7 @@ class TrailFiles:
         """Whether to begin a new file: by size, and by age, since the entries of a quiet trail
         would never be removed otherwise."""
         share = max(1.0, self._keep_days / 12) * limits.DAY * 1000
-        return end.size >= limits.AUDIT_FILE or now_ms - end.begun_ms >= share
+        return end.size >= limits.AUDIT_FILE or abs(now_ms - end.begun_ms) >= share
 
     def _old_files(self, end: _End, now_ms: int) -> tuple[list[Path], list[Event]]:
         """The files to remove when a new one is begun after `end`, and the event that records
@@ -108,7 +110,8 @@ class TrailFiles:
         files = files_in(self._directory)
         states = [path.stat() for _, path in files]
         total = sum(state.st_size for state in states)
-        oldest = now_ms / 1000 - self._keep_days * limits.DAY
+        # A clock that jumps ahead must not remove the trail.
+        oldest = min(now_ms, self._retention()) / 1000 - self._keep_days * limits.DAY
         gone = 0
         for state in states:
             if total <= self._most_bytes and state.st_mtime >= oldest:

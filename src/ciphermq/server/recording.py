@@ -20,6 +20,7 @@ from ciphermq.wire.cmq2.frames import Declare, Delete, FrameType, KeyPut, Reques
 
 _CHANGES: Final[Mapping[FrameType, str]] = {
     FrameType.DECLARE: "declared",
+    FrameType.UPDATE: "updated",
     FrameType.DELETE: "deleted",
     FrameType.BIND: "bound",
     FrameType.UNBIND: "unbound",
