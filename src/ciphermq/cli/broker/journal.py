@@ -126,7 +126,7 @@ def _print_problems(problems: list[Problem]) -> None:
     for problem in problems:
         print(problem.describe())
     if problems:
-        print("damaged: `ciphermq journal repair` accepts the loss, and keeps everything undamaged")
+        print("damaged: `ciphermq journal repair` keeps the rest, and accepts the loss")
     else:
         print("sound")
 
