@@ -137,13 +137,20 @@ async def test_a_server_that_dies_loses_nothing(vhost: Vhost, topology: Postgres
         await until(lambda: len(consumer.got) == 5, "all of them")
         await first.ack(consumer, consumer.got[0].tag, None)
         await first.nack(consumer, consumer.got[1].tag, 0b01, requeue=False)
+        assert len(await first.peek("dead.q", batches=9)) == 1
+        # This one still waits for the rest of its batch, so RabbitMQ doesn't know of it.
+        await first.nack(consumer, consumer.got[2].tag, 0b01, requeue=False)
         # As if it was killed: its connections end, and it does nothing more.
         first._tasks.running = False
+        for waiting in first._returns._partly_dead.values():
+            if waiting.timer is not None:
+                waiting.timer.cancel()
         await first._pool.close()
         await first._reading.close()
         await first._writing.close()
         _, other = await consume(second)
         await until(lambda: len(other.got) == 4, "what was not acknowledged")
+        assert [each.live for each in other.got] == [0b11] * 4
         assert set(other.ids()) == {each.header.batch_id for each in sent[1:]}
         assert all(each.redelivered for each in other.got)
         assert (await fetch_soon(second, "dead.q")).live == 0b01
