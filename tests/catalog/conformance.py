@@ -4,12 +4,14 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 from typing import Protocol
 
 import pytest
 
+from ciphermq import limits
 from ciphermq.errors import CatalogError, KeyRecordRolledBack
 from ciphermq.model.ids import new_batch_id
 from ciphermq.server.catalog import Catalog, Publication, V1Publication
@@ -209,6 +211,26 @@ class CatalogConformance:
             await eventually(pruned)
             assert await catalog.trace(fresh) is not None
             assert catalog.stats()["metadata_rows_pruned"] == 1
+
+    async def test_a_clock_that_jumps_ahead_prunes_nothing_early(
+        self, open_catalog: Opener, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        now_ms = [NOW_MS]
+        monkeypatch.setattr(time, "time", lambda: now_ms[0] / 1000)
+        monkeypatch.setattr(time, "time_ns", lambda: now_ms[0] * 1_000_000)
+        monkeypatch.setattr(limits, "METADATA_PRUNE", 0.0)
+        old, fresh = new_batch_id(NOW_MS), new_batch_id(NOW_MS)
+        async with open_catalog(metadata_days=1, clock=time.time) as catalog:
+            now_ms[0] += 365 * DAY_MS
+            catalog.note_published(publication(fresh))
+            catalog.note_published(publication(old, at_ms=NOW_MS - 2 * DAY_MS))
+
+            async def pruned() -> bool:
+                return bool(catalog.stats()["metadata_rows_pruned"])
+
+            await eventually(pruned)
+            assert await catalog.trace(old) is None
+            assert await catalog.trace(fresh) is not None
 
     # --- 1.x ------------------------------------------------------------------------------------
 

@@ -16,7 +16,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from engine_kit import batch
 
 from ciphermq.cli.broker import archive, serve
 from ciphermq.cli.main import run
@@ -34,6 +33,7 @@ from ciphermq.server.storage.inspection import check_before_start
 from ciphermq.settings import check_files, load_server_settings
 from ciphermq.telemetry.logs import start_logging
 from cli.stored import run_json
+from engine.engine_kit import batch
 from support.deployment import make_deployment
 from support.postgres import PASSWORD, USER, Postgres, required_binaries
 from support.released import environment
@@ -253,6 +253,14 @@ def test_an_empty_data_directory_takes_one_command(server: Path, capsys: Capture
     remove(server / "data")
     with pytest.raises(JournalDamaged):
         start(server)
+
+
+def test_a_key_that_is_lost_with_all_data_can_be_replaced(server: Path) -> None:
+    unmount(server)
+    remove(server / "at-rest.key")
+    assert run(["journal", "start-empty", str(server)]) == 0
+    assert run(["journal", "repair", str(server), "--yes"]) == 0
+    assert start(server) == []
 
 
 def test_the_broker_starts_once_its_volume_is_there(server: Path) -> None:

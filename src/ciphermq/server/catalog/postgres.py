@@ -21,6 +21,7 @@ import asyncpg
 import msgspec
 
 from ciphermq import limits
+from ciphermq.clock import RetentionClock
 from ciphermq.errors import CatalogError, KeyRecordRolledBack
 from ciphermq.server.catalog import postgres_schema as schema
 from ciphermq.server.catalog.at_rest import ANOTHER_AES_KEY, AtRestKey
@@ -77,7 +78,12 @@ class PostgresCatalog(MetadataNotes):
         self._clock = clock
         self._waiting = None if waiting is None else SpoolFile(waiting)
         self._writer = MetadataWriter(
-            self._pool, self._pending, self._retention_ms, self._now_ms, self._waiting
+            self._pool,
+            self._pending,
+            self._retention_ms,
+            self._now_ms,
+            self._waiting,
+            retention_clock=RetentionClock() if clock is time.time else self._now_ms,
         )
 
     @property
@@ -374,6 +380,8 @@ class MetadataWriter:
         retention_ms: int,
         now_ms: Callable[[], int],
         waiting: SpoolFile | None = None,
+        *,
+        retention_clock: Callable[[], int],
     ) -> None:
         self.counters = Counters(
             "metadata_rows_written",
@@ -387,6 +395,7 @@ class MetadataWriter:
         self._pending = pending
         self._retention_ms = retention_ms
         self._now_ms = now_ms
+        self._retention_clock = retention_clock
         self._waiting = waiting
         self._name = secrets.token_bytes(_WRITER_SIZE)
         self._number = 0
@@ -417,7 +426,8 @@ class MetadataWriter:
                 await self.flush()
                 async with self._pool.connection() as connection:
                     day_ms = int(limits.DAY * 1000)
-                    await connection.execute(schema.LEAVE, self._name, self._now_ms() - day_ms)
+                    before = self._retention_clock() - day_ms
+                    await connection.execute(schema.LEAVE, self._name, before)
         except Exception as error:  # noqa: BLE001  (whatever the error is, the server is stopping)
             _log.error(
                 "waiting metadata could not be written; messages are not affected",
@@ -543,7 +553,7 @@ class MetadataWriter:
         now = time.monotonic()
         if now < self._next_prune:
             return
-        before = self._now_ms() - self._retention_ms
+        before = self._retention_clock() - self._retention_ms
         pruned = 0
         try:
             async with self._pool.connection() as connection:

@@ -23,6 +23,7 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from ciphermq import limits
+from ciphermq.clock import RetentionClock
 from ciphermq.errors import CatalogError, KeyRecordRolledBack
 from ciphermq.server.catalog import sqlite_schema
 from ciphermq.server.catalog.at_rest import ANOTHER_AES_KEY, AtRestKey
@@ -70,6 +71,7 @@ class SqliteCatalog(MetadataNotes):
         self._path = path
         self._key = key
         self._clock = clock
+        self._retention_clock = RetentionClock() if clock is time.time else self._now_ms
         self._counters = Counters(
             "metadata_rows_written", "metadata_rows_failed", "metadata_rows_pruned"
         )
@@ -349,7 +351,7 @@ class SqliteCatalog(MetadataNotes):
 
     def _prune(self, connection: sqlite3.Connection) -> bool:
         """Delete some of the expired rows; return whether there may be more."""
-        before = self._now_ms() - self._retention_ms
+        before = self._retention_clock() - self._retention_ms
         try:
             pruned = [
                 connection.execute(prune, (before, _PRUNE_ROWS)).rowcount

@@ -21,7 +21,7 @@ def check_acceptable(storage: BrokerStorage, found: Inspection) -> None:
         raise storage.refusal(found.losses)
     if parts:
         _check_stopped(storage)
-    if LostPart.KEY in parts and storage.in_postgres:
+    if LostPart.KEY in parts and storage.in_postgres and found.catalog is not None:
         raise CatalogError(
             "the key records in PostgreSQL need their at-rest key, and other servers may still use "
             "them. Copy the key from a backup or another server. If it is lost for good, name an "
@@ -36,7 +36,7 @@ def accept(storage: BrokerStorage, found: Inspection) -> list[str]:
     """
     parts, done = {loss.part for loss in found.losses}, []
     catalog = found.catalog.name if found.catalog else ""
-    if parts & {LostPart.KEY, LostPart.UNREADABLE_CATALOG}:
+    if LostPart.UNREADABLE_CATALOG in parts or (LostPart.KEY in parts and found.catalog):
         done.append(f"the old catalog is in {_set_aside(storage.catalog)}")
         catalog = ""
     elif found.unchecked is not None or storage.settings is None:

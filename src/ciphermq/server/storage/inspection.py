@@ -147,7 +147,7 @@ async def inspect(storage: BrokerStorage, *, database: bool = True) -> Inspectio
             elif marker.catalog.startswith(SQLITE) and _lacks_keys_to_move(storage):
                 reason = "the catalog is missing, with the key records that are to move"
                 losses.append(Loss(LostPart.CATALOG, storage.catalog, reason))
-        if catalog is not None and storage.settings is not None:
+        if kind and storage.settings is not None:
             losses += _key_losses(storage.settings, catalog)
     except OSError as error:
         raise failed(storage.directory, error) from error
@@ -217,15 +217,16 @@ def _lacks_keys_to_move(storage: BrokerStorage) -> bool:
     return note is not None and note.under_way
 
 
-def _key_losses(settings: ServerSettings, catalog: CatalogIdentity) -> list[Loss]:
+def _key_losses(settings: ServerSettings, catalog: CatalogIdentity | None) -> list[Loss]:
     path = settings.storage.at_rest_key_path
     if path is None:  # derived from encryption.aes_key, which may change
         return []
     if not path.exists():
-        return [Loss(LostPart.KEY, path, "the at-rest key is missing")]
+        new = catalog is None and settings.makes_at_rest_key
+        return [] if new else [Loss(LostPart.KEY, path, "the at-rest key is missing")]
     # The start itself reports a malformed file, and opens a wrapped one: each wrong PIN counts.
     with contextlib.suppress(CatalogError):
-        if not AtRestKey.load(path).matches(catalog.key_check):
+        if catalog is not None and not AtRestKey.load(path).matches(catalog.key_check):
             reason = "the at-rest key is not the one this catalog was made with"
             return [Loss(LostPart.KEY, path, reason)]
     return []
