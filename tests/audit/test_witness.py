@@ -108,24 +108,24 @@ def test_the_verdict_says_when_heads_were_dropped(
     assert (found.sound, found.unchecked_until) == (True, format_time(60 * HOUR_MS))
 
 
-def test_a_run_whose_first_entries_are_removed(watched: Watched) -> None:
-    watched.see(4)
+def test_removing_the_first_entries_of_a_run_hides_no_rewrite(watched: Watched) -> None:
+    watched.see(6)
     (file,) = watched.directory.iterdir()
     lines = file.read_bytes().splitlines()
     files = TrailFiles(watched.directory, most_bytes=2**30, keep_days=10_000)
     trail = files.append([Event(9, "files removed", {"last": 3, "hash": hash_of(lines[2])})]).trail
     rewrite(watched.directory, 4, trail=trail)
+    watched.see(3)  # the run now ends with heads of the rewritten trail
     file.write_bytes(b"".join(file.read_bytes().splitlines(keepends=True)[3:]))
-    witness = read_witness(watched.path)
-    witness.heads = []
-    assert verify(watched.directory, witnesses=[witness]).unchecked_until == format_time(3)
+    (problem,) = verify(watched.directory, witnesses=[read_witness(watched.path)]).problems
+    assert "another entry 4" in problem
 
 
-def test_a_head_takes_a_few_bytes(watched: Watched) -> None:
+def test_a_head_takes_under_20_bytes(watched: Watched) -> None:
     watched.see(2)
     before = watched.path.stat().st_size
     watched.see(50)
-    assert watched.path.stat().st_size - before < 50 * 3
+    assert watched.path.stat().st_size - before < 50 * 20
 
 
 def test_a_lower_head_is_an_alarm_only_if_it_was_asked_for_later(tmp_path: Path) -> None:

@@ -4,11 +4,13 @@ A broker sends each client the head of its trail and can't take it back: a trail
 or rewritten later lacks that entry or has another one in its place. A client can't tell whether a
 later head follows from an earlier one, since it doesn't see the entries between them. So a later
 head must not erase an earlier one, which may be the only evidence of a rewrite. The file has the
-newest head of each trail whole, and the earlier ones in a `HeadRun`, at a few bytes each."""
+newest head of each trail whole, and the earlier ones in a `HeadRun`, at some 20 bytes each."""
 
 from __future__ import annotations
 
+import base64
 import hashlib
+from collections.abc import Iterator
 from itertools import accumulate
 from pathlib import Path
 from typing import Annotated, Final
@@ -23,12 +25,13 @@ from ciphermq.keystore import disk
 _FORMAT: Final = 1
 _RUN_HEADS: Final = 1024
 _RUN_MS: Final = limits.DAY * 1000
-"""A run ends after a day or `_RUN_HEADS` heads. A mismatch shows only which run is affected, and a
-run can't be checked once its first entry is removed."""
+"""A run ends after a day or `_RUN_HEADS` heads, since it has only the times of its ends."""
 MAX_RUNS: Final = 2048
-MAX_EARLIER_HEADS: Final = 2**18
+MAX_EARLIER_HEADS: Final = 2**16
 """Beyond either the oldest runs are dropped: the file is written at each connection, and has about
-1 MB then. That is five years of hourly heads, or half a year of one connection a minute."""
+1.5 MB then. That is five years of hourly heads, or six weeks of one connection a minute."""
+_MARK: Final = 16
+"""Characters of a head's mark: 96 bits, so that no other entry with that mark can be found."""
 
 
 class KeptHead(TrailHead, frozen=True):
@@ -46,7 +49,10 @@ class KeptHead(TrailHead, frozen=True):
 
 
 class HeadRun(msgspec.Struct, frozen=True):
-    """Successive heads of one trail: their numbers, and one digest of all their hashes."""
+    """Successive heads of one trail: their numbers, and a mark of each hash.
+
+    With one digest for all, removing the first entry would leave the others unchecked.
+    """
 
     trail: str
     broker: str
@@ -55,8 +61,8 @@ class HeadRun(msgspec.Struct, frozen=True):
     """When the first and the last of them were seen."""
     steps: Annotated[str, msgspec.Meta(pattern=r"^[0-9]{1,19}(?: [0-9]{1,19})*\Z")]
     """The first head's number, then how much higher each next one is; separated by spaces."""
-    digest: str
-    """The result of `fold` over their hashes."""
+    marks: str
+    """The `mark` of each head's hash, without separators."""
 
     @property
     def count(self) -> int:
@@ -66,6 +72,11 @@ class HeadRun(msgspec.Struct, frozen=True):
     def numbers(self) -> list[int]:
         """The numbers of the heads' entries, ascending."""
         return list(accumulate(map(int, self.steps.split())))
+
+    def marked(self) -> Iterator[tuple[int, str]]:
+        """Each head's number and mark."""
+        for at, number in enumerate(self.numbers):
+            yield number, self.marks[at * _MARK : (at + 1) * _MARK]
 
 
 class HeadFile(msgspec.Struct):
@@ -80,9 +91,9 @@ class HeadFile(msgspec.Struct):
     """When the last head was seen that was dropped for the file's size; 0: none was."""
 
 
-def fold(digest: str, entry_hash: str) -> str:
-    """Add an entry's hash to the digest of a run, which is empty at first."""
-    return hashlib.sha256(f"{digest}{entry_hash}".encode()).hexdigest()
+def mark(entry_hash: str) -> str:
+    """The short form of an entry's hash that a run keeps."""
+    return base64.b64encode(hashlib.sha256(entry_hash.encode()).digest()).decode()[:_MARK]
 
 
 def read_witness(path: Path) -> HeadFile:
@@ -160,11 +171,11 @@ def _add_to_run(runs: list[HeadRun], head: KeptHead) -> None:
             run,
             until_ms=head.seen_ms,
             steps=f"{run.steps} {step}",
-            digest=fold(run.digest, head.hash),
+            marks=run.marks + mark(head.hash),
         )
         return
-    seen_ms, digest = head.seen_ms, fold("", head.hash)
-    runs.append(HeadRun(head.trail, head.broker, seen_ms, seen_ms, str(head.number), digest))
+    seen_ms, marks = head.seen_ms, mark(head.hash)
+    runs.append(HeadRun(head.trail, head.broker, seen_ms, seen_ms, str(head.number), marks))
 
 
 def _drop_oldest_runs(witness: HeadFile) -> None:

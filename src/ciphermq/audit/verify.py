@@ -9,14 +9,13 @@ proved."""
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from functools import reduce
 from pathlib import Path
 
 import msgspec
 
 from ciphermq.audit.entries import REMOVED_EVENT, Entry, format_time
 from ciphermq.audit.files import Chain, Read, files_in, read_lines
-from ciphermq.audit.heads import HeadFile, HeadRun, KeptHead, fold
+from ciphermq.audit.heads import HeadFile, HeadRun, KeptHead, mark
 from ciphermq.errors import AuditError
 
 _MOST_PROBLEMS = 100
@@ -88,7 +87,8 @@ def verify(
     _compare_runs(found, runs, hashes)
     for witness in witnesses:
         if witness.dropped_until_ms:
-            _leave_unchecked(found, witness.dropped_until_ms)
+            until = format_time(witness.dropped_until_ms)
+            found.unchecked_until = max(found.unchecked_until, until)
     return found
 
 
@@ -139,8 +139,7 @@ def _compare(found: Verdict, head: KeptHead, own_hash: str) -> None:
 
 def _compare_runs(found: Verdict, runs: set[HeadRun], hashes: dict[int, str]) -> None:
     for run in sorted(runs, key=lambda run: run.since_ms):
-        numbers = run.numbers
-        first, last = numbers[0], numbers[-1]
+        last = run.numbers[-1]
         if run.trail != found.trail or last < found.first:
             continue
         since, until = format_time(run.since_ms), format_time(run.until_ms)
@@ -148,18 +147,15 @@ def _compare_runs(found: Verdict, runs: set[HeadRun], hashes: dict[int, str]) ->
         if last > found.last:
             ending = f"the trail ends with {found.last}: it was shortened"
             _say(found, f"{seen} {run.broker} showed entry {last}, and {ending}")
-        elif first < found.first:
-            _leave_unchecked(found, run.until_ms)
-        elif reduce(fold, (hashes[number] for number in numbers), "") == run.digest:
-            found.proved = max(found.proved, last)
-        else:
-            which = f"entry {last}" if first == last else f"one of the entries {first} to {last}"
-            ending = "the trail was rewritten, there or before it"
-            _say(found, f"{seen} {run.broker} showed another {which}: {ending}")
-
-
-def _leave_unchecked(found: Verdict, until_ms: int) -> None:
-    found.unchecked_until = max(found.unchecked_until, format_time(until_ms))
+            continue
+        for number, kept in run.marked():
+            if number < found.first:
+                continue
+            if mark(hashes[number]) != kept:
+                ending = "the trail was rewritten, there or before it"
+                _say(found, f"{seen} {run.broker} showed another entry {number}: {ending}")
+                break
+            found.proved = max(found.proved, number)
 
 
 def _judge_the_rest(found: Verdict, heads: set[KeptHead], runs: set[HeadRun]) -> None:
