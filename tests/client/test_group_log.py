@@ -132,6 +132,28 @@ async def test_the_owner_seals_nothing_to_the_key_of_an_unconfirmed_removal(
     await alice.sender(GROUP).send("to the new key")
 
 
+async def test_nor_when_the_removal_was_cancelled_at_a_stalling_broker(
+    broker: Broker, alice: Client, bob: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await alice.groups.create(GROUP, ["bob"])
+    await alice.sender(GROUP).send("the key is cached now")
+    stalling, going_on = asyncio.Event(), asyncio.Event()
+
+    async def put_group(*_: object) -> bool:
+        stalling.set()
+        await going_on.wait()
+        raise Unavailable("says the broker")
+
+    monkeypatch.setattr(broker.server.context.keys, "put_group", put_group)
+    removing = asyncio.create_task(alice.groups.remove(GROUP, "bob"))
+    await stalling.wait()
+    removing.cancel()
+    await asyncio.wait([removing])
+    going_on.set()
+    with pytest.raises(KeyRecordRolledBack):
+        await alice.sender(GROUP).send("not for bob")
+
+
 async def test_an_owner_that_dies_before_the_answer_publishes_at_its_next_start(
     deployment: Deployment, broker: Broker, alice: Client, bob: Client, tmp_path: Path
 ) -> None:

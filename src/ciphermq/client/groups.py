@@ -261,7 +261,7 @@ class Groups:
         async with self._signed.locked(self._context.timeouts.send):
             try:
                 yield
-            except CipherMQError:
+            except (CipherMQError, asyncio.CancelledError):  # a timeout of the caller's cancels
                 await in_thread(self._retire_former_key, name)
                 self._discard_key(name)
                 raise
