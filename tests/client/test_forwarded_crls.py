@@ -131,15 +131,17 @@ async def test_nothing_is_sealed_to_a_cached_key_that_is_known_to_be_revoked(
         await sender.send("after")
 
 
-async def test_a_sender_warns_of_a_group_whose_key_a_revoked_member_has(
-    alice: Client, bob: Client, join: Join, caplog: pytest.LogCaptureFixture
+async def test_nothing_is_sealed_to_a_groups_key_that_a_revoked_member_has(
+    deployment: Deployment, alice: Client, bob: Client, join: Join
 ) -> None:
     await (await join("carol")).register_key()
     await bob.groups.create("bob/team", ["carol"])
-    await bob.sender("bob/team").send("Bob doesn't know of the revocation")
-    assert "group=bob/team" not in caplog.text
-    await alice.sender("bob/team").send("Alice does")
-    assert "group=bob/team" in caplog.text
+    with pytest.raises(KeyRecordRevoked):
+        await alice.sender("bob/team").send("with the key that Carol has")
+    bob.identity.install_crl(deployment.authority.revocation_list().der)
+    await bob.groups.renew("bob/team")
+    await alice.sender("bob/team").send("with the new key")
+    assert [message.text for message in await bob.fetch("bob/team", 2)] == ["with the new key"]
 
 
 def test_a_crl_that_another_process_has_stored_is_used(deployment: Deployment) -> None:

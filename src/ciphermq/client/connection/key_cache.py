@@ -15,6 +15,7 @@ from ciphermq import group_records, key_records, limits
 from ciphermq.client.connection.records import client_record, group_record
 from ciphermq.client.context import ClientContext
 from ciphermq.clock import now_ms
+from ciphermq.errors import KeyRecordRevoked
 from ciphermq.key_records import VerifiedRecord
 from ciphermq.model import ids
 from ciphermq.pki.revocation import RevocationList
@@ -89,6 +90,8 @@ class _VerifiedKey(NamedTuple):
     expires_ms: int
     members: tuple[str, ...] = ()
     """Of a group."""
+    exposed: bool = False
+    """Whether a revoked certificate has had this key of a group."""
 
 
 class KeyCache:
@@ -116,15 +119,21 @@ class KeyCache:
         keys: list[ReceiverKey] = []
         for client in clients:
             cached = self._cache.get(client)
-            if cached is None or now > cached.expires_ms:
+            if cached is None or now > cached.expires_ms or cached.exposed:
                 return list(await asyncio.gather(*map(self._key, clients)))
             keys.append(cached.key)
         return keys
 
     async def _key(self, client: str) -> ReceiverKey:
         cached = self._cache.get(client)
-        if cached is None or now_ms() > cached.expires_ms:
+        if cached is None or now_ms() > cached.expires_ms or cached.exposed:
             cached = await self._cache.fetch(client)
+        if cached.exposed:
+            raise KeyRecordRevoked(
+                f"a revoked certificate has had the present key of the group {client!r}: nothing "
+                f"is sealed to it until {ids.group_owner(client)!r} has connected, or has run "
+                "`ciphermq groups renew`"
+            )
         return cached.key
 
     async def _fetch(self, client: str) -> _VerifiedKey:
@@ -132,14 +141,9 @@ class KeyCache:
             group = await group_record(self._context, client)
             self._warn(client, group.version, group_records.warning(group, now_ms()))
             crls = self._context.identity.verifier.revocation_lists
-            if any(not crl.serials.isdisjoint(group.certificates) for crl in crls):
-                _log.warning(
-                    "a revoked certificate has had this group's key, and can open what is sealed "
-                    "to it: its owner must run `ciphermq groups renew`",
-                    group=client,
-                )
+            exposed = any(not crl.serials.isdisjoint(group.certificates) for crl in crls)
             key = ReceiverKey(client, group.key_id, group.suite, group.public_key)
-            return _VerifiedKey(key, group.not_after_ms, group.clients)
+            return _VerifiedKey(key, group.not_after_ms, group.clients, exposed)
         record = await self.record(client)
         self._warn(client, record.version, key_records.warning(record, now_ms()))
         key = ReceiverKey(client, record.key_id, record.suite, record.public_key)

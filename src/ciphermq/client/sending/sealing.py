@@ -148,10 +148,10 @@ class Sealer:
             broker_clock.check(now)
         if 0 < expires_ms <= now:
             raise BatchExpired("the time to live of these messages ended before they were sent")
-        if prepared.crl_numbers:
-            body = body.with_crl_numbers(prepared.crl_numbers) or body
         if prepared.forwarded_crls:
             body = self._crl_forwarding.add_to(body, route.to, prepared.forwarded_crls, now)
+        if prepared.crl_numbers:
+            body = body.with_crl_numbers(prepared.crl_numbers) or body
         batch_id = batch_id or ids.new_batch_id(now)
         seal = partial(
             prepared.sealer.seal, body, batch_id=batch_id, created_ms=now, expires_ms=expires_ms
