@@ -9,10 +9,11 @@ from typing import Any
 import pytest
 
 from ciphermq import limits, sync
-from ciphermq.client import Client, groups
+from ciphermq.client import Client, Message, groups
 from ciphermq.client.receiving.acceptance import Acceptance
-from ciphermq.errors import Unavailable, UsageError
+from ciphermq.errors import BatchTooLarge, Unavailable, UsageError
 from ciphermq.model.grouprecord import GroupMember
+from ciphermq.model.message import REPLY_HEADER, REQUEST_HEADER
 from ciphermq.server.consuming import ConsumerHandler
 from ciphermq.server.key_directory import KeyDirectory
 from support.background import background_broker
@@ -139,6 +140,25 @@ async def test_nothing_is_fetched_of_a_refused_payload(
     assert (message.payload, sorted(chunks_read)) == (LARGE, [1, 2])
 
 
+async def test_only_a_reply_that_can_count_is_fetched(
+    chunks_read: list[int], alice: Client, bob: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def answer(request: Message) -> None:
+        if request.text == "noise first":
+            queue, number = alice.requests.queue, request.headers[REQUEST_HEADER]
+            await bob.sender("alice", queue=queue).send(LARGE)
+            await alice.sender("alice", queue=queue).send(LARGE, headers={REPLY_HEADER: number})
+        await request.reply(LARGE)
+
+    answering = asyncio.create_task(bob.receiver(limit=2).run(answer))
+    assert (await alice.request("bob", "noise first")).payload == LARGE
+    monkeypatch.setattr(limits, "PAYLOAD_IN_MEMORY", limits.MIB)
+    with pytest.raises(BatchTooLarge):
+        await alice.request("bob", "too large now")
+    await answering
+    assert sorted(chunks_read) == [1, 2]
+
+
 async def test_only_the_larger_messages_of_a_batch_are_refused(
     broker: Broker, alice: Client, bob: Client
 ) -> None:
@@ -210,6 +230,10 @@ async def test_dead_letters_and_exchanges_give_no_warning(
         {"routes": ["exchange:"]},
         {"routes": ["queue:"]},
         {"routes": [("", "")]},
+        {"routes": ("orders", "eu.de")},
+        {"routes": ["exchnage:orders"]},
+        {"routes": "one,other"},
+        {"routes": ["jobs "]},
         {"routes": [("a", "b", "c")]},
         {"max_size": -1},
         {"max_size": "10MB"},

@@ -70,6 +70,20 @@ async def test_a_subscription_that_nobody_reads_takes_nothing(bob: Client) -> No
 
 
 @pytest.mark.usefixtures("orders")
+@pytest.mark.parametrize("limit", [1, None])
+async def test_one_that_has_finished_holds_nothing_up(bob: Client, limit: int | None) -> None:
+    one = await bob.subscribe("orders", "eu.#", limit=limit, prefetch=2)
+    rest = await bob.subscribe("orders", "us.#", prefetch=4)
+    await publish(bob, *["eu.de"] * 10, "us.ny")
+    async with one, rest:
+        await take(one, 1)
+        if limit is None:
+            one.stop()
+        while texts(await take(rest, 1)) != ["us.ny 10"]:
+            pass
+
+
+@pytest.mark.usefixtures("orders")
 async def test_a_later_one_takes_over_what_was_prefetched(broker: Broker, bob: Client) -> None:
     eu, us = [await bob.subscribe("orders", key) for key in ("eu.#", "us.#")]
     await publish(bob, "eu.de", "us.ny", "eu.de", "us.ny")

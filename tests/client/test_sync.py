@@ -272,7 +272,7 @@ def test_clients_of_1x(tmp_path: Path) -> None:
 def test_every_name_is_there(face: type, original: type) -> None:
     """But for what only serves to build faces, and counts of the loop's own."""
     inner = {"source", "arrivals", "fetch_opened", "send_chunks", "ask", "connections"}
-    inner.add("bind_source")
+    inner |= {"bind_source", "skip_payloads"}
     names = {name for name, _ in inspect.getmembers(original) if not name.startswith("_")}
     missing = names - inner - {name for name, _ in inspect.getmembers(face)}
     assert missing == set()

@@ -28,11 +28,14 @@ from weakref import WeakValueDictionary
 
 from ciphermq import limits
 from ciphermq.client.context import ClientContext
+from ciphermq.client.payloads.headers import PAYLOAD_HEADER, announcement_in
+from ciphermq.client.receiving.inbox import UnsealedBatch
 from ciphermq.client.receiving.messages import Message
 from ciphermq.client.receiving.receiver import Receiver
 from ciphermq.client.sending.sender import Sender
 from ciphermq.errors import (
     BatchTooLarge,
+    BodyRefused,
     CipherMQError,
     ConnectionLost,
     NotFound,
@@ -185,9 +188,23 @@ class Requests:
 
     async def _take_all(self) -> None:
         async with self._receiver(self.queue) as replies:
+            replies.skip_payloads(self._is_unwanted)
             async for batch in replies.batches():
                 for message in batch:
                     await self._take_one(message)
+
+    def _is_unwanted(self, arrival: UnsealedBatch) -> bool:
+        """Whether a large payload can't be a reply. Every client that was asked knows this queue,
+        and must not be able to fill this machine's disk through it."""
+        properties = arrival.messages.properties(0)
+        request = self._open.get(properties.headers.get(REPLY_HEADER, ""))
+        if request is None or ("/" not in request.to and request.to != arrival.origin.sender):
+            return True
+        try:
+            manifest = announcement_in(properties)
+        except BodyRefused:
+            return False  # fetching refuses it
+        return manifest is not None and manifest.size > limits.PAYLOAD_IN_MEMORY
 
     async def _take_one(self, message: Message) -> None:
         request = self._open.get(message.headers.get(REPLY_HEADER, ""))
@@ -200,7 +217,7 @@ class Requests:
                 asked=request.to,
                 sender=message.sender,
             )
-        elif message.file is not None:
+        elif PAYLOAD_HEADER in message.headers:  # it was not fetched
             reason = f"the reply of {request.to!r} has more than {limits.PAYLOAD_IN_MEMORY} bytes"
             request.reply.set_exception(BatchTooLarge(f"{reason}: have it sent as a message"))
         else:

@@ -7,6 +7,7 @@ Senders and routes are checked on the signed header, before anything is decrypte
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final, NamedTuple, TypeAlias
@@ -27,6 +28,8 @@ Senders: TypeAlias = str | Iterable[str]
 """Each is a client, a group whose members count, or a pattern of clients with ``*``."""
 
 _ANY_KEY: Final = "#"
+_PLAIN_QUEUE: Final = re.compile(r"[^\s:,#]+")
+"""With other characters, a mistyped exchange or a list is likelier than a queue."""
 
 
 class _AcceptedRoute(NamedTuple):
@@ -63,6 +66,10 @@ class Acceptance:
         """
         if max_size is not None and (type(max_size) not in (int, float) or not max_size >= 0):
             raise UsageError(f"max_size is a number of bytes, not {max_size!r}")
+        if isinstance(routes, tuple) and [type(each) for each in routes] == [str, str]:
+            raise UsageError(
+                f"routes={routes!r} could be two routes, or an exchange and a key: write a list"
+            )
         accepted = None if routes is None else tuple(map(_route, _entries("routes", routes)))
         if senders is None:
             return cls(accepted, max_size=max_size)
@@ -128,13 +135,16 @@ def _route(entry: object) -> _AcceptedRoute:
             name, has_key, key = entry.removeprefix("exchange:").partition(":")
             if name:
                 return _AcceptedRoute(name, key if has_key else _ANY_KEY)
-        case str() if queue := entry.removeprefix("queue:"):
-            return _AcceptedRoute("", queue)
+        case str() if entry.startswith("queue:"):
+            if queue := entry.removeprefix("queue:"):
+                return _AcceptedRoute("", queue)
+        case str() if _PLAIN_QUEUE.fullmatch(entry):
+            return _AcceptedRoute("", entry)
         case (str(name), str(key)) if name or key:
             return _AcceptedRoute(name, key)
     raise UsageError(
-        f"{entry!r} is no route: write QUEUE, exchange:NAME or exchange:NAME:KEY. An inbox is the "
-        "queue with its client's name"
+        f"{entry!r} is no route: write one QUEUE, queue:QUEUE, exchange:NAME or exchange:NAME:KEY "
+        "in each entry. An inbox is the queue with its client's name"
     )
 
 

@@ -94,6 +94,9 @@ class QueueSubscription:
             self._serve(), name=f"ciphermq consumer of {self.queue}"
         )
 
+    def withdraw(self) -> None:
+        """The receiver will take no more deliveries. That matters only where others could."""
+
     def take(self) -> BrokerDelivery | None:
         """The oldest delivery in the buffer."""
         return self._buffer.popleft() if self._buffer else None

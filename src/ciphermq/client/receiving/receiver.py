@@ -82,8 +82,16 @@ class Receiver:
             unsealer, self._source, max_payload=max_payload, directory=directory
         )
         self._buffer = ReceiveBuffer(
-            queue, inbox, limit, self._set_timer, answer, self._source.allow_for
+            queue,
+            inbox,
+            limit,
+            self._set_timer,
+            answer,
+            self._source.allow_for,
+            self._source.withdraw,
         )
+        self._skips_payload: Callable[[UnsealedBatch], bool] = self._buffer.knows
+        """Whether a large payload is not needed, so that its manifest is delivered as it is."""
         self._timeout = timeout
         self._loop = asyncio.get_running_loop()
         self._affinity = Affinity()
@@ -217,6 +225,11 @@ class Receiver:
 
     # --- state ------------------------------------------------------------------------------------
 
+    def skip_payloads(self, unwanted: Callable[[UnsealedBatch], bool]) -> None:
+        """Deliver the manifest, and fetch nothing, of each large payload that is `unwanted`. For
+        receivers without an Inbox."""
+        self._skips_payload = unwanted
+
     def renew(self) -> None:
         """Tell the broker that unacked messages are still wanted. It redelivers them after a time
         without any sign of the receiver (5 minutes by default). Asking for the next message is such
@@ -264,7 +277,7 @@ class Receiver:
             while not self._over:
                 if (found := look()) is not None:
                     return found
-                if ready := self._arrivals.ready(self._buffer.knows):
+                if ready := self._arrivals.ready(self._skips_payload):
                     self._buffer.admit(ready)
                 elif self._arrivals.waiting:
                     await self._arrivals.fetch()
@@ -398,13 +411,16 @@ class ReceiveBuffer:
         on_unflushed: Callable[[], None] | None = None,
         answer: Answer | None = None,
         on_done: Callable[[int], None] | None = None,
+        on_over: Callable[[], None] = lambda: None,
     ) -> None:
-        """`limit`: how many messages to show in all. `on_unflushed`, `answer`: see `AckFlusher`.
+        """`limit`: how many messages to show in all; then `on_over` is called.
+        `on_unflushed`, `answer`: see `AckFlusher`.
         `on_done`: as there, unless the Inbox stores payloads: then the broker has its acks already.
         """
         self._queue = queue
         self._inbox = inbox
         self._left = limit
+        self._on_over = on_over
         if inbox is not None and inbox.store_payloads:
             on_done = None
         self._flusher = AckFlusher(inbox, on_unflushed, answer, on_done)
@@ -449,7 +465,7 @@ class ReceiveBuffer:
                 return None
             self._showing = iter(self._shown_of)
         if self._left is not None:
-            self._left -= 1
+            self._count(1)
         return message
 
     def next_batch(self) -> Batch | None:
@@ -459,8 +475,13 @@ class ReceiveBuffer:
             if len(batch) > self._left:
                 # Messages beyond the limit return to the queue at the end.
                 batch.narrow(bitmap.of(islice(bitmap.indices(batch.bits), self._left)))
-            self._left -= len(batch)
+            self._count(len(batch))
         return batch
+
+    def _count(self, messages: int) -> None:
+        self._left = (self._left or 0) - messages
+        if self.over:
+            self._on_over()
 
     def next_due(self) -> float | None:
         """Seconds until a pending message is due without a new delivery; None: there is none."""

@@ -65,24 +65,49 @@ class SiblingSubscription(QueueSubscription):
         super().__init__(context, queue, name=name, prefetch=prefetch, on_ending=on_ending)
         self._route = route
         self._siblings = siblings
+        self._withdrawn = False
+        self._lent = 0
+        """Messages that came on this one's consumers, and that withdrawn siblings have."""
 
     def start(self) -> None:
         """Begin to consume, and take over what waits for this subscription in the others."""
-        others = list(self._siblings.reading)
         self._siblings.reading.append(self)
-        waiting = sorted(
-            ((delivery, other) for other in others for delivery in other._buffer),
-            key=lambda pair: pair[0].tag,
-        )
-        for other in others:
-            other._buffer = deque()
-        for delivery, other in waiting:
-            other._delivered(delivery)
+        self._redistribute()
         super().start()
+
+    def withdraw(self) -> None:
+        """Leave this subscription's waiting and future deliveries to those that still read."""
+        if self._withdrawn:
+            return
+        self._withdrawn = True
+        self._redistribute()
+        # What this one has opened stays with it until it is closed, and must not use up the credit
+        # of the consumers that it came on.
+        for other in self._siblings.reading:
+            held = [each for consumer in other._consumers for each in consumer.held.values()]
+            if other is not self and (lent := [each for each in held if each.reader is self]):
+                prefetch = other._prefetch - other._lent
+                other._lent += sum(each.live.bit_count() for each in lent)
+                other.set_prefetch(prefetch)
+
+    def set_prefetch(self, prefetch: int) -> None:
+        """Allow so many unacked messages, beside those that withdrawn siblings have."""
+        super().set_prefetch(prefetch + self._lent)
+
+    def _redistribute(self) -> None:
+        reading = self._siblings.reading
+        waiting = [(delivery, each) for each in reading for delivery in each._buffer]
+        for each in reading:
+            each._buffer = deque()
+        for delivery, each in sorted(waiting, key=lambda pair: pair[0].tag):
+            each._delivered(delivery)
 
     def _delivered(self, delivery: BrokerDelivery) -> None:
         # `max` takes the first of equals, so subscriptions of one binding share as the broker does.
-        reader = max([self, *self._siblings.reading], key=lambda each: each._route.fit(delivery))
+        reader = max(
+            [self, *self._siblings.reading],
+            key=lambda each: (not each._withdrawn, each._route.fit(delivery)),
+        )
         delivery.reader = reader
         QueueSubscription._delivered(reader, delivery)
 

@@ -203,13 +203,19 @@ class Subscription:
         """End the present `wait`."""
         self._feed.arrived.set()
 
+    def withdraw(self) -> None:
+        """See `QueueSubscription.withdraw`."""
+        self._feed.withdraw()
+
     def stop(self) -> None:
         """Take no more messages."""
         self.stopping = True
+        self.withdraw()
         self.wake()
 
     async def close(self) -> None:
         """Return unsettled messages."""
-        self.stop()
+        self.stopping = True
+        self.wake()
         if self._started:
             await self._feed.stop(self._context.timeouts.close)

@@ -42,7 +42,13 @@ class Receiver:
         self._source = source
         self._arrivals = arrivals
         self._buffer = ReceiveBuffer(
-            queue, inbox, limit, self._on_unflushed, answer, partial(loop.call, source.allow_for)
+            queue,
+            inbox,
+            limit,
+            self._on_unflushed,
+            answer,
+            partial(loop.call, source.allow_for),
+            partial(loop.call, source.withdraw),
         )
         self._timeout = to_seconds(timeout)
         self._flushed_at = time.monotonic()
