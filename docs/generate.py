@@ -125,6 +125,7 @@ def command_page() -> str:
     shared = Counter(record for _, _, records in commands for record in records)
     # Of an option with two defaults the more common one; the other stands at its commands.
     dearest = {record[0]: record for record, count in shared.most_common()[::-1] if count > 8}
+    dearest = {name: record for name, record in dearest.items() if "--" in name}  # no arguments
     common = [record for record in shared if record in dearest.values()]
     page = [f"# The command line\n\n{NOTICE}{_statuses()}\n## Options that many commands have\n"]
     page += _rows(common)
