@@ -243,3 +243,22 @@ async def test_a_server_that_is_started_meanwhile_loses_nothing(
             await until(lambda: "1 other servers use" in moves.note.reason, "a refusal")
         await moves.done()
         await receive(engine, 1)
+
+
+async def test_an_update_and_the_reasons_of_dead_letters_move_along(moves: Moves) -> None:
+    declared = QueueSpec("q", max_messages=50)
+    async with moves.cluster() as engine:
+        await engine.declare_queue(declared)
+        await engine.update_queue("q", {"max_messages": 30})
+        await publish(engine, batch(count=20))
+        (got,) = await engine.fetch("q", client="r", owner=moves, messages=1)
+        for index in range(20):
+            await engine.nack(moves, got.tag, 1 << index, requeue=False, detail=str(index))
+    async with moves.embedded() as engine:
+        await moves.done()
+        assert (await engine.declare_queue(declared)).spec.max_messages == 30
+        assert len(await engine.peek("dead.q", batches=20)) == 1
+        dead = await fetch(engine, "dead.q", 20)
+        assert [(each.live, each.dead.detail) for each in dead] == [
+            (1 << index, str(index)) for index in range(20)
+        ]

@@ -36,6 +36,7 @@ OF_THE_CONNECTION = {
 
 REQUESTS: dict[FrameType, dict[str, Any]] = {
     FrameType.DECLARE: {"queue": {"name": "new"}},
+    FrameType.UPDATE: {"queue": "jobs", "properties": {"max_messages": 1}},
     FrameType.DELETE: {"queue": "jobs"},
     FrameType.BIND: {"exchange": "news", "queue": "jobs"},
     FrameType.UNBIND: {"exchange": "news", "queue": "jobs"},

@@ -39,6 +39,9 @@ group = typer.Typer(
 )
 
 QueueArgument = Annotated[str, typer.Argument(metavar="QUEUE", help="The queue's name.")]
+QueueOrInboxArgument = Annotated[
+    str, typer.Argument(metavar="QUEUE", help="The queue's name, or a client's id for its inbox.")
+]
 
 
 @group.command("list")
@@ -183,7 +186,7 @@ def declare(
 @with_administration
 def update(
     access: ConnectionOptions,
-    queue: QueueArgument,
+    queue: QueueOrInboxArgument,
     max_messages: MaxMessagesOption = None,
     max_bytes: MaxBytesOption = None,
     ttl: TtlOption = None,
@@ -231,7 +234,9 @@ def update(
 
 @group.command()
 @with_administration
-def show(access: ConnectionOptions, queue: QueueArgument, as_json: JsonOption = False) -> None:
+def show(
+    access: ConnectionOptions, queue: QueueOrInboxArgument, as_json: JsonOption = False
+) -> None:
     """Show a queue's properties, what is in it, and its bindings."""
     _print_queue(_administer(access, lambda client: client.queue_info(queue)), as_json=as_json)
 
