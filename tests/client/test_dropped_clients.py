@@ -106,6 +106,23 @@ async def test_a_sender_keeps_its_client_open(program: Program, running: Broker)
     assert running.queue("posted") == (50, 0)
 
 
+async def test_an_unconfirmed_message_keeps_its_client_open(
+    deployment: Deployment, running: Broker
+) -> None:
+    with sync.connect(running.url, identity=deployment.identity("alice")) as other:
+        other.register_key()
+        other.declare_queue("full", max_messages=1)
+        other.sender("alice", queue="full").send("first")
+        client = sync.connect(running.url, identity=deployment.identity("alice"), close_timeout=0)
+        confirmed = client.sender("alice", queue="full").post("second")
+        refused = running.counter("publishes_returned")
+        del client
+        gc.collect()
+        await running.until(lambda _: running.counter("publishes_returned") > refused + 1)
+        other.purge("full")
+        assert confirmed.result(30)
+
+
 @pytest.mark.parametrize("how", ["receiver", "fetch"])
 async def test_a_message_keeps_its_client_open(program: Program, running: Broker, how: str) -> None:
     client = await program.connect()

@@ -65,7 +65,11 @@ class Sender:
                 payload, headers=headers, content_type=content_type, ttl=ttl, delay=delay, at=at
             )
         )
-        return self._loop.start(result_of(answer))
+        return self._loop.start(self._confirmed(answer))
+
+    async def _confirmed(self, answer: asyncio.Future[str]) -> str:
+        # A method, so that an unconfirmed message keeps a dropped client open.
+        return await result_of(answer)
 
     def send_file(
         self,
