@@ -49,6 +49,15 @@ def test_arguments_become_the_queues_properties(
     assert "no effect" not in caplog.text
 
 
+@pytest.mark.parametrize("limit", [0, 10**18])
+def test_a_limit_that_no_queue_can_have_is_logged(
+    connect: Connect, caplog: pytest.LogCaptureFixture, limit: int
+) -> None:
+    arguments = {"x-overflow": "reject-publish", "x-max-length": limit}
+    Queue(f"q{limit}", queue_arguments=arguments)(connect(path="bounds")).declare()
+    assert "x-max-length has no effect" in caplog.text
+
+
 @pytest.mark.parametrize("exchange", ["dlx", ""])
 @pytest.mark.parametrize("order", ["failed-retry", "retry-failed", "elsewhere-failed-retry"])
 def test_an_expired_message_follows_the_dead_letter_exchange(

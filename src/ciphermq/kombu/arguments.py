@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from functools import lru_cache
 from typing import Any, Final
 
+from ciphermq import limits
 from ciphermq.errors import UsageError
 from ciphermq.kombu import celery_hooks
 from ciphermq.telemetry import get_logger
@@ -13,7 +14,10 @@ from ciphermq.telemetry import get_logger
 DEAD_LETTER_EXCHANGE: Final = "x-dead-letter-exchange"
 DEAD_LETTER_KEY: Final = "x-dead-letter-routing-key"
 
-_LIMITS: Final = {"x-max-length": "max_messages", "x-max-length-bytes": "max_bytes"}
+_LIMITS: Final = {
+    "x-max-length": ("max_messages", limits.MAX_QUEUE_MESSAGES),
+    "x-max-length-bytes": ("max_bytes", limits.MAX_QUEUE_BYTES),
+}
 _STORAGE: Final = frozenset(
     {
         *("x-queue-type", "x-queue-mode", "x-queue-version", "x-queue-leader-locator"),
@@ -32,7 +36,7 @@ def queue_properties(
     left = {name: value for name, value in arguments.items() if value is not None}
     properties = _dead_letter_route(queue, left, prefix) | _limits(queue, left)
     if "x-delivery-limit" in left and (redeliveries := _number(left, "x-delivery-limit")) >= 0:
-        properties["max_tries"] = redeliveries + 1
+        properties["max_tries"] = min(redeliveries + 1, limits.MAX_QUEUE_TRIES)
     if "x-message-ttl" in left:
         ttl_ms = _number(left, "x-message-ttl")
         if not ttl_ms:
@@ -74,7 +78,14 @@ def _limits(queue: str, left: dict[str, Any]) -> dict[str, Any]:
     rejects = left.pop("x-overflow", "drop-head") == "reject-publish"
     found = {name: _number(left, name) for name in _LIMITS if name in left}
     if rejects:
-        return {_LIMITS[name]: limit for name, limit in found.items()}
+        properties = {}
+        for name, limit in found.items():
+            key, most = _LIMITS[name]
+            if 1 <= limit <= most:
+                properties[key] = limit
+            else:
+                warn_ignored(queue, name, f"a queue's limit is 1 to {most}")
+        return properties
     # A program that expects the oldest messages to be dropped must not be made to wait instead.
     for name in found:
         warn_ignored(queue, name, "a full queue drops nothing: set x-overflow to reject-publish")
