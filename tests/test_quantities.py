@@ -222,3 +222,14 @@ def test_any_text_gives_a_value_or_a_usage_error(text: str) -> None:
             assert 0 <= parse(text) < math.inf
     with suppress(UsageError):
         assert parse_time(text, periods=True).utcoffset() is not None
+
+
+@pytest.mark.parametrize("text", ["today-1", "tomorrow 8-9", "2027-01-01 8-5"])
+def test_a_minus_that_may_be_an_offset_or_a_separator(text: str) -> None:
+    with pytest.raises(UsageError, match="ambiguous"):
+        parse_time(text)
+
+
+def test_a_point_that_may_separate_thousands() -> None:
+    with pytest.raises(UsageError, match="ambiguous"):
+        parse_size("10.000")

@@ -141,6 +141,8 @@ def parse_size(text: str, unit: str = "B") -> float:
     if number is not None and per_unit > 1:
         return number
     if number is not None:
+        if re.fullmatch(r"\d+\.\d{3}", typed):
+            raise UsageError(f"{typed!r} is ambiguous: write it without a separator, or a unit")
         if not number.is_integer():
             raise UsageError(f"{typed!r} is not a whole number of bytes: is its unit missing?")
         return int(typed) if typed.isdecimal() else int(number)
@@ -267,9 +269,13 @@ def _calendar_time(typed: str, now: datetime) -> datetime:
     clock = _CLOCK.match(typed, day.end())
     rest = typed[(clock or day).end() :]
     # In ISO 8601, 08.30 is 8.3 hours and 08-15 is 08:00 with an offset. People mean minutes.
-    if clock and clock["clock"] and clock["clock"].isdigit() and re.fullmatch(r"-\d\d", rest):
+    if clock and clock["clock"] and clock["clock"].isdigit() and re.fullmatch(r"-\d\d?", rest):
         raise UsageError(
             f"{typed!r} is ambiguous: write hours and minutes with a colon, like 08:30"
+        )
+    if clock and day["word"] and clock[0].startswith("-"):
+        raise UsageError(
+            f"{typed!r} is ambiguous: write a space before a time of day, or a time like '1d ago'"
         )
     if not clock and rest.startswith(("+", "-")):
         raise UsageError(f"{typed!r} has an offset but no time of day: {_TIME_FORMS}")
