@@ -6,7 +6,7 @@ import pytest
 
 from ciphermq import sync
 from ciphermq.client import Client
-from ciphermq.errors import AccessRefused, NotFound
+from ciphermq.errors import AccessRefused, NotFound, Unavailable
 from support.background import background_broker
 from support.broker import Broker
 from support.deployment import Deployment
@@ -41,3 +41,16 @@ def test_without_async(deployment: Deployment) -> None:
         bob.unsubscribe("news")
         with pytest.raises(NotFound):
             bob.unsubscribe("news")
+
+
+async def test_a_receiver_that_the_broker_keeps_refusing_says_why(
+    broker: Broker, alice: Client, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def put(*_: object) -> None:
+        raise Unavailable("the catalog's disk is full")
+
+    monkeypatch.setattr(broker.server.context.keys, "put", put)
+    async with alice.receiver():
+        await broker.until(lambda _: "reason=the catalog's disk is full" in caplog.text, 30)
+        monkeypatch.undo()
+        await broker.until(lambda _: broker.consumers == 1, 30)

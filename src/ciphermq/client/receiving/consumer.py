@@ -12,6 +12,7 @@ import asyncio
 import secrets
 from collections import deque
 from collections.abc import Callable
+from typing import Final
 
 from ciphermq import limits
 from ciphermq.client.connection.broker_connection import BrokerConnection
@@ -32,6 +33,9 @@ from ciphermq.errors import (
     WaitTimeout,
 )
 from ciphermq.telemetry import get_logger
+
+_QUIET_REFUSALS: Final = 4
+"""A broker that restarts refuses a consumer for a moment. After so many times the log says why."""
 
 _log = get_logger("client")
 _token_log = get_logger("client.token")
@@ -165,7 +169,7 @@ class QueueSubscription:
     # --- serving ----------------------------------------------------------------------------
 
     async def _serve(self) -> None:
-        backoff, token_is_away = Backoff(), False
+        backoff, token_is_away, refusals = Backoff(), False, 0
         try:
             while not self._stopping:
                 connection = self._context.connection.current
@@ -174,9 +178,14 @@ class QueueSubscription:
                     continue
                 try:
                     await self._consume_on(connection)
-                    self._served, token_is_away = connection, False
+                    self._served, token_is_away, refusals = connection, False, 0
                     backoff.reset()
-                except (ConnectionLost, Unavailable):
+                except ConnectionLost:
+                    await self._change(backoff.next())
+                except Unavailable as error:
+                    refusals += 1
+                    if refusals == _QUIET_REFUSALS:
+                        _log.warning("receiving waits for the broker", reason=str(error))
                     await self._change(backoff.next())
                 except TokenAway as error:
                     # The token must sign the client's key record before it can receive.
