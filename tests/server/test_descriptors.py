@@ -44,3 +44,25 @@ def test_the_journal_goes_on_when_connections_use_up_the_descriptors(tmp_path: P
         assert len(list(Path(f"/proc/{server.pid}/fd").iterdir())) < 300
         for each in crowd:
             each.close()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="prlimit is Linux's")
+def test_silent_peers_at_the_zeromq_port_take_no_clients_descriptors(tmp_path: Path) -> None:
+    deployment, port = make_deployment(tmp_path, ["alice"], port=free_port()), free_port()
+    settings = {
+        "CIPHERMQ_SERVER__ZMQ_ADDRESS": f"127.0.0.1:{port}",
+        "CIPHERMQ_SERVER__MAX_CONNECTIONS": "10",
+    }
+    words = ("server", "--config", str(deployment.config))
+    server = CommandProcess("server", words, log=tmp_path / "server.out", environment=settings)
+    with contextlib.ExitStack() as stack:
+        stack.callback(server.kill)
+        resource.prlimit(server.pid, resource.RLIMIT_NOFILE, (100, 1024))
+        server.wait_for("ciphermq ready on")
+        assert resource.prlimit(server.pid, resource.RLIMIT_NOFILE) == (1024, 1024)
+        crowd = [
+            stack.enter_context(socket.create_connection(("127.0.0.1", port))) for _ in range(600)
+        ]
+        alice = stack.enter_context(ciphermq.sync.connect(identity=deployment.load("alice")))
+        alice.register_key()
+        assert crowd[-1].recv(1) == b"\xff"  # ZeroMQ's greeting: the broker has accepted all

@@ -228,6 +228,8 @@ class Server:
             _log.warning(stray)
         if self._settings.access.allow_all:
             _log.warning("every client may do what an administrator may (access.allow_all)")
+        if self.zmq_listener is not None:
+            allow_all_open_files()
         self.acceptor.max_connections = connections_possible(self._settings.server.max_connections)
         await self.web.start()
         try:
@@ -510,6 +512,9 @@ class Server:
         }
 
 
+_MOST_OPEN_FILES: Final = 1 << 20
+"""Linux's default for the highest limit that a process can have."""
+
 # If the journal gets no descriptor for its next segment, the broker stops. So connections are
 # refused before the last descriptors are used up.
 
@@ -533,6 +538,14 @@ def connections_possible(wanted: int) -> int:
         f"may have {soft} open files; raise that limit (ulimit -Hn, or LimitNOFILE of systemd)"
     )
     return min(possible, wanted)
+
+
+def allow_all_open_files() -> None:
+    """Raise the limit of open files as far as allowed. libzmq accepts connections by itself, so
+    nothing counts or refuses those that stay silent."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if soft != resource.RLIM_INFINITY:
+        _raise_open_files(soft, _MOST_OPEN_FILES if hard == resource.RLIM_INFINITY else hard, hard)
 
 
 def _raise_open_files(soft: int, wanted: int, hard: int) -> int:

@@ -68,6 +68,7 @@ class ZmqListener:
         self._zmq = zmq.Context()
         sock = self._zmq.socket(zmq.ROUTER)
         configure(sock)
+        sock.handshake_ivl = int(limits.HANDSHAKE_TIMEOUT * 1000)  # closes peers that stay silent
         sock.ipv6 = ":" in self.where[0]
         here = f"tcp://{_format_host(self.where[0])}:{self.where[1] or '*'}"
         size_buffer(sock, here)
