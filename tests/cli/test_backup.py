@@ -282,7 +282,8 @@ def test_a_catalog_in_postgresql_is_left_to_its_own_tools(
     assert done["elsewhere"] == "the PostgreSQL database 'broker' at db.example:5432"
     assert not (backup / "catalog.db").exists()
     assert run(["restore", str(backup), str(restored)]) == 0
-    said = capsys.readouterr().out
+    said, warned = capsys.readouterr()
+    assert "db.example:5432" in warned
     assert "not in it: the PostgreSQL database 'broker' at db.example:5432" in said
     assert "pg_dump" in said
     for name in ("aes.base64", "password.txt"):

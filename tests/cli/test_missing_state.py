@@ -9,9 +9,11 @@ import json
 import os
 import shutil
 import signal
+import sqlite3
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
@@ -37,6 +39,7 @@ from engine.engine_kit import batch
 from support.deployment import make_deployment
 from support.postgres import PASSWORD, USER, Postgres, required_binaries
 from support.released import environment
+from support.small_disk import small_disk
 
 Capture = pytest.CaptureFixture[str]
 BATCHES = 40
@@ -255,6 +258,61 @@ def test_an_empty_data_directory_takes_one_command(server: Path, capsys: Capture
         start(server)
 
 
+def test_a_start_empty_that_was_not_used_ends_with_the_next_start(server: Path) -> None:
+    volume = unmount(server)
+    assert run(["journal", "start-empty", str(server)]) == 0
+    beneath = (server / "data").rename(server.with_name("beneath the volume"))
+    volume.rename(server / "data")
+    start(server)
+    remove(server / "data")
+    beneath.rename(server / "data")
+    with pytest.raises(JournalDamaged, match="start-empty"):
+        start(server)
+
+
+def test_a_kill_while_the_catalog_is_made_is_no_loss(tmp_path: Path) -> None:
+    """Before it has a write-ahead log, SQLite leaves a journal that must be rolled back."""
+    server = make_deployment(tmp_path).server_dir
+    with contextlib.closing(sqlite3.connect(tmp_path / "catalog.db")) as connection:
+        connection.executescript(
+            "PRAGMA cache_size = 1; BEGIN; CREATE TABLE filler AS SELECT zeroblob(1000000)"
+        )
+        for name in ("catalog.db", "catalog.db-journal"):
+            shutil.copy(tmp_path / name, server / "data")
+    assert start(server) == []
+
+
+def test_the_catalog_is_synced_before_a_marker_names_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    statements: list[str] = []
+    connect = sqlite3.connect
+
+    def traced(*arguments: Any, **options: Any) -> sqlite3.Connection:
+        connection: sqlite3.Connection = connect(*arguments, **options)
+        connection.set_trace_callback(statements.append)
+        return connection
+
+    monkeypatch.setattr(sqlite3, "connect", traced)
+    start(make_deployment(tmp_path).server_dir)
+    before = takewhile(lambda each: not each.startswith("INSERT INTO settings"), statements)
+    assert [each for each in before if "synchronous" in each][-1].endswith("FULL")
+
+
+def test_a_marker_on_the_volume_of_the_data_gets_a_warning(
+    server: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    config = server / "config.toml"
+    (tmp_path / "disk").mkdir()
+    with small_disk(tmp_path / "disk", 64 * KIB) as volume, read_only(server):
+        settings = load_server_settings(config)
+        storage = settings.storage.model_copy(update={"directory": volume / "data"})
+        logging = settings.logging.model_copy(update={"directory": volume / "logs"})
+        settings = settings.model_copy(update={"storage": storage, "logging": logging})
+        marker.record(settings, config, "")
+    assert str(marker.outer_paths(settings, config)[0]) in caplog.text
+
+
 def test_a_key_that_is_lost_with_all_data_can_be_replaced(server: Path) -> None:
     unmount(server)
     remove(server / "at-rest.key")
@@ -374,6 +432,18 @@ def test_a_restore_to_another_directory_keeps_to_it(
     assert waiting(tmp_path / "rehearsal") == BATCHES
     assert (tmp_path / "rehearsal" / "data" / "journal").is_dir()
     assert {path: path.stat().st_mtime_ns for path in volume.rglob("*")} == before
+
+
+def test_a_restore_to_another_directory_has_logs_of_its_own(server: Path, tmp_path: Path) -> None:
+    config = server / "config.toml"
+    live = f'"{tmp_path}/live"\nerror_file_path = "{tmp_path}/errors"'
+    config.write_text(config.read_text().replace('"logs"', live))
+    assert load_server_settings(config).logging.directory == tmp_path / "live"
+    assert run(["backup", str(server), str(tmp_path / "backup")]) == 0
+    assert run(["restore", str(tmp_path / "backup"), str(tmp_path / "rehearsal")]) == 0
+    start(tmp_path / "rehearsal")
+    assert not (tmp_path / "live").exists()
+    assert not (tmp_path / "errors").exists()
 
 
 def test_a_restore_to_the_same_directory_uses_its_volume(

@@ -208,10 +208,10 @@ def test_a_damaged_journal(deployment: Deployment, servers: Servers) -> None:
 @pytest.mark.parametrize(
     ("key", "value", "why"),
     [
-        ("address", '"nonsense:port"', "line 6: server.address"),
+        ("address", '"nonsense:port"', "line {line}: server.address"),
         ("directory", "5", "line"),
         ("level", '"loud"', "logging.level"),
-        ("cert_path", '"missing.crt"', "line 14: tls.cert_path"),
+        ("cert_path", '"missing.crt"', "line {line}: tls.cert_path"),
         ("key_path", '"ca.crt"', "ca.crt"),
         ("crl_path", '"server.crt"', "server.crt"),
         (
@@ -227,7 +227,8 @@ def test_a_bad_configuration(
     set_value(deployment, key, value)
     status, said = servers.refused(deployment.config)
     assert status in (2, 5, 6)
-    assert why in said
+    lines = enumerate(deployment.config.read_text().splitlines(), 1)
+    assert why.format(line=next(at for at, text in lines if text == f"{key} = {value}")) in said
 
 
 def test_no_configuration(tmp_path: Path, servers: Servers) -> None:

@@ -28,7 +28,7 @@ class SmallBroker:
     def __init__(self, directory: Path, mount: Path, disk: Path) -> None:
         self.disk = disk
         self._port = free_port()
-        self._deployment = make_deployment(directory, ["alice", "bob"], port=self._port)
+        self._deployment = make_deployment(directory, ["alice", "bob", "carol"], port=self._port)
         self._log = directory / "broker.log"
         self._settings = {
             "CIPHERMQ_STORAGE__DIRECTORY": str(mount / "data"),
@@ -110,6 +110,8 @@ def test_an_operator_gets_out_without_deleting_a_file(
         broker.take_free_space()  # a catalog that is closed frees some
         broker.start()
         broker.take_free_space()
+    with broker.connect("carol") as carol:  # as a receiver does whose key was renewed
+        carol.register_key()
     if way_out == "purge":
         with broker.connect("admin") as admin:
             assert admin.purge("bob") == 12

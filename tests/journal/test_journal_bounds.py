@@ -209,6 +209,23 @@ def test_what_an_older_version_has_compacted_is_no_loss(stopped: bool) -> None:
     assert not Owner(log.disk).report.unchecked
 
 
+def test_what_an_older_version_has_compacted_after_a_kill_needs_a_repair() -> None:
+    """If it began no segment, nothing tells its work from a deletion."""
+    log = Log()
+    untouched = log.disk.contents()[BOUNDS]
+    owner = Owner(log.disk)
+    owner.append(2, b"ack")
+    owner.release_before(owner.confirmed + 1)
+    assert owner.drop_oldest()
+    owner.journal.close()
+    log.disk.content(BOUNDS)[:] = untouched
+    before = segment_contents(log.disk)
+    assert "an older CipherMQ" in open_log(log.disk)[1]
+    repair(DIRECTORY, files=log.disk)
+    assert segment_contents(log.disk) == before
+    assert found_on(log.disk)[-1] == owner.written[-1]
+
+
 def test_the_file_of_bounds_byte_by_byte() -> None:
     disk = SimDisk()
     disk.make_directory(DIRECTORY)
@@ -240,13 +257,15 @@ def test_neither_a_log_with_a_loss_nor_a_copy_with_one_passes(tmp_path: Path, in
             tools.copy(tmp_path / name, tmp_path / f"copy of {name}")
 
 
-def test_a_running_journal_notices_that_its_oldest_segment_is_deleted(tmp_path: Path) -> None:
+@pytest.mark.parametrize("index", [0, -1])
+def test_an_idle_journal_notices_that_an_end_is_deleted(tmp_path: Path, index: int) -> None:
     owner = written(tmp_path / "log")
-    segment_path(tmp_path / "log", 1).unlink()
+    path = sorted((tmp_path / "log").glob("segment-*"))[index]
+    path.unlink()
     owner.journal.probe()
     assert owner.failed.wait(30)
     owner.journal.close()
-    assert str(segment_path(tmp_path / "log", 1)) in str(owner.failure)
+    assert str(path) in str(owner.failure)
 
 
 def test_a_check_that_compaction_overtakes_finds_no_loss(tmp_path: Path) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import random
 import shutil
@@ -17,6 +18,7 @@ from ciphermq.errors import JournalError, JournalFailed, UsageError
 from ciphermq.limits import KIB
 from ciphermq.server.journal import Journal, OsFiles
 from ciphermq.server.journal.disk import IOV_MAX, write_all
+from ciphermq.server.journal.reserve import Reserve, room_for_a_start
 from ciphermq.server.journal.segments import list_segments
 
 
@@ -363,6 +365,29 @@ def test_the_reserve_takes_back_a_part_if_all_does_not_fit() -> None:
     owner = Owner(disk, reserve=200 * KIB)
     assert 60 * KIB < owner.journal.stats().reserve < 100 * KIB
     assert disk.free(DIRECTORY) > 0
+
+
+def test_refused_starts_give_back_what_they_took_of_the_reserve() -> None:
+    disk = SimDisk(2048 * KIB)
+    Owner(disk, reserve=1024 * KIB).journal.close()
+    for _ in range(10):
+        disk.capacity -= disk.free(DIRECTORY)  # another program takes all that is free
+        with contextlib.suppress(JournalError), room_for_a_start(disk, DIRECTORY):
+            assert disk.free(DIRECTORY) > 0
+            raise JournalError("refused")
+    assert len(disk.contents()[DIRECTORY / "reserve"]) == 1024 * KIB
+
+
+def test_the_catalog_gets_only_its_share_of_the_reserve() -> None:
+    disk = SimDisk()
+    disk.make_directory(DIRECTORY)
+    reserve = Reserve(disk, DIRECTORY, 8192 * KIB)
+    assert reserve.remake()
+    while reserve.lend():
+        pass
+    assert reserve.held == 7168 * KIB
+    assert reserve.remake()
+    assert reserve.lend()
 
 
 def test_a_start_takes_from_the_reserve_where_overwriting_needs_space() -> None:

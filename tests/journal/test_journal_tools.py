@@ -62,7 +62,7 @@ def test_no_journal_is_said_so(tmp_path: Path) -> None:
     for tool in (verify, stats):
         with pytest.raises(JournalError, match=r"holds no journal .* under \[storage\]"):
             tool(tmp_path)
-        with pytest.raises(JournalError, match="can't be read"):
+        with pytest.raises(JournalError, match="holds no journal"):
             tool(tmp_path / "nowhere")
 
 

@@ -170,12 +170,18 @@ def restore(
         restored = Marker(journal_id(places.journal), manifest.catalog, accepted=True)
         write_marker(places.data / INNER, restored)
         undo.pop_all()
+    warnings = _rolled_back(target / CONFIG, manifest.made)
+    if (shared := _elsewhere(places.settings)) and manifest.source != str(target.resolve()):
+        warnings.append(
+            f"{target / CONFIG} still names {shared}: unless this broker replaces the one that was "
+            "backed up, give it others before you start it"
+        )
     return msgspec.structs.replace(
         summary,
         directory=str(target),
         elsewhere=_elsewhere(places.settings),
         placed=placed,
-        warnings=_rolled_back(target / CONFIG, manifest.made),
+        warnings=warnings,
     )
 
 

@@ -179,7 +179,17 @@ def repair(
 
 
 @group.command("start-empty")
-def start_empty(directory: DirectoryArgument, as_json: JsonOption = False) -> None:
+def start_empty(
+    directory: Annotated[
+        Path,
+        typer.Argument(
+            help="The server's directory or its config.toml.",
+            exists=True,
+            show_default=False,
+        ),
+    ],
+    as_json: JsonOption = False,
+) -> None:
     """Let a broker that has had data start with an empty data directory.
 
     Without this it refuses to, since its volume may only be unmounted. Deletes nothing, and refuses

@@ -33,13 +33,22 @@ _SETTINGS: Final = {
     _DATA: ("storage", "directory"),
 }
 """The setting that has the path of each part, by the part's name in a backup."""
+_LOGS: Final = {
+    "logs": ("logging", "directory"),
+    "logs/info.log": ("logging", "info_file_path"),
+    "logs/debug.log": ("logging", "debug_file_path"),
+    "logs/error.log": ("logging", "error_file_path"),
+}
+"""Not in a backup; but a broker restored elsewhere must not write to the logs of the first."""
 _SECTION: Final = re.compile(r"\s*\[+\s*([^\]]*?)\s*\]")
 
 
-def _configured(settings: ServerSettings) -> dict[str, Path]:
+def _configured(
+    settings: ServerSettings, parts: dict[str, tuple[str, str]] = _SETTINGS
+) -> dict[str, Path]:
     found = {
         name: getattr(getattr(settings, section), key, None)
-        for name, (section, key) in _SETTINGS.items()
+        for name, (section, key) in parts.items()
     }
     return {name: path for name, path in found.items() if path is not None}
 
@@ -102,18 +111,23 @@ class Placement:
         Raises:
             UsageError: A setting is written in a way that can't be changed here.
         """
-        moved = {name: path for name, path in self.outside().items() if not _in_environment(name)}
+        keys = _SETTINGS | _LOGS
+        moved = {
+            name: path
+            for name, path in _configured(self.settings, keys).items()
+            if self.is_outside(self._now(path)) and not _in_environment(keys[name])
+        }
         if not moved:
             return []
         text = textfile.decode(self._config.read_bytes())
         for name in moved:
-            text = _with_value(text, *_SETTINGS[name], name)
+            text = _with_value(text, *keys[name], name)
         disk.write_file(self._config, text.encode(), replace=True)
         self._load()
         said = []
         for name, former in moved.items():
-            setting = ".".join(_SETTINGS[name])
-            if self.is_outside(self._paths[name]):
+            setting = ".".join(keys[name])
+            if self.is_outside(self._now(_configured(self.settings, keys)[name])):
                 raise UsageError(
                     f"{setting} of the backup's configuration is {former}, outside of "
                     f"{self._target}, and can't be changed: use --in-place to restore it there"
@@ -122,8 +136,8 @@ class Placement:
         return said
 
 
-def _in_environment(name: str) -> bool:
-    variable = (ENVIRONMENT_PREFIX + ENVIRONMENT_DELIMITER.join(_SETTINGS[name])).upper()
+def _in_environment(setting: tuple[str, str]) -> bool:
+    variable = (ENVIRONMENT_PREFIX + ENVIRONMENT_DELIMITER.join(setting)).upper()
     return variable in map(str.upper, os.environ)
 
 

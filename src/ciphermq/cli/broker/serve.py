@@ -26,7 +26,10 @@ from ciphermq.server.catalog import Catalog, PostgresCatalog, SqliteCatalog
 from ciphermq.server.catalog.configured import configured_catalog
 from ciphermq.server.catalog.topology import PostgresTopology
 from ciphermq.server.engine.embedded import EmbeddedEngine, EmbeddedOptions, StoreOptions
+from ciphermq.server.engine.embedded.journal_store import SpaceLender
 from ciphermq.server.engine.interface import Engine
+from ciphermq.server.journal import OsFiles
+from ciphermq.server.journal.reserve import room_for_a_start
 from ciphermq.server.move.contents import count_messages, is_empty
 from ciphermq.server.move.note import MoveFile, MoveNote, MoveStep
 from ciphermq.server.move.presence import server_present
@@ -72,8 +75,9 @@ def serve(
                 serving = _serve(
                     settings, logs, config, as_json=as_json, attended=attended, ready=former.clear
                 )
-                if not run(serving):
-                    return
+                with room_for_a_start(OsFiles(), settings.storage.journal_directory):
+                    if not run(serving):
+                        return
                 former.append(settings)
                 settings = load_server_settings(config)
                 check_files(settings, config)
@@ -259,7 +263,8 @@ def assemble(settings: ServerSettings, logs: Logging, config: Path) -> Server:
     # A server that shares revocation lists checks their dates once it has the database's.
     check_dates(settings, lists=not _shares_lists(settings))
     storage = settings.storage
-    catalog = configured_catalog(settings)
+    lender = SpaceLender()
+    catalog = configured_catalog(settings, make_room=lender)
     try:
         storage.directory.mkdir(parents=True, exist_ok=True, mode=0o700)
     except OSError as error:
@@ -277,7 +282,7 @@ def assemble(settings: ServerSettings, logs: Logging, config: Path) -> Server:
         max_payload=int(bounds.max_payload_mb * limits.MIB),
         payload_idle_ms=int(delivery.unfinished_payload_days * limits.DAY * 1000),
     )
-    store = StoreOptions(reserve=int(storage.reserve_mb * limits.MIB))
+    store = StoreOptions(reserve=int(storage.reserve_mb * limits.MIB), lender=lender)
     options = EmbeddedOptions(broker=broker, store=store)
     embedded = EmbeddedEngine(storage.journal_directory, options=options)
     file = MoveFile(storage.move_path)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import secrets
+from collections.abc import Callable
 from pathlib import Path
 
 from ciphermq.errors import ConfigError
@@ -15,11 +16,16 @@ from ciphermq.settings.catalog import TokenSection
 from ciphermq.v1.catalog import V1AtRestKey
 
 
-def configured_catalog(settings: ServerSettings, *, make_key: bool = True) -> Catalog:
+def configured_catalog(
+    settings: ServerSettings,
+    *,
+    make_key: bool = True,
+    make_room: Callable[[], bool] = lambda: False,
+) -> Catalog:
     """Return a catalog, not started: PostgreSQL if there is a ``[database]``, otherwise SQLite.
 
     Without `make_key` the catalog is only for reading: nothing is written, not even the at-rest key
-    that a server with this configuration creates.
+    that a server with this configuration creates. `make_room`: see `SqliteCatalog`.
 
     Raises an error if something is wrong with the keys: `CatalogError`, `ConfigError`, a subclass
     of `TokenError`, or `TokenAway`.
@@ -33,7 +39,9 @@ def configured_catalog(settings: ServerSettings, *, make_key: bool = True) -> Ca
     else:
         raise ConfigError("neither storage.at_rest_key_path nor encryption.aes_key is given")
     if settings.database is None:
-        return SqliteCatalog(storage.catalog_path, key, metadata_days=storage.metadata_days)
+        return SqliteCatalog(
+            storage.catalog_path, key, metadata_days=storage.metadata_days, make_room=make_room
+        )
     return PostgresCatalog(
         settings.database,
         key,

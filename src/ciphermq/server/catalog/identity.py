@@ -56,6 +56,12 @@ async def of_postgres(connection: Any) -> CatalogIdentity | None:
     )
 
 
+def _read_file(path: Path, mode: str) -> CatalogIdentity | None:
+    connection = sqlite3.connect(f"{path.absolute().as_uri()}?mode={mode}", uri=True)
+    with contextlib.closing(connection):
+        return of_sqlite(connection)
+
+
 def read_sqlite(path: Path) -> CatalogIdentity | None:
     """Return the identity of the catalog in a file; None if there is none.
 
@@ -66,9 +72,13 @@ def read_sqlite(path: Path) -> CatalogIdentity | None:
     try:
         if not path.exists():
             return None
-        connection = sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro", uri=True)
-        with contextlib.closing(connection):
-            return of_sqlite(connection)
+        try:
+            return _read_file(path, "ro")
+        except sqlite3.Error as error:
+            if error.sqlite_errorcode & 0xFF != sqlite3.SQLITE_READONLY:
+                raise
+        # A crash has interrupted a transaction, which only a writer can roll back.
+        return _read_file(path, "rw")
     except (sqlite3.Error, OSError) as error:
         code = getattr(error, "sqlite_errorcode", 0)
         if code & 0xFF in _DAMAGED:

@@ -47,6 +47,9 @@ _FULL: Final = frozenset({sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_SHMSIZE})
 
 _GROUP_ROWS: Final = 1_000
 
+_ROOM_ATTEMPTS: Final = 4
+"""How often a key's write asks for room: others may take the space before it is used."""
+
 _log = get_logger("catalog")
 
 
@@ -54,7 +57,8 @@ class SqliteCatalog(MetadataNotes):
     """Implements `ciphermq.server.catalog.interface.Catalog` with the file `path`.
 
     The file is created if it doesn't exist. With `metadata_days` 0, no metadata is kept. `clock`
-    returns seconds since the epoch.
+    returns seconds since the epoch. `make_room` is called on the catalog's thread when the disk is
+    too full for a key, and returns whether it has freed some space.
     """
 
     def __init__(
@@ -65,9 +69,11 @@ class SqliteCatalog(MetadataNotes):
         metadata_days: float = 30.0,
         clock: Callable[[], float] = time.time,
         max_pending: int = limits.MAX_PENDING_METADATA,
+        make_room: Callable[[], bool] = lambda: False,
     ) -> None:
         super().__init__(metadata_days, max_pending)
         self.identity = ""
+        self._make_room = make_room
         self._path = path
         self._key = key
         self._clock = clock
@@ -105,7 +111,7 @@ class SqliteCatalog(MetadataNotes):
 
     async def put_key(self, client: str, version: int, record: bytes) -> None:
         """Store a client's newest record; it is durable when this returns."""
-        await self._call(lambda connection: self._put_key(connection, client, version, record))
+        await self._store(lambda connection: self._replace_key(connection, client, version, record))
 
     async def get_key(self, client: str) -> bytes | None:
         """Return the client's newest record."""
@@ -124,12 +130,8 @@ class SqliteCatalog(MetadataNotes):
     async def put_v1_key(self, client: str, public_key: bytes) -> None:
         """Store a 1.x client's only key; it is durable when this returns."""
         row = (client, self._key.seal_v1(client, public_key), self._now_ms())
-
-        def put(connection: sqlite3.Connection) -> None:
-            with _synced(connection), _transaction(connection):
-                connection.execute("INSERT OR REPLACE INTO onex_keys VALUES (?, ?, ?)", row)
-
-        await self._call(put)
+        query = "INSERT OR REPLACE INTO onex_keys VALUES (?, ?, ?)"
+        await self._store(lambda connection: connection.execute(query, row))
 
     async def get_v1_key(self, client: str) -> bytes | None:
         """Return the 1.x client's key."""
@@ -137,11 +139,21 @@ class SqliteCatalog(MetadataNotes):
         found = await self._call(lambda connection: connection.execute(query, (client,)).fetchone())
         return None if found is None else self._key.open_v1(client, found[0])
 
-    def _put_key(
-        self, connection: sqlite3.Connection, client: str, version: int, record: bytes
-    ) -> None:
-        with _synced(connection), _transaction(connection):
-            self._replace_key(connection, client, version, record)
+    async def _store(self, write: Callable[[sqlite3.Connection], object]) -> None:
+        """Write a key durably, also on a full disk: its receiver may be the one to empty that."""
+
+        def store(connection: sqlite3.Connection) -> None:
+            for left in reversed(range(_ROOM_ATTEMPTS + 1)):
+                try:
+                    with _synced(connection), _transaction(connection):
+                        write(connection)
+                except sqlite3.Error as error:
+                    if not (left and error.sqlite_errorcode in _FULL and self._make_room()):
+                        raise
+                else:
+                    return
+
+        await self._call(store)
 
     def _replace_key(
         self, connection: sqlite3.Connection, client: str, version: int, record: bytes
@@ -288,7 +300,8 @@ class SqliteCatalog(MetadataNotes):
         return connection
 
     def _check_key(self, connection: sqlite3.Connection) -> None:
-        with _transaction(connection):
+        # The markers name the catalog by this row, so it must be on the disk before they are.
+        with _synced(connection), _transaction(connection):
             query = "SELECT value FROM settings WHERE name = 'at_rest_check'"
             row = connection.execute(query).fetchone()
             if row is None:

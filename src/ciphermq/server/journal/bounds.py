@@ -140,7 +140,11 @@ class BoundsFile:
         bounds = self.bounds
         if bounds is None or not bounds.first or not segments or bounds.outgrown(end):
             return []
-        return self._missing(bounds.first, min(segments[0] - 1, bounds.last))
+        gaps = self._missing(bounds.first, min(segments[0] - 1, bounds.last))
+        # That can't be told from a loss if the older broker began no segment, and after an orderly
+        # stop if it wrote nothing.
+        older = " (nothing is lost if an older CipherMQ has run here since, and compacted it)"
+        return [gap._replace(reason=gap.reason + older) for gap in gaps]
 
     def missing_at_end(self, segments: list[int], end: ScannedGroup | None) -> list[Gap]:
         """Return what is missing after `end`, the last good group of `segments`.

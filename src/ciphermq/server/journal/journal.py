@@ -48,6 +48,7 @@ from ciphermq.server.journal.writer import (
     ENTRY_OVERHEAD,
     Drop,
     JournalWriter,
+    Lend,
     OnDurable,
     OnFailed,
     OnRefused,
@@ -63,6 +64,8 @@ Snapshot = Callable[[], tuple[int, bytes]]
 
 MAX_SIZE: Final = 1 << 30
 """The maximum size of a segment, group or record, so that lengths and offsets are below 2**32."""
+_LEND_TIMEOUT: Final = 10.0
+"""Seconds to wait for a writer that may have stopped meanwhile."""
 
 
 class JournalStats(msgspec.Struct, frozen=True):
@@ -392,6 +395,19 @@ class Journal:
     def probe(self) -> None:
         """Have the writer look at the disk, for `full` and `room`. Call this now and then."""
         self._running().queue.put(Probe())
+
+    def lend_space(self) -> bool:
+        """Release a little of the reserve for another file; return whether that was done.
+
+        Blocks until then, so it must not be called on the owner's thread.
+        """
+        if self._writer is None or self._thread is None or self._closed:
+            return False
+        self._writer.queue.put(lend := Lend())
+        try:
+            return lend.done.result(_LEND_TIMEOUT)
+        except (TimeoutError, JournalFailed):
+            return False
 
     @property
     def full(self) -> bool:

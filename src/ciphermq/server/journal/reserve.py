@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -17,9 +17,12 @@ _LARGEST_STEP: Final = 64 * limits.KIB
 use of a step is soon taken by whatever has filled the disk, and by the broker's own logs."""
 _LEFT_STEPS: Final = 4
 """Steps that a reserve which can't be completed leaves free, for the catalog and audit trail."""
-_FOR_A_START: Final = limits.MIB
-"""Free space that a start needs before the journal is open: SQLite's shared memory and write-ahead
-log, and the audit trail."""
+_FOR_OTHERS: Final = 256 * limits.KIB
+"""Free space for a start before the journal is open (SQLite's shared memory and write-ahead log,
+the audit trail), or for a key record."""
+_MOST_LENT: Final = 8
+"""Key records get this part of the reserve at most, so that the rest holds a segment's copies."""
+_PAGE: Final = 4 * limits.KIB
 
 T = TypeVar("T")
 
@@ -39,6 +42,7 @@ class Reserve:
         self.size = size
         self.held = 0
         """Bytes of the device that it holds now."""
+        self._lent = 0
         self._fd = -1
 
     @property
@@ -61,6 +65,7 @@ class Reserve:
             self.held = self.size
             self._files.truncate(self._fd, self.held)
         if self.whole or self._grow(self.size):
+            self._lent = 0
             return True
         steps = self._files.free(self._path.parent) // self._step - _LEFT_STEPS
         steps = min(steps, (self.size - self.held - 1) // self._step)
@@ -92,6 +97,19 @@ class Reserve:
         self._files.sync(self._fd)  # some file systems free blocks only with the next commit
         return True
 
+    def lend(self) -> bool:
+        """Release a little for the catalog; return False if that has had its share."""
+        if self._lent * _MOST_LENT >= self.size:
+            return False
+        self._lent += _FOR_OTHERS
+        return self.give(_FOR_OTHERS)
+
+    def take_back(self, size: int) -> None:
+        """Grow to `size`, or by all free space if that is less."""
+        size = min(size, self.held + self._files.free(self._path.parent) // _PAGE * _PAGE)
+        if size > self.held:
+            self._grow(size)
+
     def retry(self, write: Callable[[], T], need: int) -> T:
         """Call `write` until the disk has room for it, releasing `need` bytes after each failure.
 
@@ -110,17 +128,34 @@ class Reserve:
             self._fd = -1
 
 
-def make_room_for_a_start(files: Files, directory: Path) -> None:
+@contextlib.contextmanager
+def room_for_a_start(files: Files, directory: Path) -> Iterator[None]:
     """Release a little of the reserve of the log in `directory` if its disk is full.
 
-    The journal takes back what is left of that when it is opened. Never fails: the start itself
-    reports a journal that is missing, in use or unreadable.
+    The journal takes back what is left of that when it is opened. So does this, if the block
+    fails: a service manager repeats a refused start until the reserve would be gone. It raises
+    nothing itself, since the start reports a journal that is missing, in use or unreadable.
     """
-    with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
-        need = _FOR_A_START - files.free(directory)
-        if need > 0:
-            stack.callback(files.close, files.lock(directory))
-            reserve = Reserve(files, directory, limits.JOURNAL_RESERVE)
-            stack.callback(reserve.close)
-            reserve.open()
-            reserve.give(need)
+    held = 0
+    with contextlib.suppress(OSError):
+        if (need := _FOR_OTHERS - files.free(directory)) > 0:
+            with _locked_reserve(files, directory) as reserve:
+                held = reserve.held
+                reserve.give(need)
+    try:
+        yield
+    except BaseException:
+        if held:
+            with contextlib.suppress(OSError), _locked_reserve(files, directory) as reserve:
+                reserve.take_back(held)
+        raise
+
+
+@contextlib.contextmanager
+def _locked_reserve(files: Files, directory: Path) -> Iterator[Reserve]:
+    with contextlib.ExitStack() as stack:
+        stack.callback(files.close, files.lock(directory))
+        reserve = Reserve(files, directory, limits.JOURNAL_RESERVE)
+        stack.callback(reserve.close)
+        reserve.open()
+        yield reserve

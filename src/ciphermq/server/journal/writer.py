@@ -78,14 +78,21 @@ class Drop:
 
 
 class Probe:
-    """A queue item: look at the disk's free space, and whether the oldest segment is there."""
+    """A queue item: look at the disk's free space, and whether the log's ends are there."""
+
+
+class Lend:
+    """A queue item: release a little of the reserve for the catalog."""
+
+    def __init__(self) -> None:
+        self.done: Future[bool] = Future()
 
 
 class Stop:
     """A queue item: the last one."""
 
 
-Item = JournalEntry | Rotate | Drop | Probe | Stop
+Item = JournalEntry | Rotate | Drop | Probe | Lend | Stop
 
 
 class JournalWriter:
@@ -175,6 +182,8 @@ class JournalWriter:
                     self._rotate()
                 elif isinstance(item, Drop):
                     self._drop(item)
+                elif isinstance(item, Lend):
+                    item.done.set_result(self._reserve.lend())
                 else:
                     self._probe()
             except OSError as error:
@@ -184,7 +193,7 @@ class JournalWriter:
             except Exception as error:  # noqa: BLE001 - without this thread, all waiters would hang
                 unknown = f"{self._directory}: the writer stopped: {error!r}"
                 self._fail(JournalFailed(unknown), error)
-        if self.failure is not None and isinstance(item, Drop) and not item.done.done():
+        if self.failure is not None and isinstance(item, Drop | Lend) and not item.done.done():
             item.done.set_exception(self.failure)
         return True
 
@@ -348,6 +357,8 @@ class JournalWriter:
 
     def _probe(self) -> None:
         """Take back what there is room for of the reserve, and note the free space."""
+        if self._tail is not None and not self._files.linked(self._tail.fd):
+            raise _deleted(self._tail.path)
         if (oldest := self._usage.oldest()) is not None:
             try:
                 self._files.stamp(path := segment_path(self._directory, oldest))

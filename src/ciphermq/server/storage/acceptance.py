@@ -11,7 +11,14 @@ from ciphermq.server.catalog.at_rest import AtRestKey
 from ciphermq.server.catalog.identity import POSTGRES
 from ciphermq.server.move.presence import is_server_absent
 from ciphermq.server.storage.inspection import BrokerStorage, Inspection, LostPart
-from ciphermq.server.storage.marker import INNER, Marker, journal_id, write_marker
+from ciphermq.server.storage.marker import (
+    INNER,
+    Marker,
+    journal_id,
+    outer_paths,
+    touched,
+    write_marker,
+)
 
 
 def check_acceptable(storage: BrokerStorage, found: Inspection) -> None:
@@ -69,7 +76,7 @@ def start_empty(storage: BrokerStorage) -> None:
     """Let the next start make a new journal and catalog in an empty data directory.
 
     Raises:
-        UsageError: The directory has data.
+        UsageError: The directory has data, or its configuration is not known.
         JournalInUse: A broker is running.
     """
     if not storage.is_empty():
@@ -77,8 +84,12 @@ def start_empty(storage: BrokerStorage) -> None:
             f"{storage.directory} has data, and this command deletes nothing. To go on without "
             f"what is lost, run `ciphermq journal repair {storage.config or storage.directory}`"
         )
+    if storage.settings is None or storage.config is None:
+        raise UsageError(f"{storage.directory} belongs to no configuration: name the config.toml")
     _check_stopped(storage)
-    write_marker(storage.directory / INNER, Marker(directory=str(storage.directory), accepted=True))
+    copies = touched(outer_paths(storage.settings, storage.config))
+    marker = Marker(directory=str(storage.directory), accepted=True, copies=copies)
+    write_marker(storage.directory / INNER, marker)
 
 
 def _check_stopped(storage: BrokerStorage) -> None:

@@ -22,7 +22,6 @@ from ciphermq.server.catalog.identity import (
 )
 from ciphermq.server.journal import OsFiles
 from ciphermq.server.journal.bounds import BoundsFile
-from ciphermq.server.journal.reserve import make_room_for_a_start
 from ciphermq.server.journal.tools import has_log
 from ciphermq.server.journal.writer import failed
 from ciphermq.server.move.note import MoveFile
@@ -168,7 +167,7 @@ def _markers(storage: BrokerStorage, losses: list[Loss]) -> dict[Path, Marker]:
             continue
         if marker is not None:
             found[path] = marker
-            if marker.accepted and path == paths[0]:
+            if path == paths[0] and marker.overrules(paths[1:]):
                 break
     return found
 
@@ -240,7 +239,6 @@ async def check_before_start(settings: ServerSettings, config: Path) -> None:
         CatalogError: The catalog or its key is, or the catalog can't be read.
     """
     storage = BrokerStorage(settings.storage.directory, settings, config)
-    make_room_for_a_start(OsFiles(), storage.journal)
     found = await inspect(storage)
     if found.losses:
         raise storage.refusal(found.losses)

@@ -40,6 +40,18 @@ class Marker(msgspec.Struct, frozen=True):
     accepted: bool = False
     restoring: bool = False
     """Whether a restore into the data directory has begun and not ended."""
+    copies: list[int] | None = None
+    """After `start-empty`: when each copy was last touched, which every start does. A broker that
+    has run since then had its volume after all, and this marker was left beneath that."""
+
+    def overrules(self, paths: list[Path]) -> bool:
+        """Whether this inner marker counts instead of the copies at `paths`."""
+        return self.accepted and self.copies in (None, touched(paths))
+
+
+def touched(paths: list[Path]) -> list[int]:
+    """Return the times of the last change of those files that exist."""
+    return [path.stat().st_mtime_ns for path in paths if os.path.exists(path)]  # noqa: PTH110
 
 
 def read_marker(path: Path) -> Marker | None:
@@ -126,6 +138,16 @@ def record(settings: ServerSettings, config: Path, catalog: str) -> None:
         _log.warning("the marker can't be written", path=str(inner), reason=str(error))
 
 
+def _warn_of_one_volume(copy: Path, inner: Path, beside_config: Path) -> None:
+    """Warn if the copy is on the data's volume, and the configuration would start without that."""
+    elsewhere = {Path("/").stat().st_dev, beside_config.parent.stat().st_dev}
+    if copy.stat().st_dev == inner.stat().st_dev not in elsewhere:
+        _log.warning(
+            f"{copy} is on the volume of storage.directory, so it can't show that the volume is "
+            f"not mounted: copy {inner} to {beside_config}"
+        )
+
+
 def _write_copies(paths: list[Path], marker: Marker, inner: Path) -> bool:
     """Update the copies, or make one in the first place that allows it; return if none is stale."""
     existing = [path for path in paths if os.path.exists(path)]  # noqa: PTH110  (never raises)
@@ -138,7 +160,10 @@ def _write_copies(paths: list[Path], marker: Marker, inner: Path) -> bool:
                 stale = True
                 _log.warning(f"{path} can't be updated ({error.strerror}): copy {inner} there")
         else:
+            with contextlib.suppress(OSError):
+                os.utime(path)
             if not existing:
+                _warn_of_one_volume(path, inner, paths[0])
                 return True
     if not existing:
         _log.warning(

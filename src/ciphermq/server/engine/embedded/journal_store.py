@@ -46,6 +46,17 @@ _PROBE_EVERY: Final = 1.0
 """Seconds between two looks at the disk: space is freed and taken without any record, too."""
 
 
+class SpaceLender:
+    """Lets the catalog, which is made before the journal, use the journal's reserve."""
+
+    def __init__(self) -> None:
+        self.journal: Journal | None = None
+
+    def __call__(self) -> bool:
+        """See `Journal.lend_space`."""
+        return self.journal is not None and self.journal.lend_space()
+
+
 class StoreOptions(msgspec.Struct, frozen=True):
     """The journal's options; the defaults come from `ciphermq.limits`."""
 
@@ -55,6 +66,7 @@ class StoreOptions(msgspec.Struct, frozen=True):
     page_file: int = limits.PAGE_FILE
     files: Files | None = None
     """File operations; None: the operating system's."""
+    lender: SpaceLender | None = None
 
 
 class JournalStore:
@@ -68,6 +80,8 @@ class JournalStore:
             reserve=options.reserve,
             max_group=options.max_group,
         )
+        if options.lender is not None:
+            options.lender.journal = self.journal
         self.waiters = DurabilityWaiters()
         self.copies: dict[int, int] = {}
         """The seqs of batches whose copies by compaction are not durable yet, by the copy's lsn."""
