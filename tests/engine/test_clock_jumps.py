@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 
@@ -11,6 +12,7 @@ from rabbitmq_kit import blue, options, postgres, rabbitmq, rabbitmq_shared, top
 
 from ciphermq.clock import RetentionClock, now_ms
 from ciphermq.model.topology import QueueSpec
+from ciphermq.server.broker.queues import Queue, QueueEntry, StoredBatch, pack
 from ciphermq.server.catalog.topology import PostgresTopology
 from ciphermq.server.engine.clock import BrokerClock
 from ciphermq.server.engine.embedded import EmbeddedEngine
@@ -117,6 +119,18 @@ class TestRabbitMQ(Jumps):
         ):
             yield each
 
+    async def test_a_move_at_a_start_with_a_wrong_clock_lets_nothing_expire(
+        self, start: Start
+    ) -> None:
+        (clocks := SetClocks(YEAR)).broker.pause_expiry()
+        engine = await start(clocks)
+        sent = batch(expires_ms=clocks.true() + HOUR)
+        facts = (int.from_bytes(sent.header.batch_id), "sender", "q", 1, sent.header.expires_ms)
+        stored = StoredBatch(1, *facts, pack(clocks.true(), len(sent.sealed)))
+        await engine.incoming.put(QueueEntry(stored, Queue(1, QueueSpec("q")), 1, 1), sent.sealed)
+        await timers_have_run(engine, clocks)
+        assert [each.batch_id for each in await fetch(engine)] == [sent.header.batch_id]
+
 
 class TestEmbedded(Jumps):
     @pytest.fixture
@@ -187,6 +201,33 @@ def test_a_small_step_is_confirmed_only_by_a_client_that_is_nearer_to_it() -> No
         assert clocks.broker.unconfirmed_ms > 3 * MINUTE
     clocks.broker.hear(clocks.true() + 4 * MINUTE)
     assert clocks.broker.unconfirmed_ms == 0
+
+
+def test_a_client_on_this_machine_ends_the_pause_and_confirms_no_jump() -> None:
+    clocks = SetClocks()
+    clocks.broker.pause_expiry()
+    clocks.set(HOUR)
+    clocks.broker.hear(clocks.true() + HOUR, elsewhere=lambda: False)
+    assert not clocks.broker.expiry_paused
+    assert clocks.broker.unconfirmed_ms > HOUR - MINUTE
+
+
+def test_each_jump_forwards_needs_a_confirmation_of_its_own() -> None:
+    clocks = SetClocks()
+    clocks.set(HOUR)
+    clocks.broker.hear(clocks.true() + HOUR)
+    clocks.set(0)
+    clocks.set(HOUR)
+    assert clocks.broker.unconfirmed_ms > HOUR - MINUTE
+
+
+def test_a_hello_counts_while_the_clock_ticks_between_readings() -> None:
+    ticks = itertools.count(YEAR).__next__
+    clock = BrokerClock(ticks, ticks, ticks)
+    for ahead_ms in (-50, 50):
+        clock.pause_expiry()
+        clock.hear(ticks() + ahead_ms)
+        assert not clock.expiry_paused
 
 
 def test_a_process_that_is_stopped_between_two_readings_sees_no_jump() -> None:

@@ -1,4 +1,4 @@
-"""A broker in a process of its own, whose system clock libfaketime moves."""
+"""A broker whose system clock jumps, and its clients' opinions of that."""
 
 from __future__ import annotations
 
@@ -8,12 +8,13 @@ import sys
 from pathlib import Path
 
 import pytest
-from server_rig import Client, batch, now_ms
+from server_rig import Client, Rig, batch, now_ms
 
 from ciphermq.cli.demo.processes import free_port
 from ciphermq.errors import CipherMQError
 from ciphermq.net.dialler import dial
-from ciphermq.wire.cmq2.frames import Declare, Fetch, Hello, Status
+from ciphermq.server.peer_location import is_on_another_machine
+from ciphermq.wire.cmq2.frames import Declare, Fetch, Hello, Reconnect, Status
 from support.deployment import make_deployment
 
 LIBRARY = str(next(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"), ""))
@@ -71,7 +72,8 @@ async def test_the_broker_follows_its_clock_and_asks_clients(tmp_path: Path) -> 
         async with asyncio.timeout(100):
             admin = await connect(0)
             set_clock(0)
-            await status_after(1)
+            assert (await status_after(1))["expiry_paused"]
+            await admin.until(lambda: any(isinstance(each, Reconnect) for each in admin.frames))
             await (await connect(0)).leave()
             await admin.ask(Declare, queue={"name": "q"})
             for _ in range(2):
@@ -82,11 +84,40 @@ async def test_the_broker_follows_its_clock_and_asks_clients(tmp_path: Path) -> 
             await (await connect(0)).leave()
             assert await admin.ask(Fetch, queue="q") == 1
             await (await connect(24 * HOUR)).leave()
-            assert await admin.ask(Fetch, queue="q") == 0
-            assert (await admin.ask(Status))["engine"]["dead_messages"] == 2
+            # That client is on the same machine.
+            assert await admin.ask(Fetch, queue="q") == 1
+            assert (await admin.ask(Status))["engine"]["dead_messages"] == 0
             await admin.leave()
     finally:
         server.terminate()
         await server.wait()
     assert "clock jumped backwards" in log.read_text()
     assert "clock jumped forwards" in log.read_text()
+
+
+async def test_a_client_on_another_machine_confirms_a_jump(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock, alice = rig.broker.engine.clock, await rig.client(hello=Hello(now_ms=now_ms()))
+    await alice.ask(Declare, queue={"name": "q"})
+    assert not await alice.send(batch(to="q", expires_ms=now_ms() + 600_000))
+    monkeypatch.setattr(clock, "_system", lambda: now_ms() + HOUR * 1000)
+    monkeypatch.setattr("ciphermq.server.session.is_on_another_machine", lambda _: True)
+    await rig.broker.until(lambda _: clock.jumps > 0)
+    await rig.client("bob", hello=Hello(now_ms=now_ms() + HOUR * 1000))
+    await rig.broker.until(lambda broker: broker.queue("dead.q") == (1, 0))
+    assert not any(isinstance(each, Reconnect) for each in alice.frames)
+
+
+@pytest.mark.parametrize("peer", ["127.0.0.2:5", "[::1]:5", "[::ffff:127.0.0.1]:5", "zmq:00a1"])
+def test_these_peers_may_share_the_brokers_clock(peer: str) -> None:
+    assert not is_on_another_machine(peer)
+
+
+@pytest.mark.parametrize(("own", "elsewhere"), [("192.0.2.1", True), ("192.0.2.7", False)])
+def test_a_peer_is_elsewhere_if_the_route_to_it_begins_at_another_address(
+    monkeypatch: pytest.MonkeyPatch, own: str, elsewhere: bool
+) -> None:
+    monkeypatch.setattr("socket.socket.connect", lambda *_: None)
+    monkeypatch.setattr("socket.socket.getsockname", lambda _: (own, 1))
+    assert is_on_another_machine("192.0.2.7:5") == elsewhere

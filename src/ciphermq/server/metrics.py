@@ -40,6 +40,7 @@ FAMILIES: Final[tuple[Family, ...]] = (
     Family("info", "gauge", "1, labelled with the version that runs", ("version",)),
     Family("ready", "gauge", "1 when /health/ready says so, 0 otherwise"),
     Family("uptime_seconds", "gauge", "Since the start"),
+    Family("expiry_paused", "gauge", "1 from the start until a client's clock has not disagreed"),
     Family("clock_steps", "counter", "Jumps of the system's clock"),
     Family(
         "clock_unconfirmed_seconds",
@@ -252,6 +253,7 @@ def _values(facts: BrokerFacts) -> Iterator[tuple[str, Values | Histogram]]:
     for name, value in {
         "ready": facts.ready,
         "uptime_seconds": facts.uptime,
+        "expiry_paused": int(engine.clock.expiry_paused),
         "clock_steps": engine.clock.jumps,
         "clock_unconfirmed_seconds": engine.clock.unconfirmed_ms / 1000,
         "messages_published": _number(stats, "published_messages"),

@@ -218,6 +218,7 @@ class Server:
         engine.on_failure(self._failed)
         engine.on_event(catalog.note_event, published=False)  # `note_published` says more
         engine.on_group_change(self._reload_groups)
+        engine.clock.on_change(self._follow_clock)
         engine.clock.pause_expiry()
         engine.guard_dead_letters(self.context.dead_letters.allows)
         settings = self._settings
@@ -252,6 +253,11 @@ class Server:
                 needed_mb=-(-disk.needed // limits.MIB),
             )
         return where
+
+    def _follow_clock(self) -> None:
+        for session in list(self.context.sessions):
+            if isinstance(session, Session):  # clients of 1.x are told no time
+                session.follow_clock()
 
     def _reload_groups(self, group: str) -> None:
         """Learn of a group that has changed at another server; its former members lose access."""
@@ -480,6 +486,7 @@ class Server:
             "version": __version__,
             "now_ms": now_ms,
             "uptime_seconds": (self._engine.clock.steady() - self._started_ms) / 1000,
+            "expiry_paused": int(self._engine.clock.expiry_paused),
             "clock_steps": self._engine.clock.jumps,
             "clock_unconfirmed_seconds": self._engine.clock.unconfirmed_ms // 1000,
             "connections": self.acceptor.connections,

@@ -19,6 +19,7 @@ from ciphermq.net.frame_connection import FrameConnection
 from ciphermq.server.confirms import failure, to_refusal, when_done
 from ciphermq.server.consuming import ConsumerHandler
 from ciphermq.server.context import ReadPause, ServerContext
+from ciphermq.server.peer_location import is_on_another_machine
 from ciphermq.server.publishing import PublishHandler
 from ciphermq.server.recording import already_there, record_connection, record_end, record_request
 from ciphermq.server.requests import HANDLERS
@@ -66,6 +67,8 @@ class Session:
         self._nacks = 0
         self._writable = asyncio.Event()
         self._closing = False
+        self._other_clock_ms: int | None = None
+        """The client's time less the steady one, if it disagreed with the broker's HELLO."""
         self.publishing = PublishHandler(
             context, connection, client, self._read_pause, self._close_if_done, self._fail
         )
@@ -123,7 +126,8 @@ class Session:
     def _on_hello(self, frame: Hello) -> None:
         context = self._context
         now_ms = context.now_ms()
-        context.engine.clock.hear(frame.now_ms)
+        clock = context.engine.clock
+        clock.hear(frame.now_ms, elsewhere=partial(is_on_another_machine, self.connection.peer))
         self._software = frame.software[:_MAX_SOFTWARE]
         self.connection.send(
             Hello(
@@ -146,9 +150,23 @@ class Session:
         record_connection(context, self.client, self.connection, self._software)
         off_ms = frame.now_ms - now_ms
         if frame.now_ms and abs(off_ms) > limits.CLOCK_SKEW * 1000:
+            self._other_clock_ms = frame.now_ms - clock.steady()
             _log.warning(
                 "a client's clock is wrong, or this one is", seconds=off_ms // 1000, **fields
             )
+
+    def follow_clock(self) -> None:
+        """Have the client reconnect if the broker's clock was corrected since its HELLO.
+
+        A client keeps the time of that HELLO, and refuses to send while its own is another. Other
+        clients are left alone: a clock that has become wrong would stop them.
+        """
+        if self._other_clock_ms is None or not self.connection.open:
+            return
+        client_ms = self._context.engine.clock.steady() + self._other_clock_ms
+        if abs(client_ms - self._context.now_ms()) <= limits.CLOCK_SKEW * 1000:
+            self._other_clock_ms = None
+            self.connection.send(Reconnect(reason="the broker's clock was corrected"))
 
     def _on_nack(self, frame: Nack) -> None:
         self._nacks += 1

@@ -125,7 +125,7 @@ class Broker:
             queue.check_room(count, size)
             if behind:
                 queue.check_bytes(queue.bytes, size + behind)
-        published_ms = now + state.times.day_offset
+        published_ms = state.times.of_publish(now, header.created_ms)
         # One record names all queues, so that after a crash the batch is in all of them or none.
         facts = (
             client,

@@ -15,6 +15,8 @@ class Times(NamedTuple):
     day_offset: int = 0
     trusted_offset: int = 0
     expiry_paused: bool = False
+    agreed_offset: int = 0
+    """The `day_offset` with which a client last agreed."""
 
     @property
     def confirmed(self) -> bool:
@@ -24,6 +26,15 @@ class Times(NamedTuple):
     def of_day(self, now: int) -> int:
         """Return the time of day."""
         return now + self.day_offset
+
+    def of_publish(self, now: int, created_ms: int) -> int:
+        """Return when a batch is published, which its sender has sealed at `created_ms`.
+
+        A queue's time to live counts from then. After a jump that no client has confirmed, the
+        right time is the one before it or the one after it, and the sender's clock tells which.
+        """
+        latest_ms = now + max(self.day_offset, self.agreed_offset)
+        return max(now + self.trusted_offset, min(created_ms, latest_ms))
 
     def of_expiry(self, now: int) -> int:
         """Return the time up to which messages have expired."""

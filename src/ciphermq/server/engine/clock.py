@@ -6,7 +6,8 @@ time             is for                                    when the system's clo
 `steady`         ack timeouts, back-offs, deduplication    stays
 `time_of_day`    delays, and the times that are stored     follows
 `trusted`        expiry                                    follows backwards at once, forwards
-                                                           when a client's HELLO agrees
+                                                           when the HELLO of a client on
+                                                           another machine agrees
 `retention`      deleting unfinished payloads              is the earlier of steady and trusted
 ===============  ========================================  ====================================
 
@@ -23,6 +24,7 @@ from typing import Final
 
 from ciphermq import limits
 from ciphermq.clock import SteadyClock, now_ms
+from ciphermq.server.broker.times import Times
 from ciphermq.telemetry import get_logger
 
 _LEAST_JUMP_MS: Final = 500
@@ -53,6 +55,8 @@ class BrokerClock:
         self._system = system
         self._awake = awake
         self._suspended_ms = self.steady() - awake()
+        self._trusted_ms = 0
+        """The lowest `offset_ms` since a client last agreed."""
         self._agreed_ms = 0
         """The `offset_ms` with which a client last agreed."""
         self._listeners: list[Callable[[], None]] = []
@@ -71,11 +75,21 @@ class BrokerClock:
     @property
     def unconfirmed_ms(self) -> int:
         """How far the clock has jumped forwards since a client agreed with it."""
-        return max(0, self.offset_ms - self._agreed_ms)
+        return self.offset_ms - self._trusted_ms
 
     def trusted(self) -> int:
         """Return the time of day, without jumps forwards that no client has confirmed."""
         return self.time_of_day() - self.unconfirmed_ms
+
+    def left_until(self, expires_ms: int) -> int | None:
+        """Return how long a message lives that expires then; None: it may not expire for now."""
+        if not expires_ms or self.expiry_paused:
+            return None
+        return max(0, expires_ms - self.trusted())
+
+    def times(self) -> Times:
+        """Return what the broker's state machine needs to know."""
+        return Times(self.offset_ms, self._trusted_ms, self.expiry_paused, self._agreed_ms)
 
     def retention(self) -> int:
         """Return the time by which old records are deleted."""
@@ -116,28 +130,40 @@ class BrokerClock:
         jump_ms = system - after - self.offset_ms
         if abs(jump_ms) > _LEAST_JUMP_MS:
             self.offset_ms += jump_ms
+            self._trusted_ms = min(self._trusted_ms, self.offset_ms)
             self.jumps += 1
             said = f"the system's clock jumped {'forwards' if jump_ms > 0 else 'backwards'}"
             if self.unconfirmed_ms > _LEAST_JUMP_MS:
-                said += ": nothing expires by the new time until a client connects that agrees"
+                said += (
+                    ": nothing expires by the new time until a client on another machine connects "
+                    "that agrees, or the broker is restarted"
+                )
             _log.warning(said, seconds=abs(jump_ms) / 1000)
             self._changed()
 
-    def hear(self, client_ms: int) -> None:
-        """Take the time in a client's HELLO as a second opinion; 0: the client states none."""
+    def hear(self, client_ms: int, *, elsewhere: Callable[[], bool] = lambda: True) -> None:
+        """Take the time in a client's HELLO as a second opinion; 0: the client states none.
+
+        `elsewhere` says whether the client is on another machine. One on this machine reads the
+        same clock, so it confirms no jump. It does end the pause after a start, as does a client
+        that states no time: a broker that has only such clients must let messages expire, too.
+        """
         self.check()
+        before = self.times()
+        ahead_ms = client_ms - self.time_of_day()
         if not client_ms:
-            # A broker whose clients all state no time must still let messages expire.
-            if self.expiry_paused:
-                self.expiry_paused = False
-                self._changed()
-            return
-        off_ms = abs(client_ms - self.time_of_day())
-        # After a jump of less than the allowed skew, a client is near both times.
-        if off_ms > limits.CLOCK_SKEW * 1000 or off_ms > abs(client_ms - self.trusted()):
-            return
-        if self.unconfirmed_ms > _LEAST_JUMP_MS:
-            _log.info("a client's clock agrees with the new time: messages expire by it")
-        if self.expiry_paused or self._agreed_ms != self.offset_ms:
-            self._agreed_ms, self.expiry_paused = self.offset_ms, False
+            self.expiry_paused = False
+        elif abs(ahead_ms) <= limits.CLOCK_SKEW * 1000:
+            self.expiry_paused = False
+            unconfirmed_ms = self.unconfirmed_ms
+            # After a jump of less than the allowed skew, a client is near both times.
+            near = all(
+                abs(ahead_ms) <= abs(ahead_ms + self.offset_ms - other_ms)
+                for other_ms in (self._trusted_ms, self._agreed_ms)
+            )
+            if near and (not unconfirmed_ms or elsewhere()):
+                self._agreed_ms = self._trusted_ms = self.offset_ms
+                if unconfirmed_ms > _LEAST_JUMP_MS:
+                    _log.info("a client's clock agrees with the new time: messages expire by it")
+        if self.times() != before:
             self._changed()

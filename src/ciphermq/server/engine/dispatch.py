@@ -18,7 +18,6 @@ from ciphermq.errors import PayloadDamaged, Superseded, Unavailable
 from ciphermq.server.broker import Broker
 from ciphermq.server.broker.merging import first_reason
 from ciphermq.server.broker.queues import Consumer, StoredBatch, Unacked
-from ciphermq.server.broker.times import Times
 from ciphermq.server.engine.clock import BrokerClock
 from ciphermq.server.engine.interface import Delivery, EngineSink, Sealed
 from ciphermq.telemetry import get_logger
@@ -102,9 +101,7 @@ class Dispatch:
     # --- running ------------------------------------------------------------------------------
 
     def _set_times(self) -> None:
-        clock = self._broker_clock
-        times = Times(clock.offset_ms, clock.offset_ms - clock.unconfirmed_ms, clock.expiry_paused)
-        self._broker.set_times(times, self._clock())
+        self._broker.set_times(self._broker_clock.times(), self._clock())
 
     def _follow_clock(self) -> None:
         """Tell the broker of a jump, and set the timer again: it has missed a suspension, too."""

@@ -7,7 +7,7 @@ Four have a fixed binary layout, because every batch needs them::
               answers all up to `number` that have no other answer
     DELIVER   u32 consumer | u64 tag | u32 redeliveries | u8 flags (1: redelivered)
               | u64 published_ms | u16 n | bitmap[n] | u16 m | msgpack DeadInfo[m] | sealed batch
-              flag 2: no sealed batch; it is that of the last DELIVER that had a bitmap
+              flag 2: no sealed batch; it is that in the slot `flags >> 4`, see `takes_repeats`
     ACK       u64 number | u64 tag | u16 n | bitmap[n]          empty bitmap: all that is left
 
 The others are msgpack maps. Unknown members are ignored, so that both sides can add some. A request

@@ -78,7 +78,7 @@ class DelayedBatches:
         now, message_id = self._clock.time_of_day(), f"{state.id}.{self._server}.{self._sent}"
         waits = next_queue(state.due_ms - now)
         if waits is None:
-            left = max(0, state.expires_ms - self._clock.trusted()) if state.expires_ms else None
+            left = self._clock.left_until(state.expires_ms)
             properties = messages.properties(
                 state, message_id, expires_in_ms=left, copies=names[1:]
             )

@@ -131,7 +131,8 @@ class ClientPublishes:
     ) -> Published:
         if self._stopping:
             raise Unavailable("the broker is stopping")
-        client, header, now = publish.client, publish.header, self._clock.time_of_day()
+        client, header = publish.client, publish.header
+        now = self._broker.state.times.of_publish(self._clock.steady(), header.created_ms)
         batch_id = int.from_bytes(header.batch_id, "big")
         fingerprint = int.from_bytes(mark, "big")
         dedup = self._broker.state.dedup
@@ -170,8 +171,7 @@ class ClientPublishes:
         targets = [queues[name] for name in names if name in queues]
         updated = [queue for queue in targets if self._limits.applies_to(queue)]
         left_ms = updated_ttl_ms(targets)
-        if header.expires_ms:
-            own_ms = max(0, header.expires_ms - self._clock.trusted())
+        if (own_ms := self._clock.left_until(header.expires_ms)) is not None:
             left_ms = min(own_ms, left_ms or own_ms)
         properties = messages.properties(
             messages.published(publish, now),

@@ -189,7 +189,7 @@ class Returns:
         properties = messages.properties(
             state,
             f"{state.id}.{self._copies}",
-            expires_in_ms=max(0, state.expires_ms - self._clock.trusted()) if expires else None,
+            expires_in_ms=self._clock.left_until(state.expires_ms) if expires else None,
             copies=[],
             moved=again,
         )

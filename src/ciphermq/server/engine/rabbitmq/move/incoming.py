@@ -103,7 +103,7 @@ class IncomingQueues:
             messages.properties(
                 state,
                 f"{state.id}.moved.{self._count}",
-                expires_in_ms=max(0, ends_ms - self._clock.trusted()) if ends_ms else None,
+                expires_in_ms=self._clock.left_until(ends_ms),
                 copies=[],
                 moved=True,
             ),
