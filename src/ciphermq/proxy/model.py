@@ -168,7 +168,8 @@ class PublishRule(_Setting, frozen=True, kw_only=True):
 
     `exchange` may have ``*`` for any characters, and is empty for the default exchange.
     `routing_key` is a topic exchange's pattern. Without `receivers`, messages are sent as they are.
-    `signed`: each message has a signature of its own."""
+    `plain` says that this is meant, which `strict` requires. `signed`: each message has a signature
+    of its own."""
 
     name: str
     vhost: str
@@ -176,6 +177,7 @@ class PublishRule(_Setting, frozen=True, kw_only=True):
     routing_key: str
     receivers: tuple[str, ...] = ()
     signed: bool = False
+    plain: bool = False
 
 
 class ConsumeRule(_Setting, frozen=True, kw_only=True):

@@ -30,7 +30,7 @@ def check_settings(settings: SealingSettings, mapped: Collection[str]) -> None:
         check_vhost(vhost, mapped)
     publish: dict[str, list[PublishRule]] = defaultdict(list)
     for rule in settings.publish:
-        check_publish_rule(rule)
+        check_publish_rule(rule, strict=settings.strict)
         publish[rule.vhost].append(rule)
     for rules in publish.values():
         check_order(rules)
@@ -71,13 +71,20 @@ def check_vhost(vhost: str, mapped: Collection[str]) -> None:
     )
 
 
-def check_publish_rule(rule: PublishRule) -> None:
+def check_publish_rule(rule: PublishRule, *, strict: bool) -> None:
     """Raise `ProxyError` for a rule that would not seal what its author means."""
     where = f"The publish rule '{rule.name}'"
     if not rule.receivers:
         if rule.signed:
             raise ProxyError(f"{where} is signed but has no receivers: it would seal nothing.")
+        if strict and not rule.plain:
+            raise ProxyError(
+                f"{where} has no receivers, so RabbitMQ would read its messages. Name them, or say "
+                "that this is meant with PLAIN (plain = true)."
+            )
         return  # if such a rule matches nothing, nothing leaks
+    if rule.plain:
+        raise ProxyError(f"{where} is plain and has receivers: choose one.")
     if rule.exchange in _DEFAULT_EXCHANGE:
         raise ProxyError(f'{where} names {rule.exchange!r}: the default exchange is "".')
     _check_name_pattern(where, "exchange", rule.exchange)

@@ -165,6 +165,24 @@ async def test_a_mistyped_deletion(
     await say(control, command.format("DELETE"))
 
 
+async def test_a_strict_proxy_sends_plaintext_only_where_a_rule_says_so(
+    control: RecordingProxy, company: Company
+) -> None:
+    await say(control, "SEAL STRICT ON", "SEAL PUBLISH logs / logs # PLAIN")
+    assert "PUBLISH logs / logs # PLAIN" in await say(control, "SEAL PRINT")
+    saved = config.dumps(control.configuration)
+    assert config.loads(saved) == control.configuration
+    with pytest.raises(ConfigError):
+        config.loads(saved.replace("plain = true", "receivers = []"))
+    for wrong in ("", " TO billing PLAIN"):
+        with pytest.raises(ProxyError):
+            await say(control, f"SEAL PUBLISH orders / orders #{wrong}")
+    for plain in (False, True):
+        rule = replace(ORDERS, receivers=(), plain=plain)
+        shop = Session(company, "shop", publish=[rule], strict=True)
+        assert (b"secret" in shop.client(publish(body=b"secret"))) == plain
+
+
 async def test_new_settings_are_printed_and_saved(control: RecordingProxy) -> None:
     await say(control, "SEAL STRICT ON", "SEAL CONSUME / q r shop AGE 1h FROM paris,rome")
     assert config.loads(config.dumps(control.configuration)) == control.configuration

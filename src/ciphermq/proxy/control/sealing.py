@@ -75,14 +75,14 @@ def _settings(proxy: ControlledProxy) -> SealingSettings:
     return proxy.configuration.sealing or SealingSettings()
 
 
-@rule("SEAL PUBLISH rule vhost exchange routing_key [TO receivers] [SIGNED] [BEFORE other]")
+@rule("SEAL PUBLISH rule vhost exchange routing_key [TO receivers] [SIGNED] [PLAIN] [BEFORE other]")
 async def set_publish_rule(proxy: ControlledProxy, call: ParsedCommand) -> None:
     """Seal what is published there for these clients and groups, joined by commas.
 
     In `exchange`, `*` is any characters; the default exchange is `""`. In `routing_key`, `*` is one
     word and `#` any number. The first rule that matches counts; BEFORE puts this one in front of
-    another. Without TO, messages are sent as they are. Messages that match no rule are refused in a
-    virtual host that has any."""
+    another. Without TO, messages are sent as they are; with STRICT, only if the rule says PLAIN.
+    Messages that match no rule are refused in a virtual host that has any."""
     new = PublishRule(
         name=call["rule"],
         vhost=call["vhost"],
@@ -90,16 +90,17 @@ async def set_publish_rule(proxy: ControlledProxy, call: ParsedCommand) -> None:
         routing_key=call["routing_key"],
         receivers=tuple(call.get("receivers") or ()),
         signed="SIGNED" in call.keywords,
+        plain="PLAIN" in call.keywords,
     )
     change = changes.SetPublishRule(new, call.get("other") or "")
     async with _failing_closed(proxy, new.vhost):
-        sealing_checks.check_publish_rule(new)
+        sealing_checks.check_publish_rule(new, strict=_settings(proxy).strict)
         _check_receivers(new.receivers)
         rules = (change.apply(proxy.configuration).sealing or SealingSettings()).publish
         for later in rules[rules.index(new) + 1 :]:
             sealing_checks.check_order([new, later] if later.vhost == new.vhost else [])
         await proxy.change(change)
-    if not new.receivers:
+    if not new.receivers and not new.plain:
         _log.warning("a publish rule has no receivers, and seals nothing", rule=new.name)
 
 
@@ -218,7 +219,8 @@ def _lines(settings: SealingSettings) -> Iterable[str]:
     for one in settings.publish:
         words = [one.name, one.vhost, one.exchange, one.routing_key]
         to = f" TO {quote(','.join(one.receivers))}" if one.receivers else ""
-        yield f"PUBLISH {' '.join(map(quote, words))}{to}{' SIGNED' * one.signed}"
+        marks = " SIGNED" * one.signed + " PLAIN" * one.plain
+        yield f"PUBLISH {' '.join(map(quote, words))}{to}{marks}"
     for rule_ in settings.consume:
         words = [rule_.vhost, rule_.queue, ",".join(rule_.rules), ",".join(rule_.senders)]
         options = [

@@ -194,6 +194,10 @@ class VhostRules:
 
     def _sealer(self, rule: PublishRule) -> AmqpSealer | None:
         if not rule.receivers:
+            if self._strict and not rule.plain:  # a rule from before SEAL STRICT ON
+                raise NoPublishRule(
+                    f"nothing was sent: the rule {rule.name!r} has no receivers, and is not PLAIN"
+                )
             return None
         if rule.signed and self._directory.identity.signer.blocking:
             raise NoPublishRule(
