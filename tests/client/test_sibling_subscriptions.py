@@ -97,7 +97,7 @@ async def test_a_later_one_takes_over_what_was_prefetched(broker: Broker, bob: C
 @pytest.mark.usefixtures("orders")
 @pytest.mark.parametrize("acked", [True, False])
 async def test_closing_one_requeues_its_own_and_leaves_the_others_in_flight(
-    broker: Broker, bob: Client, acked: bool
+    broker: Broker, bob: Client, acked: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     eu, us = [await bob.subscribe("orders", key) for key in ("eu.#", "us.#")]
     async with us:
@@ -107,6 +107,7 @@ async def test_closing_one_requeues_its_own_and_leaves_the_others_in_flight(
             await take(eu, 2, ack=False)
             in_flight = await take(us, 4, ack=False)
         assert sorted(texts(await take(us, 2))) == ["eu.de 0", "eu.de 1"]
+        assert caplog.text.count("routing_key=eu.#") == 1
         for message in in_flight if acked else ():
             message.ack()
     assert broker.queue("bob") == (0 if acked else 4, 0)

@@ -20,6 +20,9 @@ from ciphermq.client.connection.broker_connection import BrokerConnection
 from ciphermq.client.context import ClientContext
 from ciphermq.client.receiving.consumer import QueueSubscription
 from ciphermq.client.receiving.deliveries import BrokerDelivery, ConsumerDeliveries
+from ciphermq.telemetry import get_logger
+
+_log = get_logger("client")
 
 
 class SubscribedRoute(NamedTuple):
@@ -46,6 +49,8 @@ class Siblings:
     reading: list[SiblingSubscription] = field(default_factory=list)
     orphans: list[ConsumerDeliveries] = field(default_factory=list)
     """Consumers of closed subscriptions, with deliveries that others have not settled."""
+    ended: set[SubscribedRoute] = field(default_factory=set)
+    """The bindings of subscriptions that were read and have ended, until a warning names them."""
 
 
 class SiblingSubscription(QueueSubscription):
@@ -80,6 +85,7 @@ class SiblingSubscription(QueueSubscription):
         if self._withdrawn:
             return
         self._withdrawn = True
+        self._siblings.ended.add(self._route)
         self._redistribute()
         # What this one has opened stays with it until it is closed, and must not use up the credit
         # of the consumers that it came on.
@@ -109,6 +115,16 @@ class SiblingSubscription(QueueSubscription):
             key=lambda each: (not each._withdrawn, each._route.fit(delivery)),
         )
         delivery.reader = reader
+        fit = reader._route.fit(delivery)
+        for route in [each for each in self._siblings.ended if each.fit(delivery) > fit]:
+            self._siblings.ended.remove(route)
+            _log.warning(
+                "a subscription has ended, and another of its queue now gets its messages: give "
+                "each subscription a queue of its own, or unsubscribe",
+                queue=self.queue,
+                exchange=route.exchange,
+                routing_key=route.routing_key,
+            )
         QueueSubscription._delivered(reader, delivery)
 
     def _all_consumers(self) -> list[ConsumerDeliveries]:
@@ -135,6 +151,8 @@ class SiblingSubscription(QueueSubscription):
         """Requeue this subscription's unsettled messages, and leave the others' with them."""
         if self in self._siblings.reading:
             self._siblings.reading.remove(self)
+            if not self._withdrawn:
+                self._siblings.ended.add(self._route)
         consumers = self._all_consumers()
         if any(consumer not in self._consumers for consumer in consumers):
             try:
