@@ -233,3 +233,8 @@ def test_a_minus_that_may_be_an_offset_or_a_separator(text: str) -> None:
 def test_a_point_that_may_separate_thousands() -> None:
     with pytest.raises(UsageError, match="ambiguous"):
         parse_size("10.000")
+
+
+def test_python_takes_no_text_for_seconds() -> None:
+    with pytest.raises(UsageError, match="timedelta"):
+        to_seconds("5s")

@@ -12,7 +12,7 @@ import unicodedata
 from collections.abc import Mapping
 from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
 from fractions import Fraction
-from typing import Final, TypeAlias, overload
+from typing import Final, TypeAlias, cast, overload
 
 from ciphermq.errors import UsageError
 
@@ -34,8 +34,10 @@ def to_seconds(duration: Seconds | None) -> float | None:
 
 
 def to_seconds(duration: Seconds | None) -> float | None:
-    """The seconds of a `timedelta`. Any other value is returned as it is, for the caller's own
-    checks."""
+    """The seconds of a `timedelta`. A number is returned as it is, for the caller's own checks.
+    Raises `UsageError` for text."""
+    if isinstance(cast("object", duration), str):
+        raise UsageError(f"a duration is a number of seconds or a timedelta, not {duration!r}")
     return duration.total_seconds() if isinstance(duration, timedelta) else duration
 
 
