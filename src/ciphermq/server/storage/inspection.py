@@ -92,7 +92,9 @@ class BrokerStorage(NamedTuple):
             return JournalDamaged(f"{said}. Run the same `ciphermq restore` again")
         if LostPart.EVERYTHING in parts:
             return JournalDamaged(
-                f"{said}. Mount its volume, or restore a backup. To go on without any of the "
+                f"{said}. Mount its volume, or restore a backup: move the server's directory "
+                "aside, run `ciphermq restore BACKUP` with that directory's name, and copy the "
+                "present crl.pem into it. To go on without any of the "
                 f"former messages and keys, run `ciphermq journal start-empty {where}`"
             )
         kind = JournalDamaged if parts & {LostPart.JOURNAL, LostPart.MARKER} else CatalogError
