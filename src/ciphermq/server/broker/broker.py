@@ -125,7 +125,10 @@ class Broker:
             queue.check_room(count, size)
             if behind:
                 queue.check_bytes(queue.bytes, size + behind)
-        published_ms = state.times.of_publish(now, header.created_ms)
+        times = state.times
+        published_ms = now + times.day_offset
+        if not times.trusted_offset == times.day_offset == times.agreed_offset:
+            published_ms = times.of_publish(now, header.created_ms)
         # One record names all queues, so that after a crash the batch is in all of them or none.
         facts = (
             client,
@@ -488,12 +491,13 @@ class Broker:
         """Return when `sweep` next has something to do; None if no timer is set."""
         state, payloads = self.state, self.state.payloads
         paged_ms = math.inf if state.pager is None else state.pager.expiries.deadline
+        expires_ms = min(state.expiries.deadline, paged_ms)
         soonest = min(
             state.deliveries.timeouts.deadline,
             state.deliveries.watches.deadline,
             state.backoffs.deadline,
             state.delays.deadline - state.times.day_offset,
-            state.times.when_expiry_reaches(min(state.expiries.deadline, paged_ms)),
+            math.inf if state.times.expiry_paused else expires_ms - state.times.trusted_offset,
         )
         others = [state.dedup.next_deadline()]
         if payloads.found or payloads.left:

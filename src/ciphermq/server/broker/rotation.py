@@ -33,8 +33,8 @@ class ConsumerRotation(Generic[C]):
 
     def __init__(self) -> None:
         self._consumers: dict[int, C] = {}
-        self._round: deque[C] = deque()
-        self._v1_round: deque[C] = deque()
+        self.round: deque[C] = deque()
+        self.v1_round: deque[C] = deque()
         self._v1 = 0
         self._v1_next = False
 
@@ -47,7 +47,7 @@ class ConsumerRotation(Generic[C]):
     @property
     def waits(self) -> bool:
         """Whether any consumer may be able to take something."""
-        return bool(self._round or self._v1_round)
+        return bool(self.round or self.v1_round)
 
     @property
     def only_v1(self) -> bool:
@@ -75,7 +75,7 @@ class ConsumerRotation(Generic[C]):
             self._round_of(consumer).append(consumer)
 
     def _round_of(self, consumer: C) -> deque[C]:
-        return self._v1_round if consumer.v1 else self._round
+        return self.v1_round if consumer.v1 else self.round
 
     @property
     def sharing(self) -> int:
@@ -89,8 +89,8 @@ class ConsumerRotation(Generic[C]):
         `eligible`: whether a consumer may have the message at all.
         """
         if not v1:
-            return _next(self._round, eligible)
-        rounds = (self._round, self._v1_round)
+            return _next(self.round, eligible)
+        rounds = (self.round, self.v1_round)
         first, second = reversed(rounds) if self._v1_next else rounds
         consumer = _next(first, eligible) or _next(second, eligible)
         if consumer is not None:

@@ -298,7 +298,7 @@ class BrokerState:
 
     def wake(self, queue: Queue) -> None:
         """Mark the queue as busy if any of its consumers may take messages."""
-        if queue.consumers.waits:
+        if queue.consumers.round or queue.consumers.v1_round:  # spares each batch a call
             self.busy[queue] = None
 
     def append(self, kind: RecordKind, body: object) -> int:

@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import math
 from typing import NamedTuple
 
 
@@ -39,10 +38,6 @@ class Times(NamedTuple):
     def of_expiry(self, now: int) -> int:
         """Return the time up to which messages have expired."""
         return 0 if self.expiry_paused else now + self.trusted_offset
-
-    def when_expiry_reaches(self, expires_ms: float) -> float:
-        """Return the steady time at which `of_expiry` is `expires_ms`."""
-        return math.inf if self.expiry_paused else expires_ms - self.trusted_offset
 
     def of_retention(self, now: int) -> int:
         """Return the time by which unfinished payloads age."""

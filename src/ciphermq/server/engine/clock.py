@@ -55,13 +55,13 @@ class BrokerClock:
         self._system = system
         self._awake = awake
         self._suspended_ms = self.steady() - awake()
-        self._trusted_ms = 0
-        """The lowest `offset_ms` since a client last agreed."""
         self._agreed_ms = 0
         """The `offset_ms` with which a client last agreed."""
         self._listeners: list[Callable[[], None]] = []
         self.offset_ms = 0
         """The time of day less the steady time."""
+        self.unconfirmed_ms = 0
+        """How far the clock has jumped forwards since a client agreed with it."""
         self.expiry_paused = False
         """Whether nothing expires, because no client has come since the start."""
         self.jumps = 0
@@ -71,11 +71,6 @@ class BrokerClock:
     def time_of_day(self) -> int:
         """Return the system's time, as of the last `check`."""
         return self.steady() + self.offset_ms
-
-    @property
-    def unconfirmed_ms(self) -> int:
-        """How far the clock has jumped forwards since a client agreed with it."""
-        return self.offset_ms - self._trusted_ms
 
     def trusted(self) -> int:
         """Return the time of day, without jumps forwards that no client has confirmed."""
@@ -89,7 +84,8 @@ class BrokerClock:
 
     def times(self) -> Times:
         """Return what the broker's state machine needs to know."""
-        return Times(self.offset_ms, self._trusted_ms, self.expiry_paused, self._agreed_ms)
+        trusted_ms = self.offset_ms - self.unconfirmed_ms
+        return Times(self.offset_ms, trusted_ms, self.expiry_paused, self._agreed_ms)
 
     def retention(self) -> int:
         """Return the time by which old records are deleted."""
@@ -130,7 +126,7 @@ class BrokerClock:
         jump_ms = system - after - self.offset_ms
         if abs(jump_ms) > _LEAST_JUMP_MS:
             self.offset_ms += jump_ms
-            self._trusted_ms = min(self._trusted_ms, self.offset_ms)
+            self.unconfirmed_ms = max(0, self.unconfirmed_ms + jump_ms)
             self.jumps += 1
             said = f"the system's clock jumped {'forwards' if jump_ms > 0 else 'backwards'}"
             if self.unconfirmed_ms > _LEAST_JUMP_MS:
@@ -158,11 +154,11 @@ class BrokerClock:
             unconfirmed_ms = self.unconfirmed_ms
             # After a jump of less than the allowed skew, a client is near both times.
             near = all(
-                abs(ahead_ms) <= abs(ahead_ms + self.offset_ms - other_ms)
-                for other_ms in (self._trusted_ms, self._agreed_ms)
+                abs(ahead_ms) <= abs(ahead_ms + jump_ms)
+                for jump_ms in (unconfirmed_ms, self.offset_ms - self._agreed_ms)
             )
             if near and (not unconfirmed_ms or elsewhere()):
-                self._agreed_ms = self._trusted_ms = self.offset_ms
+                self._agreed_ms, self.unconfirmed_ms = self.offset_ms, 0
                 if unconfirmed_ms > _LEAST_JUMP_MS:
                     _log.info("a client's clock agrees with the new time: messages expire by it")
         if self.times() != before:
