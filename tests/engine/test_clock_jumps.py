@@ -203,13 +203,16 @@ def test_a_small_step_is_confirmed_only_by_a_client_that_is_nearer_to_it() -> No
     assert clocks.broker.unconfirmed_ms == 0
 
 
-def test_a_client_on_this_machine_ends_the_pause_and_confirms_no_jump() -> None:
+@pytest.mark.parametrize(("days", "confirmed"), [(6, True), (8, False)])
+def test_a_client_on_this_machine_ends_the_pause_and_confirms_a_week_at_most(
+    days: int, confirmed: bool
+) -> None:
     clocks = SetClocks()
     clocks.broker.pause_expiry()
-    clocks.set(HOUR)
-    clocks.broker.hear(clocks.true() + HOUR, elsewhere=lambda: False)
+    clocks.set(days * 24 * HOUR)
+    clocks.broker.hear(clocks.true() + days * 24 * HOUR, elsewhere=lambda: False)
     assert not clocks.broker.expiry_paused
-    assert clocks.broker.unconfirmed_ms > HOUR - MINUTE
+    assert (clocks.broker.unconfirmed_ms == 0) == confirmed
 
 
 def test_each_jump_forwards_needs_a_confirmation_of_its_own() -> None:

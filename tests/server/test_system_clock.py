@@ -19,6 +19,7 @@ from support.deployment import make_deployment
 
 LIBRARY = str(next(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"), ""))
 HOUR = 3600
+MONTH = 30 * 24 * HOUR
 
 
 @pytest.mark.skipif(not LIBRARY, reason="needs libfaketime")
@@ -78,15 +79,19 @@ async def test_the_broker_follows_its_clock_and_asks_clients(tmp_path: Path) -> 
             await admin.ask(Declare, queue={"name": "q"})
             for _ in range(2):
                 assert not await admin.send(batch("admin", to="q", expires_ms=now_ms() + 600_000))
-            set_clock(24 * HOUR)
-            assert (await status_after(2))["clock_unconfirmed_seconds"] >= 24 * HOUR - 2
+            set_clock(MONTH)
+            assert (await status_after(2))["clock_unconfirmed_seconds"] >= MONTH - 2
             assert not await admin.send(batch("admin", to="q", expires_ms=now_ms() + 600_000))
             await (await connect(0)).leave()
             assert await admin.ask(Fetch, queue="q") == 1
-            await (await connect(24 * HOUR)).leave()
+            await (await connect(MONTH)).leave()
             # That client is on the same machine.
             assert await admin.ask(Fetch, queue="q") == 1
             assert (await admin.ask(Status))["engine"]["dead_messages"] == 0
+            set_clock(24 * HOUR)
+            await status_after(3)
+            await (await connect(24 * HOUR)).leave()
+            assert await admin.ask(Fetch, queue="q") == 0
             await admin.leave()
     finally:
         server.terminate()
@@ -101,10 +106,10 @@ async def test_a_client_on_another_machine_confirms_a_jump(
     clock, alice = rig.broker.engine.clock, await rig.client(hello=Hello(now_ms=now_ms()))
     await alice.ask(Declare, queue={"name": "q"})
     assert not await alice.send(batch(to="q", expires_ms=now_ms() + 600_000))
-    monkeypatch.setattr(clock, "_system", lambda: now_ms() + HOUR * 1000)
+    monkeypatch.setattr(clock, "_system", lambda: now_ms() + MONTH * 1000)
     monkeypatch.setattr("ciphermq.server.session.is_on_another_machine", lambda _: True)
     await rig.broker.until(lambda _: clock.jumps > 0)
-    await rig.client("bob", hello=Hello(now_ms=now_ms() + HOUR * 1000))
+    await rig.client("bob", hello=Hello(now_ms=now_ms() + MONTH * 1000))
     await rig.broker.until(lambda broker: broker.queue("dead.q") == (1, 0))
     assert not any(isinstance(each, Reconnect) for each in alice.frames)
 

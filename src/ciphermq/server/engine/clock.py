@@ -6,8 +6,7 @@ time             is for                                    when the system's clo
 `steady`         ack timeouts, back-offs, deduplication    stays
 `time_of_day`    delays, and the times that are stored     follows
 `trusted`        expiry                                    follows backwards at once, forwards
-                                                           when the HELLO of a client on
-                                                           another machine agrees
+                                                           when a client's HELLO agrees
 `retention`      deleting unfinished payloads              is the earlier of steady and trusted
 ===============  ========================================  ====================================
 
@@ -30,6 +29,9 @@ from ciphermq.telemetry import get_logger
 _LEAST_JUMP_MS: Final = 500
 """A smaller difference between the clocks is ignored. NTP makes such corrections gradually, and to
 both clocks alike."""
+_LOCAL_JUMP_MS: Final = 7 * limits.DAY * 1000
+"""The largest jump that a client on the broker's machine confirms. It reads the same clock, so it
+proves nothing, but many brokers have no other clients, and most small jumps are corrections."""
 _INTERVAL: Final = 1.0
 """Seconds between two comparisons of the clocks. No event tells a process of a jump."""
 
@@ -129,11 +131,13 @@ class BrokerClock:
             self.unconfirmed_ms = max(0, self.unconfirmed_ms + jump_ms)
             self.jumps += 1
             said = f"the system's clock jumped {'forwards' if jump_ms > 0 else 'backwards'}"
-            if self.unconfirmed_ms > _LEAST_JUMP_MS:
+            if self.unconfirmed_ms > _LOCAL_JUMP_MS:
                 said += (
                     ": nothing expires by the new time until a client on another machine connects "
                     "that agrees, or the broker is restarted"
                 )
+            elif self.unconfirmed_ms > _LEAST_JUMP_MS:
+                said += ": nothing expires by the new time until a client connects that agrees"
             _log.warning(said, seconds=abs(jump_ms) / 1000)
             self._changed()
 
@@ -141,8 +145,8 @@ class BrokerClock:
         """Take the time in a client's HELLO as a second opinion; 0: the client states none.
 
         `elsewhere` says whether the client is on another machine. One on this machine reads the
-        same clock, so it confirms no jump. It does end the pause after a start, as does a client
-        that states no time: a broker that has only such clients must let messages expire, too.
+        same clock, so it confirms no jump beyond `_LOCAL_JUMP_MS`. Any client whose clock doesn't
+        disagree ends the pause after a start, also one that states no time.
         """
         self.check()
         before = self.times()
@@ -157,7 +161,7 @@ class BrokerClock:
                 abs(ahead_ms) <= abs(ahead_ms + jump_ms)
                 for jump_ms in (unconfirmed_ms, self.offset_ms - self._agreed_ms)
             )
-            if near and (not unconfirmed_ms or elsewhere()):
+            if near and (unconfirmed_ms <= _LOCAL_JUMP_MS or elsewhere()):
                 self._agreed_ms, self.unconfirmed_ms = self.offset_ms, 0
                 if unconfirmed_ms > _LEAST_JUMP_MS:
                     _log.info("a client's clock agrees with the new time: messages expire by it")
