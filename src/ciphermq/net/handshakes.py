@@ -29,7 +29,7 @@ from ciphermq.errors import CipherMQError, ConnectionLost
 from ciphermq.net.acceptor import ConnectionAcceptor
 from ciphermq.net.client_hello import HelloReader
 from ciphermq.net.options import LinkOptions
-from ciphermq.net.tls_connection import ReadBuffers, TcpTlsConnection, TlsConnection
+from ciphermq.net.tls_connection import HTTP_STARTS, ReadBuffers, TcpTlsConnection, TlsConnection
 from ciphermq.wire import tls_errors
 from ciphermq.wire.cmq2.machine import Role
 
@@ -185,7 +185,7 @@ class PendingHandshakes:
 
     def _start(self, pending: _Pending) -> None:
         if pending.has_left():  # it has given up waiting, and is not worth a signature
-            self._fail(pending, EOFError(), probed=False)
+            self._fail(pending, EOFError(), probed=pending.data[:2] in HTTP_STARTS)
             return
         loop, context = asyncio.get_running_loop(), self._context()
         pending.active_since = loop.time()

@@ -57,7 +57,7 @@ class ReadBuffers:
         self.scratch = new_scratch()
 
 
-_HTTP: Final = frozenset({b"GE", b"HE", b"OP", b"PO"})
+HTTP_STARTS: Final = frozenset({b"GE", b"HE", b"OP", b"PO"})
 """The start of HTTP requests: GET, HEAD, OPTIONS, POST."""
 
 
@@ -126,7 +126,7 @@ class TlsConnection(ABC):
         """Whether the peer only tested the port, as monitors and load balancers do: it sent
         nothing, or HTTP."""
         start = self._pump.start
-        return start in _HTTP or not (start or self._timed_out)
+        return start in HTTP_STARTS or not (start or self._timed_out)
 
     @property
     def records(self) -> int:
