@@ -254,7 +254,8 @@ class NodeConnection(Connection):
                 del channel.message_id_delivery_tag[message_id]
 
         confirmed.add_done_callback(forget)
-        self._streams[1].writelines(frames)
+        if not self._streams[1].is_closing():  # otherwise the channel's end fails `confirmed`
+            self._streams[1].writelines(frames)
         return confirmed
 
 
