@@ -7,6 +7,7 @@ when it is released; nothing is taken away.
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -40,8 +41,16 @@ def test_no_word_is_gone(part: str, today: dict[str, Any]) -> None:
 
 
 def test_no_control_word_is_gone(today: dict[str, Any]) -> None:
-    now = {usage.replace("[", "").replace("]", "") for usage in today["control"]}
-    gone = [one for one in RELEASED["control"] if one.replace("[", "").replace("]", "") not in now]
+    def bare(usage: str) -> str:
+        return usage.replace("[", "").replace("]", "")
+
+    # A command may have gained optional words at its end.
+    now = {
+        bare(usage[: cut.start()])
+        for usage in today["control"]
+        for cut in re.finditer(r" \[|$", usage)
+    }
+    gone = [one for one in RELEASED["control"] if bare(one) not in now]
     assert gone == []
 
 
