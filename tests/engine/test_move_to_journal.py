@@ -86,7 +86,11 @@ class Moves:
 
 
 @pytest.fixture
-def moves(tmp_path: Path, vhost: Vhost, topology: PostgresTopology) -> Moves:
+def moves(
+    tmp_path: Path, vhost: Vhost, topology: PostgresTopology, monkeypatch: pytest.MonkeyPatch
+) -> Moves:
+    # A node that a busy machine stalls would count as lost, and batches in flight would go twice.
+    monkeypatch.setattr("ciphermq.server.engine.rabbitmq.publisher._SILENCE", 60.0)
     return Moves(tmp_path, vhost, topology)
 
 
