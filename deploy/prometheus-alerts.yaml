@@ -1,5 +1,5 @@
 # Alert rules for the broker and the AMQP proxy. Load them with `rule_files` in prometheus.yml.
-# The scrape jobs are named `ciphermq` and `ciphermq-proxy`, as docs/monitoring.md has them.
+# The scrape jobs are named `ciphermq` and `ciphermq-proxy`, as docs/guides/monitoring.md has them.
 groups:
   - name: ciphermq
     rules:

@@ -358,7 +358,8 @@ All figures are sums over all workers.
 ### Prometheus
 
 `--metrics [HOST:]PORT`, `METRICS START port` or `[metrics]` in the file make the proxy serve
-`/metrics`, [health checks and a page for operators](monitoring.md). The metrics have no password;
+`/metrics`, [health checks and a page for operators](../guides/monitoring.md).
+The metrics have no password;
 the proxy serves them on loopback unless you give another host. The `vhost` label is empty for
 clients that named no virtual host which is mapped. Totals begin at 0 when the proxy starts. After
 the death of a worker they keep its figures of the last query.
@@ -531,7 +532,7 @@ def proxy_page() -> str:
 
 def monitoring_page() -> str:
     """What the page says by hand, then the broker's metrics."""
-    text = (DOCS / "monitoring.md").read_text(encoding="utf-8")
+    text = (DOCS / "guides/monitoring.md").read_text(encoding="utf-8")
     by_hand, heading, _ = text.partition("\n## The broker's metrics\n")
     families = [*broker_metrics.FAMILIES, *broker_metrics.QUEUE_FAMILIES]
     table = _metric_table(broker_metrics.PREFIX, families)
@@ -547,12 +548,12 @@ queues.
 
 
 PAGES = {
-    "cli.md": command_page,
-    "settings.md": settings_page,
-    "errors.md": error_page,
-    "proxy-control.md": control_page,
-    "proxy-reference.md": proxy_page,
-    "monitoring.md": monitoring_page,
+    "reference/cli.md": command_page,
+    "reference/settings.md": settings_page,
+    "reference/errors.md": error_page,
+    "reference/proxy-control.md": control_page,
+    "reference/proxy-reference.md": proxy_page,
+    "guides/monitoring.md": monitoring_page,
 }
 
 

@@ -12,7 +12,7 @@ from ciphermq.cli.main import run
 from support.background import background_broker
 from support.deployment import make_deployment
 
-PAGE = (Path(__file__).resolve().parent.parent / "docs" / "access.md").read_text()
+PAGE = (Path(__file__).resolve().parent.parent / "docs/guides/access.md").read_text()
 
 
 def test_the_rules_come_to_what_the_page_says(

@@ -57,7 +57,7 @@ def test_every_page_is_in_the_index() -> None:
 
 
 def test_the_map_of_the_code_is_right() -> None:
-    text = FENCE.sub("", (ROOT / "docs" / "design.md").read_text())
+    text = FENCE.sub("", (ROOT / "docs/internals/design.md").read_text())
     named = set(re.findall(r"`((?:\w+/)+(?:\w+\.py)?|\w+\.py)`", text))
     assert len(named) > 30
     assert {one for one in named if not (ROOT / "src/ciphermq" / one).exists()} == set()
@@ -133,12 +133,12 @@ def test_tests_that_a_page_names_exist(page: Path) -> None:
 @pytest.mark.parametrize(
     "name",
     [
-        "cli.md",
-        "settings.md",
-        "errors.md",
-        "proxy-control.md",
-        "proxy-reference.md",
-        "monitoring.md",
+        "reference/cli.md",
+        "reference/settings.md",
+        "reference/errors.md",
+        "reference/proxy-control.md",
+        "reference/proxy-reference.md",
+        "guides/monitoring.md",
     ],
 )
 def test_generated_pages_are_current(name: str) -> None:

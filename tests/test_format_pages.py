@@ -22,8 +22,8 @@ from ciphermq.model.envelope import HeaderTemplate, ReceiverRef
 from ciphermq.model.suites import Suite
 
 ROOT = Path(__file__).parents[1]
-ENVELOPE = (ROOT / "docs/envelope.md").read_text()
-FILES = (ROOT / "docs/identity-files.md").read_text()
+ENVELOPE = (ROOT / "docs/internals/envelope.md").read_text()
+FILES = (ROOT / "docs/internals/identity-files.md").read_text()
 VECTORS = ROOT / "tests/vectors"
 IDENTITY = json.loads((VECTORS / "identity.json").read_text(encoding="utf-8"))
 
@@ -81,7 +81,7 @@ def test_every_code_of_the_vectors_has_its_step(name: str, section: str) -> None
     said = set(re.findall(r"`(.+?)`", " ".join(row[-1] for row in steps)))
     refused = json.loads((VECTORS / f"{name}.json").read_text(encoding="utf-8"))["refused"]
     assert {each["error"] for each in refused} <= said
-    assert all(f"`{code}`" in (ROOT / "docs/errors.md").read_text() for code in said)
+    assert all(f"`{code}`" in (ROOT / "docs/reference/errors.md").read_text() for code in said)
 
 
 # --- an identity's files ------------------------------------------------------------------------

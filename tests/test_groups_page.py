@@ -12,7 +12,7 @@ from support.background import background_broker
 from support.deployment import make_deployment
 from test_messaging_page import SOON, Site
 
-PAGE = (Path(__file__).resolve().parent.parent / "docs" / "groups.md").read_text()
+PAGE = (Path(__file__).resolve().parent.parent / "docs/guides/groups.md").read_text()
 WORKER, SENDER = re.findall(r"^```python\n(.*?)^```$", PAGE, re.M | re.S)
 COMMANDS = re.findall(r"^\$ ciphermq (.*)$", PAGE, re.M)
 

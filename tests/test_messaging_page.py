@@ -18,7 +18,7 @@ from support.background import background_broker
 from support.broker import Broker
 from support.deployment import make_deployment
 
-PAGE = (Path(__file__).resolve().parent.parent / "docs" / "messaging.md").read_text()
+PAGE = (Path(__file__).resolve().parent.parent / "docs/guides/messaging.md").read_text()
 SUBSCRIBER, PUBLISHER, SERVICE, CLIENT, DELAYS = re.findall(
     r"^```python\n(.*?)^```$", PAGE, re.M | re.S
 )

@@ -11,7 +11,7 @@ from pathlib import Path
 from support.background import background_broker
 from support.deployment import make_deployment
 
-PAGE = (Path(__file__).resolve().parent.parent / "docs" / "messaging.md").read_text()
+PAGE = (Path(__file__).resolve().parent.parent / "docs/guides/messaging.md").read_text()
 SENDER, RECEIVER = re.findall(r"^```py\n(.*?)^```$", PAGE, re.M | re.S)
 
 

@@ -16,7 +16,7 @@ ROOT = Path(__file__).resolve().parent.parent
 
 @pytest.mark.parametrize(
     ("page", "printed"),
-    [("README.md", "alice says for Bob's eyes only\n"), ("docs/getting-started.md", "")],
+    [("README.md", "alice says for Bob's eyes only\n"), ("docs/guides/getting-started.md", "")],
 )
 def test_the_python_of_the_page_runs(page: str, printed: str, tmp_path: Path) -> None:
     (program,) = re.findall(r"^```python\n(.*?)^```$", (ROOT / page).read_text(), re.M | re.S)

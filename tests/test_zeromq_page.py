@@ -23,7 +23,7 @@ from ciphermq.errors import ConnectionLost
 from ciphermq.zmq import TlsDealer, TlsReq, TlsRouter, client_context, server_context
 from support import pages
 
-PAGE = pages.DOCS / "zeromq.md"
+PAGE = pages.DOCS / "guides/zeromq.md"
 SOON = 60.0
 
 

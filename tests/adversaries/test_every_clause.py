@@ -31,7 +31,7 @@ MODULES = {
         "Member of a group": ["test_group_member"],
         "Future quantum computer": ["test_quantum_computer"],
     },
-    "docs/groups.md": {
+    "docs/guides/groups.md": {
         "Malicious broker": ["test_groups_at_a_malicious_broker"],
         "Another client": ["test_groups_of_another_client"],
         "Member of a group": ["test_group_member"],

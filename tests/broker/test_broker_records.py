@@ -7,7 +7,7 @@ from ciphermq.model.topology import Binding, DeadInfo, ExchangeSpec, QueueSpec
 from ciphermq.server.broker import records
 from ciphermq.server.broker.records import RecordKind
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "journal.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs/internals/journal.md"
 
 
 def test_the_page_lists_every_kind() -> None:

@@ -21,7 +21,7 @@ from support.deployment import Deployment
 from support.pages import DOCS, blocks, section
 from support.postgres import PASSWORD, USER, Postgres, required_binaries
 
-PAGE = DOCS / "python.md"
+PAGE = DOCS / "guides/python.md"
 
 
 def rows(database: Path, query: str) -> list[tuple[object, ...]]:
@@ -136,8 +136,8 @@ def test_every_method_in_the_reference_is_there() -> None:
     """Words in the first column of the tables of methods."""
     tables = [
         PAGE.read_text(),
-        section(DOCS / "tokens.md", "Encrypt from a Python program"),
-        section(DOCS / "ciphermq-1.x.md", "Exchange messages with 1.x clients"),
+        section(DOCS / "guides/tokens.md", "Encrypt from a Python program"),
+        section(DOCS / "guides/ciphermq-1.x.md", "Exchange messages with 1.x clients"),
     ]
     known = set()
     for thing in (

@@ -23,7 +23,9 @@ pytestmark = [pytest.mark.crash, pytest.mark.slow]
 SECRET = "the argument that nobody else may read"
 SOON = 60.0
 
-TASKS, CALLS = re.findall(r"^```python\n(.*?)^```$", (DOCS / "celery.md").read_text(), re.M | re.S)
+TASKS, CALLS = re.findall(
+    r"^```python\n(.*?)^```$", (DOCS / "guides/celery.md").read_text(), re.M | re.S
+)
 
 MORE_TASKS = """
 import os, time

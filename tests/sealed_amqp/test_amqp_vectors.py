@@ -1,4 +1,4 @@
-"""Sealed AMQP messages against `tests/vectors/amqp.json`, read as docs/sealed-amqp.md says."""
+"""Sealed AMQP messages against `tests/vectors/amqp.json`, as docs/guides/sealed-amqp.md says."""
 
 from __future__ import annotations
 

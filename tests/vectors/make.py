@@ -262,7 +262,7 @@ def main() -> None:
     scene = Scene()
     clients = [scene.alice, scene.bob, scene.carol, scene.dave, scene.revoked]
     vectors = {
-        "about": "Sealed batches of CipherMQ format 2; docs/envelope.md explains them.",
+        "about": "Sealed batches of CipherMQ format 2; docs/internals/envelope.md explains them.",
         "now_ms": NOW_MS,
         "authority": scene.authority.der.hex(),
         "crl": scene.crl.hex(),

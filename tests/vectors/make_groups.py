@@ -101,7 +101,7 @@ def main() -> None:
         else:
             raise AssertionError(f"{name} was accepted")
     vectors = {
-        "about": "Group records of CipherMQ format 2; docs/envelope.md explains them.",
+        "about": "Group records of CipherMQ format 2; docs/internals/envelope.md explains them.",
         "now_ms": NOW_MS,
         "authority": authority.der.hex(),
         "crl": authority.crl().hex(),

@@ -48,7 +48,7 @@ def main() -> None:
         password = keyfile.read_password(path / files.WRAPPED, PASSPHRASE, files.PURPOSE)
         key = keyfile.read_key(path / files.KEY, password)
         vectors = {
-            "about": "An identity of CipherMQ; docs/identity-files.md explains it.",
+            "about": "An identity of CipherMQ; docs/internals/identity-files.md explains it.",
             "now_ms": now,
             "files": {
                 file.relative_to(path).as_posix(): file.read_text()

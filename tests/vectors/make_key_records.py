@@ -133,7 +133,7 @@ def main() -> None:
     """Write the file."""
     scene = Scene()
     vectors = {
-        "about": "Key records of CipherMQ format 2; docs/envelope.md explains them.",
+        "about": "Key records of CipherMQ format 2; docs/internals/envelope.md explains them.",
         "now_ms": NOW_MS,
         "authority": scene.authority.der.hex(),
         "crl": scene.crl.hex(),

@@ -11,7 +11,7 @@ from ciphermq.v1.message import _MEMBERS
 from ciphermq.v1.protocol import codec
 from ciphermq.v1.protocol.messages import FixedReply
 
-PAGE = Path(__file__).parents[2].joinpath("docs/ciphermq-1.x.md").read_text()
+PAGE = Path(__file__).parents[2].joinpath("docs/guides/ciphermq-1.x.md").read_text()
 ROWS = [
     [cell.strip() for cell in line.strip("| ").split(" | ")]
     for line in PAGE.splitlines()

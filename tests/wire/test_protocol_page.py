@@ -19,7 +19,7 @@ from ciphermq.errors import (
 from ciphermq.wire.cmq2.frames import FrameType, Hello, Packed
 from ciphermq.wire.cmq2.machine import LENGTHS, RULES, ConnectionState, Role
 
-PAGE = Path(__file__).parents[2].joinpath("docs/cmq2.md").read_text()
+PAGE = Path(__file__).parents[2].joinpath("docs/internals/cmq2.md").read_text()
 ROWS = [
     [cell.strip() for cell in line.strip("| ").split(" | ")]
     for line in PAGE.splitlines()

@@ -25,7 +25,7 @@ from ciphermq.wire.cmq2.machine import RULES, decode
 from support.broker import Broker, running_broker
 from support.deployment import Deployment, make_deployment
 
-PAGE = Path(__file__).parents[2].joinpath("docs/cmq2.md").read_text()
+PAGE = Path(__file__).parents[2].joinpath("docs/internals/cmq2.md").read_text()
 MEMBER = re.compile(
     r'`(\w+)` (?:\| )?(int|str|bin|bool|map|array|any)\b(?: = ("[^"]*"|\w+|\{\}|\[\]))?'
 )

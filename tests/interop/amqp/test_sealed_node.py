@@ -1,4 +1,4 @@
-"""The worker in Node of docs/sealed-amqp.md opens what a Python program has sent."""
+"""The worker in Node of docs/guides/sealed-amqp.md opens what a Python program has sent."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 from interop.amqp.test_pika import connected
 from support.direct_and_proxied import Endpoints
 
-PAGE = (Path(__file__).resolve().parents[3] / "docs" / "sealed-amqp.md").read_text()
+PAGE = (Path(__file__).resolve().parents[3] / "docs/guides/sealed-amqp.md").read_text()
 (WORKER,) = re.findall(r"^```js\n(.*?)^```$", PAGE, re.M | re.S)
 
 

@@ -1,4 +1,4 @@
-"""The commands and the program of docs/sealed-amqp.md do what the page says."""
+"""The commands and the program of docs/guides/sealed-amqp.md do what the page says."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from ciphermq.cli.demo.processes import free_port
 from support.background import background_broker
 from support.rabbitmq import Node, Vhost
 
-PAGE = (Path(__file__).resolve().parents[3] / "docs" / "sealed-amqp.md").read_text()
+PAGE = (Path(__file__).resolve().parents[3] / "docs/guides/sealed-amqp.md").read_text()
 PROGRAM, CARRIER, RECEIVER = re.findall(r"^```python\n(.*?)^```$", PAGE, re.M | re.S)
 
 

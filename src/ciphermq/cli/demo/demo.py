@@ -213,7 +213,7 @@ def _show_cluster(result: ClusterResult, keep: Path | None, console: Console) ->
     ):
         table.add_row(name, value)
     console.print(table)
-    where = "docs/cluster.md says how to set up such a cluster"
+    where = "docs/guides/cluster.md says how to set up such a cluster"
     if keep is not None:
         where += f"; the logs of this one are in {keep}"
     console.print(where, highlight=False, soft_wrap=True)
@@ -222,8 +222,8 @@ def _show_cluster(result: ClusterResult, keep: Path | None, console: Console) ->
 def _where_next(keep: Path | None) -> str:
     if keep is None:
         return """Where to look next:
-  docs/getting-started.md               makes a queue of your own in ten minutes
-  docs/python.md                        says why nothing was lost
+  docs/guides/getting-started.md        makes a queue of your own in ten minutes
+  docs/guides/python.md                 says why nothing was lost
   ciphermq demo --keep DIR              keeps all files of the demo"""
     home = keep / "run" / "deployment"
     return f"""Everything is in {keep}. Try:

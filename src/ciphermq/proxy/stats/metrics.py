@@ -1,6 +1,7 @@
 """The metrics page: what Prometheus asks for, and health checks for load balancers.
 
-Every metric is listed in `FAMILIES`, and in ``docs/proxy-reference.md``, which is made of it.
+Every metric is listed in `FAMILIES`, and in ``docs/reference/proxy-reference.md``,
+which is generated from it.
 """
 
 from __future__ import annotations
