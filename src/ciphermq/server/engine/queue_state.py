@@ -47,12 +47,18 @@ def states_of(parts: list[Queue], times: Times, *, unconsumed: bool) -> QueueSta
 
 
 def sum_of(
-    spec: QueueSpec, here: list[QueueInfo], waiting: int, arriving: int, consumers: int
+    spec: QueueSpec,
+    here: list[QueueInfo],
+    waiting: int,
+    arriving: int,
+    consumers: int,
+    since_ms: int = 0,
 ) -> QueueInfo:
     """Return the figures of a queue that is partly elsewhere.
 
     `here`: the parts that are at this server; `waiting`: batches that are elsewhere; `arriving`:
-    messages of another engine; `consumers`: those of other servers.
+    messages of another engine; `consumers`: those of other servers; `since_ms`: when the first of
+    the batches that are elsewhere arrived, or 0.
     """
     return QueueInfo(
         spec=spec,
@@ -62,7 +68,7 @@ def sum_of(
         bytes=sum(each.bytes for each in here),
         consumers=consumers + sum(each.consumers for each in here),
         messages_onex=sum(each.messages_onex for each in here),
-        oldest_ms=min((each.oldest_ms for each in here if each.oldest_ms), default=0),
+        oldest_ms=min(filter(None, [since_ms, *(each.oldest_ms for each in here)]), default=0),
         received=sum(each.received for each in here),
         given=sum(each.given for each in here),
         acked=sum(each.acked for each in here),
