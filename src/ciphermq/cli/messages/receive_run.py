@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import signal
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Collection
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 from itertools import chain, groupby
@@ -283,6 +283,31 @@ class _ReceiveRun:
         self._end()
 
 
+_IDLE_STEPS: Final = 4
+"""The idle timeout is counted in steps, so that a pause of this process uses up only one."""
+
+
+async def _wait_unless_idle(
+    receiver: Receiver, tasks: Collection[asyncio.Task[object]], idle: float | None
+) -> None:
+    """Wait until one of `tasks` is done, or the receiver has been idle for `idle` seconds.
+
+    The time to subscribe, to open a batch or to fetch a large payload is not idle time: over a
+    slow link, or with a slow token, the run would end although messages are waiting.
+    """
+    if not idle:  # 0 is for runs that only subscribe or unsubscribe, and must take nothing
+        await asyncio.wait(tasks, timeout=idle, return_when=asyncio.FIRST_COMPLETED)
+        return
+    step = idle / _IDLE_STEPS
+    idle_steps = 0
+    while idle_steps < _IDLE_STEPS:
+        was_idle = receiver.source.idle
+        done, _ = await asyncio.wait(tasks, timeout=step, return_when=asyncio.FIRST_COMPLETED)
+        if done:
+            return
+        idle_steps = idle_steps + 1 if was_idle and receiver.source.idle else 0
+
+
 _MOST: Final = 64
 """The most batches in a group; the receiver's prefetch limits their messages and bytes."""
 
@@ -301,12 +326,7 @@ async def groups(
         while True:
             asking = asyncio.create_task(receiver.next_batch())
             try:
-                while True:
-                    done, _ = await asyncio.wait(
-                        (asking, stopped), timeout=idle, return_when=asyncio.FIRST_COMPLETED
-                    )
-                    if done or not receiver.fetching:
-                        break
+                await _wait_unless_idle(receiver, (asking, stopped), idle)
             finally:
                 asking.cancel()  # harmless when it is done; otherwise nothing has come
             if not asking.done() or stopped.done():

@@ -76,6 +76,8 @@ class QueueSubscription:
         self._changed = asyncio.Event()
         self._serving: asyncio.Task[None] | None = None
         self._stopping = False
+        self.starting = True
+        """The first attempt to start a consumer has not ended yet."""
 
     @property
     def consuming(self) -> bool:
@@ -202,6 +204,7 @@ class QueueSubscription:
 
     async def _change(self, limit: float | None) -> None:
         """Wait for a change, at most `limit` seconds."""
+        self.starting = False
         try:
             async with asyncio.timeout(limit):
                 await self._changed.wait()

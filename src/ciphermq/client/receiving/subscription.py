@@ -59,11 +59,18 @@ class Subscription:
         """When to try the missing token again; None: nothing waits for it."""
         self._missed = False
         """Whether a missing token was logged, and its return was not."""
+        self._waiting = False
 
     @property
     def refused(self) -> int:
         """See `Unsealer.refused`."""
         return self._unsealer.refused
+
+    @property
+    def idle(self) -> bool:
+        """Whether the receiver only waits for a delivery: it is neither starting its first consumer
+        nor opening a batch."""
+        return self._waiting and not self._feed.starting and not self._feed.arrived.is_set()
 
     @property
     def ack_interval(self) -> float:
@@ -151,6 +158,7 @@ class Subscription:
         look = None if self._away_until is None else self._away_until - self._loop.time()
         waits = [each for each in (due, left, look) if each is not None]
         limit = max(0.0, min(waits)) if waits else None
+        self._waiting = True
         try:
             async with asyncio.timeout(limit):
                 await self._feed.arrived.wait()
@@ -160,6 +168,8 @@ class Subscription:
                     f"no message came in queue {self.queue!r} within {of:g} s: "
                     + self._context.connection.describe()
                 ) from None
+        finally:
+            self._waiting = False
 
     def renew(self) -> None:
         """See `Receiver.renew`."""

@@ -1,0 +1,46 @@
+"""`receive --wait` counts only the time in which the receiver waits for the broker."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from ciphermq.cli.main import run
+from ciphermq.client.connection.broker_connection import BrokerConnection
+from ciphermq.client.receiving.unseal import Unsealer
+from cli.live import broker, deployment, receive, send
+
+__all__ = ["broker", "deployment"]
+
+pytestmark = pytest.mark.usefixtures("broker")
+
+
+@pytest.fixture(autouse=True)
+def waiting_message(broker, tmp_path: Path, capsys) -> None:
+    (tmp_path / "in").write_text("one\n")
+    assert send("bob", tmp_path / "in") == 0
+    capsys.readouterr()
+
+
+@pytest.mark.parametrize(("owner", "step"), [(BrokerConnection, "consume"), (Unsealer, "open")])
+def test_a_step_that_takes_longer_than_the_timeout_does_not_end_the_run(
+    owner, step, monkeypatch, capsys
+) -> None:
+    real = getattr(owner, step)
+
+    async def slow(*arguments, **options):
+        await asyncio.sleep(0.5)
+        return await real(*arguments, **options)
+
+    monkeypatch.setattr(owner, step, slow)
+    assert receive("--raw") == 0
+    assert capsys.readouterr().out == "one\n"
+
+
+def test_a_timeout_of_zero_takes_no_message(capsys) -> None:
+    assert run(["receive", "--raw", "--identity", "bob", "--wait", "0"]) == 0
+    assert capsys.readouterr().out == ""
+    assert receive("--raw") == 0
+    assert capsys.readouterr().out == "one\n"
