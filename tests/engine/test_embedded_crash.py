@@ -78,7 +78,7 @@ async def work(
         engine.release(owner)
 
 
-async def check(engine: EmbeddedEngine, promises: Promises) -> None:
+async def check(engine: EmbeddedEngine, disk: SimDisk, promises: Promises) -> None:
     """What is there now is what was promised."""
     found: dict[str, dict[bytes, int]] = {"q": {}, "dead.q": {}}
     for queue, there in found.items():
@@ -91,6 +91,10 @@ async def check(engine: EmbeddedEngine, promises: Promises) -> None:
             there[got.batch_id] = there.get(got.batch_id, 0) | got.live
             assert bytes(got.sealed) == promises.sealed[got.batch_id]
         engine.release(owner)
+    if disk.dead:
+        # Compaction has met the crash meanwhile, and a machine that is off reads nothing. The check
+        # after the next start holds the engine to the same promises.
+        raise Unavailable("the machine is off")
     for batch_id in promises.sealed:
         waits, dead = found["q"].get(batch_id, 0), found["dead.q"].get(batch_id, 0)
         acked, buried = promises.acked.get(batch_id, 0), promises.buried.get(batch_id, 0)
@@ -122,7 +126,7 @@ async def test_crashes_break_no_promise(
         engine = engine_on(disk, paged=paged)
         try:
             await engine.start()
-            await check(engine, promises)
+            await check(engine, disk, promises)
             await work(engine, promises, rng, backlog=paged)
         except (Unavailable, JournalFailed):
             crashes += 1
@@ -132,7 +136,7 @@ async def test_crashes_break_no_promise(
     disk.crash_at = None
     engine = engine_on(disk, paged=paged)
     await engine.start()
-    await check(engine, promises)
+    await check(engine, disk, promises)
     await engine.stop()
     assert promises.confirmed
     assert "internal error" not in caplog.text
