@@ -6,11 +6,12 @@
 
 from __future__ import annotations
 
+import gc
 import logging
 import os
 import random
 import signal
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -88,6 +89,29 @@ def pytest_report_header(config: pytest.Config) -> list[str]:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if config.option.shuffle:
         items[:] = shuffled(items, config.option.shuffle)
+
+
+# A full garbage collection would look at the million objects of all imported modules and collected
+# tests. That stops every thread for a second or more, at a random place: longer than the timeouts
+# that tests give the code. So what is still alive between two test modules is left out for good.
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Collecting makes next to no garbage, and is faster without a look for it."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.enable()
+        gc.collect()
+        gc.freeze()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def short_garbage_collections() -> None:
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture

@@ -279,11 +279,11 @@ def test_a_catalog_of_another_at_rest_key(deployment: Deployment, servers: Serve
 
 def test_what_a_start_has_made_is_not_looked_through_for_garbage() -> None:
     before = gc.get_threshold()
+    made = [[] for _ in range(2_000)]
     try:
         serve._spare_collector()
-        assert gc.get_freeze_count() > 10_000
+        assert not any(each is made for each in gc.get_objects())
         assert len(gc.get_objects(generation=2)) < 1_000
         assert gc.get_threshold()[0] > before[0]
     finally:
-        gc.unfreeze()
         gc.set_threshold(*before)

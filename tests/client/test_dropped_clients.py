@@ -65,14 +65,10 @@ async def done(result: Any) -> Any:
 
 
 @pytest.fixture(params=[ciphermq.connect, sync.connect], ids=["async", "sync"])
-def program(
-    request: pytest.FixtureRequest, running: Broker, deployment: Deployment
-) -> Iterator[Program]:
+def program(request: pytest.FixtureRequest, running: Broker, deployment: Deployment) -> Program:
     program = Program(request.param, running, deployment)
     program.threads = set(threading.enumerate())
-    gc.freeze()  # the many collections here need not look at all of pytest
-    yield program
-    gc.unfreeze()
+    return program
 
 
 async def test_a_dropped_client_is_closed_with_its_receivers(
