@@ -22,7 +22,7 @@ from ciphermq.cli.demo import run as rehearsal
 from ciphermq.cli.demo.cluster_run import ClusterResult
 from ciphermq.cli.demo.demo import _show
 from ciphermq.cli.demo.run import DemoResult, DemoRun, real_lines
-from ciphermq.cli.demo.traffic import Traffic
+from ciphermq.cli.demo.traffic import Confirmation, Traffic
 from ciphermq.client.identity.files import IdentitySettings
 from ciphermq.errors import UsageError
 from ciphermq.keystore.files import is_elsewhere
@@ -264,7 +264,7 @@ def test_a_cluster_that_fails_is_noticed(
     received: str, lost: int, shown_twice: int, tmp_path: Path
 ) -> None:
     traffic = Traffic(None, tmp_path / "inbox")
-    traffic.confirmed += ["a", "b", "c"]
+    traffic.confirmed |= dict.fromkeys("abc", Confirmation("", 0.0))
     for text in received.split():
         traffic.note(text)
     result = ClusterResult.of(traffic, kills=2)

@@ -16,6 +16,7 @@ from types import FrameType
 from cluster_faults import isolation
 from cluster_faults.kinds import KINDS
 from cluster_faults.run import Result, run
+from cluster_faults.stage import StageOptions
 
 
 def _arguments() -> argparse.Namespace:
@@ -41,6 +42,26 @@ def _arguments() -> argparse.Namespace:
         metavar="FOLDER",
         help="a RabbitMQ from conda-forge in place of the installed one; given several times, the "
         "nodes take them in turns, and the oldest must be first",
+    )
+    usual = StageOptions()
+    parser.add_argument(
+        "--partitions",
+        choices=("pause_minority", "ignore"),
+        default=usual.partitions,
+        help="RabbitMQ's cluster_partition_handling (%(default)s). With ignore, a node goes on "
+        "when both others are killed",
+    )
+    parser.add_argument(
+        "--pause",
+        type=float,
+        default=usual.pause,
+        help="seconds between two messages of a sender (%(default)s)",
+    )
+    parser.add_argument(
+        "--patience",
+        type=float,
+        default=usual.patience,
+        help="seconds after which a node counts as stuck, or a message as missing (%(default)s)",
     )
     parser.add_argument("--json", action="store_true", help="print the figures as one JSON object")
     parser.add_argument("--logs", type=Path, help="a new directory for the logs, if it didn't hold")
@@ -94,6 +115,7 @@ def _show(result: Result) -> None:
         f"{result.faults} faults in {result.seconds / 60:.0f} minutes, seed {result.seed}: "
         f"{result.confirmed:,} messages confirmed, {result.received:,} received, "
         f"{result.duplicates_dropped:,} duplicates dropped, {result.lost:,} lost, "
+        f"{result.stuck:,} stuck until a change of leaders, "
         f"{result.shown_twice:,} shown twice, {result.out_of_order:,} out of order"
     )
 
@@ -128,7 +150,9 @@ def main() -> None:
                 isolated=not why,
                 ending=lambda: ending.asked,
                 say=_say,
-                prefixes=options.rabbitmq,
+                options=StageOptions(
+                    options.rabbitmq, options.partitions, options.pause, options.patience
+                ),
             )
             held = result.held
         finally:

@@ -6,12 +6,16 @@ so that a seed repeats it.
 
 from __future__ import annotations
 
+import asyncio
 import random
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from typing import Final, NamedTuple
 
-from ciphermq.cli.demo.cluster import NODES, SERVERS, server_name
+import aiormq
+from aiormq.abc import DeliveredMessage
+
+from ciphermq.cli.demo.cluster import NODES, RECEIVER, SERVERS, server_name
 from cluster_faults.network import PrivateNetwork
 from cluster_faults.stage import DISK_ALARM, Stage
 
@@ -171,6 +175,27 @@ def _disk_full(stage: Stage, rng: random.Random) -> Iterator[str]:
     stage.disks[name].empty()
 
 
+@contextmanager
+def _batch_removed(stage: Stage, rng: random.Random) -> Iterator[str]:
+    """A loss on purpose, which shows what a run says of one."""
+    node, queue = rng.choice(stage.nodes), RECEIVER
+
+    async def remove() -> None:
+        taken: asyncio.Queue[DeliveredMessage] = asyncio.Queue()
+        connection = await aiormq.connect(node.url())
+        channel = await connection.channel()
+        await channel.basic_qos(prefetch_count=1)
+        await channel.basic_consume(queue, taken.put, consumer_tag="remover")
+        message = await taken.get()
+        await channel.basic_cancel("remover")
+        await channel.basic_ack(message.delivery_tag or 0)
+        await channel.close()
+        await connection.close()
+
+    asyncio.run(remove())
+    yield f"another program has removed a batch from queue {queue}"
+
+
 KINDS: Final[Mapping[str, Kind]] = {
     "node-killed": Kind(_one_node_killed, 1, isolated=False),
     "leader-killed": Kind(_leader_killed, 2, isolated=False),
@@ -189,4 +214,5 @@ KINDS: Final[Mapping[str, Kind]] = {
     "server-cut-off": Kind(_server_cut_off, 6, isolated=True),
     "disk-nearly-full": Kind(_disk_nearly_full, 3, isolated=True),
     "disk-full": Kind(_disk_full, 2, isolated=True),
+    "batch-removed": Kind(_batch_removed, 0, isolated=False, lasts=(0, 0)),
 }

@@ -12,8 +12,9 @@ from typing import Any
 import msgspec
 
 from ciphermq.cli.demo.traffic import Traffic
+from cluster_faults.inquiry import describe, inquire
 from cluster_faults.kinds import KINDS
-from cluster_faults.stage import NoRecovery, Stage
+from cluster_faults.stage import NoRecovery, Stage, StageOptions
 
 
 class KindResult(msgspec.Struct):
@@ -36,6 +37,8 @@ class Result(msgspec.Struct):
     received: int = 0
     duplicates_dropped: int = 0
     lost: int = 0
+    stuck: int = 0
+    """Messages that came only when their queue had another leader."""
     shown_twice: int = 0
     out_of_order: int = 0
     recovered: bool = True
@@ -48,7 +51,8 @@ class Result(msgspec.Struct):
     @property
     def held(self) -> bool:
         """Whether every confirmed message came once and in order, and the cluster is whole."""
-        return self.recovered and not (self.lost or self.shown_twice or self.out_of_order)
+        wrong = self.lost + self.stuck + self.shown_twice + self.out_of_order
+        return self.recovered and not wrong
 
     def add(self, traffic: Traffic) -> None:
         """Count the messages of a pair of clients, which have ended."""
@@ -85,24 +89,26 @@ def run(
     isolated: bool,
     ending: Callable[[], bool],
     say: Callable[[str], None],
-    prefixes: Sequence[Path] = (),
+    options: StageOptions,
 ) -> Result:
     """Let so many faults happen, but no more after `seconds`, or once `ending` is true."""
     began = time.monotonic()
     result = Result(seed, {name: KindResult() for name in kinds})
     with ExitStack() as stack:
-        stage = Stage(directory, stack, isolated=isolated, prefixes=prefixes)
+        stage = Stage(directory, stack, isolated=isolated, options=options)
         say("three RabbitMQ nodes, PostgreSQL, two servers and four clients work")
         stack.callback(stage.note_queues)
         with ExitStack() as sending:
             for traffic in stage.traffic:
                 sending.enter_context(traffic)
             stage.wait_for_messages()
+            lost: dict[Traffic, set[str]] = {traffic: set() for traffic in stage.traffic}
             for number, (name, rng) in enumerate(plan(seed, kinds), 1):
                 if number > faults or ending() or time.monotonic() - began > seconds:
                     break
                 try:
                     say(f"{number}: {_one(stage, name, rng, result.kinds[name])}")
+                    result.stuck += _look_for_missing(stage, lost, say)
                 except NoRecovery as error:
                     say(f"{number}: {name} is the last fault, since {error}")
                     result.kinds[name].faults += 1
@@ -110,8 +116,29 @@ def run(
                     break
         for traffic in stage.traffic:
             result.add(traffic)
+            if left := [text for text in traffic.missing_texts() if text not in lost[traffic]]:
+                describe(stage, traffic, left, say)
     result.seconds = round(time.monotonic() - began)
     return result
+
+
+def _look_for_missing(
+    stage: Stage, lost: dict[Traffic, set[str]], say: Callable[[str], None]
+) -> int:
+    """Inquire into what has not come; return how much has come then, and add the rest to `lost`.
+
+    This follows each fault, because the next one could release what RabbitMQ has kept.
+    """
+    stuck = 0
+    with ExitStack() as pauses:
+        for traffic in stage.traffic:
+            pauses.enter_context(traffic.paused())
+        for traffic in stage.traffic:
+            if texts := traffic.wait_for_confirmed(stage.patience, without=lost[traffic]):
+                inquire(stage, traffic, texts, say)
+                stuck += sum(text in traffic.received for text in texts)
+                lost[traffic].update(text for text in texts if text not in traffic.received)
+    return stuck
 
 
 def _one(stage: Stage, name: str, rng: random.Random, result: KindResult) -> str:

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from itertools import cycle
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from ciphermq.cli.demo.cluster import NODES, SERVERS, LocalCluster, server_name
 from ciphermq.cli.demo.rabbitmq import RabbitNode
@@ -28,7 +28,6 @@ DISK_ALARM: Final = 50 * MB
 """A node takes no messages while it has less space."""
 
 _SETTINGS: Final = {
-    "cluster_partition_handling": "pause_minority",
     # So that a cut of some seconds is a long one already: nodes give up others after a minute
     # otherwise.
     "net_ticktime": "10",
@@ -38,25 +37,34 @@ _SETTINGS: Final = {
 }
 _PAIRS: Final = (("alice", "bob", 1), ("carol", "dave", 8))
 """Sender, receiver, and how many messages may be unconfirmed."""
-_PAUSE: Final = 0.005
 _BETWEEN: Final = 20
 """Messages that each receiver gets between two faults."""
-_MOST_SILENCE: Final = 120.0
-_PATIENCE: Final = 60.0
-"""Seconds within which a node recovers by itself."""
 
 
 class NoRecovery(Unfinished):
     """No restart makes a node whole again: a full disk can damage a replica for good."""
 
 
+class StageOptions(NamedTuple):
+    """What a run can choose of its cluster."""
+
+    prefixes: Sequence[Path] = ()
+    """Other installations of RabbitMQ, which the nodes take in turns."""
+    partitions: str = "pause_minority"
+    """RabbitMQ's ``cluster_partition_handling``."""
+    pause: float = 0.005
+    """Seconds between two messages of a sender."""
+    patience: float = 60.0
+    """Seconds within which a node recovers by itself, and a confirmed message comes."""
+
+
 class Stage:
     """One cluster, which runs until `stack` ends."""
 
     def __init__(
-        self, directory: Path, stack: ExitStack, *, isolated: bool, prefixes: Sequence[Path] = ()
+        self, directory: Path, stack: ExitStack, *, isolated: bool, options: StageOptions
     ) -> None:
-        """`prefixes`: other installations of RabbitMQ, which the nodes take in turns."""
+        prefixes, self.patience = options.prefixes, options.patience
         self._directory = directory
         servers = [server_name(number) for number in range(SERVERS)]
         self.network = PrivateNetwork([*NODES, *servers]) if isolated else None
@@ -68,7 +76,8 @@ class Stage:
             stack,
             clients=[name for *names, _ in _PAIRS for name in names],
             places=self.network.places if self.network else None,
-            settings=_SETTINGS,
+            settings={**_SETTINGS, "cluster_partition_handling": options.partitions},
+            server_module="cluster_faults.recording",
             prefix=next(iter(prefixes), None),
         )
         # A new node of another version may not join: it begins with other feature flags.
@@ -85,7 +94,7 @@ class Stage:
                 sender=sender,
                 receiver=receiver,
                 window=window,
-                pause=_PAUSE,
+                pause=options.pause,
             )
             for sender, receiver, window in _PAIRS
         ]
@@ -119,10 +128,10 @@ class Stage:
             stdout=subprocess.DEVNULL,
         )
 
-    def wait_for_messages(self, patience: float = _MOST_SILENCE) -> None:
+    def wait_for_messages(self, patience: float | None = None) -> None:
         """Return when each receiver has got some more."""
         for traffic in self.traffic:
-            traffic.wait_for(_BETWEEN, patience)
+            traffic.wait_for(_BETWEEN, patience or 2 * self.patience)
 
     def recover(self) -> list[str]:
         """Return when all nodes serve, and every queue has all its replicas.
@@ -131,7 +140,7 @@ class Stage:
         of those are returned.
         """
         restarted: list[str] = []
-        deadline = time.monotonic() + _PATIENCE
+        deadline = time.monotonic() + self.patience
         # RabbitMQ's figures of queues are some seconds old, its check of each node is exact.
         while (ill := self._ill()) or not all(map(self.cluster.is_spare, self.nodes)):
             ended = [node for node in ill if not node.running]
@@ -144,7 +153,7 @@ class Stage:
                 node.kill()
                 node.start()
                 restarted.append(node.name)
-                deadline = time.monotonic() + _PATIENCE
+                deadline = time.monotonic() + self.patience
             time.sleep(0.2)
         return restarted
 
@@ -155,7 +164,7 @@ class Stage:
         a queue has no majority.
         """
         with suppress(WaitTimeout):
-            self.wait_for_messages(_PATIENCE)
+            self.wait_for_messages(self.patience)
             return []
         for node in self.nodes:
             node.kill()

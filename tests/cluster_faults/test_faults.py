@@ -58,7 +58,7 @@ def test_a_seed_repeats_the_faults() -> None:
     assert {name for name, _ in choices(1)} == set(KINDS)
 
 
-@pytest.mark.parametrize("fault", ["lost", "shown_twice", "out_of_order"])
+@pytest.mark.parametrize("fault", ["lost", "stuck", "shown_twice", "out_of_order"])
 def test_what_did_not_hold_is_noticed(fault: str) -> None:
     def result(**faults: int) -> Result:
         return Result(1, {"node-killed": KindResult(faults=2)}, recovered=True, **faults)

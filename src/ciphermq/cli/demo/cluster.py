@@ -32,7 +32,7 @@ RECEIVER: Final = "bob"
 NODES: Final = ("one", "two", "three")
 SERVERS: Final = 2
 _WAIT: Final = 30.0
-_SEND_TIMEOUT: Final = 180.0
+_SEND_TIMEOUT: Final = 600.0
 
 
 class LocalCluster:
@@ -48,13 +48,16 @@ class LocalCluster:
         places: Mapping[str, Place] | None = None,
         settings: Mapping[str, str] | None = None,
         prefix: Path | None = None,
+        server_module: str = "ciphermq",
     ) -> None:
         """Start everything in `directory`, and return when all of it serves. It ends with `stack`.
 
         `places`: where nodes (`NODES`) and servers (`server_name`) run, if not here. `settings`:
         more of the nodes' configuration. `prefix`: where another RabbitMQ than Debian's is
-        installed. `UsageError` when RabbitMQ, PostgreSQL or a package is not installed.
+        installed. `server_module`: what runs the servers' command. `UsageError` when RabbitMQ,
+        PostgreSQL or a package is not installed.
         """
+        self._server_module = server_module
         programs = _required_binaries()
         places = places or {}
 
@@ -120,7 +123,10 @@ class LocalCluster:
     def start_server(self, number: int) -> None:
         """Start a server, 0 or 1, and return when it serves."""
         self._servers[number] = self.stage.broker(
-            self._settings[number], name=server_name(number), place=self._places[number]
+            self._settings[number],
+            name=server_name(number),
+            place=self._places[number],
+            module=self._server_module,
         )
 
     @property

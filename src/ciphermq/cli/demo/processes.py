@@ -88,13 +88,14 @@ class CommandProcess:
         log: Path,
         environment: Mapping[str, str],
         place: Place = HERE,
+        module: str = "ciphermq",
     ) -> None:
         self.name = name
         self.log = log
         """The file with its output; processes of the same name append to it."""
         self._before = log.stat().st_size if log.exists() else 0
         command = [sys.executable, "-I", "-S", "-c", LAUNCH, str(os.getpid())]
-        command += [*place.enter, sys.executable, "-m", "ciphermq", *words]
+        command += [*place.enter, sys.executable, "-m", module, *words]
         with log.open("ab") as output:
             self._popen = subprocess.Popen(  # noqa: S603 - our own command, no shell
                 command,
@@ -230,14 +231,17 @@ class TemporaryDeployment:
         identity: str | None = None,
         settings: Mapping[str, str] | None = None,
         place: Place = HERE,
+        module: str = "ciphermq",
     ) -> CommandProcess:
         """Start `ciphermq` with the arguments `words`, as `identity` if given; `settings` are
-        environment variables."""
+        environment variables. `module`: another one that runs the command."""
         environment = {HOME_VARIABLE: str(self.deployment.home), **(settings or {})}
         if identity is not None:
             environment["CIPHERMQ_IDENTITY"] = str(self.deployment.identity(identity))
         log = self.directory / f"{name}.log"
-        process = CommandProcess(name, words, log=log, environment=environment, place=place)
+        process = CommandProcess(
+            name, words, log=log, environment=environment, place=place, module=module
+        )
         self._processes.append(process)
         return process
 
@@ -247,10 +251,11 @@ class TemporaryDeployment:
         *,
         name: str = "broker",
         place: Place = HERE,
+        module: str = "ciphermq",
     ) -> CommandProcess:
         """Start the broker and wait until it is ready; `settings` override its configuration."""
         words = ("server", "--config", str(self.deployment.config))
-        process = self.start(name, *words, settings=settings, place=place)
+        process = self.start(name, *words, settings=settings, place=place, module=module)
         process.wait_for("ciphermq ready on")
         return process
 

@@ -26,7 +26,7 @@ from ciphermq.errors import Unfinished, UsageError
 
 SERVER: Final = Path("/usr/lib/rabbitmq/bin/rabbitmq-server")
 USER: Final = "demo"
-_START_TIMEOUT: Final = 100.0
+_START_TIMEOUT: Final = 300.0
 _END_TIMEOUT: Final = 60.0
 
 

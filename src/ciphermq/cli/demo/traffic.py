@@ -6,10 +6,12 @@ import asyncio
 import threading
 import time
 from collections import deque
+from collections.abc import Container, Iterator
+from contextlib import contextmanager
 from itertools import pairwise
 from pathlib import Path
 from types import TracebackType
-from typing import Final, Self
+from typing import Final, NamedTuple, Self
 
 import ciphermq
 from ciphermq.cli.demo.cluster import RECEIVER, SENDER, LocalCluster
@@ -21,6 +23,14 @@ _TICK: Final = 0.05
 _PATIENCE: Final = 60.0
 """Seconds without a message after which those that are missing are lost."""
 _CANCEL_TIMEOUT: Final = 5.0
+
+
+class Confirmation(NamedTuple):
+    """What a sender knows of a message that is confirmed."""
+
+    id: str
+    at: float
+    """Seconds since 1970."""
 
 
 class Traffic:
@@ -48,13 +58,13 @@ class Traffic:
         """
         self._cluster = cluster
         self._inbox = inbox
-        self._sender, self._receiver = sender, receiver
+        self._sender, self.receiver = sender, receiver
         self._window = window
         self._pause = pause
         self._numbers: dict[str, int] = {}
         """Of all messages that were sent, in their order."""
         self._latest = -1
-        self.confirmed: list[str] = []
+        self.confirmed: dict[str, Confirmation] = {}
         self.received: dict[str, float] = {}
         """When each message came."""
         self.shown_twice = 0
@@ -64,6 +74,7 @@ class Traffic:
         self.dropped = 0
         """Messages that the Inbox had already; known after the block."""
         self._stopping = threading.Event()
+        self._paused = threading.Event()
         self._cancelled = threading.Event()
         self._error: BaseException | None = None
         self._thread = threading.Thread(target=self._work, name="traffic", daemon=True)
@@ -91,8 +102,12 @@ class Traffic:
 
     @property
     def missing(self) -> int:
-        """Confirmed messages that have not come."""
-        return sum(text not in self.received for text in self.confirmed)
+        """How many confirmed messages have not come."""
+        return len(self.missing_texts())
+
+    def missing_texts(self) -> list[str]:
+        """Return the confirmed messages that have not come."""
+        return [text for text in list(self.confirmed) if text not in self.received]
 
     @property
     def longest_pause(self) -> float:
@@ -123,9 +138,31 @@ class Traffic:
                 raise self._error
             if time.monotonic() > deadline:
                 raise WaitTimeout(
-                    f"{self._receiver} has not got {messages} messages within {patience:g} s"
+                    f"{self.receiver} has not got {messages} messages within {patience:g} s"
                 )
             time.sleep(_TICK)
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Send no further message while the block lasts."""
+        self._paused.set()
+        try:
+            yield
+        finally:
+            self._paused.clear()
+
+    def wait_for_confirmed(self, patience: float, *, without: Container[str] = ()) -> list[str]:
+        """Wait for all that is confirmed now; return what is left when nothing comes for long."""
+        left = [text for text in self.missing_texts() if text not in without]
+        changed = time.monotonic()
+        while left and time.monotonic() - changed < patience:
+            if self._error is not None:
+                raise self._error
+            time.sleep(_TICK)
+            before, left = left, [text for text in left if text not in self.received]
+            if left != before:
+                changed = time.monotonic()
+        return left
 
     # --- in the thread --------------------------------------------------------------------------
 
@@ -146,7 +183,7 @@ class Traffic:
     async def _pass_messages(self) -> None:
         with ciphermq.Inbox(self._inbox) as inbox:
             async with (
-                self._cluster.client(self._receiver) as bob,
+                self._cluster.client(self.receiver) as bob,
                 self._cluster.client(self._sender) as alice,
             ):
                 await bob.register_key()
@@ -160,19 +197,19 @@ class Traffic:
             self.dropped = inbox.duplicates
 
     async def _send(self, client: ciphermq.Client, receiving: asyncio.Task[None]) -> None:
-        sender = client.sender(self._receiver)
+        sender = client.sender(self.receiver)
         unconfirmed: deque[tuple[str, asyncio.Future[str]]] = deque()
         while unconfirmed or not self._stopping.is_set():
             if receiving.done():
                 receiving.result()
-            if not self._stopping.is_set():
+            sending = not (self._stopping.is_set() or self._paused.is_set())
+            if sending:
                 text = f"message {len(self._numbers) + 1}"
                 self._numbers[text] = len(self._numbers)
                 unconfirmed.append((text, await sender.post(text)))
-            if len(unconfirmed) >= self._window or self._stopping.is_set():
+            if len(unconfirmed) >= (self._window if sending else 1):
                 text, confirmation = unconfirmed.popleft()
-                await confirmation
-                self.confirmed.append(text)
+                self.confirmed[text] = Confirmation(await confirmation, time.time())
             await asyncio.sleep(self._pause)
 
     async def _receive(self, client: ciphermq.Client, inbox: ciphermq.Inbox) -> None:
