@@ -255,9 +255,10 @@ async def _batches_in_cluster(settings: ServerSettings) -> int:
     return await count_batches(options, settings.database)
 
 
-def assemble(settings: ServerSettings, logs: Logging, config: Path) -> Server:
+def assemble(settings: ServerSettings, logs: Logging | None, config: Path | None) -> Server:
     """Make a server with the configured engine and catalog, without starting it.
 
+    Without `logs` it logs no messages, and without `config` it doesn't reload its access rules.
     Raises an error for faulty files before anything is opened for writing.
     """
     # A server that shares revocation lists checks their dates once it has the database's.
@@ -305,8 +306,8 @@ def assemble(settings: ServerSettings, logs: Logging, config: Path) -> Server:
         settings,
         engine,
         catalog,
-        log_stats=logs.stats,
-        message_log=logs.message_log,
+        log_stats=None if logs is None else logs.stats,
+        message_log=None if logs is None else logs.message_log,
         config=config,
         move=move,
         takes_crls=True,

@@ -1,0 +1,194 @@
+"""`TemporaryBroker`: the public face of `ciphermq.testing`."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Mapping
+from contextlib import ExitStack
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Self
+from weakref import WeakSet
+
+from ciphermq.errors import UsageError
+
+# pytest imports this module at every start, so all else is imported when a broker is used.
+if TYPE_CHECKING:
+    from ciphermq import sync
+    from ciphermq.client.connecting import ConnectContext
+    from ciphermq.testing.deployment import InProcessDeployment
+
+
+class TemporaryBroker:
+    """A real broker with a CA of its own, for the duration of a `with` or `async with` block.
+
+    The broker listens on a free loopback port, with mutual TLS, a journal and the default access
+    rules. It runs in a thread of this process, so clients in any event loop, thread or process can
+    use it. It ignores the `CIPHERMQ_` environment variables and leaves logging as it is. At the end
+    of the block it stops, and its directory is deleted.
+
+    The methods are not coroutines. They block briefly, never wait for a client of the test, and may
+    be called from async code and from any thread. They raise `UsageError` outside of the block.
+
+    Args:
+        settings: The sections `access`, `delivery` and `limits` of the broker's configuration,
+            such as `{"access": {"default_exchange": "closed"}}`.
+
+    Raises:
+        ConfigError: On entering the block, if a section, key or value of `settings` is invalid.
+        UsageError: On entering the block a second time.
+    """
+
+    def __init__(self, *, settings: Mapping[str, Mapping[str, Any]] | None = None) -> None:
+        self._settings = settings or {}
+        self._lock = threading.RLock()
+        self._deployment: InProcessDeployment | None = None
+        self._closed = False
+        self._sync_clients: WeakSet[sync.Client] = WeakSet()
+
+    @property
+    def url(self) -> str:
+        """The broker's address, `cmq://127.0.0.1:PORT`. A restart doesn't change it."""
+        return self._opened.url
+
+    def identity(self, name: str) -> Path:
+        """Return an identity, which the first call creates.
+
+        Its key is registered and its inbox queue exists, so others can send to it at once. While
+        the broker is stopped, the registration waits for `start`.
+
+        Args:
+            name: The client id. `"admin"` is the administrator.
+
+        Returns:
+            The identity's directory, for `ciphermq.connect(identity=...)`. The identity has the
+            broker's URL and no passphrase.
+
+        Raises:
+            UsageError: `name` is not a valid client id.
+        """
+        with self._lock:
+            return self._opened.identity(name)
+
+    def environment(self, name: str) -> dict[str, str]:
+        """Return the environment variables that point an application or a command at this broker.
+
+        Args:
+            name: The identity to use, which is created as by `identity`.
+
+        Returns:
+            `CIPHERMQ_URL`, `CIPHERMQ_IDENTITY`, and `CIPHERMQ_HOME`, under which every identity of
+            this broker is found by its name.
+
+        Raises:
+            UsageError: `name` is not a valid client id.
+        """
+        return {
+            "CIPHERMQ_URL": self.url,
+            "CIPHERMQ_IDENTITY": str(self.identity(name)),
+            "CIPHERMQ_HOME": str(self._opened.home),
+        }
+
+    def connect(self, name: str, **options: Any) -> ConnectContext:
+        """Connect an async client to this broker.
+
+        Args:
+            name: The identity to use, which is created as by `identity`.
+            **options: Further arguments of `ciphermq.connect`.
+
+        Returns:
+            What `ciphermq.connect` returns: use it with `async with`.
+
+        Raises:
+            UsageError: `name` is not a valid client id.
+        """
+        from ciphermq.client.connecting import connect
+
+        return connect(self.url, identity=self.identity(name), **options)
+
+    def connect_sync(self, name: str, **options: Any) -> sync.Client:
+        """Connect a blocking client to this broker.
+
+        Args:
+            name: The identity to use, which is created as by `identity`.
+            **options: Further arguments of `ciphermq.sync.connect`.
+
+        Returns:
+            A connected client. If it is still open at the end of the broker's block, it is closed.
+
+        Raises:
+            UsageError: `name` is not a valid client id.
+            ConnectFailed: The broker is stopped.
+        """
+        from ciphermq import sync
+
+        client = sync.connect(self.url, identity=self.identity(name), **options)
+        with self._lock:
+            self._sync_clients.add(client)
+        return client
+
+    def stop(self) -> None:
+        """Drop all connections and stop the broker, unless it is stopped. Its files stay."""
+        with self._lock:
+            self._opened.stop()
+
+    def start(self) -> None:
+        """Start the broker again, unless it runs, with the queues and messages that it had."""
+        with self._lock:
+            self._opened.start()
+
+    def restart(self) -> None:
+        """Stop and start the broker. Clients reconnect, and unacked messages are redelivered."""
+        with self._lock:
+            self.stop()
+            self.start()
+
+    def drop_connections(self) -> None:
+        """Abort every connection, as a network failure would. The broker keeps running."""
+        with self._lock:
+            self._opened.drop_connections()
+
+    def __enter__(self) -> Self:
+        from ciphermq.testing.deployment import InProcessDeployment
+
+        with self._lock:
+            self._check_unused()
+            self._deployment = InProcessDeployment(self._settings)
+            try:
+                self._deployment.start()
+            except BaseException:
+                self._close()
+                raise
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._close()
+
+    async def __aenter__(self) -> Self:
+        try:
+            return await asyncio.to_thread(self.__enter__)
+        except asyncio.CancelledError:
+            self._close()  # the thread goes on; this waits for it, or makes it refuse to start
+            raise
+
+    async def __aexit__(self, *_: object) -> None:
+        self._close()  # not in a thread: a cancellation must not skip it
+
+    @property
+    def _opened(self) -> InProcessDeployment:
+        if self._deployment is None:
+            raise UsageError("a TemporaryBroker works only inside its `with` block")
+        return self._deployment
+
+    def _check_unused(self) -> None:
+        if self._closed or self._deployment is not None:
+            raise UsageError("a TemporaryBroker can be entered only once: make a new one")
+
+    def _close(self) -> None:
+        with self._lock, ExitStack() as stack:
+            deployment, self._deployment, self._closed = self._deployment, None, True
+            if deployment is not None:
+                stack.callback(deployment.close)
+            for client in self._sync_clients:
+                # As after a cancellation: a stopped broker would never confirm what is in flight.
+                stack.callback(client.close, asyncio.CancelledError())

@@ -1,0 +1,162 @@
+"""The files and the server behind a `TemporaryBroker`."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from contextlib import ExitStack
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any, Final
+
+from pydantic import ValidationError
+from pydantic_settings import BaseSettings, PydanticBaseSettingsSource
+
+from ciphermq.cli.broker.serve import assemble
+from ciphermq.cli.common import deployment
+from ciphermq.cli.demo.ports import PortPool
+from ciphermq.client.connecting import connect
+from ciphermq.client.identity import enrol
+from ciphermq.client.sync.loop import running_loop
+from ciphermq.clock import now_ms
+from ciphermq.errors import ConfigError, ConnectionLost
+from ciphermq.server.server import Server
+from ciphermq.settings import ServerSettings, StorageSection, TlsSection
+
+_HOST: Final = "127.0.0.1"
+
+_OPEN_SECTIONS: Final = ("access", "delivery", "limits")
+"""What a test may set. The other sections name files, ports and servers, and a temporary broker
+must touch none outside of its directory."""
+
+_MAX_CONNECTIONS: Final = 512
+"""Low enough for the usual limit of 1,024 open files, which the server would otherwise raise."""
+
+
+class _SettingsWithoutEnvironment(ServerSettings):
+    """Ignores ``CIPHERMQ_SECTION__KEY``, which may name the storage of a production broker."""
+
+    @classmethod
+    def settings_customise_sources(
+        cls,
+        settings_cls: type[BaseSettings],
+        init_settings: PydanticBaseSettingsSource,
+        env_settings: PydanticBaseSettingsSource,
+        dotenv_settings: PydanticBaseSettingsSource,
+        file_secret_settings: PydanticBaseSettingsSource,
+    ) -> tuple[PydanticBaseSettingsSource, ...]:
+        return (init_settings,)
+
+
+class InProcessDeployment:
+    """A CA, identities, and a server in a thread of this process. Its methods block, and the
+    caller serialises them."""
+
+    def __init__(self, sections: Mapping[str, Mapping[str, Any]]) -> None:
+        with ExitStack() as stack:
+            directory = stack.enter_context(TemporaryDirectory(prefix="ciphermq-test-"))
+            # The port stays reserved while the server is stopped, so that it can come back on it.
+            ports = PortPool()
+            stack.callback(ports.close)
+            port = ports.take()
+            self.url = f"cmq://{_HOST}:{port}"
+            self.home = Path(directory) / "deployment"
+            self._settings = _settings(deployment.Deployment(self.home).server, port, sections)
+            self._files = deployment.make(
+                self.home, now_ms=now_ms(), passphrase=None, hosts=[_HOST], port=port
+            )
+            self._ca = self._files.open_authority(None)
+            self._loop = running_loop()
+            stack.callback(self._loop.stop)
+            self._server: Server | None = None
+            self._registered: dict[str, bool] = {}
+            """The identities asked for, and whether the server has the key of each."""
+            self._resources = stack.pop_all()
+
+    def identity(self, name: str) -> Path:
+        """Return the identity's directory; create it and register its key at the first call."""
+        path = self._files.identity(name)
+        if name not in self._registered:
+            if name != deployment.ADMINISTRATOR:
+                enrol.create(path, name=name, url=self.url, authority=self._ca, now_ms=now_ms())
+            self._registered[name] = False
+        self._register_keys()
+        return path
+
+    def start(self) -> None:
+        """Start the server, unless it runs."""
+        if self._server is None:
+            self._loop.run(self._start())
+        self._register_keys()
+
+    def stop(self) -> None:
+        """Stop the server, if it runs."""
+        self._loop.run(self._stop())
+
+    def drop_connections(self) -> None:
+        """Abort every client's connection."""
+        self._loop.run(self._drop_connections())
+
+    def close(self) -> None:
+        """Stop the server, end its thread, release the port and delete the files."""
+        with self._resources:
+            self.stop()
+
+    def _register_keys(self) -> None:
+        for name, registered in self._registered.items():
+            if not registered and self._server is not None:
+                self._loop.run(self._register_key(name))
+                self._registered[name] = True
+
+    async def _register_key(self, name: str) -> None:
+        async with connect(self.url, identity=self._files.identity(name)) as client:
+            await client.register_key()
+
+    async def _start(self) -> None:
+        server = assemble(self._settings, logs=None, config=None)
+        await server.start()
+        self._server = server
+
+    async def _stop(self) -> None:
+        server = self._server
+        if server is not None:
+            # An orderly close waits for the clients, whose event loop may be waiting for this call.
+            await self._drop_connections()
+            self._server = None
+            await asyncio.shield(server.stop())
+
+    async def _drop_connections(self) -> None:
+        if self._server is not None:
+            for connection in self._server.acceptor.established:
+                connection.abort(ConnectionLost("the test dropped the connection"))
+
+
+def _settings(
+    directory: Path, port: int, sections: Mapping[str, Mapping[str, Any]]
+) -> ServerSettings:
+    """Return the settings of the server in `directory`, with the test's own `sections`."""
+    for name in sections:
+        if name not in _OPEN_SECTIONS:
+            raise ConfigError(
+                f"a temporary broker has no settings {name!r}: use {', '.join(_OPEN_SECTIONS)}"
+            )
+    values: dict[str, Any] = {
+        "server": {
+            "address": f"{_HOST}:{port}",
+            "max_connections": _MAX_CONNECTIONS,
+            "drain_seconds": 0,
+        },
+        "tls": _default_paths(TlsSection(), directory),
+        "storage": {**_default_paths(StorageSection(), directory), "reserve_mb": 0},
+        "http": {"address": ""},
+        **sections,
+    }
+    try:
+        return _SettingsWithoutEnvironment(**values)
+    except ValidationError as error:
+        faults = (f"{'.'.join(map(str, each['loc']))}: {each['msg']}" for each in error.errors())
+        raise ConfigError(f"the temporary broker's settings: {'; '.join(faults)}") from None
+
+
+def _default_paths(section: TlsSection | StorageSection, directory: Path) -> dict[str, Path]:
+    return {key: directory / value for key, value in section if isinstance(value, Path)}
