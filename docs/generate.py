@@ -353,7 +353,7 @@ def _metric_table(prefix: str, families: Sequence[Family]) -> str:
 _METRICS = """
 ## Metrics
 
-All figures are sums over all workers.
+All values are sums over all workers.
 
 ### Prometheus
 
@@ -362,7 +362,7 @@ All figures are sums over all workers.
 The metrics have no password;
 the proxy serves them on loopback unless you give another host. The `vhost` label is empty for
 clients that named no virtual host which is mapped. Totals begin at 0 when the proxy starts. After
-the death of a worker they keep its figures of the last query.
+the death of a worker they keep its values of the last query.
 
 """
 
@@ -371,8 +371,8 @@ _STATISTICS = """
 ### Statistics as in amqpprox
 
 `STAT LISTEN json|human [filter]` prints a line each second until its reader disconnects.
-`STAT SEND host port` sends the same figures to statsd, one metric in each datagram. The first two
-figures are current, the others count the last second.
+`STAT SEND host port` sends the same values to statsd, one metric in each datagram. The first two
+values are current, the others count the last second.
 
 | member | |
 | --- | --- |
@@ -383,7 +383,7 @@ _MEMBERS = {
     "activeConnectionCount": "sessions now, of any state",
     "authDeniedConnectionCount": "refused by the authentication service, or for want of a user",
     "limitedConnectionCount": "refused over a limit",
-    "removedConnectionGraceful": "ended in order: a Close of either side's, or of the proxy's own",
+    "removedConnectionGraceful": "closed cleanly: a Close of either side's, or of the proxy's own",
     "removedConnectionBrokerSnapped": "ended by the loss of the broker",
     "removedConnectionClientSnapped": "ended by the loss of the client",
     "packetsReceived": "reads from clients that brought something",
@@ -397,7 +397,7 @@ _MEMBERS = {
 _FILTERS = """
 
 A session counts once, when it ends: as graceful, snapped, denied or limited. A session that failed
-before it was open (invalid data, a time-out, no broker) counts in none of these; the Prometheus
+before it was open (invalid data, a timeout, no broker) counts in none of these; the Prometheus
 metrics count it as `failed`.
 
 The filter is `all` (the default), `all-except-per-source`, `overall`, `process` (all processes
