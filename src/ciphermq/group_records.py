@@ -69,7 +69,7 @@ def verify(
     # 1. The record is well formed.
     signed = grouprecord.parse(record)
     said = signed.record
-    # 2. The certificate is valid, not revoked, and issued by the trusted authority.
+    # 2. The certificate is valid, not revoked, and issued by the trusted CA.
     signer = _signer(signed, verifier, said.not_before_ms if ended else now_ms, now_ms)
     # 3. The record is signed with the certificate of the client that the group's name contains, so
     # neither the broker nor a member can have made or changed it.

@@ -2,8 +2,8 @@
 
 The broker that stores and serves the records is the adversary here. It can withhold a record, but
 it can't forge one (its signature), serve it as another client's (the client id) or serve an old one
-again (the version). Once a client has been seen, even the authority can't help the broker to
-replace the client's key unnoticed (the pin on the client's certificate key).
+again (the version). Once a client has been seen, even the CA can't help the broker to replace the
+client's key unnoticed (the pin on the client's certificate key).
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class VerifiedRecord(KeyRecord, frozen=True):
     certificate_key_sha256: bytes
     """SHA-256 of the owner's certificate key, which senders pin."""
     certificate_serial: int
-    """The certificate's serial number, by which revocation lists name it."""
+    """The certificate's serial number, by which CRLs name it."""
 
 
 def make(
@@ -105,7 +105,7 @@ def verify(
         raise KeyRecordMalformed(
             f"the key record of {said.client!r} names another key than it holds"
         )
-    # 2. The certificate is valid now, not revoked, and issued by the trusted authority.
+    # 2. The certificate is valid now, not revoked, and issued by the trusted CA.
     signer = _signer(signed, verifier, now_ms)
     # 3. The record is signed with that certificate, so nobody else can have made or changed it.
     _check_signature(signed, signer)
@@ -131,7 +131,7 @@ def verify(
         certificate_key_sha256=signer.key_sha256,
         certificate_serial=signer.serial,
     )
-    # 6. The certificate key is the pinned one: the authority may certify a new key, but senders
+    # 6. The certificate key is the pinned one: the CA may certify a new key, but senders
     # must notice.
     check_pin(verified.client, verified.certificate_key_sha256, pinned_key_sha256)
     # 7. The record is not an older one, whose private key others may know by now.

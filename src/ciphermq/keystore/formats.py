@@ -1,7 +1,7 @@
 """Recognises files in other formats than PEM, and says how to convert them.
 
-OpenSSL reads certificates, revocation lists and keys as PEM here. Authorities and operating systems
-also hand them out in other formats, for which OpenSSL only reports that it found nothing.
+OpenSSL reads certificates, CRLs and keys as PEM here. CAs and operating systems also hand them out
+in other formats, for which OpenSSL only reports that it found nothing.
 """
 
 from __future__ import annotations

@@ -35,7 +35,7 @@ class Signer(Protocol):
 
     @property
     def chain(self) -> tuple[bytes, ...]:
-        """The certificate, then its issuers' certificates towards the authority (DER)."""
+        """The certificate, then its issuers' certificates towards the CA (DER)."""
 
     @property
     def certificate_sha256(self) -> bytes:

@@ -141,7 +141,7 @@ class Body:
         return body
 
     def with_list(self, der: bytes) -> Body | None:
-        """The same messages with a revocation list for the receivers; None when it doesn't fit."""
+        """The same messages with a CRL for the receivers; None when it doesn't fit."""
         return self._with_header(LIST_HEADER, base64.b64encode(der).decode())
 
     def with_crl_numbers(self, numbers: Mapping[str, int]) -> Body | None:
@@ -215,8 +215,7 @@ class Messages:
         self._bounds: list[int] | None = None
         """The offset of each payload, and the end of the plaintext."""
         self.revocation_list = _take_list(properties) if properties else None
-        """A revocation list (DER) that the sender passed on, not verified; None when there is
-        none."""
+        """A CRL (DER) that the sender passed on, not verified; None when there is none."""
         self.crl_numbers = _take_numbers(properties) if properties else _NO_NUMBERS
         """The numbers that the sender states for its CRLs, by CA."""
 
@@ -390,7 +389,7 @@ def _decode_all(plaintext: bytes, start: int, sizes: array[int]) -> list[Propert
 
 
 def _take_list(properties: list[Properties]) -> bytes | None:
-    """Remove the revocation list from the first message's headers and return it."""
+    """Remove the CRL from the first message's headers and return it."""
     if (text := properties[0].headers.get(LIST_HEADER)) is None:
         return None
     try:

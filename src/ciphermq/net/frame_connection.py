@@ -4,7 +4,7 @@
 Everything sent in one iteration of the event loop is written together, so that small pieces share
 TLS records and packets. A frame that may wait is written with the next one that may not. While too
 much waits for a peer that does not read, nothing is read from it either. One timer checks all
-time-outs, and `on_lost` is called once, with the reason.
+timeouts, and `on_lost` is called once, with the reason.
 """
 
 from __future__ import annotations
@@ -100,7 +100,7 @@ class MessageConnection(ABC):
 
     @abstractmethod
     def _tick(self) -> None:
-        """Check the time-outs, then call `_tick_again`."""
+        """Check the timeouts, then call `_tick_again`."""
 
     # --- sending ----------------------------------------------------------------------------
 
@@ -218,7 +218,7 @@ class MessageConnection(ABC):
     # --- time-outs --------------------------------------------------------------------------
 
     def _check_timeouts(self, *, hello_received: bool) -> bool:
-        """Check the time-outs; returns False after ending the connection because of one."""
+        """Check the timeouts; returns False after ending the connection because of one."""
         tls = self._tls
         error = self._keepalive.check(
             self._loop.time(), hello_received=hello_received, sent=tls.sent, unsent=tls.unsent

@@ -26,6 +26,6 @@ class LinkOptions:
 
     @property
     def tick(self) -> float:
-        """Seconds between checks of the time-outs: at most a quarter of the shortest one."""
+        """Seconds between checks of the timeouts: at most a quarter of the shortest one."""
         times = (self.handshake_timeout, self.frame_timeout, self.heartbeat)
         return min(*times, self.write_stall_timeout) / 4

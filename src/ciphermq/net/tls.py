@@ -1,9 +1,9 @@
-"""TLS contexts for both sides: each shows a certificate, and revocation lists are checked.
+"""TLS contexts for both sides: each shows a certificate, and CRLs are checked.
 
 TLS 1.3 only, except for clients of CipherMQ 1.x, which may use 1.2.
 
 Brokers issue no session tickets: a resumed session would skip the certificate check, and so a newer
-revocation list.
+CRL.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _TLS_1_2_CIPHERS: Final = "ECDHE+AESGCM:ECDHE+CHACHA20"
 
 
 _issuers: Final[WeakKeyDictionary[ssl.SSLContext, tuple[Path, Path]]] = WeakKeyDictionary()
-"""For each server's context: the files with its authorities and with its own chain."""
+"""For each server's context: the files with its CAs and with its own chain."""
 
 
 def server_context(
@@ -70,7 +70,7 @@ def client_context(
     protocols: Iterable[str] = (ALPN,),
     tls_1_2: bool = False,
 ) -> ssl.SSLContext:
-    """A client's context, which checks the server's name, authority and revocation.
+    """A client's context, which checks the server's name, CA and revocation.
 
     Omit `certificate` and `key` together if the server needs none. `protocols`: the protocols to
     offer; none for the text protocol of 1.x.
@@ -89,7 +89,7 @@ def v1_client_context(
     *, certificate: Path, key: Path, authority: Path, check_name: bool, only_1_2: bool = False
 ) -> ssl.SSLContext:
     """The context of a client of CipherMQ 1.x, for TLS 1.2 or 1.3. It always checks the server's
-    authority, the server's name only with `check_name`, and no revocation, which 1.x lacks.
+    CA, the server's name only with `check_name`, and no revocation, which 1.x lacks.
 
     Raises as `server_context` does.
     """
@@ -106,10 +106,10 @@ def v1_client_context(
 
 def check_issuer(context: ssl.SSLContext, certificate: bytes) -> None:
     """Raise `CertificateError` for a client's certificate (DER) whose issuer is neither one of the
-    authorities of `context`, a server's, nor an issuer of the server's own certificate.
+    CAs of `context`, a server's, nor an issuer of the server's own certificate.
 
-    If a server trusts a company's root, TLS accepts the certificates of every department's
-    authority. One department could then give its client the name of another's.
+    If a server trusts a company's root, TLS accepts the certificates of every department's CA. One
+    department could then give its client the name of another's.
     """
     files = _issuers.get(context)
     if files is None:
@@ -138,15 +138,15 @@ def _context(
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     if offered := list(protocols):
         context.set_alpn_protocols(offered)
-    # Without this, only root authorities could be trusted; a company's root has more clients than
-    # are meant here.
+    # Without this, only root CAs could be trusted; a company's root has more clients than are meant
+    # here.
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     _trust(context, authority, "authority's certificate")
     if revocations is not None:
         trusted = context.cert_store_stats()["x509"]
         _trust(context, revocations, "revocation list")
-        # OpenSSL trusts every certificate in this file. Revocation lists are public and downloaded
-        # unprotected, so an attacker who changed one could add an authority.
+        # OpenSSL trusts every certificate in this file. CRLs are public and downloaded unprotected,
+        # so an attacker who changed one could add a CA.
         if context.cert_store_stats()["x509"] != trusted:
             raise IdentityError(
                 f"the revocation list {revocations} holds a certificate, which would make its "

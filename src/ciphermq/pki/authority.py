@@ -6,14 +6,13 @@ offline.
     ca.crt          its certificate, which everybody trusts
     ca.key          its private key (P-384), PEM encrypted with a random password
     ca.pass         that password, encrypted with scrypt of the passphrase; absent: no encryption
-    crl.pem         the newest revocation list; each has a higher number than the one before
+    crl.pem         the newest CRL; each has a higher number than the one before
     policy.json     its owner's choices for everything that it issues
     issued/         every certificate it has issued, by a rising number and the serial number
     issued.index    whose they are; may be deleted
 
-The newest revocation list is valid at least as long as every issued certificate, unless the owner
-has chosen a shorter time. So a deployment that nobody maintains works until its certificates
-expire.
+The newest CRL is valid at least as long as every issued certificate, unless the owner has chosen a
+shorter time. So a deployment that nobody maintains works until its certificates expire.
 
 Each command locks the directory, so two of them can't issue one name to two keys.
 """
@@ -58,18 +57,18 @@ MOST_DAYS: Final = limits.AUTHORITY_LIFETIME // limits.DAY
 
 
 class Policy(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The owner's choices for everything that an authority issues. Unknown members are ignored:
-    they are of a later version."""
+    """The owner's choices for everything that a CA issues. Unknown members are ignored: they are of
+    a later version."""
 
     list_days: Annotated[int, msgspec.Meta(ge=0, le=MOST_DAYS)] = 0
-    """The days that a revocation list is valid; 0: as long as the issued certificates."""
+    """The days that a CRL is valid; 0: as long as the issued certificates."""
     old_usage: bool = False
     """Whether certificates that may sign have the old usage, which every release of CipherMQ 2
     knows, instead of the new one, which programs in Go can read too."""
 
     @classmethod
     def read(cls, authority: Path) -> Policy:
-        """Read the policy of the authority in this directory; `AuthorityError` when that fails."""
+        """Read the policy of the CA in this directory; `AuthorityError` when that fails."""
         path = authority / POLICY
         try:
             return msgspec.json.decode(path.read_bytes(), type=cls)
@@ -85,10 +84,10 @@ class Policy(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class AuthorityDirectory:
-    """The parts of an authority that can be read without its passphrase."""
+    """The parts of a CA that can be read without its passphrase."""
 
     def __init__(self, path: Path) -> None:
-        """Raises `AuthorityError` when there is no authority at `path`."""
+        """Raises `AuthorityError` when there is no CA at `path`."""
         self.path = path
         self._issued = IssuedCertificates(path)
         self._list: tuple[bytes, RevocationList] | None = None
@@ -112,7 +111,7 @@ class AuthorityDirectory:
         return (self.path / _WRAPPED).exists()
 
     def revocation_list(self) -> RevocationList:
-        """The newest list; `AuthorityError` when it is missing or not this authority's."""
+        """The newest CRL; `AuthorityError` when it is missing or not this CA's."""
         path = self.path / REVOCATION_LIST
         try:
             text = path.read_bytes()
@@ -129,8 +128,8 @@ class AuthorityDirectory:
 
     @contextmanager
     def newest_list(self) -> Iterator[RevocationList]:
-        """The newest list, locked so that no other is issued until the block ends: for commands
-        that copy it. Raises the errors of `revocation_list`."""
+        """The newest CRL, locked so that no other is issued until the block ends: for commands that
+        copy it. Raises the errors of `revocation_list`."""
         with self._locked():
             yield self.revocation_list()
 
@@ -139,7 +138,7 @@ class AuthorityDirectory:
 
     @property
     def policy(self) -> Policy:
-        """The owner's choices for everything that the authority issues."""
+        """The owner's choices for everything that the CA issues."""
         return Policy.read(self.path)
 
     def choose(self, policy: Policy) -> None:
@@ -147,7 +146,7 @@ class AuthorityDirectory:
             policy.write(self.path)
 
     def revocations(self) -> list[x509.RevokedCertificate]:
-        """The entries of the newest list, with date and reason. Raises the errors of
+        """The entries of the newest CRL, with date and reason. Raises the errors of
         `revocation_list`."""
         return list(x509.load_der_x509_crl(self.revocation_list().der))
 
@@ -171,7 +170,7 @@ class AuthorityDirectory:
 
 
 class Authority(AuthorityDirectory):
-    """An authority with its private key, which can issue certificates."""
+    """A CA with its private key, which can issue certificates."""
 
     def __init__(self, path: Path, key: ec.EllipticCurvePrivateKey) -> None:
         """Use `open` or `create` instead."""
@@ -182,8 +181,8 @@ class Authority(AuthorityDirectory):
 
     @classmethod
     def open(cls, path: Path, passphrase: str | None) -> Authority:
-        """Open the authority in `path`. Raises `PassphraseError` for a wrong or missing passphrase,
-        else `AuthorityError`."""
+        """Open the CA in `path`. Raises `PassphraseError` for a wrong or missing passphrase, else
+        `AuthorityError`."""
         directory = AuthorityDirectory(path)
         password = keyfile.read_password(path / _WRAPPED, passphrase, _PURPOSE)
         return cls(directory.path, keyfile.read_key(path / KEY, password))
@@ -192,7 +191,7 @@ class Authority(AuthorityDirectory):
     def create(
         cls, path: Path, *, passphrase: str | None, now_ms: int, cost: Cost = STRONG
     ) -> Authority:
-        """Make an authority in the new directory `path`, with its first revocation list.
+        """Make a CA in the new directory `path`, with its first CRL.
 
         Without a `passphrase` its key is not encrypted, which is for demonstrations and tests.
         """
@@ -211,12 +210,11 @@ class Authority(AuthorityDirectory):
         now_ms: int,
         cost: Cost = STRONG,
     ) -> Authority:
-        """Like `create`, for an authority that was made elsewhere and never issued a revocation
-        list.
+        """Like `create`, for a CA that was made elsewhere and never issued a CRL.
 
         The certificates that it has issued so far are not known here, so their names can be issued
         again. Raises `AuthorityError` when `key` does not belong to `certificate`, and
-        `CertificateError` when that is not an authority's.
+        `CertificateError` when that is not a CA's.
         """
         if key.public_key() != certificate.public_key():
             raise AuthorityError(
@@ -273,7 +271,7 @@ class Authority(AuthorityDirectory):
         name is kept separately for each kind.
 
         Raises `AuthorityError` when the last certificate of `name`, even an expired one, is for
-        another key and is not revoked: otherwise a stranger could take over the name. `replace`
+        another key and is not revoked: otherwise another client could take over the name. `replace`
         allows it. Always raises it when `public_key` was revoked: otherwise a thief of the key
         could have the name again.
         """
@@ -359,11 +357,11 @@ class Authority(AuthorityDirectory):
         reason: x509.ReasonFlags = x509.ReasonFlags.unspecified,
         number_in_batches: bool | None = None,
     ) -> RevocationList:
-        """Issue the next revocation list: the entries of the last one, and the serial numbers
-        `revoke`. `number_in_batches`: see `names.NUMBER_IN_BATCHES`; None: as the last list.
+        """Issue the next CRL: the entries of the last one, and the serial numbers `revoke`.
+        `number_in_batches`: see `names.NUMBER_IN_BATCHES`; None: as the last CRL.
 
-        Entries that exist keep their date and reason. The list is completely written and synced
-        when this returns. Raises `RevocationListStale` when it would be too long to use.
+        Entries that exist keep their date and reason. The CRL is completely written and synced when
+        this returns. Raises `RevocationListStale` when it would be too long to use.
         """
         with self._locked():
             return self._next_list(now_ms, revoke, reason, number_in_batches=number_in_batches)
@@ -398,7 +396,7 @@ class Authority(AuthorityDirectory):
         return new
 
     def _list_end(self, now_ms: int, covers_ms: int) -> int:
-        """The expiry of a list issued at `now_ms`, when a certificate valid until `covers_ms` is
+        """The expiry of a CRL issued at `now_ms`, when a certificate valid until `covers_ms` is
         about to be issued."""
         if days := self.policy.list_days:
             return now_ms + days * dates.DAY_MS
@@ -419,11 +417,11 @@ class Authority(AuthorityDirectory):
             )
 
     def _keep(self, certificate: x509.Certificate, now_ms: int) -> x509.Certificate:
-        # The list is renewed first: if the command is stopped in between, that list is only valid
-        # for longer than necessary.
+        # The CRL is renewed first: if the command is stopped in between, that CRL is only valid for
+        # longer than necessary.
         end_ms = needed_ms = dates.to_ms(certificate.not_valid_after_utc)
         if days := self.policy.list_days:
-            # Such a list may end before every certificate. Each new one goes to all identities, so
+            # Such a CRL may end before every certificate. Each new one goes to all identities, so
             # there is one for many certificates.
             needed_ms = min(end_ms, now_ms + days * dates.DAY_MS * 9 // 10)
         if self.revocation_list().next_update_ms < needed_ms:
@@ -493,7 +491,7 @@ def request_key(request: x509.CertificateSigningRequest) -> _PublicKey:
         key, proven = request.public_key(), request.is_signature_valid
     except names.UNREADABLE as error:
         raise CertificateError(f"the request can't be read: {error}") from error
-    # Without this check, somebody could have a stranger's public key certified under their own
+    # Without this check, somebody could have another client's public key certified under their own
     # name.
     if not proven:
         raise CertificateError("the request is not signed by the key it names")
@@ -503,5 +501,5 @@ def request_key(request: x509.CertificateSigningRequest) -> _PublicKey:
 
 
 def key_beneath(directory: Path) -> Path | None:
-    """Find an authority's private key anywhere in `directory`; a broker must not have one."""
+    """Find a CA's private key anywhere in `directory`; a broker must not have one."""
     return next(directory.rglob(KEY), None)

@@ -42,8 +42,8 @@ def certificate_warning(certificate: x509.Certificate, what: str, now_ms: int) -
 
 
 def authority_warning(certificate: x509.Certificate, now_ms: int) -> str | None:
-    """Like `certificate_warning`, for an authority. It is warned about early, because its
-    certificates expire with it, and replacing it takes a change at every client."""
+    """Like `certificate_warning`, for a CA. It is warned about early, because its certificates
+    expire with it, and replacing it takes a change at every client."""
     end_ms = to_ms(certificate.not_valid_after_utc)
     said = ending("the authority", end_ms, limits.AUTHORITY_WARNING * 1000, now_ms)
     return said and (
@@ -53,8 +53,7 @@ def authority_warning(certificate: x509.Certificate, now_ms: int) -> str | None:
 
 
 def list_notice_ms(begin_ms: int, end_ms: int) -> int:
-    """How long before its expiry a revocation list with these dates is warned about, in
-    milliseconds."""
+    """How long before its expiry a CRL with these dates is warned about, in milliseconds."""
     return min(limits.CRL_WARNING * 1000, (end_ms - begin_ms) // 3)
 
 

@@ -1,8 +1,8 @@
-"""The certificates that an authority has issued, and an index of their names.
+"""The certificates that a CA has issued, and an index of their names.
 
 The directory ``issued/`` has a file for each certificate, which never changes. To read ten thousand
-of them takes seconds, and the authority must know which certificates a name has before it issues
-another. So ``issued.index`` has a line of JSON for each: file name, client, and when it ends.
+of them takes seconds, and the CA must know which certificates a name has before it issues another.
+So ``issued.index`` has a line of JSON for each: file name, client, and when it ends.
 
 The index is only a cache. A file that has no line, because an older release wrote it or the machine
 failed, is read itself, and gets its line with the next certificate. A line without its file is
@@ -29,7 +29,7 @@ _INDEX: Final = "issued.index"
 
 
 class Issued(NamedTuple):
-    """A certificate that the authority issued."""
+    """A certificate that the CA issued."""
 
     name: str
     """The client id, or `profiles.SERVER_COMMON_NAME` for a server."""
@@ -67,9 +67,9 @@ _decode = msgspec.json.Decoder(_IndexLine).decode
 
 
 class IssuedCertificates:
-    """The issued certificates of the authority in a directory.
+    """The issued certificates of the CA in a directory.
 
-    Only the holder of the authority's lock may call `add`. The others may be called at any time.
+    Only the holder of the CA's lock may call `add`. The others may be called at any time.
     """
 
     def __init__(self, authority: Path) -> None:

@@ -63,8 +63,7 @@ def read_password(path: Path, phrase: str | None, purpose: str) -> bytes | None:
 
 
 def new_key(curve: ec.EllipticCurve) -> ec.EllipticCurvePrivateKey:
-    """Generate a key: clients and servers have P-256 (`client.enrol.KEY_CURVE`), authorities
-    P-384."""
+    """Generate a key: clients and servers have P-256 (`client.enrol.KEY_CURVE`), CAs P-384."""
     return ec.generate_private_key(curve)
 
 

@@ -1,4 +1,4 @@
-"""A file in which a program keeps the newest revocation lists that it has seen."""
+"""A file in which a program keeps the newest CRLs that it has seen."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _LABEL: Final = "X509 CRL"
 
 
 def read(path: Path, authorities: Sequence[x509.Certificate]) -> list[RevocationList]:
-    """Return the file's lists that one of `authorities` has signed; none if there is no file.
+    """Return the file's CRLs that one of `authorities` has signed; none if there is no file.
 
     Raises `IdentityError` if the file can't be read or is damaged.
     """
@@ -36,7 +36,7 @@ def read(path: Path, authorities: Sequence[x509.Certificate]) -> list[Revocation
 def signed_by(
     ders: Iterable[bytes], authorities: Sequence[x509.Certificate]
 ) -> list[RevocationList]:
-    """Return the lists that one of `authorities` has signed; others may be of former ones."""
+    """Return the CRLs that one of `authorities` has signed; others may be of former ones."""
     found = []
     for der in ders:
         with contextlib.suppress(RevocationListStale):

@@ -1,11 +1,10 @@
 """Reads from a certificate the client id of its holder, and what its key may do.
 
 A client's certificate has one CN, the client id. If it also has a URI ``ciphermq:NAME`` among its
-alternative names, both must agree. Certificates of other authorities may have another kind of name
-as CN, or none. Then the id is that URI's NAME, or derived from a SPIFFE id or an e-mail address, or
-a single DNS name: see `client_id_of`. The extended key usage has clientAuth, and also
-`SIGNING_USAGE` when the key may sign batches and key records: a key that is only for TLS can't
-sign.
+alternative names, both must agree. Certificates of other CAs may have another kind of name as CN,
+or none. Then the id is that URI's NAME, or derived from a SPIFFE id or an e-mail address, or a
+single DNS name: see `client_id_of`. The extended key usage has clientAuth, and also `SIGNING_USAGE`
+when the key may sign batches and key records: a key that is only for TLS can't sign.
 """
 
 from __future__ import annotations
@@ -58,7 +57,7 @@ UNREADABLE: Final = (
     x509.UnsupportedGeneralNameType,
     UnsupportedAlgorithm,
 )
-"""The errors of `cryptography` for malformed certificates, lists and requests. Some are only raised
+"""The errors of `cryptography` for malformed certificates, CRLs and requests. Some are only raised
 when the faulty part is read."""
 
 
@@ -278,7 +277,7 @@ def addresses(found: Iterable[x509.GeneralName]) -> frozenset[str]:
 
 
 def list_addresses(certificate: x509.Certificate) -> frozenset[str]:
-    """The URIs at which, according to the certificate, its revocation list is published."""
+    """The URIs at which, according to the certificate, its CRL is published."""
     try:
         points = certificate.extensions.get_extension_for_class(x509.CRLDistributionPoints).value
     except x509.ExtensionNotFound:
@@ -287,7 +286,7 @@ def list_addresses(certificate: x509.Certificate) -> frozenset[str]:
 
 
 def is_authority(certificate: x509.Certificate) -> bool:
-    """Whether this is an authority's certificate."""
+    """Whether this is a CA's certificate."""
     try:
         extension = certificate.extensions.get_extension_for_class(x509.BasicConstraints)
     except x509.ExtensionNotFound:

@@ -1,5 +1,4 @@
-"""Reads and writes files with several certificates or revocation lists, in OpenSSL's format (RFC
-7468)."""
+"""Reads and writes files with several certificates or CRLs, in OpenSSL's format (RFC 7468)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Builds the authority's, clients' and servers' certificates, and revocation lists.
+"""Builds the CA's, clients' and servers' certificates, and CRLs.
 
 All of them are valid from `limits.CLOCK_SKEW` before now, because TLS does not tolerate a slow
 clock.
@@ -31,15 +31,14 @@ _HOST_NAME: Final = re.compile(r"(\*\.)?([A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z
 
 
 class Issuer(NamedTuple):
-    """An authority's certificate and private key."""
+    """A CA's certificate and private key."""
 
     certificate: x509.Certificate
     key: ec.EllipticCurvePrivateKey
 
 
 def authority_certificate(key: ec.EllipticCurvePrivateKey, now_ms: int) -> x509.Certificate:
-    """Make an authority's self-signed certificate, with a random name so that no two are
-    confused."""
+    """Make a CA's self-signed certificate, with a random name so that no two are confused."""
     subject = _name(f"CipherMQ authority {secrets.token_hex(4)}")
     now = dates.from_ms(now_ms)
     builder = (
@@ -105,11 +104,11 @@ def revocation_list(
     last_ms: int = 0,
     number_in_batches: bool = False,
 ) -> x509.CertificateRevocationList:
-    """Make a complete list, valid until `end_ms`, by default for `limits.CRL_LIFETIME`. `last_ms`
-    is the time of the list before it. `number_in_batches`: see `names.NUMBER_IN_BATCHES`."""
+    """Make a complete CRL, valid until `end_ms`, by default for `limits.CRL_LIFETIME`. `last_ms` is
+    the time of the CRL before it. `number_in_batches`: see `names.NUMBER_IN_BATCHES`."""
     end_ms = now_ms + limits.CRL_LIFETIME * 1000 if end_ms is None else end_ms
     begin = dates.from_ms(now_ms) - _SKEW
-    # If OpenSSL has both lists, it uses the one with the later date, and dates have whole seconds.
+    # If OpenSSL has both CRLs, it uses the one with the later date, and dates have whole seconds.
     if 0 <= last_ms - dates.to_ms(begin) < limits.CLOCK_SKEW * 500:
         begin = dates.from_ms(last_ms) + timedelta(seconds=1)
     builder = (
@@ -131,7 +130,7 @@ def revocation_list(
 def revoked_entry(
     serial: int, now_ms: int, reason: x509.ReasonFlags = x509.ReasonFlags.unspecified
 ) -> x509.RevokedCertificate:
-    """Make an entry of a revocation list."""
+    """Make an entry of a CRL."""
     builder = x509.RevokedCertificateBuilder().serial_number(serial)
     builder = builder.revocation_date(dates.from_ms(now_ms))
     if reason is not x509.ReasonFlags.unspecified:  # RFC 5280: then it is left out

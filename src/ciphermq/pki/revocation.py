@@ -1,6 +1,6 @@
-"""Reads revocation lists and checks their signature, dates and scope.
+"""Reads CRLs and checks their signature, dates and scope.
 
-An unusable list is the fault of the machine that has it, not of the certificate that is checked. So
+An unusable CRL is the fault of the machine that has it, not of the certificate that is checked. So
 it raises `RevocationListStale` or `ClockWrong`, which stop a receiver and leave its queue alone;
 other errors would send good batches to the dead letters.
 """
@@ -24,11 +24,10 @@ _RENEWAL = "run `ciphermq ca crl` where the authority is; a broker elsewhere nee
 
 
 class RevocationList:
-    """The revocation list of one authority, with a verified signature. Immutable."""
+    """The CRL of one CA, with a verified signature. Immutable."""
 
     def __init__(self, der: bytes, authorities: Sequence[x509.Certificate]) -> None:
-        """Raises `RevocationListStale` when `der` is not a complete list of one of
-        `authorities`."""
+        """Raises `RevocationListStale` when `der` is not a complete CRL of one of `authorities`."""
         if len(der) > limits.MAX_CRL:
             raise RevocationListStale(
                 f"the revocation list has {len(der)} bytes; {limits.MAX_CRL} are allowed"
@@ -37,7 +36,7 @@ class RevocationList:
             crl = x509.load_der_x509_crl(der)
             self.issuer = _signer(crl, authorities)
             # The byte before the signature counts its unused bits, and is not signed. If it is
-            # changed, `cryptography` still accepts the list, but TLS refuses every certificate.
+            # changed, `cryptography` still accepts the CRL, but TLS refuses every certificate.
             if not der.endswith(b"\0" + crl.signature):
                 raise RevocationListStale("the revocation list's signature is malformed")
             self.number = _number(crl)
@@ -46,7 +45,7 @@ class RevocationList:
             )
             """Whether the CA asks clients to put this CRL's number into each batch."""
             self.points = _points(crl)
-            """The distribution points that this list is restricted to: it only covers certificates
+            """The distribution points that this CRL is restricted to: it only covers certificates
             that name one of them. Empty: no restriction."""
             self.serials = frozenset(entry.serial_number for entry in crl)
             this_update, next_update = crl.last_update_utc, crl.next_update_utc
@@ -56,14 +55,14 @@ class RevocationList:
             raise RevocationListStale("the revocation list has no date when it expires")
         self.der = der
         self.issuer_sha256 = sha256(self.issuer.public_bytes(Encoding.DER)).digest()
-        """Identifies the authority: only numbers of its own lists can be compared."""
+        """Identifies the CA: only numbers of its own CRLs can be compared."""
         self.issuer_id = self.issuer_sha256.hex()[:16]
         """The CA as batches and HELLO name it."""
         self.this_update_ms = dates.to_ms(this_update)
         self.next_update_ms = dates.to_ms(next_update)
 
     def check_current(self, now_ms: int) -> None:
-        """Raise `RevocationListStale` if the list has expired, `ClockWrong` if its date is in the
+        """Raise `RevocationListStale` if the CRL has expired, `ClockWrong` if its date is in the
         future."""
         if now_ms > self.next_update_ms:
             raise RevocationListStale(
@@ -77,7 +76,7 @@ class RevocationList:
             )
 
     def warning(self, now_ms: int, then: str = _RENEWAL) -> str | None:
-        """A warning that the list expires soon, with what to do `then`; None while it is valid for
+        """A warning that the CRL expires soon, with what to do `then`; None while it is valid for
         long enough."""
         notice_ms = dates.list_notice_ms(self.this_update_ms, self.next_update_ms)
         what = f"revocation list {self.number}"
@@ -106,8 +105,7 @@ def _points(crl: x509.CertificateRevocationList) -> frozenset[str]:
 
 
 def _has_all_clients(found: x509.ExtensionType) -> bool:
-    """Whether the extension only names the list's address, or excludes authorities'
-    certificates."""
+    """Whether the extension only names the CRL's address, or excludes CAs' certificates."""
     return isinstance(found, x509.IssuingDistributionPoint) and not (
         found.only_contains_ca_certs
         or found.only_contains_attribute_certs
@@ -120,7 +118,7 @@ def _has_all_clients(found: x509.ExtensionType) -> bool:
 def _number(crl: x509.CertificateRevocationList) -> int:
     number = None
     for extension in crl.extensions:
-        # Otherwise a delta list, or one that covers only some certificates, would be taken for a
+        # Otherwise a delta CRL, or one that covers only some certificates, would be taken for a
         # complete one.
         restricts = extension.critical and extension.oid not in _KNOWN_CRITICAL
         if restricts and not _has_all_clients(extension.value):

@@ -2,8 +2,8 @@
 
 There are three ways to name a certificate: by its client, which means all certificates of that
 client; by its serial number, as ``ciphermq ca list`` and ``openssl x509`` print it; or by a file
-that contains it. The last is for an adopted authority, which does not know the certificates it
-issued before.
+that contains it. The last is for an adopted CA, which does not know the certificates it issued
+before.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ REASONS: Final[Mapping[str, x509.ReasonFlags]] = {
         x509.ReasonFlags.privilege_withdrawn,
     )
 }
-"""The reasons by their names in RFC 5280, section 5.3.1. Those for authorities are left out, and
+"""The reasons by their names in RFC 5280, section 5.3.1. Those for CAs are left out, and
 certificateHold, which can be undone: here a revocation is permanent."""
 
 _SERIAL: Final = re.compile(r"(0x)?[0-9a-f]{1,40}")
@@ -46,15 +46,15 @@ class RevocationTarget(NamedTuple):
 
     serial: int
     issued: Issued | None
-    """None: the authority has no record of issuing it."""
+    """None: the CA has no record of issuing it."""
 
 
 class CertificateStatus(NamedTuple):
-    """A certificate of this authority, and whether it is revoked."""
+    """A certificate of this CA, and whether it is revoked."""
 
     serial: int
     issued: Issued | None
-    """None: it is on the revocation list, but the authority has no record of it."""
+    """None: it is on the CRL, but the CA has no record of it."""
     revoked_ms: int | None
     reason: str | None
     """The reason of the revocation, if there is one."""
@@ -76,8 +76,7 @@ def reason_named(name: str) -> x509.ReasonFlags:
 
 
 def standing(authority: AuthorityDirectory) -> list[CertificateStatus]:
-    """The state of every issued certificate, oldest first, and of any others on the revocation
-    list."""
+    """The state of every issued certificate, oldest first, and of any others on the CRL."""
     revoked = {entry.serial_number: entry for entry in authority.revocations()}
     found = []
     for item in authority.issued():
@@ -91,8 +90,8 @@ def find(
 ) -> list[RevocationTarget]:
     """Find the certificates that `words` name, each once: client names, serial numbers or files.
 
-    `unknown` allows serial numbers that the authority has no record of. Raises `AuthorityError` for
-    a word that names nothing here, `CertificateError` for a certificate of another authority.
+    `unknown` allows serial numbers that the CA has no record of. Raises `AuthorityError` for a word
+    that names nothing here, `CertificateError` for a certificate of another CA.
     """
     issued = authority.issued()
     found: dict[int, RevocationTarget] = {}

@@ -1,11 +1,11 @@
 """Verifies the certificate chains of batches and key records: trusted, valid, allowed to sign, and
 not revoked.
 
-`cryptography.x509.verification` checks the path (RFC 5280). This module defines the trusted
-authorities and the required extensions, and translates the errors.
+`cryptography.x509.verification` checks the path (RFC 5280). This module defines the trusted CAs and
+the required extensions, and translates the errors.
 
-A chain is exactly one certificate, issued directly by an authority. Intermediate authorities have
-no use here, and each would need a revocation list of its own.
+A chain is exactly one certificate, issued directly by a CA. Intermediate CAs have no use here, and
+each would need a CRL of its own.
 """
 
 from __future__ import annotations
@@ -58,19 +58,19 @@ class SignerInfo:
 
 @dataclass(frozen=True, slots=True)
 class _Verified:
-    """A certificate with a valid path, and the authority at its end."""
+    """A certificate with a valid path, and the CA at its end."""
 
     info: SignerInfo
     authority: x509.Certificate
     points: frozenset[str]
-    """The URIs at which, according to the certificate, its revocation list is published."""
+    """The URIs at which, according to the certificate, its CRL is published."""
     first_ms: int
-    """When certificate and authority are both valid for the first time."""
+    """When certificate and CA are both valid for the first time."""
     last_ms: int
 
 
 class ChainVerifier:
-    """Verifies certificate chains with one set of authorities and their revocation lists.
+    """Verifies certificate chains with one set of CAs and their CRLs.
 
     Repeated checks are cheap: a chain's path is verified once and cached, and only dates and
     revocation are checked each time.
@@ -79,11 +79,10 @@ class ChainVerifier:
     def __init__(
         self, ca_ders: Sequence[bytes], crl_der: bytes | Sequence[bytes] | None = None
     ) -> None:
-        """`crl_der`: the revocation lists, one for each authority; without a list, nothing is
-        trusted.
+        """`crl_der`: the CRLs, one for each CA; without a CRL, nothing is trusted.
 
-        Raises `CertificateError` for a certificate that is not an authority's,
-        `RevocationListStale` for a list that none of the authorities has signed.
+        Raises `CertificateError` for a certificate that is not a CA's, `RevocationListStale` for a
+        CRL that none of the CAs has signed.
         """
         if not ca_ders:
             raise CertificateError("no authority to trust: its certificate (ca.crt) is missing")
@@ -91,8 +90,7 @@ class ChainVerifier:
         self._store = verification.Store(list(self.authorities))
         self._lists: dict[x509.Certificate, RevocationList] = {}
         self.revocation_lists: tuple[RevocationList, ...] = ()
-        """The lists in use, one for each authority that has one. Another tuple after each
-        change."""
+        """The CRLs in use, one for each CA that has one. Another tuple after each change."""
         self._signers: OrderedDict[bytes, _Verified] = OrderedDict()
         if crl_der is not None:
             for der in [crl_der] if isinstance(crl_der, bytes) else crl_der:
@@ -100,12 +98,12 @@ class ChainVerifier:
 
     @property
     def crl_number(self) -> int:
-        """The highest number among the lists in use; 0 without any."""
+        """The highest number among the CRLs in use; 0 without any."""
         return max((crl.number for crl in self._lists.values()), default=0)
 
     def check_not_older(self, before: ChainVerifier) -> None:
-        """Raise `RevocationListStale` when the list of an authority in both verifiers is older here
-        than in `before`, or missing here."""
+        """Raise `RevocationListStale` when the CRL of a CA in both verifiers is older here than in
+        `before`, or missing here."""
         for issuer, old in before._lists.items():
             new = self._lists.get(issuer)
             if new is not None and new.number < old.number:
@@ -116,14 +114,13 @@ class ChainVerifier:
                 )
 
     def check_not_revoked(self, certificate: x509.Certificate) -> None:
-        """Raise `CertificateError` when `certificate` is on its issuer's revocation list.
+        """Raise `CertificateError` when `certificate` is on its issuer's CRL.
 
-        Expired lists are used here too, since a revocation is permanent.
+        Expired CRLs are used here too, since a revocation is permanent.
         """
         serial = certificate.serial_number
         for issuer, crl in self._lists.items():
-            # Two authorities may have the same name, so the name and the serial number are not
-            # enough.
+            # Two CAs may have the same name, so the name and the serial number are not enough.
             if (
                 serial in crl.serials
                 and certificate.issuer == issuer.subject
@@ -135,8 +132,7 @@ class ChainVerifier:
                 )
 
     def check_issued_here(self, certificate: x509.Certificate) -> None:
-        """Raise `CertificateError` when none of the authorities has issued `certificate`
-        directly."""
+        """Raise `CertificateError` when none of the CAs has issued `certificate` directly."""
         if not any(names.issued_by(certificate, authority) for authority in self.authorities):
             raise CertificateError(
                 f"the certificate is of {certificate.issuer.rfc4514_string()!r}, which is not "
@@ -144,18 +140,18 @@ class ChainVerifier:
             )
 
     def use_crl(self, der: bytes, *, lowest: int = 0) -> RevocationList:
-        """Use this revocation list from now on.
+        """Use this CRL from now on.
 
-        Raises `RevocationListStale` when none of the authorities has signed it, or when its number
-        is below `lowest` or that of the list in use: an older list lacks the latest revocations.
+        Raises `RevocationListStale` when none of the CAs has signed it, or when its number is below
+        `lowest` or that of the CRL in use: an older CRL lacks the latest revocations.
         """
         new = RevocationList(der, self.authorities)
         self.use(new, lowest=lowest)
         return new
 
     def use(self, new: RevocationList, *, lowest: int = 0) -> None:
-        """Like `use_crl`, with a list that was parsed before with the same authorities: parsing a
-        long one would block an event loop for too long."""
+        """Like `use_crl`, with a CRL that was parsed before with the same CAs: parsing a long one
+        would block an event loop for too long."""
         old = self._lists.get(new.issuer)
         highest = max(lowest, old.number if old else 0)
         if new.number < highest:
@@ -164,8 +160,8 @@ class ChainVerifier:
         self.revocation_lists = tuple(self._lists.values())
 
     def use_newer(self, lists: Iterable[RevocationList]) -> bool:
-        """Use those of `lists` that are of these authorities and have a higher number than the one
-        in use; return whether there were any."""
+        """Use those of `lists` that are of these CAs and have a higher number than the one in use;
+        return whether there were any."""
         before = self.revocation_lists
         for new in lists:
             old = self._lists.get(new.issuer)
@@ -174,7 +170,7 @@ class ChainVerifier:
         return self.revocation_lists is not before
 
     def copy(self) -> ChainVerifier:
-        """Return a verifier with the same authorities and lists, whose lists change separately."""
+        """Return a verifier with the same CAs and CRLs, whose CRLs change separately."""
         encoding = serialization.Encoding.DER
         other = ChainVerifier([each.public_bytes(encoding) for each in self.authorities])
         other.use_newer(self.revocation_lists)
@@ -182,7 +178,7 @@ class ChainVerifier:
 
     def next_date_ms(self, now_ms: int) -> int:
         """Until when `check_signer` has the same result as at `now_ms`, for any chain that is valid
-        then and outlives that time, unless a list is replaced."""
+        then and outlives that time, unless a CRL is replaced."""
         ends = [dates.to_ms(each.not_valid_after_utc) + _SKEW_MS for each in self.authorities]
         ends += [crl.next_update_ms for crl in self.revocation_lists]
         return min((end for end in ends if end >= now_ms), default=now_ms)
@@ -194,7 +190,7 @@ class ChainVerifier:
         Raises a kind of `UntrustedSender` when the chain is at fault, and `RevocationListStale` or
         `ClockWrong` when it can't be checked on this machine now.
         """
-        # 1. The chain leads to a trusted authority and its certificate may sign.
+        # 1. The chain leads to a trusted CA and its certificate may sign.
         leaf = _only_certificate(chain)
         verified = self._signers.get(leaf)
         if verified is None:
@@ -367,7 +363,7 @@ _AUTHORITY_POLICY: Final = (
     )
     .may_be_present(x509.KeyUsage, verification.Criticality.AGNOSTIC, _check_authority_usage)
 )
-"""Less strict than the rules for the web, because authorities of CipherMQ 1.x have no key usage."""
+"""Less strict than the rules for the web, because CAs of CipherMQ 1.x have no key usage."""
 
 _SIGNER_POLICY: Final = verification.ExtensionPolicy.permit_all().may_be_present(
     x509.KeyUsage, verification.Criticality.AGNOSTIC, _check_signer_usage

@@ -4,7 +4,7 @@ no private key.
 The checks are in a fixed order, and each has an error of its own. After a `BatchError`, which
 blames the batch, the batch goes to the dead letters. After a `ReceiverFault`, which blames this
 machine, the receiver stops. The order matters for that: step 2 finds a clock that is far off by the
-dates of the revocation list, before step 5 could call every batch expired or too new.
+dates of the CRL, before step 5 could call every batch expired or too new.
 """
 
 from __future__ import annotations
@@ -51,9 +51,9 @@ def verify(
 ) -> Verified:
     """Do steps 1 to 6 of opening a batch; raises a `BatchError` or a `ReceiverFault`."""
     header = envelope.header
-    # 1, 2. The chain leads to the trusted authority, and the sender's certificate may sign and was
-    # valid when the batch was made. It must not be revoked now, whatever creation time the header
-    # has: the holder of a revoked certificate could write any.
+    # 1, 2. The chain leads to the trusted CA, and the sender's certificate may sign and was valid
+    # when the batch was made. It must not be revoked now, whatever creation time the header has:
+    # the holder of a revoked certificate could write any.
     signer = verifier.check_signer(envelope.chain, header.created_ms, now_ms)
     # 3. The header names exactly this certificate and its holder. Another client's genuine
     # certificate, or another one of the same client, is refused.

@@ -36,15 +36,15 @@ from ciphermq.telemetry import Counters, get_logger
 
 
 class TlsState(NamedTuple):
-    """The server's certificate, and the authorities and revocation lists for checking clients."""
+    """The server's certificate, and the CAs and CRLs for checking clients."""
 
     context: ssl.SSLContext
     verifier: ChainVerifier
     certificate: x509.Certificate
     stray_key: str | None
-    """A warning for the operator if the authority's private key is in the server's directory."""
+    """A warning for the operator if the CA's private key is in the server's directory."""
     in_context: tuple[RevocationList, ...] = ()
-    """The revocation lists that `context` has. The verifier may have newer ones."""
+    """The CRLs that `context` has. The verifier may have newer ones."""
 
     def check_client(self, certificate: bytes) -> None:
         """Raise `CertificateError` if a client uses this server's own certificate (DER)."""
@@ -53,8 +53,7 @@ class TlsState(NamedTuple):
     def recheck(self, certificate: bytes, *, issuer: bool) -> None:
         """Raise `CertificateError` if a client's certificate (DER) is no longer valid.
 
-        That is the case if it is revoked or, with `issuer`, if none of the authorities has issued
-        it.
+        That is the case if it is revoked or, with `issuer`, if none of the CAs has issued it.
         """
         loaded = names.load(certificate)
         self.verifier.check_not_revoked(loaded)
@@ -64,8 +63,8 @@ class TlsState(NamedTuple):
     def check_dates(self, path: Path, now_ms: int, *, lists: bool = True) -> None:
         """Refuse files that no client could connect with: the clock is wrong, or they expired.
 
-        `path` is the certificate's. Without `lists`, revocation lists are not checked. Raises
-        `ClockWrong`, `CertificateError` or `RevocationListStale`.
+        `path` is the certificate's. Without `lists`, CRLs are not checked. Raises `ClockWrong`,
+        `CertificateError` or `RevocationListStale`.
         """
         begins_ms = dates.to_ms(self.certificate.not_valid_before_utc)
         ends_ms = dates.to_ms(self.certificate.not_valid_after_utc)
@@ -93,9 +92,9 @@ class TlsState(NamedTuple):
         return {name: dates.to_text(end_ms) for name, end_ms in self.ends_ms().items()}
 
     def ends_ms(self) -> dict[str, int]:
-        """Return when the certificate, the authority and the revocation list expire.
+        """Return when the certificate, the CA and the CRL expire.
 
-        If there are several authorities or lists, the earliest date counts.
+        If there are several CAs or CRLs, the earliest date counts.
         """
         authorities = [each.not_valid_after_utc for each in self.verifier.authorities]
         lists = [crl.next_update_ms for crl in self.verifier.revocation_lists]
@@ -106,7 +105,7 @@ class TlsState(NamedTuple):
         }
 
     def describe(self) -> dict[str, str | int]:
-        """Return serial number, authorities and revocation list, for the audit trail."""
+        """Return serial number, CAs and CRL, for the audit trail."""
         return {
             "certificate_serial": names.format_serial(self.certificate.serial_number),
             "authorities": len(self.verifier.authorities),
@@ -131,8 +130,8 @@ class TlsState(NamedTuple):
 def _command(name: str, certificate: Path) -> str:
     """Return a ``ciphermq ca`` command line that works here.
 
-    If the authority is beside the server's directory, as ``ciphermq init`` creates it, the command
-    names its place.
+    If the CA is beside the server's directory, as ``ciphermq init`` creates it, the command names
+    its place.
     """
     home = certificate.absolute().parent.parent
     if (home / "ca" / authority.CERTIFICATE).is_file():
@@ -193,7 +192,7 @@ def _certificates(path: Path) -> list[x509.Certificate]:
 
 
 def _look_for_authority_key(files: TlsSection) -> str | None:
-    """Look for the authority's private key in the server's directories.
+    """Look for the CA's private key in the server's directories.
 
     An attacker who breaks into the server must not find the key that signs certificates. So a key
     there raises `ConfigError` or, if it is allowed, gives a warning to return.
@@ -217,22 +216,22 @@ def _look_for_authority_key(files: TlsSection) -> str | None:
 # checked completely before they replace the present state in one assignment. If anything is wrong
 # with them, the present state stays. So files can be replaced at any time and in any order: an
 # incomplete change is refused, and the next check finds the rest. Each reload makes a new context,
-# because an `SSLContext` can't remove an authority.
+# because an `SSLContext` can't remove a CA.
 #
-# A newer revocation list is the exception. It takes effect even if other files are wrong, since a
-# revoked client must not stay connected because of them.
+# A newer CRL is the exception. It takes effect even if other files are wrong, since a revoked
+# client must not stay connected because of them.
 #
-# A server that shares lists with others (`list_sharing.py`) may use newer ones than `crl_path` has,
-# which it can't write. It keeps the lists in use in a file of its data directory, for the next
-# start and for the context: OpenSSL reads lists from files only. While that fails, the verifier
-# alone has them, and a revoked client is refused just after its handshake.
+# A server that shares CRLs with others (`list_sharing.py`) may use newer ones than `crl_path` has,
+# which it can't write. It keeps the CRLs in use in a file of its data directory, for the next start
+# and for the context: OpenSSL reads CRLs from files only. While that fails, the verifier alone has
+# them, and a revoked client is refused just after its handshake.
 
 
 Stamp = tuple[int, int, int, int]
 _Stamps = tuple[Stamp | None, ...]
 
 KEPT_LISTS: Final = "revocation-lists.pem"
-"""In the data directory: the lists in use, if they are shared or came from a client."""
+"""In the data directory: the CRLs in use, if they are shared or came from a client."""
 
 _NEVER: Final = 0.0
 _SETTLE: Final = 0.2
@@ -296,8 +295,8 @@ class TlsReloader(Reloader):
     ) -> None:
         """Read the files; raise as `load` does.
 
-        `audit`: the audit trail that records changes.
-        `kept`: the file for the revocation lists in use; see `kept_lists`.
+        `audit`: the audit trail that records changes. `kept`: the file for the CRLs in use; see
+        `kept_lists`.
         """
         super().__init__("the certificate files")
         self._audit = audit or NoTrail()
@@ -308,7 +307,7 @@ class TlsReloader(Reloader):
         self._seen = self._stamps()
         state = load(files, tls_1_2=tls_1_2)
         self._of_files = state.verifier
-        """Has only the lists that came from `crl_path`."""
+        """Has only the CRLs that came from `crl_path`."""
         self._kept = kept
         self._on_disk: tuple[RevocationList, ...] = ()
         self._keep_failure: str | None = None
@@ -337,8 +336,7 @@ class TlsReloader(Reloader):
         current = self.current
         current.check_client(certificate)
         # The handshake may have begun before the files were replaced and ended after the existing
-        # connections were checked again. Also, a newer revocation list may be in use that no
-        # context has.
+        # connections were checked again. Also, a newer CRL may be in use that no context has.
         current.recheck(certificate, issuer=context is not current.context)
 
     # --- lists of other servers and of clients ------------------------------------------------
@@ -367,7 +365,7 @@ class TlsReloader(Reloader):
         return True
 
     async def keep_lists(self) -> None:
-        """Put the lists in use on the disk and into the context, unless they are there."""
+        """Put the CRLs in use on the disk and into the context, unless they are there."""
         async with self._changing:
             state = self.current
             if self._on_disk == state.in_context == state.verifier.revocation_lists:
@@ -377,7 +375,7 @@ class TlsReloader(Reloader):
             )
 
     def _with_lists_kept(self, state: TlsState, stamps: _Stamps) -> TlsState:
-        """Write the verifier's lists, and return `state` with a context that has them if possible.
+        """Write the verifier's CRLs, and return `state` with a context that has them if possible.
 
         `stamps`: those of the files that `state` was read from. A context is made of the files, so
         none is made if they have changed: nobody has checked the new ones.
@@ -444,7 +442,7 @@ class TlsReloader(Reloader):
         self._audit.note("new certificate files refused", reason=reason)
 
     async def _use_newer_lists(self) -> bool:
-        """Use newer revocation lists of the present authorities; return whether there were any."""
+        """Use newer CRLs of the present CAs; return whether there were any."""
         verifier = self.current.verifier
         newer = await asyncio.to_thread(self._newer_lists, verifier)
         for crl in newer:
@@ -456,7 +454,7 @@ class TlsReloader(Reloader):
         return bool(newer)
 
     def _newer_lists(self, verifier: ChainVerifier) -> list[RevocationList]:
-        """Return the lists in the file that `verifier` can use and doesn't use yet."""
+        """Return the CRLs in the file that `verifier` can use and doesn't use yet."""
         path = self._files.crl_path
         try:
             ders = pem.blocks("X509 CRL", path.read_bytes()) if path is not None else ()
@@ -485,16 +483,16 @@ class TlsReloader(Reloader):
         return True
 
     def _load(self, stamps: _Stamps) -> tuple[TlsState, ChainVerifier]:
-        """Return the new state, and a verifier with only the lists of `crl_path`."""
+        """Return the new state, and a verifier with only the CRLs of `crl_path`."""
         new = load(self._files, tls_1_2=self._tls_1_2)
         of_files = new.verifier
         if self._kept is not None:
-            # A file that is only behind other servers' lists must not hold up a new certificate.
+            # A file that is only behind other servers' CRLs must not hold up a new certificate.
             new = new._replace(verifier=of_files.copy())
             in_use = [crl.der for crl in self.current.verifier.revocation_lists]
             new.verifier.use_newer(list_file.signed_by(in_use, of_files.authorities))
         new.check_dates(self._files.cert_path, self._now_ms())
-        # An older list would accept clients again that were revoked since.
+        # An older CRL would accept clients again that were revoked since.
         of_files.check_not_older(self._of_files)
         return self._with_lists_kept(new, stamps), of_files
 
@@ -517,10 +515,10 @@ class TlsReloader(Reloader):
 
 
 def kept_lists(settings: ServerSettings, *, shared: bool) -> Path | None:
-    """Return the file for the lists in use, if they are `shared` with other servers, or once were.
+    """Return the file for the CRLs in use, if they are `shared` with other servers, or once were.
 
-    A server that has left a cluster, or has taken a client's CRL, may have newer lists there than
-    in its `crl_path`.
+    A server that has left a cluster, or has taken a client's CRL, may have newer CRLs there than in
+    its `crl_path`.
     """
     path = settings.storage.directory / KEPT_LISTS
     needed = settings.tls.crl_path is not None and (shared or os.path.exists(path))  # noqa: PTH110
@@ -528,7 +526,7 @@ def kept_lists(settings: ServerSettings, *, shared: bool) -> Path | None:
 
 
 def use_kept(verifier: ChainVerifier, kept: Path) -> None:
-    """Use the lists of the last run if they are newer, also expired ones: older lists would accept
+    """Use the CRLs of the last run if they are newer, also expired ones: older CRLs would accept
     clients again that were revoked since."""
     try:
         verifier.use_newer(list_file.read(kept, verifier.authorities))

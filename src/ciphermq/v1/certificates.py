@@ -9,8 +9,8 @@
 All keys are ECDSA P-384. A client's certificate has its id as CN and no extended key usage. The
 server's has one, for servers, so that an attacker who stole its key could not use it as a client.
 
-There is no revocation list, no register of issued certificates, and no intermediate authority.
-Deployments without 1.x use `ciphermq init`, which makes these.
+There is no CRL, no register of issued certificates, and no intermediate CA. Deployments without 1.x
+use `ciphermq init`, which makes these.
 """
 
 from __future__ import annotations
@@ -32,8 +32,7 @@ CLIENTS: Final = "clients"
 
 
 def make(directory: Path, clients: Sequence[str], *, hosts: Sequence[str], now_ms: int) -> None:
-    """Make `directory` with an authority, a server at `hosts`, and these clients, completely or not
-    at all.
+    """Make `directory` with a CA, a server at `hosts`, and these clients, completely or not at all.
 
     Raises `AuthorityError` when `directory` is not empty, `UsageError` for an invalid or repeated
     client name.

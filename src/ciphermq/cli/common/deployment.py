@@ -83,7 +83,7 @@ class Deployment:
         return settings.url, settings.server_name
 
     def authority(self) -> AuthorityDirectory:
-        """The authority for reading only."""
+        """The CA for reading only."""
         return AuthorityDirectory(self.ca)
 
     def open_authority(self, passphrase: str | None) -> Authority:

@@ -66,7 +66,7 @@ def suite_named(name: str | None) -> Suite | None:
 
 
 def open_authority(deployment: Deployment, passphrase_file: Path | None) -> Authority:
-    """Open the deployment's authority, with its passphrase if it needs one."""
+    """Open the deployment's CA, with its passphrase if it needs one."""
     needed = deployment.authority().encrypted
     return passphrases.unlock(
         passphrase_file, "the authority", deployment.open_authority, needed=needed

@@ -59,7 +59,7 @@ NewIdentityPassphraseOption = Annotated[
 
 
 def given_for_identity(file: Path | None) -> str | None:
-    """Like `given_passphrase`, for commands that also ask for the authority's passphrase."""
+    """Like `given_passphrase`, for commands that also ask for the CA's passphrase."""
     return read_passphrase_file(file) if file is not None else os.environ.get(IDENTITY_VARIABLE)
 
 
@@ -97,7 +97,7 @@ def unlock(
 
 
 def new_authority(file: Path | None) -> str:
-    """The passphrase to encrypt the authority's key with."""
+    """The passphrase to encrypt the CA's key with."""
     given = given_passphrase(file)
     if given is not None:
         return given

@@ -2,7 +2,7 @@
 
 The client identifies a message by its id alone, so this module maps ids to the deliveries that the
 client holds. The client acks each message once, and never one that it has seen before. So its
-deliveries have no time-out, and a redelivery costs no credit: otherwise unacked redeliveries would
+deliveries have no timeout, and a redelivery costs no credit: otherwise unacked redeliveries would
 in time use up all its credit.
 """
 

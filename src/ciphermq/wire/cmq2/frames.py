@@ -135,7 +135,7 @@ class Hello(Packed, frozen=True):
     guarantees: dict[str, bool] = {}
     """Server only: the engine's guarantees."""
     crl_number: int = 0
-    """Server only: the number of the newest revocation list."""
+    """Server only: the number of the newest CRL."""
     client: str = ""
     """Server only: the client id in the client's certificate."""
     max_payload: int = 0
@@ -158,7 +158,7 @@ class Ok(Packed, frozen=True):
     result: Any = None
     """Plain msgpack values, described at each request."""
     ack_timeout_ms: int | None = None
-    """For CONSUME: the queue's acknowledgement time-out, so that the client can extend it in
+    """For CONSUME: the queue's acknowledgement timeout, so that the client can extend it in
     time."""
     max_tries: int | None = None
     """For CONSUME: the queue's limit of tries, for a client that stores messages before it handles
@@ -407,7 +407,7 @@ class KeyGet(Packed, frozen=True):
 
 
 class CrlGet(Packed, frozen=True):
-    """OK: the newest revocation list (DER bytes)."""
+    """OK: the newest CRL (DER bytes)."""
 
     TYPE: ClassVar = FrameType.CRL_GET
     request: int
