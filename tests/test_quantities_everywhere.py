@@ -25,7 +25,7 @@ from ciphermq.cli.main import app, run
 from ciphermq.errors import ConfigError, ProxyError
 from ciphermq.proxy import main as proxy
 from ciphermq.proxy.control.parser import KINDS
-from ciphermq.proxy.move import arguments as move
+from ciphermq.proxy.migration import arguments as move
 from ciphermq.settings import load_server_settings
 from ciphermq.settings.server import sections
 from ciphermq.settings.values import WithUnit

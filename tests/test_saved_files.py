@@ -18,7 +18,7 @@ from ciphermq.keystore.pkcs11 import pin
 from ciphermq.model.suites import Suite
 from ciphermq.pki.authority import load_request
 from ciphermq.proxy import config as proxy
-from ciphermq.proxy.move import arguments
+from ciphermq.proxy.migration import arguments
 from ciphermq.server.catalog.at_rest import AtRestKey
 from ciphermq.v1.keys import V1Key
 

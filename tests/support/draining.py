@@ -9,12 +9,12 @@ from typing import Any
 
 import aiormq
 
-from ciphermq.proxy.move.amqp_client import AmqpAddress, AmqpClient
-from ciphermq.proxy.move.broker import MoveEnd, trust
-from ciphermq.proxy.move.moved_queue import ASIDE, DrainHelp
-from ciphermq.proxy.move.queue_drain import open_beside
-from ciphermq.proxy.move.queue_keeper import QueueKeeper
-from ciphermq.proxy.move.record import Side
+from ciphermq.proxy.migration.amqp_client import AmqpAddress, AmqpClient
+from ciphermq.proxy.migration.broker import MoveEnd, trust
+from ciphermq.proxy.migration.moved_queue import ASIDE, DrainHelp
+from ciphermq.proxy.migration.queue_drain import open_beside
+from ciphermq.proxy.migration.queue_keeper import QueueKeeper
+from ciphermq.proxy.migration.record import Side
 from support.rabbitmq import Node, Vhost
 
 

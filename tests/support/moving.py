@@ -13,8 +13,8 @@ from typing import Any
 
 import aiormq
 
-from ciphermq.proxy.move.arguments import SOURCE_VARIABLE, TARGET_VARIABLE
-from ciphermq.proxy.move.main import DONE
+from ciphermq.proxy.migration.arguments import SOURCE_VARIABLE, TARGET_VARIABLE
+from ciphermq.proxy.migration.main import DONE
 from support.proxy import Proxy
 from support.rabbitmq import Node, Vhost
 

@@ -93,7 +93,7 @@ def _move(path: str, words: list[str]) -> int:
 
     sys.stdout.flush()
     os.execv(  # noqa: S606
-        sys.executable, [sys.executable, "-P", "-m", "ciphermq.proxy.move.main", path, *words]
+        sys.executable, [sys.executable, "-P", "-m", "ciphermq.proxy.migration.main", path, *words]
     )
 
 

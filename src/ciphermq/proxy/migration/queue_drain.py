@@ -37,10 +37,10 @@ import pamqp.commands as spec
 
 from ciphermq import limits
 from ciphermq.errors import CipherMQError, MoveError
-from ciphermq.proxy.move import amqp_client
-from ciphermq.proxy.move.amqp_client import AmqpClient, MovedMessage, empty, nothing
-from ciphermq.proxy.move.broker import MoveEnd
-from ciphermq.proxy.move.moved_queue import (
+from ciphermq.proxy.migration import amqp_client
+from ciphermq.proxy.migration.amqp_client import AmqpClient, MovedMessage, empty, nothing
+from ciphermq.proxy.migration.broker import MoveEnd
+from ciphermq.proxy.migration.moved_queue import (
     ASIDE,
     Drained,
     DrainHelp,

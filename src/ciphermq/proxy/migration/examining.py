@@ -17,17 +17,17 @@ import pamqp.header
 
 from ciphermq import limits
 from ciphermq.errors import MoveError
-from ciphermq.proxy.move import amqp_client, definitions
-from ciphermq.proxy.move.amqp_client import (
+from ciphermq.proxy.migration import amqp_client, definitions
+from ciphermq.proxy.migration.amqp_client import (
     AmqpBindExchange,
     AmqpBindQueue,
     AmqpClient,
     MovedMessage,
     nothing,
 )
-from ciphermq.proxy.move.broker import MoveEnd
-from ciphermq.proxy.move.definitions import Changes, Definitions, Json, is_movable, label
-from ciphermq.proxy.move.moved_queue import beside
+from ciphermq.proxy.migration.broker import MoveEnd
+from ciphermq.proxy.migration.definitions import Changes, Definitions, Json, is_movable, label
+from ciphermq.proxy.migration.moved_queue import beside
 
 _LEAST = 3
 """Connections needed to move one queue: to consume, to publish or make room, and to count."""

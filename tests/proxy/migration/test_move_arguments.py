@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from ciphermq.errors import UsageError
-from ciphermq.proxy.move.arguments import SOURCE_VARIABLE, address, login, read
-from ciphermq.proxy.move.main import WRONG_USAGE, main
+from ciphermq.proxy.migration.arguments import SOURCE_VARIABLE, address, login, read
+from ciphermq.proxy.migration.main import WRONG_USAGE, main
 
 
 def test_a_move_says_where_to_or_back() -> None:

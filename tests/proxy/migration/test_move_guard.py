@@ -9,11 +9,11 @@ from typing import Any
 import aiormq
 import pytest
 
-from ciphermq.proxy.move import amqp_client
-from ciphermq.proxy.move.broker import MoveEnd, trust
-from ciphermq.proxy.move.queue_drain import Drained, MovedQueue, QueueDrain
-from ciphermq.proxy.move.queue_keeper import QueueKeeper
-from ciphermq.proxy.move.record import Side
+from ciphermq.proxy.migration import amqp_client
+from ciphermq.proxy.migration.broker import MoveEnd, trust
+from ciphermq.proxy.migration.queue_drain import Drained, MovedQueue, QueueDrain
+from ciphermq.proxy.migration.queue_keeper import QueueKeeper
+from ciphermq.proxy.migration.record import Side
 from support.draining import broker, links, read, ways
 from support.rabbitmq import Node, wait_until
 

@@ -10,7 +10,7 @@ import pytest
 
 from ciphermq.cli.demo.processes import free_port
 from ciphermq.errors import CipherMQError, ConnectFailed, ConnectionLost, MoveError, TlsFailed
-from ciphermq.proxy.move.amqp_client import AmqpAddress, AmqpClient
+from ciphermq.proxy.migration.amqp_client import AmqpAddress, AmqpClient
 from support.rabbitmq import Node, wait_until
 
 

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from ciphermq.proxy.move import amqp_client
-from ciphermq.proxy.move.definitions import (
+from ciphermq.proxy.migration import amqp_client
+from ciphermq.proxy.migration.definitions import (
     Changes,
     Definitions,
     equal_policy,
@@ -17,7 +17,7 @@ from ciphermq.proxy.move.definitions import (
     mirrored,
     quorum_queue,
 )
-from ciphermq.proxy.move.vhost_drain import _room
+from ciphermq.proxy.migration.vhost_drain import _room
 
 
 def queue(name: str, **arguments: object) -> dict[str, Any]:

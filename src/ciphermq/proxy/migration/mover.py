@@ -25,9 +25,9 @@ from typing import Any, Literal
 from ciphermq import limits
 from ciphermq.errors import CipherMQError, MoveError, MoveRefused, MoveStopped
 from ciphermq.proxy.control.parser import quote
-from ciphermq.proxy.move.broker import MoveEnd
-from ciphermq.proxy.move.control import ProxyControl
-from ciphermq.proxy.move.definitions import (
+from ciphermq.proxy.migration.broker import MoveEnd
+from ciphermq.proxy.migration.control import ProxyControl
+from ciphermq.proxy.migration.definitions import (
     Changes,
     Definitions,
     compare,
@@ -39,15 +39,15 @@ from ciphermq.proxy.move.definitions import (
     too_full,
     with_type,
 )
-from ciphermq.proxy.move.examining import bind, find_types, odd, spelt
-from ciphermq.proxy.move.expiring import QueueRenewal, unused
-from ciphermq.proxy.move.moved_queue import ASIDE, is_ours
-from ciphermq.proxy.move.plan import MoveOptions, missing_users
-from ciphermq.proxy.move.progress import ProgressLines
-from ciphermq.proxy.move.queue_drain import KEPT, LEFT, count_beside, remove_aside
-from ciphermq.proxy.move.queue_keeper import QueueKeeper
-from ciphermq.proxy.move.record import MoveRecord, MoveRecordStore, Step
-from ciphermq.proxy.move.vhost_drain import drain_vhost, set_aside, take_back, take_left
+from ciphermq.proxy.migration.examining import bind, find_types, odd, spelt
+from ciphermq.proxy.migration.expiring import QueueRenewal, unused
+from ciphermq.proxy.migration.moved_queue import ASIDE, is_ours
+from ciphermq.proxy.migration.plan import MoveOptions, missing_users
+from ciphermq.proxy.migration.progress import ProgressLines
+from ciphermq.proxy.migration.queue_drain import KEPT, LEFT, count_beside, remove_aside
+from ciphermq.proxy.migration.queue_keeper import QueueKeeper
+from ciphermq.proxy.migration.record import MoveRecord, MoveRecordStore, Step
+from ciphermq.proxy.migration.vhost_drain import drain_vhost, set_aside, take_back, take_left
 
 _POLL = 0.05
 _YOUNG = 2.0

@@ -13,8 +13,8 @@ import pytest
 
 from ciphermq import limits
 from ciphermq.errors import CipherMQError, MoveError
-from ciphermq.proxy.move.amqp_client import MovedMessage
-from ciphermq.proxy.move.moved_queue import (
+from ciphermq.proxy.migration.amqp_client import MovedMessage
+from ciphermq.proxy.migration.moved_queue import (
     ASIDE,
     Drained,
     MovedQueue,
@@ -22,7 +22,7 @@ from ciphermq.proxy.move.moved_queue import (
     exchange_for,
     is_ours,
 )
-from ciphermq.proxy.move.queue_drain import QueueDrain
+from ciphermq.proxy.migration.queue_drain import QueueDrain
 from support.draining import channel_to, links, read, ways
 from support.rabbitmq import Node, Vhost, wait_until
 

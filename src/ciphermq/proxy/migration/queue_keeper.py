@@ -12,10 +12,10 @@ import pamqp.commands as spec
 
 from ciphermq import limits
 from ciphermq.errors import CipherMQError, MoveError
-from ciphermq.proxy.move import amqp_client
-from ciphermq.proxy.move.amqp_client import AmqpClient, MovedMessage, empty
-from ciphermq.proxy.move.broker import MoveEnd
-from ciphermq.proxy.move.expiring import IdleReceiver
+from ciphermq.proxy.migration import amqp_client
+from ciphermq.proxy.migration.amqp_client import AmqpClient, MovedMessage, empty
+from ciphermq.proxy.migration.broker import MoveEnd
+from ciphermq.proxy.migration.expiring import IdleReceiver
 
 # An auto-delete queue is deleted with its messages when its last consumer ends, and a move
 # disconnects all consumers. So the move keeps a consumer of its own on the queue until its messages

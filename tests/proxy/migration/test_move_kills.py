@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from ciphermq import limits
-from ciphermq.proxy.move.main import DONE, STOPPED
+from ciphermq.proxy.migration.main import DONE, STOPPED
 from support.moving import Site
 from support.proxy import Proxy
 from support.rabbitmq import RabbitMQ

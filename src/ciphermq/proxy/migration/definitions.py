@@ -15,7 +15,7 @@ from typing import Any, Final
 
 import msgspec
 
-from ciphermq.proxy.move.moved_queue import is_ours
+from ciphermq.proxy.migration.moved_queue import is_ours
 
 Json = dict[str, Any]
 

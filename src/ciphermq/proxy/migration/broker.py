@@ -17,9 +17,9 @@ import httpx
 from ciphermq import limits
 from ciphermq.errors import ConfigError, ConnectFailed, MoveError, TransportError
 from ciphermq.pki.tls import client_context
-from ciphermq.proxy.move.amqp_client import AmqpAddress, AmqpClient
-from ciphermq.proxy.move.definitions import Definitions
-from ciphermq.proxy.move.record import Side
+from ciphermq.proxy.migration.amqp_client import AmqpAddress, AmqpClient
+from ciphermq.proxy.migration.definitions import Definitions
+from ciphermq.proxy.migration.record import Side
 
 PRODUCT = "CipherMQ proxy: move"
 """The product name of a move's own connections."""

@@ -10,11 +10,11 @@ import msgspec
 import pytest
 
 from ciphermq.errors import MoveRefused
-from ciphermq.proxy.move import mover
-from ciphermq.proxy.move.broker import MoveEnd, trust
-from ciphermq.proxy.move.control import ProxyControl
-from ciphermq.proxy.move.plan import MoveOptions
-from ciphermq.proxy.move.record import MoveRecord, MoveRecordStore, Side
+from ciphermq.proxy.migration import mover
+from ciphermq.proxy.migration.broker import MoveEnd, trust
+from ciphermq.proxy.migration.control import ProxyControl
+from ciphermq.proxy.migration.plan import MoveOptions
+from ciphermq.proxy.migration.record import MoveRecord, MoveRecordStore, Side
 from support.moving import Site
 from support.rabbitmq import Node
 

@@ -8,7 +8,7 @@ from collections import deque
 import pytest
 
 from ciphermq.errors import MoveError
-from ciphermq.proxy.move import vhost_drain
+from ciphermq.proxy.migration import vhost_drain
 
 
 class Hanging:

@@ -9,7 +9,7 @@ from pathlib import Path
 import aiormq
 import pytest
 
-from ciphermq.proxy.move.main import REFUSED
+from ciphermq.proxy.migration.main import REFUSED
 from support.moving import Site
 from support.proxy import Proxy
 from support.rabbitmq import Node

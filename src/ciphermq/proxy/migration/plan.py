@@ -8,8 +8,8 @@ from collections.abc import Collection, Iterator, Sequence
 import msgspec
 
 from ciphermq.errors import MoveError
-from ciphermq.proxy.move.broker import Json, MoveEnd
-from ciphermq.proxy.move.definitions import (
+from ciphermq.proxy.migration.broker import Json, MoveEnd
+from ciphermq.proxy.migration.definitions import (
     Changes,
     DefinitionDifference,
     Definitions,
@@ -23,7 +23,7 @@ from ciphermq.proxy.move.definitions import (
     quorum_queue,
     too_full,
 )
-from ciphermq.proxy.move.examining import examine
+from ciphermq.proxy.migration.examining import examine
 
 _RATE = 20_000
 """Messages a second, for the estimate: two nodes and the move on four cores reach more."""

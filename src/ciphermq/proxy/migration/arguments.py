@@ -11,7 +11,7 @@ from urllib.parse import unquote, urlsplit
 
 from ciphermq import textfile
 from ciphermq.errors import UsageError
-from ciphermq.proxy.move.record import default_directory
+from ciphermq.proxy.migration.record import default_directory
 
 PROGRAM: Final = "ciphermq-proxy-ctl SOCKET vhost move"
 SOURCE_VARIABLE: Final = "CIPHERMQ_SOURCE_PASSWORD"

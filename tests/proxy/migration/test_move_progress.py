@@ -8,8 +8,8 @@ import io
 import pytest
 
 from ciphermq.errors import ConnectFailed, MoveError, MoveStopped
-from ciphermq.proxy.move import progress
-from ciphermq.proxy.move.progress import ProgressBars, ProgressLines, report_while
+from ciphermq.proxy.migration import progress
+from ciphermq.proxy.migration.progress import ProgressBars, ProgressLines, report_while
 
 
 def test_lines_say_each_step_and_the_sum() -> None:

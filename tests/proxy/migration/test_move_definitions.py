@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from ciphermq.proxy.move.definitions import Definitions, compare, expires_after, may_shrink
-from ciphermq.proxy.move.moved_queue import exchange_for
+from ciphermq.proxy.migration.definitions import Definitions, compare, expires_after, may_shrink
+from ciphermq.proxy.migration.moved_queue import exchange_for
 
 
 def queue(name: str, **arguments: object) -> dict[str, Any]:

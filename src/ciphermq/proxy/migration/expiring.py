@@ -19,8 +19,8 @@ from urllib.parse import quote
 
 from ciphermq import limits
 from ciphermq.errors import CipherMQError, ConnectFailed, MoveError
-from ciphermq.proxy.move.amqp_client import AmqpAddress, AmqpClient
-from ciphermq.proxy.move.broker import PRODUCT, MoveEnd
+from ciphermq.proxy.migration.amqp_client import AmqpAddress, AmqpClient
+from ciphermq.proxy.migration.broker import PRODUCT, MoveEnd
 
 _TIMES: Final = 5
 """How often a queue is declared within the time after which it expires."""

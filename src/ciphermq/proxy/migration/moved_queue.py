@@ -14,8 +14,8 @@ import pamqp.commands as spec
 
 from ciphermq import limits
 from ciphermq.errors import CipherMQError, MoveError
-from ciphermq.proxy.move import amqp_client
-from ciphermq.proxy.move.amqp_client import AmqpClient, MovedMessage
+from ciphermq.proxy.migration import amqp_client
+from ciphermq.proxy.migration.amqp_client import AmqpClient, MovedMessage
 
 ASIDE: Final = "ciphermq.move."
 _SETTLE: Final = 0.02

@@ -20,7 +20,7 @@ import msgspec
 
 from ciphermq.errors import MoveError, MoveRefused
 from ciphermq.keystore import disk
-from ciphermq.proxy.move.definitions import Changes, Json
+from ciphermq.proxy.migration.definitions import Changes, Json
 
 Step = Literal["prepared", "draining", "returning", "remapped", "done", "undone"]
 """`prepared`: no message has been moved. `draining`: messages move from the source to the target.

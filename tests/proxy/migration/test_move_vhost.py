@@ -20,8 +20,8 @@ from yarl import URL
 
 from ciphermq import limits
 from ciphermq.cli.demo.processes import free_port
-from ciphermq.proxy.move.main import DONE, REFUSED, STOPPED, UNREACHABLE
-from ciphermq.proxy.move.moved_queue import is_ours
+from ciphermq.proxy.migration.main import DONE, REFUSED, STOPPED, UNREACHABLE
+from ciphermq.proxy.migration.moved_queue import is_ours
 from support.moving import Site
 from support.rabbitmq import wait_until
 from support.traffic import Consumer, Publisher

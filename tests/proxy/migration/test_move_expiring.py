@@ -11,8 +11,8 @@ import pytest
 from yarl import URL
 
 from ciphermq import limits
-from ciphermq.proxy.move import amqp_client, arguments, main
-from ciphermq.proxy.move.amqp_client import AmqpAddress, AmqpClient
+from ciphermq.proxy.migration import amqp_client, arguments, main
+from ciphermq.proxy.migration.amqp_client import AmqpAddress, AmqpClient
 from support.moving import Site
 from support.rabbitmq import wait_until
 from support.traffic import Consumer, idle_consumers

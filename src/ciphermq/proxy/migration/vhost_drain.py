@@ -9,18 +9,18 @@ from dataclasses import dataclass, field
 
 from ciphermq import limits
 from ciphermq.errors import CipherMQError, MoveError
-from ciphermq.proxy.move.amqp_client import AmqpClient
-from ciphermq.proxy.move.broker import Json, MoveEnd
-from ciphermq.proxy.move.definitions import is_movable, length_limit, may_shrink, takes_back
-from ciphermq.proxy.move.moved_queue import ASIDE, Drained, DrainHelp, MovedQueue, beside
-from ciphermq.proxy.move.progress import ProgressLines
-from ciphermq.proxy.move.queue_drain import (
+from ciphermq.proxy.migration.amqp_client import AmqpClient
+from ciphermq.proxy.migration.broker import Json, MoveEnd
+from ciphermq.proxy.migration.definitions import is_movable, length_limit, may_shrink, takes_back
+from ciphermq.proxy.migration.moved_queue import ASIDE, Drained, DrainHelp, MovedQueue, beside
+from ciphermq.proxy.migration.progress import ProgressLines
+from ciphermq.proxy.migration.queue_drain import (
     LEFT,
     QueueDrain,
     count_beside,
     open_beside,
 )
-from ciphermq.proxy.move.queue_keeper import QueueKeeper
+from ciphermq.proxy.migration.queue_keeper import QueueKeeper
 
 _SHOW_EVERY = 0.25
 _SWEEPS = 10

@@ -20,15 +20,15 @@ import msgspec
 import uvloop
 
 from ciphermq.errors import CipherMQError, MoveRefused, MoveStopped, TransportError, UsageError
+from ciphermq.proxy.migration import arguments, progress
+from ciphermq.proxy.migration.arguments import ManagementLogin
+from ciphermq.proxy.migration.broker import MoveEnd, trust
+from ciphermq.proxy.migration.control import ProxyControl
+from ciphermq.proxy.migration.definitions import Changes
+from ciphermq.proxy.migration.mover import Mover
+from ciphermq.proxy.migration.plan import MoveOptions, make_plan
+from ciphermq.proxy.migration.record import MoveRecord, MoveRecordStore, Side
 from ciphermq.proxy.model import Target
-from ciphermq.proxy.move import arguments, progress
-from ciphermq.proxy.move.arguments import ManagementLogin
-from ciphermq.proxy.move.broker import MoveEnd, trust
-from ciphermq.proxy.move.control import ProxyControl
-from ciphermq.proxy.move.definitions import Changes
-from ciphermq.proxy.move.mover import Mover
-from ciphermq.proxy.move.plan import MoveOptions, make_plan
-from ciphermq.proxy.move.record import MoveRecord, MoveRecordStore, Side
 
 DONE: Final = 0
 WRONG_USAGE: Final = 1

@@ -12,8 +12,8 @@ import msgspec
 from ciphermq import limits
 from ciphermq.errors import ConnectFailed, ConnectionLost, MoveError
 from ciphermq.proxy.control.parser import JSON, STATUS, quote
+from ciphermq.proxy.migration.record import Side
 from ciphermq.proxy.model import Backend, Farm, Target
-from ciphermq.proxy.move.record import Side
 
 _DONE: Final = "0"
 _AT_A_BROKER: Final = frozenset({"broker", "open", "leaving"})

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from ciphermq.errors import MoveError, MoveRefused
-from ciphermq.proxy.move.record import MoveRecord, MoveRecordStore, Side, default_directory
+from ciphermq.proxy.migration.record import MoveRecord, MoveRecordStore, Side, default_directory
 
 BLUE = Side(
     kind="farm",

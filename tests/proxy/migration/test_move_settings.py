@@ -12,7 +12,7 @@ import aiormq
 import pytest
 
 from ciphermq import limits
-from ciphermq.proxy.move.main import DONE, LEFT, REFUSED
+from ciphermq.proxy.migration.main import DONE, LEFT, REFUSED
 from support.moving import Site
 from support.proxy import Proxy
 from support.rabbitmq import Node, RabbitMQ, wait_until
