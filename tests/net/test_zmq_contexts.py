@@ -21,6 +21,7 @@ from ciphermq.client.identity.identity import Identity
 from ciphermq.client.identity.tokens import TokenPlan
 from ciphermq.errors import IdentityNotFound, PassphraseError, TlsFailed, UsageError, WaitTimeout
 from ciphermq.keystore.passphrase import CHEAP
+from ciphermq.wire.tlszmq import limits as zmq_limits
 from ciphermq.zmq import TlsReq, TlsRouter, client_context, server_context
 from support.certificates import Certificates
 from support.deployment import Deployment, make_deployment, now_ms
@@ -305,7 +306,7 @@ def test_a_service_that_only_waits_is_warned(
         monkeypatch.setattr(time, "time_ns", lambda: now() + later * 10**9)
         monkeypatch.setattr(time, "monotonic", lambda: monotonic() + later)
         with pytest.raises(WaitTimeout):
-            router.recv_multipart(timeout=2 * limits.ZMQ_TICK)
+            router.recv_multipart(timeout=2 * zmq_limits.ZMQ_TICK)
     assert "revocation list 1 expires in" in warned()[0]
 
 

@@ -10,9 +10,10 @@ import zmq
 import zmq.asyncio
 from zmq_kit import SOON, client, server
 
-from ciphermq import limits
 from ciphermq.cli.demo.processes import free_port
 from ciphermq.errors import ConnectionLost, TlsFailed, UsageError
+from ciphermq.limits import MIB
+from ciphermq.wire.tlszmq import limits
 from ciphermq.zmq import asyncio as looped
 from support.certificates import Certificates
 
@@ -143,7 +144,7 @@ async def test_a_looped_router_closed_while_messages_wait_says_so(certificates) 
             await alice.send(b"x")
             peer, _ = await router.recv()
             while not peer.full:
-                await router.send(peer, bytes(limits.MIB))
+                await router.send(peer, bytes(MIB))
             waiting = asyncio.create_task(router.send(peer, b"x"))
             await asyncio.sleep(0)
             router.close()

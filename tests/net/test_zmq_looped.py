@@ -18,14 +18,16 @@ import zmq
 from ciphermq import limits
 from ciphermq.errors import ConnectionLost, TlsFailed, UsageError
 from ciphermq.net.zmq import socket_io
+from ciphermq.wire.tlszmq import limits as zmq_limits
 from ciphermq.wire.tlszmq.blocks import ALPN
+from ciphermq.wire.tlszmq.dealer import ZMQ_IDLE
 from ciphermq.zmq import TlsDealer
 from ciphermq.zmq import asyncio as looped
 from support.certificates import Certificates
 
 SOON = 30.0
 
-MANY = 3 * limits.ZMQ_TAKE
+MANY = 3 * zmq_limits.ZMQ_TAKE
 """Clients: more than one look takes in, and than two."""
 
 
@@ -114,8 +116,10 @@ async def test_nobody_is_silent_whose_words_are_here(
         for dealer in dealers:
             dealer.send(b"second")
             dealer.flush()
-        time.sleep(2 * limits.ZMQ_TICK)  # the loop is held up, until it has to look at its clocks
-        ahead = 2 * limits.ZMQ_IDLE
+        time.sleep(
+            2 * zmq_limits.ZMQ_TICK
+        )  # the loop is held up, until it has to look at its clocks
+        ahead = 2 * ZMQ_IDLE
         got = 0
         while got < MANY and not ended:
             assert (await router.recv())[1] == b"second"

@@ -17,6 +17,8 @@ from zmq_kit import SOON, client, server
 from ciphermq import limits
 from ciphermq.cli.demo.processes import free_port
 from ciphermq.errors import ConnectionLost, TlsFailed, UsageError, WaitTimeout
+from ciphermq.wire.tlszmq import limits as zmq_limits
+from ciphermq.wire.tlszmq.session import ZMQ_WINDOW
 from ciphermq.zmq import Timeouts, TlsDealer, TlsReq, TlsRouter, client_context
 from support.certificates import Certificates
 
@@ -158,7 +160,7 @@ def test_a_req_that_has_nothing_to_ask_begins_no_session(dealer) -> None:
     with pytest.raises(WaitTimeout, match="did not finish the handshake"):
         req.recv(timeout=SOON)
     begun = req.sessions
-    time.sleep(2 * limits.RECONNECT_FIRST + 4 * limits.ZMQ_TICK)
+    time.sleep(2 * limits.RECONNECT_FIRST + 4 * zmq_limits.ZMQ_TICK)
     assert req.sessions == begun
 
 
@@ -198,12 +200,12 @@ def test_a_server_at_work_answers_who_asks_whether_it_is_there(router, dealer) -
 
 def test_a_server_that_never_catches_up_hears_all(router, dealer, monkeypatch) -> None:
     """Who fills his window is not forgotten while others always have something here."""
-    monkeypatch.setattr(limits, "ZMQ_TICK", 0.01)
+    monkeypatch.setattr(zmq_limits, "ZMQ_TICK", 0.01)
     address = bound(router)
     alice, bob = dealer(address), dealer(address, "bob")
     bob.send(b"x")
     router.recv(timeout=SOON)
-    count = 3 * limits.ZMQ_WINDOW // limits.MIB
+    count = 3 * ZMQ_WINDOW // limits.MIB
     sending = Caller(lambda: [alice.send(bytes(limits.MIB)) for _ in range(count)])
     left = count
     while left:
@@ -220,7 +222,7 @@ def test_a_server_that_never_catches_up_hears_all(router, dealer, monkeypatch) -
 
 
 def test_what_an_absent_server_takes_in_is_bounded(router, dealer, monkeypatch) -> None:
-    monkeypatch.setattr(limits, "ZMQ_INBOX", 10)
+    monkeypatch.setattr(zmq_limits, "ZMQ_INBOX", 10)
     alice = dealer(bound(router), times=Timeouts(keepalive=0.2))
     alice.send(b"job")
     router.recv(timeout=SOON)
@@ -303,7 +305,7 @@ def test_a_close_ends_the_wait_of_another_thread(certificates: Certificates, dea
 
 
 def test_a_close_ends_a_send_that_waits(dealer, monkeypatch) -> None:
-    monkeypatch.setattr(limits, "MAX_ZMQ_WAITING", 50_000)
+    monkeypatch.setattr(zmq_limits, "MAX_ZMQ_WAITING", 50_000)
     alice = dealer(NOBODY)
     alice.send(bytes(100_000))
     waiting = Caller(alice.send, b"x")

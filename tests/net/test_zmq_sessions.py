@@ -10,8 +10,9 @@ from typing import Any
 import pytest
 from zmq_kit import SOON, Clock, client, handshake, has_come, met, quiet, server
 
-from ciphermq import limits
 from ciphermq.errors import CipherMQError, ConnectionLost, UsageError, WaitTimeout
+from ciphermq.wire.tlszmq import limits
+from ciphermq.wire.tlszmq.dealer import ZMQ_IDLE
 from ciphermq.zmq import Peer, Timeouts, TlsDealer, TlsRouter
 from support.certificates import Certificates
 
@@ -105,16 +106,16 @@ def test_an_on_end_that_raises_harms_nobody_else(certificates, dealer, caplog) -
 
 def test_sessions_that_say_nothing_expire(echo, dealer, clock: Clock) -> None:
     end = echo()
-    never_asks = Timeouts(keepalive=10 * limits.ZMQ_IDLE)
+    never_asks = Timeouts(keepalive=10 * ZMQ_IDLE)
     alice, bob = dealer(end.address, times=never_asks), dealer(end.address, "bob")
     alice.send(b"one")
     assert alice.recv(timeout=SOON) == b"aliceone"
     quiet(end.router, alice)
-    clock.now += limits.ZMQ_IDLE
+    clock.now += ZMQ_IDLE
     bob.send(b"one")
     assert bob.recv(timeout=SOON) == b"bobone"
     clock.now += 1
-    assert end.why("nothing came") == f"nothing came for {limits.ZMQ_IDLE + 1:.0f} s"
+    assert end.why("nothing came") == f"nothing came for {ZMQ_IDLE + 1:.0f} s"
     assert [peer.client for peer, _ in end.ends] == ["alice"]
     for each, name in ((alice, b"alice"), (bob, b"bob")):
         each.send(b"two")  # alice knows that she has been silent for too long
@@ -128,10 +129,10 @@ def test_a_server_that_was_away_hears_what_came_meanwhile(
     monkeypatch.setattr(limits, "ZMQ_TICK", 2 * SOON)  # nobody looks by himself
     with TlsRouter(server(certificates)) as router:
         port = router.socket.bind_to_random_port("tcp://127.0.0.1")
-        alice = dealer(f"tcp://127.0.0.1:{port}", times=Timeouts(idle=10 * limits.ZMQ_IDLE))
+        alice = dealer(f"tcp://127.0.0.1:{port}", times=Timeouts(idle=10 * ZMQ_IDLE))
         alice.send(b"before")
         assert router.recv(timeout=SOON)[1] == b"before"
-        clock.now += limits.ZMQ_IDLE + 1  # the application is at something else
+        clock.now += ZMQ_IDLE + 1  # the application is at something else
         alice.send(b"meanwhile")
         alice.flush()
         has_come(router)
@@ -151,7 +152,7 @@ def test_who_was_away_gets_what_came_meanwhile(
         router.send(peer, b"meanwhile")
         router.flush()
         has_come(alice)
-        clock.now += limits.ZMQ_IDLE  # for so long that her session counts as given up
+        clock.now += ZMQ_IDLE  # for so long that her session counts as given up
         alice.send(b"back")
         assert alice.recv(timeout=SOON) == b"meanwhile"
         assert router.recv(timeout=SOON) == (peer, b"back")

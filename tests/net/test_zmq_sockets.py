@@ -10,9 +10,11 @@ from typing import Any
 import pytest
 from zmq_kit import SOON, client, handshake, has_come, here, met, server
 
-from ciphermq import limits
 from ciphermq.cli.demo.processes import free_port
 from ciphermq.errors import CipherMQError, UsageError, WaitTimeout
+from ciphermq.limits import KIB, MIB
+from ciphermq.net.zmq.socket_io import ZMQ_LOCAL_BUFFER
+from ciphermq.wire.tlszmq import limits
 from ciphermq.zmq import TlsDealer, TlsReq, TlsRouter
 from support.certificates import Certificates
 
@@ -179,7 +181,7 @@ def test_a_tail_wakes_a_thread_that_dozes_because_of_another_peer(certificates, 
         lazy.send(b"x")
         to_lazy, _ = handshake(router, lazy)
         while not to_lazy.full:
-            router.send(to_lazy, bytes(limits.MIB))
+            router.send(to_lazy, bytes(MIB))
         while not router._retries_slowly:
             time.sleep(0.001)
         sleep.sound = True
@@ -200,7 +202,7 @@ def test_who_waits_for_an_answer_sends_on_when_zeromq_has_room_again(
     ):
         for sock in (router.socket, alice.socket):
             sock.sndhwm = sock.rcvhwm = 1
-            sock.sndbuf = sock.rcvbuf = 16 * limits.KIB
+            sock.sndbuf = sock.rcvbuf = 16 * KIB
         port = router.socket.bind_to_random_port("tcp://127.0.0.1")
         alice.connect(f"tcp://127.0.0.1:{port}")
         alice.send(b"x")
@@ -212,7 +214,7 @@ def test_who_waits_for_an_answer_sends_on_when_zeromq_has_room_again(
             router.send(peer, b"all")
 
         for _ in range(3):  # less than a window's half, which would be acknowledged
-            alice.send(bytes(limits.MIB))
+            alice.send(bytes(MIB))
         assert alice._end.stuck()
         serving = threading.Thread(target=serve)
         serving.start()
@@ -293,8 +295,8 @@ def test_a_context_for_the_other_end(certificates: Certificates) -> None:
 @pytest.mark.parametrize(
     ("address", "set_before", "expected"),
     [
-        ("tcp://127.0.0.1:9", -1, limits.ZMQ_LOCAL_BUFFER),
-        ("tcp://localhost:9", -1, limits.ZMQ_LOCAL_BUFFER),
+        ("tcp://127.0.0.1:9", -1, ZMQ_LOCAL_BUFFER),
+        ("tcp://localhost:9", -1, ZMQ_LOCAL_BUFFER),
         ("tcp://192.0.2.1:9", -1, -1),
         ("tcp://127.0.0.1:9", 100_000, 100_000),
         ("inproc://here", -1, -1),
@@ -328,7 +330,7 @@ def test_a_router_closed_while_messages_wait_says_so(certificates, dealer) -> No
     lazy.send(b"x")
     peer, _ = handshake(router, lazy)
     while not peer.full:
-        router.send(peer, bytes(limits.MIB))
+        router.send(peer, bytes(MIB))
     router.close(timeout=0)
     assert not peer.alive
     assert router.peers == []

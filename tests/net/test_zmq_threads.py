@@ -13,8 +13,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from zmq_kit import SOON, client, server
 
-from ciphermq import limits
 from ciphermq.errors import CipherMQError, UsageError, WaitTimeout
+from ciphermq.wire.tlszmq import limits
 from ciphermq.zmq import TlsDealer, TlsReq, TlsRouter
 from ciphermq.zmq import asyncio as looped
 from support.certificates import Certificates

@@ -6,11 +6,10 @@ import os
 
 import pytest
 
-from ciphermq import limits
-from ciphermq.net.zmq.socket_io import CpuYield
+from ciphermq.net.zmq.socket_io import ZMQ_TURN, ZMQ_TURN_FROM, ZMQ_TURNS_LEFT_OUT, CpuYield
 
-LARGE = [b"head", bytes(limits.ZMQ_TURN_FROM)]
-SMALL = [b"head", bytes(limits.ZMQ_TURN_FROM - 1)]
+LARGE = [b"head", bytes(ZMQ_TURN_FROM)]
+SMALL = [b"head", bytes(ZMQ_TURN_FROM - 1)]
 A_DAY = 100_000
 """Packets."""
 
@@ -32,7 +31,7 @@ class Processor:
 
 
 def test_after_every_large_packet_and_no_other() -> None:
-    processor = Processor(limits.ZMQ_TURN / 2)
+    processor = Processor(ZMQ_TURN / 2)
     turns = CpuYield(processor.step_back, processor.clock)
     for count in range(100):
         turns.give(SMALL)
@@ -54,7 +53,7 @@ def test_always_again_once_they_have_gone() -> None:
     for _ in range(A_DAY):
         turns.give(LARGE)
     processor.takes = 0.0
-    for _ in range(limits.ZMQ_TURNS_LEFT_OUT + 1):
+    for _ in range(ZMQ_TURNS_LEFT_OUT + 1):
         turns.give(LARGE)
     given = processor.turns
     for _ in range(100):

@@ -7,7 +7,8 @@ from typing import Any, get_args
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from ciphermq import limits
+from ciphermq.limits import DAY
+from ciphermq.proxy import limits
 from ciphermq.proxy.model import (
     AuthService,
     Backend,
@@ -105,7 +106,7 @@ def configurations(draw: Any) -> Configuration:
                 partitions=draw(st.sampled_from([(), ("datacenter-affinity",)])),
             )
     phases = st.sampled_from(sorted(ProxyTimeouts.__dataclass_fields__))
-    seconds = st.floats(0.001, limits.DAY, allow_nan=False)
+    seconds = st.floats(0.001, DAY, allow_nan=False)
     made = Configuration(
         datacenter=draw(st.one_of(st.just(""), names)),
         backends=backends,

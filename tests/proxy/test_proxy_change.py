@@ -8,9 +8,9 @@ from configurations import configurations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ciphermq import limits
 from ciphermq.errors import ProxyError
 from ciphermq.proxy import changes as change
+from ciphermq.proxy import limits
 from ciphermq.proxy.changes import (
     AddBackend,
     AddCertificate,
@@ -148,10 +148,10 @@ def test_a_limit_that_is_taken_away_leaves_nothing() -> None:
 
 
 def test_there_are_only_so_many(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "MAX_PROXY_ENTRIES", 2)
-    monkeypatch.setattr(limits, "MAX_PROXY_LISTENERS", 1)
+    monkeypatch.setattr("ciphermq.proxy.changes.MAX_PROXY_ENTRIES", 2)
+    monkeypatch.setattr("ciphermq.proxy.changes.MAX_PROXY_LISTENERS", 1)
     monkeypatch.setattr(limits, "MAX_PROXY_FARM", 1)
-    monkeypatch.setattr(limits, "MAX_PROXY_CERTIFICATES", 1)
+    monkeypatch.setattr("ciphermq.proxy.changes.MAX_PROXY_CERTIFICATES", 1)
     now = _made(AddBackend(_backend("a")), AddBackend(_backend("b")))
     assert "which is the limit" in _refused(AddBackend(_backend("c")), now)
     assert DrainBackend("a", True).apply(now).backends["a"].drained

@@ -8,11 +8,10 @@ from typing import Any
 
 import pytest
 
-from ciphermq import limits
-from ciphermq.proxy import worker
-from ciphermq.proxy.admission.controller import Hostnames
+from ciphermq.proxy import limits, worker
+from ciphermq.proxy.admission.controller import PROXY_NAMES_AT_ONCE, Hostnames
 from ciphermq.proxy.messages import Drain
-from ciphermq.proxy.worker import drain_sessions
+from ciphermq.proxy.worker import PROXY_DRAIN_STEP, drain_sessions
 
 
 class Guests:
@@ -75,8 +74,8 @@ async def test_closes_are_spread(monkeypatch: pytest.MonkeyPatch) -> None:
         return await within(emptied, seconds)
 
     monkeypatch.setattr(worker, "_within", record)
-    assert await guests.drain(spread=5 * limits.PROXY_DRAIN_STEP, close=60) == 0
-    step = pytest.approx(limits.PROXY_DRAIN_STEP)
+    assert await guests.drain(spread=5 * PROXY_DRAIN_STEP, close=60) == 0
+    step = pytest.approx(PROXY_DRAIN_STEP)
     assert pauses[1:6] == [(told, step) for told in (2, 4, 6, 8, 10)]
 
 
@@ -124,7 +123,7 @@ async def test_nobody_waits_long_for_a_name(monkeypatch: pytest.MonkeyPatch) -> 
     resolver, names = Resolver(monkeypatch), Hostnames()
     for number in range(5):
         assert await names.name(f"10.0.0.{number}") == f"10.0.0.{number}"
-    assert len(resolver.asked) == limits.PROXY_NAMES_AT_ONCE
+    assert len(resolver.asked) == PROXY_NAMES_AT_ONCE
     resolver.go.set()
     while names.known("10.0.0.0") == "10.0.0.0":
         await asyncio.sleep(0.005)  # late answers are kept for the next one

@@ -6,10 +6,9 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from ciphermq import limits
-from ciphermq.proxy.selectors import Health
+from ciphermq.proxy.selectors import PROXY_PROBE, PROXY_REST_FIRST, PROXY_REST_LONGEST, Health
 
-FIRST, LONGEST, TRIAL = limits.PROXY_REST_FIRST, limits.PROXY_REST_LONGEST, limits.PROXY_PROBE
+FIRST, LONGEST, TRIAL = PROXY_REST_FIRST, PROXY_REST_LONGEST, PROXY_PROBE
 
 
 class HealthAgainstModel(RuleBasedStateMachine):

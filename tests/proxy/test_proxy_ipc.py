@@ -11,11 +11,17 @@ from typing import Any
 
 import pytest
 
-from ciphermq import limits
 from ciphermq.errors import ChannelLost, ConfigError, ProxyError
 from ciphermq.proxy.admission.rates import LimitDecision
 from ciphermq.proxy.changes import SetDatacenter
-from ciphermq.proxy.ipc import Handler, MessagePipe, WithDescriptors, socket_pair
+from ciphermq.proxy.ipc import (
+    PROXY_DESCRIPTORS,
+    PROXY_PACKET,
+    Handler,
+    MessagePipe,
+    WithDescriptors,
+    socket_pair,
+)
 from ciphermq.proxy.messages import (
     Apply,
     Closed,
@@ -80,7 +86,7 @@ async def test_long_messages_are_parted_and_joined() -> None:
         return rows
 
     with talking(handle) as (asking, _):
-        assert len(rows) * 200 > 20 * limits.PROXY_PACKET
+        assert len(rows) * 200 > 20 * PROXY_PACKET
         assert await asking.ask(ListSessions()) == rows
 
 
@@ -92,8 +98,8 @@ async def test_what_is_not_taken_is_queued_and_counted() -> None:
 
     channel = MessagePipe(near, ToWorker, silent)
     for _ in range(50):
-        channel.tell(Log(b"x" * limits.PROXY_PACKET, b""))
-    assert channel.queued > 30 * limits.PROXY_PACKET
+        channel.tell(Log(b"x" * PROXY_PACKET, b""))
+    assert channel.queued > 30 * PROXY_PACKET
     seen = 0
 
     async def count(message: Log, _: list[int]) -> None:
@@ -103,7 +109,7 @@ async def test_what_is_not_taken_is_queued_and_counted() -> None:
     other = MessagePipe(far, ToSupervisor, count)
     await channel.flush()
     assert channel.queued == 0
-    while seen < 50 * limits.PROXY_PACKET:
+    while seen < 50 * PROXY_PACKET:
         await asyncio.sleep(0)
     channel.close()
     other.close()
@@ -116,7 +122,7 @@ async def test_descriptors_travel_with_a_question() -> None:
             os.write(descriptor, b"!")
             os.close(descriptor)
 
-    number = limits.PROXY_DESCRIPTORS + 7  # more than one packet takes
+    number = PROXY_DESCRIPTORS + 7  # more than one packet takes
     pairs = [os.pipe() for _ in range(number)]
     with talking(handle) as (asking, _):
         listeners = tuple(Listener(port=1 + at) for at in range(number))

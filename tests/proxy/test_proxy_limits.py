@@ -5,8 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ciphermq import limits
-from ciphermq.proxy.admission.rates import ConnectionLimits, TokenBucket
+from ciphermq.proxy.admission.rates import PROXY_RATES, ConnectionLimits, TokenBucket
 from ciphermq.proxy.changes import SetLimit
 from ciphermq.proxy.model import Configuration, LimitKind
 
@@ -108,9 +107,9 @@ def test_a_changed_rate_holds_at_once() -> None:
 
 def test_strangers_vhosts_do_not_fill_the_memory() -> None:
     limits_, now = ConnectionLimits(), _limited("conn_rate", 5, None)
-    for number in range(3 * limits.PROXY_RATES):
+    for number in range(3 * PROXY_RATES):
         vhost = f"v{number}"
         limits_.admit(now, vhost, "w", number / 1000)
         limits_.release(vhost, "w")
-    assert len(limits_._rates["conn_rate"]) <= limits.PROXY_RATES + 1
+    assert len(limits_._rates["conn_rate"]) <= PROXY_RATES + 1
     assert limits_.held("v1") == 0

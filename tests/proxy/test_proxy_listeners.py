@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 
-from ciphermq import limits
 from ciphermq.cli.demo.processes import free_port
 from ciphermq.errors import ListenFailed
 from ciphermq.proxy.model import Listener
@@ -122,7 +121,7 @@ class Door:
 
 
 async def test_no_more_than_there_is_room_for(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "PROXY_ACCEPT_PAUSE", 0.02)
+    monkeypatch.setattr("ciphermq.proxy.supervisor.listeners.PROXY_ACCEPT_PAUSE", 0.02)
     door = Door(most=3)
     clients = [await door.knock() for _ in range(5)]
     await door.has(3)
@@ -159,7 +158,7 @@ class Exhausted:
 async def test_without_descriptors_it_waits_and_goes_on(
     error: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "PROXY_ACCEPT_PAUSE", 0.02)
+    monkeypatch.setattr("ciphermq.proxy.supervisor.listeners.PROXY_ACCEPT_PAUSE", 0.02)
     door = Door()
     door.acceptor.remove([door.listener])
     (sock,) = open_sockets(door.listener, 1)

@@ -114,7 +114,7 @@ def texts(directory: Path) -> list[bytes]:
 def test_a_new_file_each_start_and_each_full_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "PROXY_LOG_FILE", 100)
+    monkeypatch.setattr("ciphermq.proxy.supervisor.logs.PROXY_LOG_FILE", 100)
     for _ in range(2):
         writer = LogWriter(tmp_path, "prog", io.BytesIO())
         writer.take(b"x" * 99 + b"\n", b"")
@@ -126,8 +126,8 @@ def test_a_new_file_each_start_and_each_full_one(
 
 
 def test_the_oldest_files_go(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "PROXY_LOG_FILE", 100)
-    monkeypatch.setattr(limits, "PROXY_LOG_FILES", 350)
+    monkeypatch.setattr("ciphermq.proxy.supervisor.logs.PROXY_LOG_FILE", 100)
+    monkeypatch.setattr("ciphermq.proxy.supervisor.logs.PROXY_LOG_FILES", 350)
     (tmp_path / "prog_notes.txt").write_bytes(b"mine" * 100)
     writer = LogWriter(tmp_path, "prog", io.BytesIO())
     for number in range(10):
@@ -166,7 +166,7 @@ class Stuck(io.RawIOBase):
 def test_what_a_stuck_terminal_does_not_take_is_counted_and_said(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(limits, "PROXY_LOG_QUEUE", 2)
+    monkeypatch.setattr("ciphermq.proxy.supervisor.logs.PROXY_LOG_QUEUE", 2)
     console = Stuck()
     writer = LogWriter(None, "prog", console)  # type: ignore[arg-type]
     writer.take(b"", b"first\n")

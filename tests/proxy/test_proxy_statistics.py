@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 from prometheus_client.parser import text_string_to_metric_families
 
 from ciphermq import limits
+from ciphermq.proxy import limits as proxy_limits
 from ciphermq.proxy.messages import Report
 from ciphermq.proxy.model import Destination
 from ciphermq.proxy.statistics import (
@@ -81,7 +82,7 @@ def test_a_second_is_the_difference_of_two_sums(
 
 
 def test_sources_are_only_so_many(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "PROXY_SOURCES", 3)
+    monkeypatch.setattr(proxy_limits, "PROXY_SOURCES", 3)
     tally = StatTotals()
     for number in range(9):
         tally.count(Counts(graceful=1), StatKeys("/", "", "", f"host{number}"))
@@ -92,7 +93,7 @@ def test_sources_are_only_so_many(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_vhosts_are_only_so_many(monkeypatch: pytest.MonkeyPatch) -> None:
     """Where there is a default farm, a client may name any."""
-    monkeypatch.setattr(limits, "PROXY_VHOSTS", 3)
+    monkeypatch.setattr(proxy_limits, "PROXY_VHOSTS", 3)
     tally = StatTotals()
     for number in range(9):
         tally.count(Counts(graceful=1), StatKeys(f"vhost{number}", "", "", ""))

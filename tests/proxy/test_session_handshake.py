@@ -11,7 +11,6 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from ciphermq import limits
 from ciphermq.cli.demo.processes import free_port
 from ciphermq.errors import ConnectFailed, ConnectionLost, HostUnknown, WaitTimeout
 from ciphermq.proxy.admission.requests import Admission, Credentials, Refusal
@@ -118,7 +117,7 @@ async def test_no_client_speaks_in_the_proxys_name() -> None:
 async def test_long_handshakes_have_only_so_much_room_together(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(limits, "PROXY_BEGUN", 50_000)
+    monkeypatch.setattr("ciphermq.proxy.session.client_handshake.PROXY_BEGUN", 50_000)
     unfinished = HEADER + start_ok(text(b"long", bytes(60_000)))[:30_000]
     async with Rig() as rig:
         broker = await rig.broker()

@@ -9,7 +9,7 @@ import socket
 
 import pytest
 
-from ciphermq import limits
+from ciphermq.proxy import limits
 from ciphermq.proxy.admission.requests import Admission
 from ciphermq.proxy.amqp import handshake, methods
 from ciphermq.proxy.amqp.frames import Frame
@@ -299,7 +299,7 @@ async def test_a_slow_reader_costs_one_buffer(slow: str) -> None:
 
 async def test_many_slow_readers_get_less_each(monkeypatch: pytest.MonkeyPatch) -> None:
     """Beyond a worker's budget each keeps a small read at most."""
-    monkeypatch.setattr(limits, "PROXY_KEPT", 0)
+    monkeypatch.setattr("ciphermq.proxy.session.endpoint.PROXY_KEPT", 0)
     async with Rig() as rig:
         client, broker = await rig.opened()
         client.reader._transport.pause_reading()  # type: ignore[attr-defined]

@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from ciphermq import limits
 from ciphermq.errors import ConfigError, TlsFailed
+from ciphermq.proxy import limits
 from ciphermq.proxy.amqp import handshake, methods
 from ciphermq.proxy.model import (
     Backend,

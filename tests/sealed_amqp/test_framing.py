@@ -10,10 +10,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from pamqp import commands
 
-from ciphermq import limits
 from ciphermq.amqp import format as amqp_format
 from ciphermq.amqp import property_list
 from ciphermq.errors import AmqpFault
+from ciphermq.proxy import limits
 from ciphermq.proxy.amqp.methods import HEARTBEAT_FRAME
 from ciphermq.proxy.sealing import broker_methods, frames
 from ciphermq.proxy.sealing.stream import MOST_HEADER

@@ -8,10 +8,10 @@ from hypothesis import strategies as st
 from pamqp import commands
 from pamqp.frame import unmarshal
 
-from ciphermq import limits
 from ciphermq.errors import AmqpFault
 from ciphermq.proxy.amqp import handshake, methods
 from ciphermq.proxy.amqp.frames import FrameReader
+from ciphermq.proxy.amqp.handshake import AMQP_FIELDS
 from support.languages import LANGUAGES, language
 from support.sessions import CAPABLE, long, open_, short, start_ok, text
 
@@ -87,8 +87,8 @@ def test_fields_are_left_out_by_name_and_the_others_stay_byte_by_byte() -> None:
 
 
 def test_so_many_properties_are_refused_that_they_cost_more_than_their_bytes() -> None:
-    most = b"".join(short(number.to_bytes(2, "big")) + b"V" for number in range(limits.AMQP_FIELDS))
-    assert len(handshake.read_start_ok(payload(start_ok(most))).fields) == limits.AMQP_FIELDS
+    most = b"".join(short(number.to_bytes(2, "big")) + b"V" for number in range(AMQP_FIELDS))
+    assert len(handshake.read_start_ok(payload(start_ok(most))).fields) == AMQP_FIELDS
     with pytest.raises(AmqpFault, match="more than 1024 client properties") as caught:
         handshake.read_start_ok(payload(start_ok(most + short(b"one") + b"V")))
     assert caught.value.reply == methods.SYNTAX_ERROR

@@ -28,12 +28,14 @@ from ciphermq.errors import (
 )
 from ciphermq.pki.names import client_id_of
 from ciphermq.wire.tlszmq import blocks
+from ciphermq.wire.tlszmq import limits as zmq_limits
 from ciphermq.wire.tlszmq.blocks import ALPN, PartsReader
-from ciphermq.wire.tlszmq.dealer import DealerMachine, Timeouts
-from ciphermq.wire.tlszmq.endpoint import SendQueue
+from ciphermq.wire.tlszmq.dealer import ZMQ_IDLE, ZMQ_KEEPALIVE, ZMQ_RETIRE, DealerMachine, Timeouts
+from ciphermq.wire.tlszmq.endpoint import MAX_ZMQ_BARE, ZMQ_PACKET_MESSAGES, SendQueue
 from ciphermq.wire.tlszmq.packet import (
     BARE,
     HEAD_SIZE,
+    MAX_HOPS,
     Buffer,
     PacketHeader,
     PacketKind,
@@ -41,6 +43,7 @@ from ciphermq.wire.tlszmq.packet import (
     parse,
 )
 from ciphermq.wire.tlszmq.router import Peer, RouterMachine, SessionLimits
+from ciphermq.wire.tlszmq.session import ZMQ_WINDOW
 from support.certificates import Certificates
 
 # --- headers ------------------------------------------------------------------------------------
@@ -67,7 +70,7 @@ def test_a_message_without_a_header_is_bare() -> None:
         ([], "no empty frame"),
         ([b"id", b"data"], "no empty frame"),
         ([b"id", b""], "nothing behind"),
-        ([b"x"] * (limits.MAX_HOPS + 1) + [b"", b"y"], "more than 16 hops"),
+        ([b"x"] * (MAX_HOPS + 1) + [b"", b"y"], "more than 16 hops"),
         ([b"x" * 256, b"", b"y"], "a routing id of 256 bytes"),
         ([b"", b"a", b"b"], "more than one frame"),
         ([b"", b"\xc3\x09" + bytes(32)], "unknown kind 9"),
@@ -85,7 +88,7 @@ def test_parse_raises_nothing_else(frames: list[bytes]) -> None:
         found = parse(frames)
     except RemoteProtocolError:
         return
-    assert len(found.envelope) <= limits.MAX_HOPS
+    assert len(found.envelope) <= MAX_HOPS
 
 
 def test_envelopes_are_spelt_for_people() -> None:
@@ -119,7 +122,7 @@ def test_parts_come_out_as_they_went_in(sent: list[list[bytes]], cut: int, room:
         waiting.put(parts)
     data = b"".join(waiting.pieces()) if sent else b""
     assert not waiting.messages
-    reader = PartsReader(memoryview(bytearray(room)), limits.MAX_ZMQ_MESSAGE)
+    reader = PartsReader(memoryview(bytearray(room)), zmq_limits.MAX_ZMQ_MESSAGE)
     found = []
     at = 0
     while at < len(data):
@@ -137,7 +140,7 @@ def test_a_large_message_in_any_cut(data: st.DataObject, lengths: list[int]) -> 
     sent = [bytes([at % 251]) * length for at, length in enumerate(lengths)]
     replaced = blocks.Replaced(b"r" * 16, 7)
     stream = blocks.replaces(replaced) + b"".join(blocks.large(sent)) + blocks.small([[b"end"]])
-    reader = PartsReader(memoryview(bytearray(5000)), limits.MAX_ZMQ_MESSAGE)
+    reader = PartsReader(memoryview(bytearray(5000)), zmq_limits.MAX_ZMQ_MESSAGE)
     found, at = [], 0
     while at < len(stream):
         room = reader.room()
@@ -156,7 +159,7 @@ def test_what_is_announced_is_not_held_before_it_comes() -> None:
 
     before, readers = resident(), []
     for number in range(12):
-        reader = PartsReader(memoryview(bytearray(100)), limits.MAX_ZMQ_MESSAGE)
+        reader = PartsReader(memoryview(bytearray(100)), zmq_limits.MAX_ZMQ_MESSAGE)
         size = 60 * limits.MIB
         if number % 2:
             block = struct.pack(">IB", size, blocks.SMALL)
@@ -233,7 +236,7 @@ def test_room_for_a_large_message_on_every_python(
 
 
 def test_a_message_may_not_be_larger_than_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "MAX_ZMQ_MESSAGE", 50_000)
+    monkeypatch.setattr(zmq_limits, "MAX_ZMQ_MESSAGE", 50_000)
     with pytest.raises(UsageError, match="at most 50000 bytes, not"):
         SendQueue().put([bytes(50_001)])
     with pytest.raises(UsageError, match="1 to 4096 parts"):
@@ -318,7 +321,7 @@ def test_a_window_bounds_what_is_under_way(certificates: Certificates) -> None:
         net.dealer.send([bytes(size)])
     net.settle()
     under_way = sum(len(parts[0]) for _, parts in net.router.inbox)
-    assert under_way <= limits.ZMQ_WINDOW + limits.ZMQ_PACKET
+    assert under_way <= ZMQ_WINDOW + zmq_limits.ZMQ_PACKET
     found = []
     for _ in range(30):
         found += net.received()
@@ -386,7 +389,7 @@ def test_a_message_that_is_lost_with_none_behind_it_is_missed(
         net.collect()
         net.to_dealer.clear()
     net.tick()
-    net.now += limits.ZMQ_KEEPALIVE + 1
+    net.now += ZMQ_KEEPALIVE + 1
     net.tick()
     with pytest.raises(ConnectionLost, match=r"has sent \d messages of which \d have come"):
         net.dealer.raise_error()
@@ -438,7 +441,7 @@ def test_who_ignores_the_window_is_cut_off(certificates: Certificates) -> None:
         assert message is not None
         net.router.receive([b"id", *map(bytes, message)], net.now)
         sent += 60_000
-        assert sent < 3 * limits.ZMQ_WINDOW
+        assert sent < 3 * ZMQ_WINDOW
     assert "more than its window allows" in str(net.ends[0][1])
 
 
@@ -601,7 +604,7 @@ def hostile(net: Network, *contents: Buffer) -> None:
     "block",
     [
         blocks.small([[]]),
-        blocks.small([[b""] * (limits.MAX_PARTS + 1)]),
+        blocks.small([[b""] * (zmq_limits.MAX_PARTS + 1)]),
         b"\0\0\0\6\1\xdd\0\1\0\1\x90",
         b"\0\0\0\2\2\0\0",
         blocks.replaces(blocks.Replaced(b"r" * 16, 1)),
@@ -625,8 +628,8 @@ def test_empty_messages_can_not_fill_the_memory(certificates: Certificates) -> N
     net.settle()
     assert net.received() == [[b"first"]]
     full = blocks.small([[b""]] * blocks.SMALL_MOST)
-    hostile(net, *[full] * (limits.ZMQ_PACKET_MESSAGES // blocks.SMALL_MOST))
-    assert len(net.received()) == limits.ZMQ_PACKET_MESSAGES
+    hostile(net, *[full] * (ZMQ_PACKET_MESSAGES // blocks.SMALL_MOST))
+    assert len(net.received()) == ZMQ_PACKET_MESSAGES
     hostile(net, *[full] * 80)
     assert net.received() == []
     assert "messages at once are too many" in str(net.ends[0][1])
@@ -807,7 +810,7 @@ def test_what_was_quiet_for_long_is_replaced_before_anything_is_sent(
         net.router.send(peer, [b"answer"])
         net.collect()
     kept, net.to_dealer = net.to_dealer, deque()
-    net.now += limits.ZMQ_IDLE + 1
+    net.now += ZMQ_IDLE + 1
     if dropped:
         net.router.tick(net.now)
         assert not peer.alive
@@ -821,7 +824,7 @@ def test_what_was_quiet_for_long_is_replaced_before_anything_is_sent(
     assert net.router.sessions == 1
     assert list(net.dealer.inbox) == ([] if dropped else [[b"answer"]])
     assert peer.alive is not dropped
-    net.now += limits.ZMQ_RETIRE + 1
+    net.now += ZMQ_RETIRE + 1
     net.tick()
     net.dealer.raise_error()
 
@@ -865,12 +868,12 @@ def test_what_a_server_had_not_taken_when_it_began_anew_is_told(
     net.dealer.send([b"one"])
     net.settle()
     net.router = Network(certificates).router  # with all that it had not given to anybody
-    net.now += limits.ZMQ_IDLE
+    net.now += ZMQ_IDLE
     net.dealer.send([b"two"])
     net.settle()
     assert net.received() == [[b"two"]]
     net.dealer.raise_error()
-    net.now += limits.ZMQ_RETIRE + 1
+    net.now += ZMQ_RETIRE + 1
     net.tick()
     with pytest.raises(ConnectionLost, match="the last messages to it may be lost"):
         net.dealer.raise_error()
@@ -882,14 +885,14 @@ def test_what_a_server_had_not_taken_when_it_began_anew_is_told(
 
 def test_a_large_message_that_a_server_forgot_half_of_is_told(certificates: Certificates) -> None:
     net = Network(certificates)
-    net.dealer.send([b"large", bytes(3 * limits.ZMQ_WINDOW)])
+    net.dealer.send([b"large", bytes(3 * ZMQ_WINDOW)])
     net.settle()
     net.router = Network(certificates).router
-    net.now += limits.ZMQ_IDLE
+    net.now += ZMQ_IDLE
     net.dealer.send([b"after it"])
     for _ in range(5):
         net.settle()
-        net.now += limits.ZMQ_KEEPALIVE + 1
+        net.now += ZMQ_KEEPALIVE + 1
         net.tick()
     with pytest.raises(ConnectionLost, match=r"has dropped this session|has been silent"):
         net.dealer.raise_error()
@@ -965,12 +968,12 @@ def test_who_works_long_on_an_answer_can_still_give_it(certificates: Certificate
     net.dealer.send([b"one"])
     net.settle()
     ((peer, _),) = net.router.inbox
-    net.now += 3 * limits.ZMQ_IDLE
+    net.now += 3 * ZMQ_IDLE
     net.tick()
     net.router.send(peer, [b"at last"])
     net.settle()
     assert list(net.dealer.inbox) == [[b"at last"]]
-    net.now += limits.ZMQ_IDLE + 1
+    net.now += ZMQ_IDLE + 1
     net.tick()
     assert net.router.sessions == 0
 
@@ -1003,23 +1006,23 @@ def test_a_session_that_the_server_refuses_takes_nobody_s_place(certificates: Ce
     assert "sessions already" in str(error)
 
 
-@pytest.mark.parametrize("size", [0, limits.MAX_ZMQ_BARE + 1])
+@pytest.mark.parametrize("size", [0, MAX_ZMQ_BARE + 1])
 def test_the_bare_protocol_says_what_it_can_not_say(certificates: Certificates, size: int) -> None:
     net = Network(certificates, PacketKind.BARE)
-    with pytest.raises(UsageError, match=f"has 1 to {limits.MAX_ZMQ_BARE} bytes, not {size}"):
+    with pytest.raises(UsageError, match=f"has 1 to {MAX_ZMQ_BARE} bytes, not {size}"):
         net.dealer.send([bytes(size)])
 
 
 def test_the_largest_bare_message_fits_into_a_frame(certificates: Certificates) -> None:
     net = Network(certificates, PacketKind.BARE)
-    net.dealer.send([bytes(limits.MAX_ZMQ_BARE)])
+    net.dealer.send([bytes(MAX_ZMQ_BARE)])
     largest = 0
     for _ in range(6):
         net.collect()
         largest = max([largest, *(len(frame) for frames in net.to_router for frame in frames)])
         net.turn()
-    assert limits.MAX_ZMQ_BARE < largest <= limits.MAX_ZMQ_FRAME
-    assert [len(part) for part in net.router.inbox[0][1]] == [limits.MAX_ZMQ_BARE]
+    assert MAX_ZMQ_BARE < largest <= zmq_limits.MAX_ZMQ_FRAME
+    assert [len(part) for part in net.router.inbox[0][1]] == [MAX_ZMQ_BARE]
 
 
 def test_a_bare_server_that_began_anew_is_noticed(certificates: Certificates) -> None:

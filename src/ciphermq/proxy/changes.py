@@ -15,14 +15,14 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from functools import reduce
 from operator import or_
-from typing import TYPE_CHECKING, ClassVar, Literal, TypeVar
+from typing import TYPE_CHECKING, ClassVar, Final, Literal, TypeVar
 
 import msgspec
 from msgspec.structs import replace
 
-from ciphermq import limits
 from ciphermq.errors import ProxyError
 from ciphermq.model import ids
+from ciphermq.proxy import limits
 from ciphermq.proxy.model import (
     AuthService,
     Backend,
@@ -51,10 +51,15 @@ TlsFile = Literal["key_file", "chain_file", "dh_file", "ca_file"]
 LogSink = Literal["console", "file"]
 
 
+MAX_PROXY_ENTRIES: Final = 100_000
+"""Backends, farms, maps, or limits of one kind. Every worker has all of them, about 200 bytes
+each."""
+
+
 def check_names(names: Collection[str]) -> None:
     """Raise `ProxyError` if there are too many names, or one is invalid."""
-    if len(names) > limits.MAX_PROXY_ENTRIES:
-        raise ProxyError(f"At most {limits.MAX_PROXY_ENTRIES} of each are kept.")
+    if len(names) > MAX_PROXY_ENTRIES:
+        raise ProxyError(f"At most {MAX_PROXY_ENTRIES} of each are kept.")
     for name in names:
         # A listing would send control characters in a name to the user's terminal.
         if not name or not name.isprintable() or len(name.encode()) > limits.MAX_PROXY_NAME:
@@ -73,7 +78,7 @@ def with_member(members: Mapping[str, Value], name: str, value: Value) -> dict[s
     """A copy with this member, in its old place if it was there."""
     if name not in members:
         check_names([name])
-        if len(members) >= limits.MAX_PROXY_ENTRIES:
+        if len(members) >= MAX_PROXY_ENTRIES:
             raise ProxyError(f"There are {len(members)} of these already, which is the limit.")
     return {**members, name: value}
 
@@ -246,6 +251,10 @@ class SetPaused(OneChange, frozen=True):
 # --- listening and TLS ------------------------------------------------------------------------
 
 
+MAX_PROXY_LISTENERS: Final = 256
+"""Each is a socket in every worker."""
+
+
 class StartListening(OneChange, frozen=True):
     """Add a listener."""
 
@@ -261,8 +270,8 @@ class StartListening(OneChange, frozen=True):
                     f"The proxy listens on port {old.port} already, at "
                     f"{old.address or 'every address'}: LISTEN STOP {old.port} first."
                 )
-        if len(now.listeners) >= limits.MAX_PROXY_LISTENERS:
-            raise ProxyError(f"The proxy listens on {limits.MAX_PROXY_LISTENERS} ports at most.")
+        if len(now.listeners) >= MAX_PROXY_LISTENERS:
+            raise ProxyError(f"The proxy listens on {MAX_PROXY_LISTENERS} ports at most.")
         return in_order(replace(now, listeners=(*now.listeners, new)))
 
 
@@ -329,6 +338,11 @@ class SetCiphers(OneChange, frozen=True):
         return _with_tls(now, self.side, ciphers=self.ciphers)
 
 
+MAX_PROXY_CERTIFICATES: Final = 1024
+"""Server names with a certificate of their own. Each has a TLS context of some 50 kB in every
+worker."""
+
+
 class AddCertificate(OneChange, frozen=True):
     """Set the certificate for clients that ask for this server name."""
 
@@ -338,9 +352,9 @@ class AddCertificate(OneChange, frozen=True):
     def apply(self, now: Configuration) -> Configuration:
         old = now.ingress.certificates
         kept = [one for one in old if one.server_name != self.certificate.server_name]
-        if len(kept) >= limits.MAX_PROXY_CERTIFICATES:
+        if len(kept) >= MAX_PROXY_CERTIFICATES:
             raise ProxyError(
-                f"At most {limits.MAX_PROXY_CERTIFICATES} server names can have a certificate."
+                f"At most {MAX_PROXY_CERTIFICATES} server names can have a certificate."
             )
         certificates = (*kept, self.certificate)
         return in_order(replace(now, ingress=replace(now.ingress, certificates=certificates)))
@@ -600,6 +614,10 @@ class SetTimeout(OneChange, frozen=True):
         return replace(now, timeouts=with_member(now.timeouts, self.name, self.seconds))
 
 
+MAX_PROXY_STATSD: Final = 16
+"""Hosts that statistics are sent to. Each gets all of them every second."""
+
+
 class SetStatsd(OneChange, frozen=True):
     """Add a place that statistics are sent to; None removes all places."""
 
@@ -609,8 +627,8 @@ class SetStatsd(OneChange, frozen=True):
         if self.destination is None:
             return replace(now, statsd=None)
         places = tuple(dict.fromkeys((*now.statsd_places, self.destination)))
-        if len(places) > limits.MAX_PROXY_STATSD:
-            raise ProxyError(f"Statistics are sent to {limits.MAX_PROXY_STATSD} hosts at most.")
+        if len(places) > MAX_PROXY_STATSD:
+            raise ProxyError(f"Statistics are sent to {MAX_PROXY_STATSD} hosts at most.")
         return replace(now, statsd=places if len(places) > 1 else places[0])
 
 

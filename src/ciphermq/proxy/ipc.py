@@ -28,7 +28,11 @@ from ciphermq.telemetry import get_logger
 
 _TOLD, _ASKED, _ANSWERED, _REFUSED = range(4)
 _LAST, _MORE = b"\0", b"\1"
-_ANCILLARY: Final = socket.CMSG_SPACE(limits.PROXY_DESCRIPTORS * array.array("i").itemsize)
+
+PROXY_DESCRIPTORS: Final = 250
+"""Descriptors in one packet. Linux allows 253."""
+
+_ANCILLARY: Final = socket.CMSG_SPACE(PROXY_DESCRIPTORS * array.array("i").itemsize)
 
 Handler = Callable[[Any, list[int]], Awaitable[Any]]
 """Handles one message, and owns its descriptors. If it raises a `CipherMQError`, the other side's
@@ -54,6 +58,13 @@ def socket_pair() -> tuple[socket.socket, socket.socket]:
     near.setblocking(False)
     far.setblocking(False)
     return near, far
+
+
+PROXY_PACKET: Final = 64 * limits.KIB
+"""Bytes of one packet between the proxy's processes. Linux allows 208 KiB by default."""
+
+PROXY_PACKETS_AT_ONCE: Final = 16
+"""Packets that are read at a time, so that a long answer doesn't delay the sessions."""
 
 
 class MessagePipe:
@@ -135,10 +146,10 @@ class MessagePipe:
 
     def _send(self, number: int, kind: int, body: Any, descriptors: Sequence[int] = ()) -> None:
         whole = memoryview(_encoder.encode((number, kind, body)))
-        size = limits.PROXY_PACKET
+        size = PROXY_PACKET
         pieces = [whole[at : at + size] for at in range(0, len(whole), size)]
         # If there are more descriptors than one packet may have, empty packets carry them first.
-        most = limits.PROXY_DESCRIPTORS
+        most = PROXY_DESCRIPTORS
         carried = [descriptors[at : at + most] for at in range(0, len(descriptors), most)]
         # The kernel duplicates descriptors at sendmsg, so they must be open until then.
         for batch in carried:
@@ -173,10 +184,10 @@ class MessagePipe:
     # --- receiving ---
 
     def _readable(self) -> None:
-        for _ in range(limits.PROXY_PACKETS_AT_ONCE):
+        for _ in range(PROXY_PACKETS_AT_ONCE):
             try:
                 packet, ancillary, flags, _ = self._sock.recvmsg(
-                    limits.PROXY_PACKET + 1, _ANCILLARY, socket.MSG_CMSG_CLOEXEC
+                    PROXY_PACKET + 1, _ANCILLARY, socket.MSG_CMSG_CLOEXEC
                 )
             except BlockingIOError:
                 return

@@ -13,12 +13,12 @@ import sys
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
-from typing import NoReturn
+from typing import Final, NoReturn
 
-from ciphermq import fips, limits
+from ciphermq import fips
 from ciphermq.errors import CipherMQError, ConfigError, NotInstalled, UsageError
 from ciphermq.installed import needing
-from ciphermq.proxy import compiled
+from ciphermq.proxy import compiled, limits
 from ciphermq.proxy.changes import (
     AddBackend,
     AddFarm,
@@ -92,9 +92,13 @@ def default_audit() -> Path | None:
     return Path(directory) / "audit" if directory else None
 
 
+PROXY_WORKERS_DEFAULT: Final = 4
+"""See `PROXY_WORKERS`."""
+
+
 def default_workers() -> int:
     """One for each core that this process may use, at most four."""
-    return min(len(os.sched_getaffinity(0)), limits.PROXY_WORKERS_DEFAULT)
+    return min(len(os.sched_getaffinity(0)), PROXY_WORKERS_DEFAULT)
 
 
 def parser() -> argparse.ArgumentParser:
@@ -112,6 +116,11 @@ def parser() -> argparse.ArgumentParser:
         help="show the version",
     )
     return made
+
+
+PROXY_WORKERS: Final = 64
+"""The most workers. The default is one for each core, up to four, since brokers need cores as
+well."""
 
 
 def _add_flags(parser: argparse.ArgumentParser, log_directory: Path | None) -> None:
@@ -136,8 +145,8 @@ def _add_flags(parser: argparse.ArgumentParser, log_directory: Path | None) -> N
         type=_count,
         default=default_workers(),
         metavar="N",
-        help=f"worker processes, 1 to {limits.PROXY_WORKERS} [default: one a core, at most "
-        f"{limits.PROXY_WORKERS_DEFAULT}]",
+        help=f"worker processes, 1 to {PROXY_WORKERS} [default: one a core, at most "
+        f"{PROXY_WORKERS_DEFAULT}]",
     )
     add(
         "--metrics",
@@ -227,8 +236,8 @@ def _add_flags(parser: argparse.ArgumentParser, log_directory: Path | None) -> N
 
 
 def _count(text: str) -> int:
-    if not (text.isdecimal() and 1 <= int(text) <= limits.PROXY_WORKERS):
-        raise argparse.ArgumentTypeError(f"1 to {limits.PROXY_WORKERS}, not {text!r}")
+    if not (text.isdecimal() and 1 <= int(text) <= PROXY_WORKERS):
+        raise argparse.ArgumentTypeError(f"1 to {PROXY_WORKERS}, not {text!r}")
     return int(text)
 
 

@@ -12,12 +12,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import Annotated, Literal
+from typing import Annotated, Final, Literal
 
 import msgspec
 from msgspec.structs import replace
 
 from ciphermq import limits
+from ciphermq.proxy import limits as proxy_limits
 
 LimitKind = Literal[
     "conn_rate",
@@ -299,33 +300,56 @@ class Configuration(_Setting, frozen=True, kw_only=True):
         return self.vhosts.get(vhost, False)
 
 
+PROXY_CLIENT_TIMEOUT: Final = 10.0
+"""For each step of the client's handshake. RabbitMQ has the same."""
+
+PROXY_ADMISSION_TIMEOUT: Final = 10.0
+"""For the decision about a session. Clients give up after 10 to 60 seconds."""
+
+PROXY_PAUSED_HOLD: Final = 600.0
+"""How long a client waits for a paused virtual host: long enough to move it."""
+
+PROXY_CONNECT_TIMEOUT: Final = 3.0
+"""For a connection to a broker. One lost SYN, which is sent again after a second, doesn't exceed
+it."""
+
+PROXY_OPEN_OK_TIMEOUT: Final = 30.0
+"""For a broker's OpenOk. The broker may ask its authentication backends before."""
+
+PROXY_CLOSE_OK_TIMEOUT: Final = 5.0
+"""For the answer to a Close."""
+
+PROXY_DRAIN: Final = 30.0
+"""How long an exit waits for clients after their Close."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProxyTimeouts:
     """In seconds from the beginning of each phase. `Configuration.timeouts` sets them."""
 
-    ingress_tls: float = limits.PROXY_CLIENT_TIMEOUT
+    ingress_tls: float = PROXY_CLIENT_TIMEOUT
     """The client's PROXY header, if one is expected, and its TLS handshake."""
-    header: float = limits.PROXY_CLIENT_TIMEOUT
+    header: float = PROXY_CLIENT_TIMEOUT
     """The client's protocol header."""
-    start_ok: float = limits.PROXY_CLIENT_TIMEOUT
-    tune_ok: float = limits.PROXY_CLIENT_TIMEOUT
-    open: float = limits.PROXY_CLIENT_TIMEOUT
-    admission: float = limits.PROXY_ADMISSION_TIMEOUT
+    start_ok: float = PROXY_CLIENT_TIMEOUT
+    tune_ok: float = PROXY_CLIENT_TIMEOUT
+    open: float = PROXY_CLIENT_TIMEOUT
+    admission: float = PROXY_ADMISSION_TIMEOUT
     """The authentication service, reverse DNS, and limits that the supervisor counts."""
-    paused_hold: float = limits.PROXY_PAUSED_HOLD
+    paused_hold: float = PROXY_PAUSED_HOLD
     """How long a client of a paused vhost is held before it is closed with 320."""
-    connect: float = limits.PROXY_CONNECT_TIMEOUT
+    connect: float = PROXY_CONNECT_TIMEOUT
     """Looking up one backend's name, and connecting by TCP."""
-    egress_tls: float = limits.PROXY_BROKER_TIMEOUT
-    start: float = limits.PROXY_BROKER_TIMEOUT
-    tune: float = limits.PROXY_BROKER_TIMEOUT
-    open_ok: float = limits.PROXY_OPEN_OK_TIMEOUT
-    close_ok: float = limits.PROXY_CLOSE_OK_TIMEOUT
+    egress_tls: float = proxy_limits.PROXY_BROKER_TIMEOUT
+    start: float = proxy_limits.PROXY_BROKER_TIMEOUT
+    tune: float = proxy_limits.PROXY_BROKER_TIMEOUT
+    open_ok: float = PROXY_OPEN_OK_TIMEOUT
+    close_ok: float = PROXY_CLOSE_OK_TIMEOUT
     """The answer to the proxy's Close, and writing the remaining bytes at the end."""
-    stall: float = limits.PROXY_STALL_TIMEOUT
+    stall: float = proxy_limits.PROXY_STALL_TIMEOUT
     """A peer's machine that owes an answer for this long is gone (`endpoint`); a silent one gets a
     keepalive after as long. There is no limit for a machine that answers and accepts no data."""
-    drain: float = limits.PROXY_DRAIN
+    drain: float = PROXY_DRAIN
     """How long clients may take to answer the proxy's Close at exit and restart."""
 
 

@@ -29,9 +29,9 @@ from typing import Final, Generic, Literal, NamedTuple, Protocol, TypeVar
 
 import msgspec
 
-from ciphermq import limits
 from ciphermq.errors import ProxyError
 from ciphermq.errors import SessionRefused as Refusal
+from ciphermq.proxy import limits
 from ciphermq.proxy.addresses import OUT_OF_RESOURCES
 from ciphermq.proxy.amqp import methods
 from ciphermq.proxy.model import Backend, Configuration, Farm
@@ -233,13 +233,24 @@ class BackendStatus(msgspec.Struct, frozen=True):
 _HEALTHY = BackendStatus("healthy")
 
 
+PROXY_REST_FIRST: Final = 1.0
+"""How long a failed backend gets no sessions. Each further failure doubles it."""
+
+PROXY_REST_LONGEST: Final = 60.0
+"""The longest such time, so that a backend is used within a minute of its return."""
+
+PROXY_PROBE: Final = 15.0
+"""How long one session tries a failed backend while the others avoid it: longer than connection,
+TLS and Start may take together."""
+
+
 class Health:
     """Which backends answer, by name, learnt from the sessions that tried them (passive health).
 
     A backend that fails rests: 1 s, then twice as long after each further failure, up to a minute.
     While it rests it is tried only when nothing else is left. When its rest is over, one session
     may try it (half open); the others go elsewhere until that one has told how it went, or has been
-    silent for `limits.PROXY_PROBE` seconds. One success makes it as good as any.
+    silent for `PROXY_PROBE` seconds. One success makes it as good as any.
 
     ::
 
@@ -279,7 +290,7 @@ class Health:
         """A session is about to try a backend that is due: the others keep away meanwhile."""
         record = self.ailing.get(name)
         if record is not None and now >= record.until:
-            record.on_trial = now + limits.PROXY_PROBE
+            record.on_trial = now + PROXY_PROBE
 
     def connected(self, name: str) -> None:
         self.ailing.pop(name, None)
@@ -288,12 +299,12 @@ class Health:
         """It could not be reached, or did not answer as a broker does."""
         record = self.ailing.get(name)
         if record is None:
-            self.ailing[name] = _Record(1, now + limits.PROXY_REST_FIRST, 0.0, error)
+            self.ailing[name] = _Record(1, now + PROXY_REST_FIRST, 0.0, error)
         elif now >= record.until:
             record.failures += 1
             # 2**30 s is beyond any longest rest: the exponent needs no more room.
-            rest = limits.PROXY_REST_FIRST * 2.0 ** min(record.failures - 1, 30)
-            record.until = now + min(limits.PROXY_REST_LONGEST, rest)
+            rest = PROXY_REST_FIRST * 2.0 ** min(record.failures - 1, 30)
+            record.until = now + min(PROXY_REST_LONGEST, rest)
             record.on_trial = 0.0
             record.error = error
 

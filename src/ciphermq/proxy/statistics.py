@@ -16,7 +16,8 @@ from typing import Final, Literal
 
 import msgspec
 
-from ciphermq import limits
+from ciphermq.limits import KIB
+from ciphermq.proxy import limits
 
 Ending = Literal["graceful", "broker", "client", "limited", "denied", "failed"]
 """How a session ended: with a Close, by the loss of the broker or of the client, or before it was
@@ -306,7 +307,7 @@ class _Human:
     @staticmethod
     def process(snapshot: Snapshot) -> str:
         overall, user, system = _percents(snapshot)
-        memory = _bytes(snapshot.rss_kb * limits.KIB)
+        memory = _bytes(snapshot.rss_kb * KIB)
         return f"CPU%: {overall} USR%: {user} SYS%: {system} RSS: {memory}"
 
     @staticmethod
@@ -344,7 +345,7 @@ def _bytes(count: int) -> str:
     """A number of bytes in the largest unit that fits, with six digits at most."""
     size = float(count)
     for unit in ("B", "KB", "MB"):
-        if size < limits.KIB:
+        if size < KIB:
             return f"{size:g} {unit}"
-        size /= limits.KIB
+        size /= KIB
     return f"{size:g} GB"

@@ -16,13 +16,14 @@ import socket
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import islice
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import uvloop
 from msgspec.structs import asdict
 
 from ciphermq import limits
 from ciphermq.errors import TableError
+from ciphermq.proxy import limits as proxy_limits
 from ciphermq.proxy import messages
 from ciphermq.proxy.addresses import Address
 from ciphermq.proxy.admission.controller import AdmissionController, Hostnames
@@ -53,6 +54,13 @@ if TYPE_CHECKING:
     from ciphermq.proxy.sealing.service import SealingService
 
 _log = get_logger("proxy.worker")
+
+
+PROXY_DESCRIPTOR_RESERVE: Final = 64
+"""Descriptors of a worker that are not for sessions: listening sockets, DNS and logs."""
+
+PROXY_LOG_BACKLOG: Final = 4 * limits.MIB
+"""Bytes of log lines that a worker keeps while the supervisor doesn't read them."""
 
 
 class Worker:
@@ -87,7 +95,7 @@ class Worker:
         self._admission.sealing = _sealing_service(configuration.sealing)
         self._context = self._make_context(TlsContexts(configuration))
         open_files = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
-        most = max(1, (open_files - limits.PROXY_DESCRIPTOR_RESERVE) // 2)
+        most = max(1, (open_files - PROXY_DESCRIPTOR_RESERVE) // 2)
         self._acceptor = Acceptor(self._accept, lambda: len(self._sessions), most)
         self._refreshing = self._loop.create_task(self._refresh_sealing())
         # These objects live as long as the process, so the garbage collector can skip them.
@@ -303,7 +311,7 @@ class Worker:
             tally=self._totals.sum(sessions),
             process=process_now(),
             spilled=sum(session.unsent > 0 for session in sessions),
-            pools={limits.PROXY_BUFFER: (1, 1)},
+            pools={proxy_limits.PROXY_BUFFER: (1, 1)},
             next_id=self._numbers.next,
             accepting=self._acceptor.accepting,
         )
@@ -317,7 +325,7 @@ class Worker:
 
     def _say(self, file: bytes, console: bytes) -> None:
         """Send log lines to the supervisor. If it is slow, drop lines instead of using memory."""
-        if self._channel.queued > limits.PROXY_LOG_BACKLOG:
+        if self._channel.queued > PROXY_LOG_BACKLOG:
             self._dropped += file.count(b"\n") or console.count(b"\n")
             return
         if self._dropped:
@@ -410,11 +418,15 @@ async def drain_sessions(
     return len(left)
 
 
+PROXY_DRAIN_STEP: Final = 0.1
+"""Sessions that are closed over some time are closed this often, several at a time."""
+
+
 def _spread(
     sessions: Sequence[ProxySession], seconds: float
 ) -> Iterable[tuple[Sequence[ProxySession], float]]:
     """Batches of sessions, and the pause after each."""
-    steps = max(1, round(seconds / limits.PROXY_DRAIN_STEP))
+    steps = max(1, round(seconds / PROXY_DRAIN_STEP))
     size = -(-len(sessions) // steps) or 1
     for at in range(0, len(sessions), size):
         yield sessions[at : at + size], seconds / steps
@@ -448,7 +460,7 @@ class SessionTotals:
         keys = self._keys(session)
         counts = self._recent.get(keys)
         if counts is None:
-            if len(self._recent) >= limits.PROXY_SOURCES:
+            if len(self._recent) >= proxy_limits.PROXY_SOURCES:
                 self._settle()
             counts = self._recent[keys] = Counts()
         _add_totals(counts, session)

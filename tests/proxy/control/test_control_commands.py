@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 from recording_proxy import RecordingProxy
 
-from ciphermq import limits
 from ciphermq.errors import CipherMQError, ConfigError
+from ciphermq.proxy import limits
 from ciphermq.proxy.changes import AddBackend
 from ciphermq.proxy.control.commands import execute, failure, help_text
 from ciphermq.proxy.control.parser import parse_line

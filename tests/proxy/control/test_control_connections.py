@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from recording_proxy import RecordingProxy
 
-from ciphermq import limits
+from ciphermq.proxy import limits
 from ciphermq.proxy.control.commands import help_text
 from ciphermq.proxy.control.server import ControlConnection
 

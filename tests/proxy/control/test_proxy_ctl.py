@@ -14,8 +14,7 @@ from pathlib import Path
 import pytest
 from recording_proxy import RecordingProxy
 
-from ciphermq import limits
-from ciphermq.proxy import ctl
+from ciphermq.proxy import ctl, limits
 from ciphermq.proxy.control.commands import help_text
 from ciphermq.proxy.control.server import ControlConnection
 
@@ -256,8 +255,9 @@ def test_it_is_installed_where_no_interpreter_is(tmp_path: Path) -> None:
 async def test_a_farm_may_come_before_its_backends(
     proxy: RecordingProxy, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for name in ("PROXY_COMMANDS_APART", "PROXY_CONTROL_TIMEOUT"):
-        monkeypatch.setattr(limits, name, 60.0)  # programs start slowly on a busy machine
+    # Programs start slowly on a busy machine.
+    monkeypatch.setattr("ciphermq.proxy.control.routes.PROXY_COMMANDS_APART", 60.0)
+    monkeypatch.setattr(limits, "PROXY_CONTROL_TIMEOUT", 60.0)
     control = str(tmp_path / "control")
     farm = asyncio.ensure_future(_run(OLD, control, "FARM", "ADD", "f", "round-robin", "a", "b"))
     part = asyncio.ensure_future(

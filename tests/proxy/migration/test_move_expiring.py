@@ -10,8 +10,7 @@ import pamqp.commands as spec
 import pytest
 from yarl import URL
 
-from ciphermq import limits
-from ciphermq.proxy.migration import amqp_client, arguments, main
+from ciphermq.proxy.migration import amqp_client, arguments, limits, main
 from ciphermq.proxy.migration.amqp_client import AmqpAddress, AmqpClient
 from support.moving import Site
 from support.rabbitmq import wait_until

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from ciphermq import limits
+from ciphermq.proxy.migration import limits
 from ciphermq.proxy.migration.main import DONE, STOPPED
 from support.moving import Site
 from support.proxy import Proxy

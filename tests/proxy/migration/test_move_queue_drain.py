@@ -13,7 +13,8 @@ import pytest
 
 from ciphermq import limits
 from ciphermq.errors import CipherMQError, MoveError
-from ciphermq.proxy.migration.amqp_client import MovedMessage
+from ciphermq.proxy.migration import limits as migration_limits
+from ciphermq.proxy.migration.amqp_client import MOVE_FRAME_MAX, MovedMessage
 from ciphermq.proxy.migration.moved_queue import (
     ASIDE,
     Drained,
@@ -22,7 +23,7 @@ from ciphermq.proxy.migration.moved_queue import (
     exchange_for,
     is_ours,
 )
-from ciphermq.proxy.migration.queue_drain import QueueDrain
+from ciphermq.proxy.migration.queue_drain import MOVE_IN_FLIGHT, QueueDrain
 from support.draining import channel_to, links, read, ways
 from support.rabbitmq import Node, Vhost, wait_until
 
@@ -115,7 +116,7 @@ async def test_everything_about_a_message_stays(old: Vhost, new: Vhost) -> None:
 
 @pytest.mark.sample
 async def test_thousands_keep_their_order(old: Vhost, new: Vhost) -> None:
-    count = limits.MOVE_PREFETCH * 3 + 17
+    count = migration_limits.MOVE_PREFETCH * 3 + 17
     declare("many", old, new)
     await fill(old, "many", count)
     assert (await drain(old, new, MovedQueue("many"))).moved == count
@@ -124,7 +125,7 @@ async def test_thousands_keep_their_order(old: Vhost, new: Vhost) -> None:
 
 async def test_large_and_empty_messages(old: Vhost, new: Vhost) -> None:
     declare("sizes", old, new)
-    bodies = [b"", b"x" * 20_000_000, b"y", b"z" * (limits.MOVE_FRAME_MAX - 8), b"\xce" * 131_073]
+    bodies = [b"", b"x" * 20_000_000, b"y", b"z" * (MOVE_FRAME_MAX - 8), b"\xce" * 131_073]
     async with channel_to(old) as channel:
         for body in bodies:
             await channel.basic_publish(body, routing_key="sizes")
@@ -133,7 +134,7 @@ async def test_large_and_empty_messages(old: Vhost, new: Vhost) -> None:
 
 
 async def test_more_bytes_than_may_be_on_their_way(old: Vhost, new: Vhost) -> None:
-    size = limits.MOVE_IN_FLIGHT // 12
+    size = MOVE_IN_FLIGHT // 12
     declare("heavy", old, new)
     await fill(old, "heavy", 40, size=size)
     assert (await drain(old, new, MovedQueue("heavy"))).moved_bytes > 40 * size
@@ -364,7 +365,7 @@ async def test_a_connection_that_breaks_doubles_a_few_and_loses_none(
     await drain(old, new, MovedQueue("torn"))
     numbers = [int(each.body) for each in await read(new, "torn")]
     assert list(dict.fromkeys(numbers)) == list(range(count))
-    assert count <= len(numbers) <= count + limits.MOVE_PREFETCH
+    assert count <= len(numbers) <= count + migration_limits.MOVE_PREFETCH
 
 
 def test_a_long_name_has_an_exchange_too() -> None:

@@ -11,8 +11,8 @@ from pathlib import Path
 import aiormq
 import pytest
 
-from ciphermq import limits
 from ciphermq.proxy.migration.main import DONE, LEFT, REFUSED
+from ciphermq.proxy.migration.queue_drain import MOVE_IN_FLIGHT
 from support.moving import Site
 from support.proxy import Proxy
 from support.rabbitmq import Node, RabbitMQ, wait_until
@@ -93,7 +93,7 @@ async def test_a_refused_message_with_much_behind_it_holds_nobody_up(site: Site)
     connection = await aiormq.connect(site.blue.node.url(site.vhost))
     channel = await connection.channel(publisher_confirms=True)
     for number in range(60):
-        size = (3 << 20) if number == 30 else limits.MOVE_IN_FLIGHT // 20
+        size = (3 << 20) if number == 30 else MOVE_IN_FLIGHT // 20
         await channel.basic_publish((b"%d" % number).ljust(size), routing_key="kept")
     await connection.close()
     with largest(site.green.node, 2 << 20):

@@ -18,8 +18,9 @@ import pamqp.frame
 import pytest
 from yarl import URL
 
-from ciphermq import limits
 from ciphermq.cli.demo.processes import free_port
+from ciphermq.proxy import limits as proxy_limits
+from ciphermq.proxy.migration import limits as migration_limits
 from ciphermq.proxy.migration.main import DONE, REFUSED, STOPPED, UNREACHABLE
 from ciphermq.proxy.migration.moved_queue import is_ours
 from support.moving import Site
@@ -349,7 +350,7 @@ async def with_full_login(url: str) -> aiormq.abc.AbstractConnection:
         mechanism="PLAIN",
         response=f"\0{login.user}\0{login.password}",
     )
-    room = limits.AMQP_FIRST_FRAME - len(pamqp.frame.marshal(said, 0))
+    room = proxy_limits.AMQP_FIRST_FRAME - len(pamqp.frame.marshal(said, 0))
     return await aiormq.connect(url, client_properties={"note": "x" * room})
 
 
@@ -481,7 +482,7 @@ async def check_all_there(site: Site, queue: str, count: int) -> None:
     async with asyncio.timeout(60):
         await consumer.run()
     assert consumer.in_order == list(range(count))
-    assert len(consumer.seen) <= count + limits.MOVE_PREFETCH
+    assert len(consumer.seen) <= count + migration_limits.MOVE_PREFETCH
 
 
 async def finish(site: Site, *words: str) -> None:

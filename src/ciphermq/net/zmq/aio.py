@@ -31,6 +31,7 @@ from ciphermq.net.zmq.socket_io import (
     socket_type,
 )
 from ciphermq.telemetry.logger import get_logger
+from ciphermq.wire.tlszmq import limits as zmq_limits
 from ciphermq.wire.tlszmq.blocks import Parts
 from ciphermq.wire.tlszmq.dealer import Timeouts
 from ciphermq.wire.tlszmq.packet import Buffer, PacketKind
@@ -160,7 +161,7 @@ class _LoopSocket:
         Messages and acknowledgements come in one stream: to get the acknowledgements, a sender that
         does not receive would have to store any number of messages.
         """
-        return len(self._end.machine.inbox) < limits.ZMQ_INBOX
+        return len(self._end.machine.inbox) < zmq_limits.ZMQ_INBOX
 
     def _look(self) -> None:
         self._look_due = False
@@ -170,7 +171,7 @@ class _LoopSocket:
             if not self._comes_in():
                 self._more()  # or its descriptor would stay readable
                 return
-            if self._end.take_in() == limits.ZMQ_TAKE:
+            if self._end.take_in() == zmq_limits.ZMQ_TAKE:
                 self._look_soon()
         except zmq.ZMQError as fault:
             self._break(fault)
@@ -219,7 +220,7 @@ class _LoopSocket:
             self._loop.call_soon(self._push)
 
     def _tick(self) -> None:
-        late = self._loop.time() - self._tick_due > limits.ZMQ_TICK
+        late = self._loop.time() - self._tick_due > zmq_limits.ZMQ_TICK
         self._tick_again()
         try:
             if self._comes_in():
@@ -242,7 +243,7 @@ class _LoopSocket:
         self._wake()
 
     def _tick_again(self) -> None:
-        self._tick_due = self._loop.time() + limits.ZMQ_TICK
+        self._tick_due = self._loop.time() + zmq_limits.ZMQ_TICK
         self._ticker = self._loop.call_at(self._tick_due, self._tick)
 
     # --- waiting --------------------------------------------------------------------------------
@@ -318,7 +319,7 @@ class TlsDealer(DealerSessions, _LoopSocket):
             if machine.full:
                 await self._change()
                 self._raise_error()
-        if machine.send(parts) >= limits.ZMQ_COALESCE:
+        if machine.send(parts) >= zmq_limits.ZMQ_COALESCE:
             self._push_on()
         elif not self._push_due:
             self._push_soon()
@@ -419,7 +420,7 @@ class TlsRouter(RouterSessions, _LoopSocket):
             self._push()
             if peer.full:
                 await self._change()
-        if self._machine.send(peer, parts) >= limits.ZMQ_COALESCE:
+        if self._machine.send(peer, parts) >= zmq_limits.ZMQ_COALESCE:
             self._push_on()
         elif not self._push_due:
             self._push_soon()

@@ -25,11 +25,11 @@ from typing import Any, Final
 
 import zmq
 
-from ciphermq import limits
 from ciphermq.errors import UsageError
 from ciphermq.net.forking import leave_to_parent, why_closed
 from ciphermq.net.zmq.socket_io import End, configure, has_input, new_socket
 from ciphermq.telemetry.logger import get_logger
+from ciphermq.wire.tlszmq import limits
 
 _log = get_logger("net.zmq")
 

@@ -27,6 +27,7 @@ from ciphermq.net.zmq.socket_io import (
 )
 from ciphermq.quantities import Seconds, to_seconds
 from ciphermq.telemetry.logger import get_logger
+from ciphermq.wire.tlszmq import limits as zmq_limits
 from ciphermq.wire.tlszmq.blocks import Parts
 from ciphermq.wire.tlszmq.dealer import Timeouts
 from ciphermq.wire.tlszmq.packet import Buffer, PacketKind
@@ -164,7 +165,7 @@ class BlockingSocket(BackgroundSocket):
         """Decide about the first message since the last write: send it now, or with others?"""
         self._check_open()
         answers, self._answers = self._answers, False
-        if answers or time.monotonic() - self._pushed > limits.ZMQ_TAIL_DELAY:
+        if answers or time.monotonic() - self._pushed > zmq_limits.ZMQ_TAIL_DELAY:
             self._push()
             if not self._end.pending():
                 return
@@ -208,10 +209,10 @@ class BlockingSocket(BackgroundSocket):
             self._start_thread()
         now = time.monotonic()
         # The caller may be waiting for a message that has just been read.
-        if now - self._ticked >= limits.ZMQ_TICK and self._look(now):
+        if now - self._ticked >= zmq_limits.ZMQ_TICK and self._look(now):
             self._answers = True
             return True
-        wait = _RETRY if self._end.stuck() else limits.ZMQ_TICK
+        wait = _RETRY if self._end.stuck() else zmq_limits.ZMQ_TICK
         if deadline is not None:
             if now >= deadline:
                 self._end.take_in()
@@ -288,7 +289,7 @@ class TlsDealer(DealerSessions, BlockingSocket):
             if self._full or machine.error is not None:
                 self._wait_for_room(to_seconds(timeout))
             if size := machine.send(parts):
-                if size < limits.ZMQ_COALESCE:
+                if size < zmq_limits.ZMQ_COALESCE:
                     self._tail()
                 else:
                     self._push_on()
@@ -351,7 +352,7 @@ class TlsDealer(DealerSessions, BlockingSocket):
         return False
 
     def _keeps_up(self) -> bool:
-        return len(self._inbox) < limits.ZMQ_INBOX
+        return len(self._inbox) < zmq_limits.ZMQ_INBOX
 
     def _raise_at_end(self) -> None:
         self._machine.raise_at_end()
@@ -390,7 +391,7 @@ class TlsRouter(RouterSessions, BlockingSocket):
 
     While the application is busy, a background thread reads messages, answers clients that ask
     whether the server is there, and lets new sessions begin, until 65,536 messages
-    (`limits.ZMQ_INBOX`) wait to be received. It uses `socket` too: do not poll or read that.
+    (`zmq_limits.ZMQ_INBOX`) wait to be received. It uses `socket` too: do not poll or read that.
     """
 
     def __init__(
@@ -458,7 +459,7 @@ class TlsRouter(RouterSessions, BlockingSocket):
             except ConnectionLost:
                 self._check_open()
                 raise
-            if size >= limits.ZMQ_COALESCE:
+            if size >= zmq_limits.ZMQ_COALESCE:
                 self._push_on()
             elif self._answers and self._inbox:  # more answers will follow
                 if not self._send_due.is_set():
@@ -519,7 +520,7 @@ class TlsRouter(RouterSessions, BlockingSocket):
         return take_first(self._inbox, self._found)
 
     def _keeps_up(self) -> bool:
-        return len(self._machine.inbox) < limits.ZMQ_INBOX
+        return len(self._machine.inbox) < zmq_limits.ZMQ_INBOX
 
     def _forget_all(self) -> tuple[int, str]:
         self._inbox.clear()

@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterable, Sequence
 
 import zmq
 
-from ciphermq import limits
 from ciphermq.errors import (
     CipherMQError,
     ConnectionLost,
@@ -22,6 +21,7 @@ from ciphermq.errors import (
     TransportError,
     WaitTimeout,
 )
+from ciphermq.limits import KIB
 from ciphermq.net import address
 from ciphermq.net.address import HostPort
 from ciphermq.net.options import LinkOptions
@@ -29,6 +29,7 @@ from ciphermq.net.tls_connection import ReadBuffers, TlsConnection
 from ciphermq.net.zmq.socket_io import ZmqReader, configure, new_socket, new_token, size_buffer
 from ciphermq.wire.cmq2.machine import Role
 from ciphermq.wire.tls import CHUNK, TlsPump
+from ciphermq.wire.tlszmq import limits
 from ciphermq.wire.tlszmq.packet import DELIMITER, Buffer, Envelope, PacketHeader, PacketKind, parse
 from ciphermq.wire.tlszmq.session import TlsSession, reset_message
 
@@ -187,10 +188,10 @@ class ZmqTlsConnection(TlsConnection):
 
     def _receive(self, data: Buffer) -> None:
         pump, view = self._pump, memoryview(data)
-        for at in range(0, len(view), CHUNK + limits.KIB):
+        for at in range(0, len(view), CHUNK + KIB):
             if self._discarding:
                 return
-            self.session.feed(view[at : at + CHUNK + limits.KIB])
+            self.session.feed(view[at : at + CHUNK + KIB])
             if pump.established or self._handshake():
                 handler = self._handler
                 if handler is not None:

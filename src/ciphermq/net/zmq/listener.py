@@ -21,6 +21,7 @@ from ciphermq.net.zmq.socket_io import ZmqReader, configure, size_buffer
 from ciphermq.telemetry.logger import get_logger
 from ciphermq.wire.cmq2.machine import Role
 from ciphermq.wire.tls import TlsPump
+from ciphermq.wire.tlszmq import limits as zmq_limits
 from ciphermq.wire.tlszmq.packet import (
     DELIMITER,
     Buffer,
@@ -204,7 +205,7 @@ class ZmqListener:
 
     def _tick(self) -> None:
         # First, so that a connection that fails does not stop the timers of all others.
-        self._ticker = asyncio.get_running_loop().call_later(limits.ZMQ_TICK, self._tick)
+        self._ticker = asyncio.get_running_loop().call_later(zmq_limits.ZMQ_TICK, self._tick)
         for connection in list(self._connections.values()):
             connection.tick()
 

@@ -26,6 +26,7 @@ from ciphermq.net.malloc import keep_freed_memory
 from ciphermq.net.tls import check_issuer
 from ciphermq.pki.names import client_id_of
 from ciphermq.telemetry.logger import get_logger
+from ciphermq.wire.tlszmq import limits as zmq_limits
 from ciphermq.wire.tlszmq.dealer import DealerMachine, Timeouts
 from ciphermq.wire.tlszmq.packet import TOKEN_SIZE, Buffer, PacketKind
 from ciphermq.wire.tlszmq.router import OnEnd, Peer, RouterMachine, SessionLimits
@@ -94,7 +95,7 @@ _recv = zmq.backend.Socket.recv
 _get = zmq.backend.Socket.get
 
 _CATCH_UP: Final = 64
-"""Times `limits.ZMQ_TAKE` messages: a limit, so that a flood can't prevent the time checks."""
+"""Times `ZMQ_TAKE` messages: a limit, so that a flood can't prevent the time checks."""
 
 _REQ_OPTIONS: Final = frozenset({zmq.REQ_RELAXED, zmq.REQ_CORRELATE})
 
@@ -131,7 +132,7 @@ def configure(sock: zmq.Socket[bytes]) -> None:
     keep_freed_memory()
     sock.linger = int(limits.LINGER * 1000)
     # Otherwise a peer could make ZeroMQ allocate any amount of memory by announcing a frame.
-    sock.maxmsgsize = limits.MAX_ZMQ_FRAME
+    sock.maxmsgsize = zmq_limits.MAX_ZMQ_FRAME
     if sock.type == zmq.ROUTER:
         # Otherwise ZeroMQ silently drops messages to a peer that is gone or slow.
         sock.router_mandatory = True
@@ -152,12 +153,17 @@ def guarded(on_end: OnEnd | None) -> OnEnd | None:
     return tell
 
 
+ZMQ_LOCAL_BUFFER: Final = 512 * limits.KIB
+"""The kernel's buffer of a loopback connection. The default grows to megabytes, which don't fit the
+processor's caches."""
+
+
 def size_buffer(sock: zmq.Socket[bytes], address: str) -> None:
     """Set the buffers before a socket binds or connects: small ones on the loopback
-    (`limits.ZMQ_LOCAL_BUFFER`), the system's default elsewhere. Keeps the application's own
+    (`ZMQ_LOCAL_BUFFER`), the system's default elsewhere. Keeps the application's own
     setting."""
-    if sock.sndbuf in (-1, limits.ZMQ_LOCAL_BUFFER):
-        sock.sndbuf = limits.ZMQ_LOCAL_BUFFER if _is_loopback(address) else -1
+    if sock.sndbuf in (-1, ZMQ_LOCAL_BUFFER):
+        sock.sndbuf = ZMQ_LOCAL_BUFFER if _is_loopback(address) else -1
 
 
 def connect(sock: zmq.Socket[bytes], address: str) -> None:
@@ -211,18 +217,18 @@ class _SocketIO:
         connect(self.sock, address)
 
     def take_in(self) -> int:
-        """Read up to `limits.ZMQ_TAKE` messages, but none while too many wait for the application;
+        """Read up to `ZMQ_TAKE` messages, but none while too many wait for the application;
         returns how many there were."""
         machine, now = self.machine, time.monotonic()
-        for count in range(limits.ZMQ_TAKE):
-            if len(machine.inbox) >= limits.ZMQ_INBOX:
+        for count in range(zmq_limits.ZMQ_TAKE):
+            if len(machine.inbox) >= zmq_limits.ZMQ_INBOX:
                 return count
             try:
                 frames = read(self.sock, NOBLOCK)
             except zmq.Again:
                 return count
             machine.receive(frames, now)
-        return limits.ZMQ_TAKE
+        return zmq_limits.ZMQ_TAKE
 
     def take_one(self) -> bool:
         """Read the next message; returns whether there was one."""
@@ -237,7 +243,7 @@ class _SocketIO:
         """Read the waiting messages before time limits are checked; returns whether there were
         any."""
         for count in range(_CATCH_UP):
-            if (taken := self.take_in()) < limits.ZMQ_TAKE:
+            if (taken := self.take_in()) < zmq_limits.ZMQ_TAKE:
                 return bool(count or taken)
         return True
 
@@ -289,7 +295,7 @@ class DealerIO(_SocketIO):
                     stuck.clear()
             if stuck or not self._sent(frames):
                 stuck.append(frames)
-                if len(stuck) > limits.ZMQ_TAKE:
+                if len(stuck) > zmq_limits.ZMQ_TAKE:
                     return
 
     def tick(self) -> None:
@@ -377,6 +383,19 @@ def _yield_processor() -> None:
         os.sched_yield()
 
 
+ZMQ_TURN_FROM: Final = 128 * limits.KIB
+"""After a frame of this size the sending thread yields the processor to ZeroMQ's thread, which can
+then send it while the next one is encrypted."""
+
+ZMQ_TURN: Final = 0.0005
+"""A yield that takes longer gave the processor to another program. ZeroMQ needs a third of this for
+a megabyte."""
+
+ZMQ_TURNS_LEFT_OUT: Final = 256
+"""Frames without a yield after some that took too long, at most. Yields then cost one per cent of
+the time."""
+
+
 class CpuYield:
     """Decides for one socket when to yield the processor."""
 
@@ -393,18 +412,18 @@ class CpuYield:
 
     def give(self, frames: Sequence[Buffer]) -> None:
         """Called after `frames` were given to ZeroMQ."""
-        if len(frames[-1]) < limits.ZMQ_TURN_FROM:
+        if len(frames[-1]) < ZMQ_TURN_FROM:
             return
         if self._leave_out:
             self._leave_out -= 1
             return
         began = self._clock()
         self._yield_processor()
-        if self._clock() - began < limits.ZMQ_TURN:
+        if self._clock() - began < ZMQ_TURN:
             self._next_time = 1
         else:
             self._leave_out = self._next_time
-            self._next_time = min(2 * self._next_time, limits.ZMQ_TURNS_LEFT_OUT)
+            self._next_time = min(2 * self._next_time, ZMQ_TURNS_LEFT_OUT)
 
 
 # ZeroMQ's descriptor for a socket signals only once that something may have changed, so the socket
@@ -451,7 +470,7 @@ class ZmqReader:
 
     def _look(self) -> None:
         self._look_due = False
-        for _ in range(limits.ZMQ_TAKE):
+        for _ in range(zmq_limits.ZMQ_TAKE):
             if self._closed:
                 return
             try:

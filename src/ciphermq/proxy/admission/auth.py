@@ -15,10 +15,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
-from ciphermq import limits
 from ciphermq.errors import ProxyError
+from ciphermq.limits import KIB
+from ciphermq.proxy import limits
 from ciphermq.proxy.admission.requests import Admission, ConnectionRequest, Credentials, Refusal
 from ciphermq.proxy.amqp import methods
 from ciphermq.proxy.model import AuthService
@@ -128,6 +129,13 @@ def _read_varint(data: bytes, at: int) -> tuple[int, int]:
 # --- asking ------------------------------------------------------------------------------------
 
 
+PROXY_AUTH_ANSWER: Final = 64 * KIB
+"""The authentication service's answer. Credentials in it may be a long token."""
+
+PROXY_AUTH_CONNECTIONS: Final = 32
+"""Requests to the authentication service at a time, for each worker. Others wait."""
+
+
 class Authenticator:
     """Asks one service, over connections that are kept."""
 
@@ -169,8 +177,8 @@ class Authenticator:
 
         if self._client is None:
             bounds = httpx.Limits(
-                max_connections=limits.PROXY_AUTH_CONNECTIONS,
-                max_keepalive_connections=limits.PROXY_AUTH_CONNECTIONS,
+                max_connections=PROXY_AUTH_CONNECTIONS,
+                max_keepalive_connections=PROXY_AUTH_CONNECTIONS,
             )
             # An http_proxy in the environment isn't meant for this.
             late = limits.PROXY_AUTH_TIMEOUT
@@ -184,7 +192,7 @@ class Authenticator:
                     body = b""
                     async for piece in response.aiter_bytes():
                         body += piece
-                        if len(body) > limits.PROXY_AUTH_ANSWER:
+                        if len(body) > PROXY_AUTH_ANSWER:
                             raise ProxyError(f"the answer of {where} is too long")
         except TimeoutError as error:
             raise ProxyError(f"the authentication service at {where} didn't answer") from error

@@ -16,10 +16,11 @@ from contextlib import AbstractContextManager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
-from ciphermq import limits, textfile
+from ciphermq import textfile
 from ciphermq.errors import ChannelLost
+from ciphermq.proxy import limits
 from ciphermq.proxy.admission.auth import Authenticator
 from ciphermq.proxy.admission.rates import CAPS, RATES, LimitDecision
 from ciphermq.proxy.admission.requests import Admission, ConnectionRequest, Credentials, Refusal
@@ -246,6 +247,11 @@ def _plain(user: ExternalUser) -> Credentials:
     return Credentials(b"\0" + user.user.encode() + b"\0" + password.encode())
 
 
+PROXY_NAMES_AT_ONCE: Final = 2
+"""Host names that are looked up at a time. The resolver has four threads, and backends need it,
+too."""
+
+
 class Hostnames:
     """The names of clients' machines, by reverse DNS.
 
@@ -270,7 +276,7 @@ class Hostnames:
         task = self._asking.get(address)
         if task is None:
             # Each one holds a thread of the resolver for as long as DNS likes.
-            if len(self._asking) >= limits.PROXY_NAMES_AT_ONCE:
+            if len(self._asking) >= PROXY_NAMES_AT_ONCE:
                 return self.known(address)
             task = loop.create_task(self._ask(address))
             self._asking[address] = task

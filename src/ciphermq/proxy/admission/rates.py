@@ -9,7 +9,6 @@ from collections import Counter, defaultdict
 from collections.abc import Hashable, Mapping
 from typing import Final, NamedTuple
 
-from ciphermq import limits
 from ciphermq.proxy.model import Configuration, LimitKind
 
 _READS_A_SECOND: Final = 20
@@ -90,6 +89,10 @@ class LimitDecision(NamedTuple):
     """Sentences for the log."""
 
 
+PROXY_RATES: Final = 10_000
+"""Virtual hosts whose rates are remembered at a time."""
+
+
 class ConnectionLimits:
     """Rates and caps of all virtual hosts, counted in the supervisor over all workers.
 
@@ -98,7 +101,7 @@ class ConnectionLimits:
 
     def __init__(self) -> None:
         self._rates: dict[LimitKind, dict[str, TokenBucket]] = {kind: {} for kind in RATES}
-        self._sweep: dict[LimitKind, int] = dict.fromkeys(RATES, limits.PROXY_RATES)
+        self._sweep: dict[LimitKind, int] = dict.fromkeys(RATES, PROXY_RATES)
         self._held: defaultdict[Hashable, Counter[str]] = defaultdict(Counter)
 
     def admit(
@@ -127,7 +130,7 @@ class ConnectionLimits:
                 for name in [name for name, one in buckets.items() if one.is_full(now)]:
                     del buckets[name]
                 # Names are strangers' words: looking through them must not cost each its number.
-                self._sweep[kind] = max(limits.PROXY_RATES, 2 * len(buckets))
+                self._sweep[kind] = max(PROXY_RATES, 2 * len(buckets))
             bucket = buckets[vhost] = TokenBucket(limit, now)
         return bucket.take(now)
 

@@ -25,7 +25,6 @@ from pathlib import Path
 from struct import Struct
 from typing import Final
 
-from ciphermq import limits
 from ciphermq.errors import TableError, TableFull
 from ciphermq.proxy.model import Backend, Configuration
 from ciphermq.proxy.selectors import Health, Router
@@ -47,6 +46,11 @@ _WITHOUT_COUNTS: Final = frozenset({"round-robin", "client-hash"})
 """Selectors that don't look at the numbers of sessions."""
 
 _log = get_logger("proxy.worker")
+
+
+PROXY_SHARED_AGE: Final = 0.1
+"""How often a worker looks which others live, and how many sessions they have. That takes some
+microseconds for each worker and backend."""
 
 
 class SharedTable:
@@ -82,7 +86,7 @@ class SharedTable:
 
     def others(self, now: float) -> Mapping[int, TableReader]:
         """Return the tables of the other workers that live, by the workers' numbers."""
-        if now - self._looked_at >= limits.PROXY_SHARED_AGE:
+        if now - self._looked_at >= PROXY_SHARED_AGE:
             self._looked_at = now
             for number, path in self._others.items():
                 reader = self._readers.get(number)
@@ -228,7 +232,7 @@ class SharedRouter(Router):
 
     def count(self, now: float) -> None:
         """Bring `active` up to date."""
-        if now - self._read_at >= limits.PROXY_SHARED_AGE:
+        if now - self._read_at >= PROXY_SHARED_AGE:
             self._read_at = now
             before, self._others = self._others, {}
             for worker, table in self._tables[1].others(now).items():

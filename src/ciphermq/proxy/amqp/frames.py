@@ -13,9 +13,8 @@ from typing import Final
 
 import msgspec
 
-from ciphermq import limits
 from ciphermq.errors import AmqpFault
-from ciphermq.proxy import compiled
+from ciphermq.proxy import compiled, limits
 from ciphermq.proxy.amqp.fast_scan import (
     BODY,
     END,

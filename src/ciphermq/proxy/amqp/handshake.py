@@ -21,9 +21,8 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from ciphermq import limits
 from ciphermq.errors import AmqpFault, NotAmqp
-from ciphermq.proxy import compiled
+from ciphermq.proxy import compiled, limits
 from ciphermq.proxy.amqp import methods
 from ciphermq.proxy.amqp.fast_scan import BODY, HEAD, HEADER, HEARTBEAT, METHOD
 from ciphermq.proxy.amqp.frames import CLASS_CONNECTION, Frame, FrameReader
@@ -185,6 +184,10 @@ _AFTER_HEADER: Final = TABLE[_AT_HEADER, ConnectionMethod.PROTOCOL_HEADER].next
 _HEADER_STEP: Final = Step(ConnectionMethod.PROTOCOL_HEADER, methods.PROTOCOL_HEADER)
 
 
+AMQP_HANDSHAKE_FRAME: Final = limits.AMQP_FRAME
+"""A frame of the handshake. A token among the client's credentials can make StartOk long."""
+
+
 class Handshake(FrameReader):
     """One side of one connection until it is open. Bytes in, allowed methods out.
 
@@ -193,7 +196,7 @@ class Handshake(FrameReader):
     """
 
     def __init__(self, role: AmqpRole) -> None:
-        FrameReader.__init__(self, limits.AMQP_HANDSHAKE_FRAME)  # super() takes twice as long
+        FrameReader.__init__(self, AMQP_HANDSHAKE_FRAME)  # super() takes twice as long
         self.state = FIRST[role]
 
     def close(self) -> None:
@@ -310,10 +313,15 @@ class StartOk(NamedTuple):
         return f"StartOk(mechanism={self.mechanism!r})"
 
 
+AMQP_FIELDS: Final = 1024
+"""Client properties in a StartOk. Each costs much more memory than bytes, and the client has not
+logged in yet. Real clients send about ten."""
+
+
 def read_start_ok(payload: bytes) -> StartOk:
     """The parts of a StartOk method. Raises `AmqpFault` (502)."""
     if compiled.read_start_ok is not None:
-        parts = compiled.read_start_ok(payload, Field, limits.AMQP_FIELDS)
+        parts = compiled.read_start_ok(payload, Field, AMQP_FIELDS)
         if parts is not None:
             properties, mechanism, response, locale, known = parts
             name = mechanism.decode("ascii", "replace")
@@ -326,10 +334,10 @@ def read_start_ok(payload: bytes) -> StartOk:
         raise AmqpFault(SYNTAX_ERROR, "SYNTAX_ERROR - StartOk has bytes behind its end")
     found: dict[bytes, Field] = {}
     for number, field in enumerate(fields(properties)):  # so it is well formed
-        if number >= limits.AMQP_FIELDS:
+        if number >= AMQP_FIELDS:
             raise AmqpFault(
                 SYNTAX_ERROR,
-                f"SYNTAX_ERROR - more than {limits.AMQP_FIELDS} client properties",
+                f"SYNTAX_ERROR - more than {AMQP_FIELDS} client properties",
             )
         found[field.name] = field
     return StartOk(properties, mechanism.decode("ascii", "replace"), response, locale, found)

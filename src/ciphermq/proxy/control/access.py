@@ -90,6 +90,10 @@ _FILES: Final[dict[str, changes.TlsFile]] = {
 }
 
 
+PROXY_PEM: Final = 4 * limits.MIB
+"""A file of certificates. All public authorities together have 250 kB."""
+
+
 def _read(path: str) -> tuple[Path, bytes]:
     """A file's content, and its absolute path, which stays valid after a restart elsewhere."""
     whole = Path(path).absolute()
@@ -97,11 +101,11 @@ def _read(path: str) -> tuple[Path, bytes]:
         if not stat.S_ISREG(whole.stat().st_mode):  # opening a pipe would block
             raise ProxyError(f"{whole} is not a file.")
         with whole.open("rb") as file:
-            content = file.read(limits.PROXY_PEM + 1)
+            content = file.read(PROXY_PEM + 1)
     except OSError as error:
         raise ProxyError(f"{whole} can't be read: {error.strerror}") from None
-    if len(content) > limits.PROXY_PEM:
-        raise ProxyError(f"{whole} has more than {limits.PROXY_PEM} bytes.")
+    if len(content) > PROXY_PEM:
+        raise ProxyError(f"{whole} has more than {PROXY_PEM} bytes.")
     return whole, content
 
 

@@ -18,8 +18,9 @@ import re
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from ciphermq import limits
 from ciphermq.errors import ProxyError, UsageError
+from ciphermq.limits import DAY
+from ciphermq.proxy import limits
 from ciphermq.proxy.ctl import JSON, STATUS, quote
 from ciphermq.quantities import parse_duration, parse_size
 
@@ -42,9 +43,9 @@ def _quantity(name: str, word: str, parse: Callable[[str], float]) -> float:
 
 def _seconds(name: str, word: str) -> float:
     value = _quantity(name, word, parse_duration)
-    if 0 < value <= limits.DAY:
+    if 0 < value <= DAY:
         return value
-    raise ProxyError(f"{name} must be above 0 and at most {limits.DAY}, not '{word}'.")
+    raise ProxyError(f"{name} must be above 0 and at most {DAY}, not '{word}'.")
 
 
 def _age(name: str, word: str) -> int:

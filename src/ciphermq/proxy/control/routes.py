@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, Final
 
 from msgspec import to_builtins
 
-from ciphermq import limits
 from ciphermq.errors import ProxyError
-from ciphermq.proxy import changes
+from ciphermq.proxy import changes, limits
 from ciphermq.proxy.control.parser import ParsedCommand
 from ciphermq.proxy.control.rules import CommandReply, ControlledProxy, address_of, rule
 from ciphermq.proxy.model import Backend, Configuration, Farm, Target
 from ciphermq.proxy.selectors import PARTITIONS, SELECTORS
+
+PROXY_COMMANDS_APART: Final = 1.0
+"""How long a command waits for another one that makes what it needs. Commands that a script starts
+together can arrive in any order."""
 
 
 async def _wait_until(proxy: ControlledProxy, ready: Callable[[Configuration], bool]) -> None:
@@ -25,12 +28,12 @@ async def _wait_until(proxy: ControlledProxy, ready: Callable[[Configuration], b
     """
     loop, before = asyncio.get_running_loop(), proxy.configuration
     last = loop.time() + limits.PROXY_CONTROL_TIMEOUT
-    until = loop.time() + limits.PROXY_COMMANDS_APART
+    until = loop.time() + PROXY_COMMANDS_APART
     while not ready(proxy.configuration) and loop.time() < until:
         await asyncio.sleep(0.01)
         if proxy.configuration is not before:
             before = proxy.configuration
-            until = min(last, loop.time() + limits.PROXY_COMMANDS_APART)
+            until = min(last, loop.time() + PROXY_COMMANDS_APART)
 
 
 async def _backend(call: ParsedCommand) -> Backend:

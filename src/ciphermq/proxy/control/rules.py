@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeVar
 
 from msgspec.structs import replace
 
-from ciphermq import limits
 from ciphermq.errors import ProxyError
 from ciphermq.proxy.changes import Change
 from ciphermq.proxy.control.parser import CommandSyntax, ParsedCommand
@@ -149,7 +148,11 @@ def stream(usage: str) -> Callable[[_Stream], _Stream]:
     return add
 
 
-async def address_of(host: str, patience: float = limits.PROXY_RESOLVE_TIMEOUT) -> str:
+PROXY_RESOLVE_TIMEOUT: Final = 5.0
+"""For the address of a name in a command."""
+
+
+async def address_of(host: str, patience: float = PROXY_RESOLVE_TIMEOUT) -> str:
     """A host's first address. `ProxyError` if it has none, or the look-up exceeds `patience`."""
     try:
         return str(ipaddress.ip_address(host))

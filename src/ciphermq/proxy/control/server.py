@@ -18,9 +18,10 @@ import contextlib
 import socket
 import struct
 from collections.abc import AsyncIterator
+from typing import Final
 
-from ciphermq import limits
 from ciphermq.errors import CipherMQError, ProxyError
+from ciphermq.proxy import limits
 from ciphermq.proxy.control.commands import execute, failure
 from ciphermq.proxy.control.parser import STATUS, CommandLine, parse_line, quote
 from ciphermq.proxy.control.rules import ControlledProxy
@@ -50,6 +51,11 @@ def _user(writer: asyncio.StreamWriter) -> str:
     except OSError:  # the client has disconnected
         return "unknown"
     return f"uid {_CREDENTIALS.unpack(found)[1]}"
+
+
+PROXY_CONTROL_SCRIPT: Final = 0.25
+"""For the next line of a script that is written to the control socket, after its second line.
+Clients that send one command wait until the connection ends, so it must end soon."""
 
 
 class ControlConnection:
@@ -86,7 +92,7 @@ class ControlConnection:
         client asked for a status with the first."""
         patience = 0.0
         while begun := await self._first_byte(reader, patience):
-            patience = limits.PROXY_CONTROL_SCRIPT  # this is a script: its next line may be late
+            patience = PROXY_CONTROL_SCRIPT  # this is a script: its next line may be late
             line = parse_line(begun) if begun == b"\n" else await self._line(reader, writer, begun)
             if line is None:
                 return

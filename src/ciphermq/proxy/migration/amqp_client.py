@@ -25,8 +25,9 @@ import pamqp.frame
 import pamqp.header
 import pamqp.heartbeat
 
-from ciphermq import limits
 from ciphermq.errors import AmqpFault, ConnectFailed, ConnectionLost, MoveError, TlsFailed
+from ciphermq.limits import KIB
+from ciphermq.proxy.migration import limits
 
 Method = TypeVar("Method", bound=pamqp.base.Frame)
 
@@ -57,12 +58,19 @@ class AmqpAddress(NamedTuple):
         return f"{self.host}:{self.port}"
 
 
+MOVE_FRAME_MAX: Final = 128 * KIB
+"""RabbitMQ's default. The move sends a frame from one broker to the other unchanged."""
+
+MOVE_HEARTBEAT: Final = 30
+"""A broker that is silent for twice as long counts as lost."""
+
+
 class AmqpClient(asyncio.Protocol):
     """A connection to one broker, made by `AmqpClient.open`. Every failure closes it for good."""
 
     def __init__(self, address: AmqpAddress) -> None:
         self.address = address
-        self.frame_max = limits.MOVE_FRAME_MAX
+        self.frame_max = MOVE_FRAME_MAX
         self.on_message: Callable[[MovedMessage], None] = _unexpected
         self.on_confirm: Callable[[int, bool, bool], None] = _unexpected
         """(tag, multiple, whether the broker accepted it)"""
@@ -156,14 +164,14 @@ class AmqpClient(asyncio.Protocol):
             ),
         )
         tune = await self._expect(spec.Connection.Tune)
-        bounds = [each for each in (tune.frame_max, frame_max, limits.MOVE_FRAME_MAX) if each]
+        bounds = [each for each in (tune.frame_max, frame_max, MOVE_FRAME_MAX) if each]
         self.frame_max = min(bounds)
         self._send(
             0,
             spec.Connection.TuneOk(
                 channel_max=tune.channel_max,
                 frame_max=self.frame_max,
-                heartbeat=limits.MOVE_HEARTBEAT,
+                heartbeat=MOVE_HEARTBEAT,
             ),
         )
         self._heartbeats = asyncio.create_task(self._keep_alive())
@@ -175,7 +183,7 @@ class AmqpClient(asyncio.Protocol):
         """Send heartbeats, and fail when the broker sends nothing for too long."""
         silent = 0
         while True:
-            await asyncio.sleep(limits.MOVE_HEARTBEAT / 2)
+            await asyncio.sleep(MOVE_HEARTBEAT / 2)
             self._write(pamqp.frame.marshal(pamqp.heartbeat.Heartbeat(), 0))
             silent = 0 if self._heard or self._paused else silent + 1
             self._heard = False
@@ -323,7 +331,7 @@ class AmqpClient(asyncio.Protocol):
                 if kind not in _KINDS:
                     raise AmqpFault(501, f"{self.address!r} does not speak AMQP 0.9.1")
                 # Methods before Tune may be longer than the frame size that is agreed later.
-                most = limits.MOVE_FRAME_MAX if kind == _METHOD_FRAME else self.frame_max
+                most = MOVE_FRAME_MAX if kind == _METHOD_FRAME else self.frame_max
                 if size + _OVERHEAD > most:
                     raise AmqpFault(501, f"{self.address!r} sent a frame of {size:,} bytes")
                 if stop > end:

@@ -14,9 +14,9 @@ from urllib.parse import quote
 
 import httpx
 
-from ciphermq import limits
 from ciphermq.errors import ConfigError, ConnectFailed, MoveError, TransportError
 from ciphermq.pki.tls import client_context
+from ciphermq.proxy.migration import limits
 from ciphermq.proxy.migration.amqp_client import AmqpAddress, AmqpClient
 from ciphermq.proxy.migration.definitions import Definitions
 from ciphermq.proxy.migration.record import Side

@@ -9,9 +9,10 @@ from typing import Any, Final
 
 import msgspec
 
-from ciphermq import limits
 from ciphermq.errors import ConnectFailed, ConnectionLost, MoveError
+from ciphermq.proxy import limits as proxy_limits
 from ciphermq.proxy.control.parser import JSON, STATUS, quote
+from ciphermq.proxy.migration import limits as migration_limits
 from ciphermq.proxy.migration.record import Side
 from ciphermq.proxy.model import Backend, Farm, Target
 
@@ -31,7 +32,7 @@ class ProxyControl:
         flags = [JSON, STATUS] if as_json else [STATUS]
         line = " ".join([*flags, *(quote(word) for word in words)])
         try:
-            async with asyncio.timeout(limits.MOVE_ANSWER_TIMEOUT):
+            async with asyncio.timeout(migration_limits.MOVE_ANSWER_TIMEOUT):
                 reader, writer = await asyncio.open_unix_connection(str(self._socket))
                 try:
                     writer.write(f"{line}\n".encode())
@@ -41,7 +42,7 @@ class ProxyControl:
         except TimeoutError:
             raise ConnectFailed(
                 f"The proxy at {self._socket} does not answer within "
-                f"{limits.MOVE_ANSWER_TIMEOUT:.0f} s"
+                f"{migration_limits.MOVE_ANSWER_TIMEOUT:.0f} s"
             ) from None
         except OSError as error:
             raise ConnectFailed(f"The proxy can't be reached at {self._socket}: {error}") from error
@@ -105,7 +106,7 @@ class ProxyControl:
 
     async def report(self, vhost: str, progress: str) -> None:
         """Have the proxy's page show the move's progress."""
-        shown = " ".join(progress.split()).encode()[: limits.MAX_PROXY_NAME]
+        shown = " ".join(progress.split()).encode()[: proxy_limits.MAX_PROXY_NAME]
         await self.say("VHOST", "MOVING", vhost, shown.decode(errors="ignore"))
 
     async def unpause(self, vhost: str) -> None:

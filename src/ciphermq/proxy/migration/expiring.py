@@ -17,8 +17,8 @@ from dataclasses import dataclass
 from typing import Final
 from urllib.parse import quote
 
-from ciphermq import limits
 from ciphermq.errors import CipherMQError, ConnectFailed, MoveError
+from ciphermq.proxy.migration import limits
 from ciphermq.proxy.migration.amqp_client import AmqpAddress, AmqpClient
 from ciphermq.proxy.migration.broker import PRODUCT, MoveEnd
 

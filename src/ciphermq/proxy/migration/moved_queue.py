@@ -15,6 +15,7 @@ import pamqp.commands as spec
 from ciphermq import limits
 from ciphermq.errors import CipherMQError, MoveError
 from ciphermq.proxy.migration import amqp_client
+from ciphermq.proxy.migration import limits as migration_limits
 from ciphermq.proxy.migration.amqp_client import AmqpClient, MovedMessage
 
 ASIDE: Final = "ciphermq.move."
@@ -148,7 +149,7 @@ class QueueRoom:
         self._free = self._most - before
         # How many bytes the queue has already is unknown: they are counted as they are taken out.
         self._free_bytes = 0 if before and queue.room_bytes is not None else self._most_bytes
-        self.window = limits.MOVE_PREFETCH
+        self.window = migration_limits.MOVE_PREFETCH
         """How many messages may be unconfirmed at once."""
         self._wanted = 0
         self._is_wanted = asyncio.Event()

@@ -22,9 +22,9 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Literal
 
-from ciphermq import limits
 from ciphermq.errors import CipherMQError, MoveError, MoveRefused, MoveStopped
 from ciphermq.proxy.control.parser import quote
+from ciphermq.proxy.migration import limits
 from ciphermq.proxy.migration.broker import MoveEnd
 from ciphermq.proxy.migration.control import ProxyControl
 from ciphermq.proxy.migration.definitions import (

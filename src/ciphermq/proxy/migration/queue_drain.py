@@ -35,9 +35,9 @@ from typing import Final
 
 import pamqp.commands as spec
 
-from ciphermq import limits
 from ciphermq.errors import CipherMQError, MoveError
-from ciphermq.proxy.migration import amqp_client
+from ciphermq.limits import MIB
+from ciphermq.proxy.migration import amqp_client, limits
 from ciphermq.proxy.migration.amqp_client import AmqpClient, MovedMessage, empty, nothing
 from ciphermq.proxy.migration.broker import MoveEnd
 from ciphermq.proxy.migration.moved_queue import (
@@ -65,6 +65,10 @@ _LARGE: Final = 1 << 20
 _TOO_LARGE: Final = 406
 _FEW: Final = 5
 """How many messages to prefetch that their queue may drop when they are redelivered once more."""
+
+
+MOVE_IN_FLIGHT: Final = 16 * MIB
+"""Bytes of a queue that are on their way, plus one message."""
 
 
 class QueueDrain:
@@ -378,7 +382,7 @@ class QueueDrain:
         self._in_flight += len(message.frames)
         self._waiting.append(message)
         self._send_on()
-        if self._in_flight > limits.MOVE_IN_FLIGHT:
+        if self._in_flight > MOVE_IN_FLIGHT:
             self._source.pause()
 
     def _send_on(self) -> None:
@@ -476,7 +480,7 @@ class QueueDrain:
             if not self._queue.left:
                 self._source.acknowledge(last)
             self._send_on()
-            if self._in_flight <= limits.MOVE_IN_FLIGHT // 2 and not self._settling:
+            if self._in_flight <= MOVE_IN_FLIGHT // 2 and not self._settling:
                 self._source.resume()
 
     def _source_failed(self, error: Exception) -> None:

@@ -10,9 +10,8 @@ from typing import Final
 
 import pamqp.commands as spec
 
-from ciphermq import limits
 from ciphermq.errors import CipherMQError, MoveError
-from ciphermq.proxy.migration import amqp_client
+from ciphermq.proxy.migration import amqp_client, limits
 from ciphermq.proxy.migration.amqp_client import AmqpClient, MovedMessage, empty
 from ciphermq.proxy.migration.broker import MoveEnd
 from ciphermq.proxy.migration.expiring import IdleReceiver

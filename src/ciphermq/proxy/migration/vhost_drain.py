@@ -6,8 +6,8 @@ import asyncio
 from collections import deque
 from collections.abc import Container, Mapping
 from dataclasses import dataclass, field
+from typing import Final
 
-from ciphermq import limits
 from ciphermq.errors import CipherMQError, MoveError
 from ciphermq.proxy.migration.amqp_client import AmqpClient
 from ciphermq.proxy.migration.broker import Json, MoveEnd
@@ -166,9 +166,14 @@ async def set_aside(
     return await _move(work, sum(names.values()), progress)
 
 
+MOVE_QUEUES_AT_ONCE: Final = 8
+"""Queues that are moved at the same time. RabbitMQ has one process for each queue, so this keeps
+eight cores busy on either side."""
+
+
 async def _move(work: _Work, total: int, progress: ProgressLines) -> int:
     progress.begin(total)
-    workers = min(limits.MOVE_QUEUES_AT_ONCE, len(work.todo))
+    workers = min(MOVE_QUEUES_AT_ONCE, len(work.todo))
     shown = asyncio.create_task(_show(work, progress))
     try:
         async with asyncio.TaskGroup() as group:

@@ -7,8 +7,8 @@ direction's `work` says what to do in a thread, and `resume_client` or `resume_b
 
 from __future__ import annotations
 
-from ciphermq import limits
 from ciphermq.errors import AmqpFault, CipherMQError
+from ciphermq.proxy import limits
 from ciphermq.proxy.sealing.channels import Channels
 from ciphermq.proxy.sealing.delivering import BrokerStream
 from ciphermq.proxy.sealing.publishing import ClientStream

@@ -9,8 +9,9 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-from ciphermq import limits
 from ciphermq.errors import CipherMQError, InternalError
+from ciphermq.limits import KIB
+from ciphermq.proxy import limits
 from ciphermq.proxy.sealing.connection import SealedConnection
 from ciphermq.proxy.session.endpoint import VIEW, WAITING, Endpoint
 from ciphermq.telemetry import get_logger
@@ -18,7 +19,7 @@ from ciphermq.telemetry import get_logger
 OPENING: Final = 16
 """A reason not to read: the last message can't be opened yet."""
 
-_PART: Final = 256 * limits.KIB
+_PART: Final = 256 * KIB
 """Bytes handled at a time, in about a millisecond."""
 
 _log = get_logger("proxy.sealing")

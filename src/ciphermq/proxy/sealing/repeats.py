@@ -14,11 +14,11 @@ from typing import Final
 
 from cryptography.exceptions import InvalidTag
 
-from ciphermq import limits
 from ciphermq.amqp import property_list
 from ciphermq.amqp.opener import KnownKey
 from ciphermq.amqp.sealer import AmqpSealer
 from ciphermq.errors import BatchError
+from ciphermq.proxy import limits
 from ciphermq.proxy.amqp.fast_scan import BODY, END, HEADER
 from ciphermq.proxy.sealing import frames
 from ciphermq.proxy.sealing.channels import Channels, ConsumeRequest

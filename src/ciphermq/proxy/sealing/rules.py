@@ -8,7 +8,6 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final
 
-from ciphermq import limits
 from ciphermq.amqp import format as amqp_format
 from ciphermq.amqp import property_list
 from ciphermq.amqp.directory import Directory
@@ -16,6 +15,7 @@ from ciphermq.amqp.opener import AmqpOpener
 from ciphermq.amqp.sealer import AmqpSealer
 from ciphermq.errors import AccessRefused, BatchError, CipherMQError, NoPublishRule
 from ciphermq.patterns import matches, matches_topic
+from ciphermq.proxy import limits
 from ciphermq.proxy.model import ConsumeRule, PublishRule
 from ciphermq.proxy.sealing import frames
 from ciphermq.telemetry import get_logger
@@ -84,6 +84,10 @@ class QueueRule:
             self.blocked = None
 
 
+MAX_PROXY_ROUTES: Final = 4096
+"""Exchanges with routing keys, and queues, for which a sealing proxy remembers the rule."""
+
+
 class VhostRules:
     """The rules of one virtual host."""
 
@@ -128,7 +132,7 @@ class VhostRules:
                 f"no rule says who can open messages to exchange {exchange!r} with the routing key "
                 f"{routing_key!r}: nothing was sent (SEAL PUBLISH adds a rule)"
             )
-        if len(self._routes) >= limits.MAX_PROXY_ROUTES:
+        if len(self._routes) >= MAX_PROXY_ROUTES:
             self._routes.clear()
         self._routes[route] = sealer = self._sealer(rule)
         return sealer
@@ -184,7 +188,7 @@ class VhostRules:
                     queue=name,
                     remedy="SEAL CONSUME; SEAL STRICT ON refuses such consumers",
                 )
-        if len(self._queues) >= limits.MAX_PROXY_ROUTES:
+        if len(self._queues) >= MAX_PROXY_ROUTES:
             self._queues.clear()
         found = (
             None if rule is None else QueueRule(rule, name, self._directory, strict=self._strict)

@@ -11,6 +11,7 @@ from typing import Final, Protocol
 
 from ciphermq import limits
 from ciphermq.errors import AmqpFault
+from ciphermq.proxy import limits as proxy_limits
 from ciphermq.proxy.amqp.fast_scan import BODY, END, HEAD, HEADER, HEARTBEAT, METHOD
 from ciphermq.proxy.amqp.frames import FRAME_ERROR
 from ciphermq.proxy.amqp.methods import INTERNAL_ERROR
@@ -21,9 +22,9 @@ MOST_HEADER: Final = limits.MIB
 dead-letters a message, so a header can exceed every frame size that was agreed on."""
 
 _MOST: Final = {
-    METHOD: limits.AMQP_FRAME,
+    METHOD: proxy_limits.AMQP_FRAME,
     HEADER: MOST_HEADER,
-    BODY: limits.AMQP_FRAME,
+    BODY: proxy_limits.AMQP_FRAME,
     HEARTBEAT: 0,
 }
 """The longest payload of each frame type. Some clients would read a heartbeat's as frames."""
@@ -225,7 +226,7 @@ class FrameStream(ABC):
         if (
             kind != BODY
             or channel != number
-            or not 0 < length <= limits.AMQP_FRAME
+            or not 0 < length <= proxy_limits.AMQP_FRAME
             or end > size
             or data[body_at - 1] != END
             or data[end - 1] != END

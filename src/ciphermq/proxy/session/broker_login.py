@@ -13,7 +13,6 @@ from typing import Final
 
 import msgspec
 
-from ciphermq import limits
 from ciphermq.errors import (
     AmqpFault,
     CipherMQError,
@@ -21,7 +20,7 @@ from ciphermq.errors import (
     TransportError,
     WaitTimeout,
 )
-from ciphermq.proxy import compiled
+from ciphermq.proxy import compiled, limits
 from ciphermq.proxy.admission.requests import Admission, ConnectionRequest, Refusal
 from ciphermq.proxy.amqp import methods
 from ciphermq.proxy.amqp.handshake import (

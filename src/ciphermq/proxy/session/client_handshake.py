@@ -16,9 +16,9 @@ import ssl
 from collections.abc import Callable
 from typing import Final
 
-from ciphermq import limits
 from ciphermq.errors import AmqpFault, CipherMQError, ConfigError, ConnectionLost
-from ciphermq.proxy import compiled
+from ciphermq.limits import KIB, MIB
+from ciphermq.proxy import compiled, limits
 from ciphermq.proxy.admission.requests import ConnectionRequest, Credentials
 from ciphermq.proxy.amqp import methods
 from ciphermq.proxy.amqp.handshake import (
@@ -62,6 +62,11 @@ _TUNE_OK: Final = ConnectionMethod.TUNE_OK
 _OPEN: Final = ConnectionMethod.OPEN
 
 
+PROXY_BEGUN: Final = 64 * MIB
+"""What all clients of a worker may have sent before their connections are open. Beyond it the proxy
+refuses clients that send more than `PROXY_SMALL_BEGINNING`."""
+
+
 class HandshakeBytes:
     """Bytes received from all clients of a worker whose sessions are not open yet."""
 
@@ -71,7 +76,19 @@ class HandshakeBytes:
     def are_too_many(cls) -> bool:
         """Whether clients with long handshakes must be refused."""
         held = compiled.held() if compiled.held is not None else 0
-        return cls.total + held > limits.PROXY_BEGUN
+        return cls.total + held > PROXY_BEGUN
+
+
+AMQP_NAME: Final = 1024
+"""Characters of a client's `connection_name` that are kept. They are in every log line and in
+CONN."""
+
+PROXY_HANDSHAKE_BYTES: Final = 2 * limits.AMQP_FRAME
+"""What a client may send before its broker's OpenOk. Clients that pipeline send less than a
+frame."""
+
+PROXY_SMALL_BEGINNING: Final = 16 * KIB
+"""A client's handshake that is always accepted. Real ones have half a KiB."""
 
 
 class ClientHandshake:
@@ -256,7 +273,7 @@ class ClientHandshake:
     def _take_start_ok(self, payload: bytes) -> None:
         self.start_ok = read_start_ok(payload)
         name = text_field(self.start_ok.fields, b"connection_name")
-        self.connection_name = name[: limits.AMQP_NAME]
+        self.connection_name = name[:AMQP_NAME]
 
     def _leave(self) -> None:
         self._connection.pause_reading(WAITING)
@@ -284,10 +301,10 @@ class ClientHandshake:
                 self._on_method(step)
         except AmqpFault as fault:
             self._on_end(fault)
-        if self._counted > limits.PROXY_SMALL_BEGINNING:
+        if self._counted > PROXY_SMALL_BEGINNING:
             if HandshakeBytes.are_too_many():
                 self._on_end(AmqpFault(methods.RESOURCE_ERROR, _NO_ROOM))
-            elif len(handshake.held) > limits.PROXY_HANDSHAKE_BYTES:
+            elif len(handshake.held) > PROXY_HANDSHAKE_BYTES:
                 # Until the broker's OpenOk: then `Pump.start` resumes reading.
                 self._connection.pause_reading(WAITING)
 

@@ -32,7 +32,6 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
 from typing import Any, ClassVar, Final, NamedTuple
 
-from ciphermq import limits
 from ciphermq.errors import (
     CipherMQError,
     ConnectFailed,
@@ -41,6 +40,8 @@ from ciphermq.errors import (
     TlsFailed,
     WaitTimeout,
 )
+from ciphermq.limits import MIB
+from ciphermq.proxy import limits
 from ciphermq.proxy.addresses import NOWHERE, OUT_OF_RESOURCES
 from ciphermq.proxy.amqp.frames import Fragmenter
 from ciphermq.proxy.amqp.methods import CLOSE_OK
@@ -101,6 +102,10 @@ def _keepalive(stall: float) -> tuple[int, int]:
     """After how many seconds of silence the first one is sent, and in which interval others."""
     seconds = max(1, round(stall))
     return seconds, max(1, seconds // 4)
+
+
+PROXY_EVENTS_AT_ONCE: Final = 64
+"""Sockets of sessions that are served before timers and other tasks may run: some milliseconds."""
 
 
 class Poller:
@@ -165,7 +170,7 @@ class Poller:
     def _handle_events(self) -> None:
         closed, readers, writers = self._closed, self._readers, self._writers
         closed.clear()
-        for fd, events in self._epoll.poll(0, limits.PROXY_EVENTS_AT_ONCE):
+        for fd, events in self._epoll.poll(0, PROXY_EVENTS_AT_ONCE):
             if closed and fd in closed:  # another socket may have the number by now
                 continue
             try:
@@ -176,6 +181,11 @@ class Poller:
             except Exception as error:  # noqa: BLE001  (a bug ends no other session)
                 what = {"message": "a session's callback failed", "exception": error}
                 self.loop.call_exception_handler(what)
+
+
+PROXY_KEPT: Final = 64 * MIB
+"""Unsent bytes of all sessions of a worker, above which each session may hold only
+`PROXY_SMALL_BUFFER`."""
 
 
 class Endpoint:
@@ -265,9 +275,9 @@ class Endpoint:
         """Read into `BUFFER`. Return the number of bytes, 0 at the end, None if nothing is
         there."""
         try:
-            if most == _WHOLE and UnsentBytes.total < limits.PROXY_KEPT and not self.tls:
+            if most == _WHOLE and UnsentBytes.total < PROXY_KEPT and not self.tls:
                 return self.sock.recv_into(BUFFER)
-            view = VIEW if UnsentBytes.total < limits.PROXY_KEPT else _SMALL
+            view = VIEW if UnsentBytes.total < PROXY_KEPT else _SMALL
             if most < len(view):
                 view = VIEW[:most]
             if self.tls:

@@ -19,8 +19,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import reduce
 from typing import Final, NamedTuple
 
-from ciphermq import limits
 from ciphermq.errors import AmqpFault, CipherMQError, ConnectionLost
+from ciphermq.proxy import limits
 from ciphermq.proxy.amqp import methods
 from ciphermq.proxy.amqp.fast_scan import HEAD, METHOD
 from ciphermq.proxy.amqp.handshake import (
@@ -68,6 +68,17 @@ class Told(NamedTuple):
     tune_frame: bytes
     steps: Steps
     """Both, as the answers to what is expected from a client without a certificate."""
+
+
+PROXY_START_WAIT: Final = 1.0
+"""How long the first client of a worker waits while the proxy asks brokers for their Start. A
+running one answers in milliseconds."""
+
+PROXY_START_PAUSE: Final = 5.0
+"""How long the proxy waits before it asks again when no broker has answered."""
+
+PROXY_ASKED_AT_ONCE: Final = 8
+"""Brokers that it asks at a time. Each logs a connection that ended early."""
 
 
 class Greeting:
@@ -213,7 +224,7 @@ class Greeting:
             if not backends:
                 return None
             turn = self._asked % len(backends)
-            some = [*backends[turn:], *backends[:turn]][: limits.PROXY_ASKED_AT_ONCE]
+            some = [*backends[turn:], *backends[:turn]][:PROXY_ASKED_AT_ONCE]
             self._asked += len(some)
             self._asking = loop.create_task(self._ask(some, ask))
             self._asking.add_done_callback(self._answered)
@@ -236,7 +247,7 @@ class Greeting:
         self._hearing |= waiting
         for task in waiting:
             task.add_done_callback(self._hearing.discard)
-        late = loop.time() + limits.PROXY_START_WAIT
+        late = loop.time() + PROXY_START_WAIT
         while waiting and self._sum_up().product is None and loop.time() < late:
             _, waiting = await asyncio.wait(
                 waiting, timeout=late - loop.time(), return_when=asyncio.FIRST_COMPLETED
@@ -245,7 +256,7 @@ class Greeting:
     def _answered(self, task: asyncio.Task[None]) -> None:
         self._asking = None
         # While all backends are down, only some clients have to wait for them.
-        self._not_before = task.get_loop().time() + limits.PROXY_START_PAUSE
+        self._not_before = task.get_loop().time() + PROXY_START_PAUSE
 
 
 def _same(before: Backend | None, now: Backend | None) -> bool:

@@ -17,9 +17,8 @@ from typing import Final
 
 import msgspec
 
-from ciphermq import limits
 from ciphermq.errors import AmqpFault
-from ciphermq.proxy import compiled
+from ciphermq.proxy import compiled, limits
 from ciphermq.proxy.admission.rates import RateAlarm, TokenBucket
 from ciphermq.proxy.amqp import methods
 from ciphermq.proxy.amqp.frames import CLASS_CONNECTION, CLOSE, CLOSE_OK, FrameReader, Scanner

@@ -11,7 +11,7 @@ import socket
 from collections.abc import AsyncGenerator, Callable, Collection, Iterator, Mapping
 from typing import Any, Final
 
-from ciphermq import limits
+from ciphermq.proxy import limits
 from ciphermq.proxy.model import Destination
 from ciphermq.proxy.statistics import Counts, Snapshot
 from ciphermq.telemetry import get_logger

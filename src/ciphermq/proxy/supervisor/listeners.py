@@ -16,8 +16,8 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from ciphermq import limits
 from ciphermq.errors import ListenFailed
+from ciphermq.proxy import limits
 from ciphermq.proxy.addresses import OUT_OF_RESOURCES, Address
 from ciphermq.proxy.model import Listener
 from ciphermq.telemetry import get_logger
@@ -137,6 +137,13 @@ def shares(sockets: Sequence[socket.socket], workers: int) -> list[list[socket.s
     return [list(sockets[worker::workers]) for worker in range(workers)]
 
 
+PROXY_ACCEPTS_AT_ONCE: Final = 64
+"""Connections that are accepted at a time, so that many new ones don't delay the open ones."""
+
+PROXY_ACCEPT_PAUSE: Final = 1.0
+"""How long a worker accepts nothing after it has run out of descriptors."""
+
+
 class Acceptor:
     """Accepts new connections as long as there are descriptors for them.
 
@@ -194,7 +201,7 @@ class Acceptor:
             self._spare = None
 
     def _watch(self, sock: socket.socket, listener: Listener) -> None:
-        at_once = limits.PROXY_ACCEPTS_AT_ONCE
+        at_once = PROXY_ACCEPTS_AT_ONCE
         self._loop.add_reader(sock.fileno(), self._accept, sock, listener, at_once)
 
     def _accept(self, sock: socket.socket, listener: Listener, at_once: int) -> None:
@@ -226,7 +233,7 @@ class Acceptor:
         for sockets in self._sockets.values():
             for sock in sockets:
                 self._loop.remove_reader(sock.fileno())
-        self._resume = self._loop.call_later(limits.PROXY_ACCEPT_PAUSE, self._again)
+        self._resume = self._loop.call_later(PROXY_ACCEPT_PAUSE, self._again)
         _log.error(
             "no new connections are accepted until descriptors are free",
             reason=reason,
@@ -240,10 +247,10 @@ class Acceptor:
             if self._spare is None:
                 self._spare = os.open(os.devnull, os.O_RDONLY)
         except OSError:
-            self._resume = self._loop.call_later(limits.PROXY_ACCEPT_PAUSE, self._again)
+            self._resume = self._loop.call_later(PROXY_ACCEPT_PAUSE, self._again)
             return
         if self._held() >= self._most:
-            self._resume = self._loop.call_later(limits.PROXY_ACCEPT_PAUSE, self._again)
+            self._resume = self._loop.call_later(PROXY_ACCEPT_PAUSE, self._again)
             return
         _log.info("new connections are accepted again", sessions=self._held())
         for listener, sockets in self._sockets.items():

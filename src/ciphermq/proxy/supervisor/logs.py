@@ -46,6 +46,10 @@ Take = Callable[[bytes, bytes], None]
 """Takes text for the file and text for the console."""
 
 
+PROXY_LOG_DELAY: Final = 0.05
+"""How long log lines are collected before they are written."""
+
+
 class LogLines(logging.Handler):
     """Turns records into lines, and passes them on in groups."""
 
@@ -102,9 +106,7 @@ class LogLines(logging.Handler):
         if not self._due and (to_file or to_console):
             self._due = True
             # Some libraries log from their own threads.
-            self._loop.call_soon_threadsafe(
-                self._loop.call_later, limits.PROXY_LOG_DELAY, self.pass_on
-            )
+            self._loop.call_soon_threadsafe(self._loop.call_later, PROXY_LOG_DELAY, self.pass_on)
 
     def pass_on(self) -> None:
         """Pass on the collected lines."""
@@ -154,6 +156,13 @@ def _text(record: logging.LogRecord) -> str:
     return text
 
 
+PROXY_LOG_QUEUE: Final = 1024
+"""Such collections that wait for a slow disk or terminal. More are dropped and counted."""
+
+PROXY_LOG_STOP: Final = 5.0
+"""How long an exit waits until the log is written."""
+
+
 class LogWriter:
     """Writes lines to the log file and standard error in a thread. `take` never waits."""
 
@@ -161,7 +170,7 @@ class LogWriter:
         """Write to files in `directory`, if given. `ConfigError` when that isn't possible."""
         self._file = None if directory is None else _File(directory, program)
         self._console = console if console is not None else sys.stderr.buffer
-        self._queue: Queue[tuple[bytes, bytes] | None] = Queue(limits.PROXY_LOG_QUEUE)
+        self._queue: Queue[tuple[bytes, bytes] | None] = Queue(PROXY_LOG_QUEUE)
         self.dropped = 0
         """Lines that were dropped because the queue was full."""
         self.failures = 0
@@ -187,10 +196,10 @@ class LogWriter:
     def stop(self) -> None:
         """Write the remaining lines, within a time limit, and close the file."""
         try:
-            self._queue.put(None, timeout=limits.PROXY_LOG_STOP)
+            self._queue.put(None, timeout=PROXY_LOG_STOP)
         except Full:
             return
-        self._thread.join(limits.PROXY_LOG_STOP)
+        self._thread.join(PROXY_LOG_STOP)
 
     def _write_all(self) -> None:
         while (lines := self._queue.get()) is not None:
@@ -210,6 +219,13 @@ class LogWriter:
             self._file.close()
 
 
+PROXY_LOG_FILE: Final = 32 * limits.MIB
+"""Size of a log file, as in amqpprox."""
+
+PROXY_LOG_FILES: Final = 1024 * limits.MIB
+"""All log files of a program in one directory, as in amqpprox."""
+
+
 class _File:
     """A directory's log files; the last one is written."""
 
@@ -225,7 +241,7 @@ class _File:
             ) from error
 
     def write(self, lines: bytes) -> None:
-        if self._size >= limits.PROXY_LOG_FILE or time.time() >= self._until:
+        if self._size >= PROXY_LOG_FILE or time.time() >= self._until:
             self.close()
             self._open()
         self._size += len(lines)
@@ -261,7 +277,7 @@ class _File:
         sizes = {path: path.stat().st_size for path in self._files()}
         total = sum(sizes.values())
         for path in sorted(sizes):
-            if total <= limits.PROXY_LOG_FILES or path == keep:
+            if total <= PROXY_LOG_FILES or path == keep:
                 break
             path.unlink(missing_ok=True)
             total -= sizes[path]

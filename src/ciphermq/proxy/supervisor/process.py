@@ -11,17 +11,21 @@ import stat
 import sys
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, Final, Self
 
-from ciphermq import limits
 from ciphermq.errors import ListenFailed
+from ciphermq.limits import KIB
+from ciphermq.proxy import limits
 from ciphermq.proxy.statistics import ProcessUsage
+
+PROXY_OPEN_FILES: Final = 1 << 20
+"""Descriptors that a process asks the system for: half a million sessions."""
 
 
 def raise_open_files() -> int:
     """Raise this process's limit of open files, which its children inherit; return the limit."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    most = limits.PROXY_OPEN_FILES
+    most = PROXY_OPEN_FILES
     wanted = most if hard == resource.RLIM_INFINITY else min(hard, most)
     if soft == resource.RLIM_INFINITY or soft >= wanted:
         return int(soft)
@@ -38,7 +42,7 @@ def process_now() -> ProcessUsage:
     return ProcessUsage(
         times.user,
         times.system,
-        pages * resource.getpagesize() // limits.KIB,
+        pages * resource.getpagesize() // KIB,
         len(list(Path("/proc/self/fd").iterdir())),
     )
 

@@ -14,11 +14,10 @@ from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
-from ciphermq import limits
 from ciphermq.errors import CipherMQError, ConfigError, ProxyError
-from ciphermq.proxy import messages
+from ciphermq.proxy import limits, messages
 from ciphermq.proxy.admission.rates import ConnectionLimits
 from ciphermq.proxy.changes import Change, ReplaceAll
 from ciphermq.proxy.config import load
@@ -77,6 +76,15 @@ class ProxyOptions:
     handover_drain: float = limits.PROXY_HANDOVER_DRAIN
     graceful_reply: int = 320
     """The reply code of ``SESSION id DISCONNECT_GRACEFUL`` without CODE."""
+
+
+PROXY_HANDOVER_NUMBERS: Final = 100_000
+"""The new process begins its session numbers this far above those of the old one, which still
+accepts sessions meanwhile. So each number means one session."""
+
+PROXY_HANDOVER_SPREAD: Final = 30.0
+"""Over how long a replaced proxy closes the sessions that `PROXY_HANDOVER_DRAIN` was not enough
+for."""
 
 
 class Supervisor(ControlledProxy):
@@ -253,7 +261,7 @@ class Supervisor(ControlledProxy):
             seconds = self._options.handover_drain
             question = messages.Drain(
                 seconds,
-                min(seconds, limits.PROXY_HANDOVER_SPREAD),
+                min(seconds, PROXY_HANDOVER_SPREAD),
                 question.close_seconds,
                 "the proxy was replaced",
             )
@@ -418,7 +426,7 @@ class Supervisor(ControlledProxy):
         estate = messages.Estate(
             configuration=self.configuration,
             listeners=listeners,
-            next_id=self._numbers.next + limits.PROXY_HANDOVER_NUMBERS,
+            next_id=self._numbers.next + PROXY_HANDOVER_NUMBERS,
         )
         return estate, [self._control.sockets[0].fileno(), *descriptors]
 

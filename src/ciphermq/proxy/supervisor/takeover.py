@@ -28,8 +28,8 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from ciphermq import limits
 from ciphermq.errors import ChannelLost, HandoverFailed, ProxyError
+from ciphermq.proxy import limits
 from ciphermq.proxy.changes import (
     Change,
     ReplaceAll,
@@ -197,6 +197,10 @@ class Takeover:
             close_all(self._descriptors)
 
 
+PROXY_HANDOVER_TIMEOUT: Final = 60.0
+"""For the new process to start its workers."""
+
+
 class OldProcess:
     """The new process's connection to the old one, until the last session there has ended."""
 
@@ -208,7 +212,7 @@ class OldProcess:
     async def hand_over(self, question: TakeOver | Taken) -> Any:
         """The answer to a step of the handover. `HandoverFailed` when there is none."""
         try:
-            async with asyncio.timeout(limits.PROXY_HANDOVER_TIMEOUT):
+            async with asyncio.timeout(PROXY_HANDOVER_TIMEOUT):
                 return await self._pipe.ask(question)
         except TimeoutError as error:
             self.close()

@@ -9,8 +9,8 @@ import sys
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final
 
-from ciphermq import limits
 from ciphermq.errors import ChannelLost, ProxyError
+from ciphermq.proxy import limits
 from ciphermq.proxy.ipc import MessagePipe, socket_pair
 from ciphermq.proxy.messages import Begin, ToSupervisor
 from ciphermq.telemetry import get_logger
@@ -33,6 +33,16 @@ class _WorkerSlot:
         self.channel: MessagePipe | None = None
         self.process: asyncio.subprocess.Process | None = None
         self.keeper: asyncio.Task[None] | None = None
+
+
+PROXY_WORKER_START: Final = 30.0
+"""The supervisor restarts a worker that has not started by then. Half a second is usual."""
+
+PROXY_WORKER_PAUSE: Final = 1.0
+"""Wait before the restart of a worker that ended within `PROXY_WORKER_STEADY` of its start."""
+
+PROXY_WORKER_STEADY: Final = 10.0
+"""See `PROXY_WORKER_PAUSE`."""
 
 
 class WorkerPool:
@@ -135,8 +145,8 @@ class WorkerPool:
             self.restarts += 1
             _log.error("worker died, and is started anew", worker=member.number + 1, how=how)
             self._on_death(member.number)
-            if loop.time() - started < limits.PROXY_WORKER_STEADY:
-                await asyncio.sleep(limits.PROXY_WORKER_PAUSE)
+            if loop.time() - started < PROXY_WORKER_STEADY:
+                await asyncio.sleep(PROXY_WORKER_PAUSE)
 
     async def _spawn(self, member: _WorkerSlot) -> None:
         near, far = socket_pair()
@@ -161,7 +171,7 @@ class WorkerPool:
         # Await nothing between these lines: later changes must reach the worker after this message.
         begin, descriptors = self._beginning(member.number)
         beginning = channel.ask(begin, descriptors)
-        async with asyncio.timeout(limits.PROXY_WORKER_START):
+        async with asyncio.timeout(PROXY_WORKER_START):
             await beginning
 
     @staticmethod

@@ -30,8 +30,9 @@ from typing import Annotated, Final, NamedTuple
 
 import msgspec
 
-from ciphermq import limits
 from ciphermq.errors import FrameTooLarge, MalformedFrame, UnknownFrame
+from ciphermq.limits import KIB
+from ciphermq.wire.tlszmq import limits
 from ciphermq.wire.tlszmq.packet import TOKEN_SIZE, Buffer
 
 ALPN: Final = "tlszmq/1"
@@ -60,7 +61,7 @@ _DECODER: Final[msgspec.msgpack.Decoder[list[Parts]]] = msgspec.msgpack.Decoder(
     ]
 )
 
-LARGE_FROM: Final = 32 * limits.KIB
+LARGE_FROM: Final = 32 * KIB
 """Size of a message from which copying it costs more than a TLS record of its own."""
 
 
@@ -214,7 +215,7 @@ class PartsReader:
 _COUNT: Final = struct.Struct(">H")
 COUNT_SIZE: Final = _COUNT.size
 
-_ALONE: Final = 32 * limits.KIB
+_ALONE: Final = 32 * KIB
 """Smallest size of a part with a buffer of its own. Shorter parts share one."""
 
 

@@ -28,6 +28,7 @@ from ciphermq.errors import (
 from ciphermq.quantities import Seconds, to_seconds
 from ciphermq.wire.cmq2.machine import Role
 from ciphermq.wire.tls import TlsPump
+from ciphermq.wire.tlszmq import limits as zmq_limits
 from ciphermq.wire.tlszmq.blocks import ALPN, Parts
 from ciphermq.wire.tlszmq.endpoint import SendQueue, TlsEndpoint, check_bare
 from ciphermq.wire.tlszmq.packet import Buffer, PacketKind, parse
@@ -36,6 +37,16 @@ from ciphermq.wire.tlszmq.session import TlsSession, check_context
 _FIRST_TRY: Final = 1.0
 """Seconds for the first handshake with a server that is one of several. A working server answers
 within half of it."""
+
+
+ZMQ_KEEPALIVE: Final = 20.0
+"""Silence until a side sends a keepalive. After three unanswered ones the session is lost."""
+
+ZMQ_IDLE: Final = 300.0
+"""A server drops a session that sends nothing for this long. Its client makes a new one."""
+
+ZMQ_RETIRE: Final = 60.0
+"""How long a replaced session can still receive answers."""
 
 
 @dataclass(frozen=True, slots=True, init=False, match_args=False)
@@ -53,9 +64,9 @@ class Timeouts:
         self,
         *,
         handshake: Seconds = limits.HANDSHAKE_TIMEOUT,
-        keepalive: Seconds = limits.ZMQ_KEEPALIVE,
-        idle: Seconds = limits.ZMQ_IDLE,
-        retire: Seconds = limits.ZMQ_RETIRE,
+        keepalive: Seconds = ZMQ_KEEPALIVE,
+        idle: Seconds = ZMQ_IDLE,
+        retire: Seconds = ZMQ_RETIRE,
         tls_records: int = limits.TLS_RECORDS_BEFORE_RECONNECT,
     ) -> None:
         """Each time is a number of seconds or a `timedelta`."""
@@ -168,7 +179,7 @@ class DealerMachine:
     @property
     def full(self) -> bool:
         """Whether `send` should wait."""
-        return self.waiting.size >= limits.MAX_ZMQ_WAITING
+        return self.waiting.size >= zmq_limits.MAX_ZMQ_WAITING
 
     @property
     def peer_certificate(self) -> bytes:

@@ -6,10 +6,10 @@ from collections import deque
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from ciphermq import limits
 from ciphermq.errors import ConnectionLost, RemoteProtocolError, TransportError, UsageError
+from ciphermq.limits import KIB, MIB
 from ciphermq.wire.cmq2.machine import Role
-from ciphermq.wire.tlszmq import blocks
+from ciphermq.wire.tlszmq import blocks, limits
 from ciphermq.wire.tlszmq.blocks import Parts, PartsReader, Replaced
 from ciphermq.wire.tlszmq.packet import Buffer, PacketHeader, PacketKind
 from ciphermq.wire.tlszmq.session import TlsSession
@@ -90,15 +90,18 @@ class SendQueue:
             yield from pieces
 
 
+MAX_ZMQ_BARE: Final = limits.MAX_ZMQ_FRAME - 64 * KIB
+"""A message of the bare protocol, which is one frame. TLS adds 22 bytes to every 16 KiB."""
+
+
 def check_bare(parts: Sequence[Buffer]) -> None:
     """`UsageError` for messages that the bare protocol can't carry: TLS has no empty message, and
     each message is one frame."""
     if len(parts) != 1:
         raise UsageError("the bare protocol has no parts: a message is one part")
-    if not 0 < len(parts[0]) <= limits.MAX_ZMQ_BARE:
+    if not 0 < len(parts[0]) <= MAX_ZMQ_BARE:
         raise UsageError(
-            f"a message of the bare protocol has 1 to {limits.MAX_ZMQ_BARE} bytes, "
-            f"not {len(parts[0])}"
+            f"a message of the bare protocol has 1 to {MAX_ZMQ_BARE} bytes, not {len(parts[0])}"
         )
 
 
@@ -142,6 +145,20 @@ def _cut(block: Buffer) -> Iterator[Buffer]:
         yield view[at : at + limits.ZMQ_PIECE]
 
 
+ZMQ_PACKET_OF_CLIENT: Final = MIB
+"""`ZMQ_PACKET` of a client with `ZMQ_BUSY` bytes on the way. Each ZeroMQ message wakes four
+threads, so fewer are faster. A server has too many sessions for it: OpenSSL keeps memory for the
+largest write of each."""
+
+ZMQ_PACKET_MESSAGES: Final = 524_288
+"""Messages in one ZeroMQ message, more than our side ever sends. An empty message takes three bytes
+in TLS and over a hundred in memory."""
+
+ZMQ_BUSY: Final = 2 * MIB
+"""With fewer bytes on the way, the receiver would wait for the end of a large ZeroMQ message with
+nothing to do."""
+
+
 class TlsEndpoint:
     """A `TlsSession` with messages in it. Its errors are `TransportError`s, and end the session."""
 
@@ -157,7 +174,7 @@ class TlsEndpoint:
         self._begun: list[Message] = []
         self._bare = session.kind is PacketKind.BARE
         client = session.role is Role.CLIENT
-        self._large_packet = limits.ZMQ_PACKET_OF_CLIENT if client else limits.ZMQ_PACKET
+        self._large_packet = ZMQ_PACKET_OF_CLIENT if client else limits.ZMQ_PACKET
 
     @property
     def mid_message(self) -> bool:
@@ -196,7 +213,7 @@ class TlsEndpoint:
                 )
                 if session.established or session.do_handshake():
                     self._drain(found)
-                if len(found) > limits.ZMQ_PACKET_MESSAGES:
+                if len(found) > ZMQ_PACKET_MESSAGES:
                     raise self._broken(f"{len(found)} messages at once are too many")
         return [[b"".join(part for (part,) in found)]] if self._bare and found else found
 
@@ -261,7 +278,7 @@ class TlsEndpoint:
         while True:
             if session.room:
                 # With much data under way, the peer need not begin decrypting this soon.
-                busy = session.untaken >= limits.ZMQ_BUSY
+                busy = session.untaken >= ZMQ_BUSY
                 self._encrypt(more=more, size=self._large_packet if busy else limits.ZMQ_PACKET)
             if (message := session.message()) is None:
                 return

@@ -28,7 +28,6 @@ from collections.abc import Sequence
 from enum import IntEnum
 from typing import Final, NamedTuple
 
-from ciphermq import limits
 from ciphermq.errors import RemoteProtocolError
 
 Buffer = bytes | bytearray | memoryview
@@ -84,19 +83,27 @@ class Packet(NamedTuple):
     body: Sequence[Buffer]
 
 
+MAX_HOPS: Final = 16
+"""Frames of a routing envelope. More devices than that are a loop."""
+
+MAX_HOP_SIZE: Final = 255
+"""Bytes of each such frame. ZeroMQ's routing ids have no more, and a server keeps them before it
+knows the client."""
+
+
 def parse(frames: Sequence[Buffer]) -> Packet:
     """Parse a message; `RemoteProtocolError` when it is invalid."""
     at = 0
     for frame in frames:
         if not len(frame):
             break
-        if len(frame) > limits.MAX_HOP_SIZE:
+        if len(frame) > MAX_HOP_SIZE:
             raise RemoteProtocolError(
-                f"a routing id of {len(frame)} bytes: ZeroMQ's have at most {limits.MAX_HOP_SIZE}"
+                f"a routing id of {len(frame)} bytes: ZeroMQ's have at most {MAX_HOP_SIZE}"
             )
         at += 1
-        if at > limits.MAX_HOPS:
-            raise RemoteProtocolError(f"a message went over more than {limits.MAX_HOPS} hops")
+        if at > MAX_HOPS:
+            raise RemoteProtocolError(f"a message went over more than {MAX_HOPS} hops")
     else:
         raise RemoteProtocolError("a message has no empty frame behind its routing envelope")
     envelope = tuple(map(bytes, frames[:at])) if at else ()

@@ -13,6 +13,7 @@ import ssl
 from collections import Counter, deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from typing import Final
 
 from ciphermq import limits
 from ciphermq.errors import (
@@ -28,6 +29,7 @@ from ciphermq.errors import (
 )
 from ciphermq.wire.cmq2.machine import Role
 from ciphermq.wire.tls import TlsPump
+from ciphermq.wire.tlszmq import limits as zmq_limits
 from ciphermq.wire.tlszmq.blocks import ALPN, Parts, Replaced
 from ciphermq.wire.tlszmq.dealer import Timeouts
 from ciphermq.wire.tlszmq.endpoint import SendQueue, TlsEndpoint, check_bare
@@ -47,15 +49,23 @@ _HANDSHAKE_RECORD = 0x16
 _CLIENT_HELLO = 1
 
 
+MAX_ZMQ_LARGE: Final = 256 * limits.MIB
+"""Large messages that one client has begun to send, in all its sessions. Their memory is allocated
+at the beginning, so a client that never finishes them could otherwise take any amount."""
+
+MAX_ZMQ_SESSIONS: Final = 10_000
+"""Each has TLS buffers of about 40 kB, or up to 600 kB after large messages."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SessionLimits:
     """Limits on sessions."""
 
-    sessions: int = limits.MAX_ZMQ_SESSIONS
+    sessions: int = MAX_ZMQ_SESSIONS
     handshakes: int = limits.MAX_HANDSHAKES
     """Sessions that are not authenticated yet."""
     per_client: int = limits.MAX_CONNECTIONS_PER_CLIENT
-    large: int = limits.MAX_ZMQ_LARGE
+    large: int = MAX_ZMQ_LARGE
     """Bytes of one client's incomplete large messages, in all its sessions."""
 
 
@@ -90,7 +100,7 @@ class Peer:
     def full(self) -> bool:
         """Whether senders should wait, because too much is queued for it."""
         entry = self.entry
-        return entry is not None and entry.speaker.waiting.size >= limits.MAX_ZMQ_WAITING
+        return entry is not None and entry.speaker.waiting.size >= zmq_limits.MAX_ZMQ_WAITING
 
     def __repr__(self) -> str:
         return f"<Peer {self.client or 'without a name'}{'' if self.alive else ', ended'}>"
@@ -110,6 +120,11 @@ class _Entry:
 
 
 OnEnd = Callable[[Peer | None, CipherMQError | None], None]
+
+
+ZMQ_OWED: Final = 12
+"""A session of a REQ socket may be silent this many times as long, while its server works on the
+answer."""
 
 
 class RouterMachine:
@@ -321,7 +336,7 @@ class RouterMachine:
                         f"{self._times.handshake:g} s"
                     ),
                 )
-            elif now - session.heard > self._times.idle * (limits.ZMQ_OWED if session.owes else 1):
+            elif now - session.heard > self._times.idle * (ZMQ_OWED if session.owes else 1):
                 silent = now - session.heard
                 self._leave(entry, ConnectionLost(f"nothing came for {silent:.0f} s"))
             elif session.records >= 2 * self._times.tls_records:

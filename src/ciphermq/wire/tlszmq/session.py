@@ -21,14 +21,15 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from ciphermq import limits
 from ciphermq.errors import ConnectionLost, TransportError, UsageError
+from ciphermq.limits import KIB, MIB
 from ciphermq.wire import tls_errors
 from ciphermq.wire.cmq2.machine import Role
 from ciphermq.wire.tls import TlsPump
+from ciphermq.wire.tlszmq import limits
 from ciphermq.wire.tlszmq.packet import BARE, DELIMITER, Buffer, Envelope, PacketHeader, PacketKind
 
-_JOINED: Final = 16 * limits.KIB
+_JOINED: Final = 16 * KIB
 """Up to this size TLS bytes share the header's frame: a frame costs ZeroMQ more than copying
 them."""
 
@@ -45,6 +46,15 @@ def check_context(context: ssl.SSLContext, server_name: str | None = None) -> No
         right = "server_context()" if server_name is None else "client_context() and a server_name"
         reason = getattr(error, "reason", None) or error
         raise UsageError(f"no TLS session can begin: {reason}; give it a {right}") from None
+
+
+ZMQ_WINDOW: Final = 8 * MIB
+"""Bytes of a session that are on the way and not yet processed by the peer. It keeps a fast network
+busy, and a peer that processes nothing costs this much memory."""
+
+ZMQ_WINDOW_MESSAGES: Final = 256
+"""The same in ZeroMQ messages. A ROUTER drops messages silently above its high-water mark, which is
+1000 for each peer by default."""
 
 
 class TlsSession:
@@ -102,7 +112,7 @@ class TlsSession:
     @property
     def room(self) -> bool:
         """Whether the window has room for more."""
-        return self._under_way < limits.ZMQ_WINDOW and len(self._sizes) < limits.ZMQ_WINDOW_MESSAGES
+        return self._under_way < ZMQ_WINDOW and len(self._sizes) < ZMQ_WINDOW_MESSAGES
 
     @property
     def untaken(self) -> int:
@@ -152,9 +162,9 @@ class TlsSession:
         self._in += 1
         self._fresh += size
         # Without this check a peer could make this side store any amount.
-        most = limits.MAX_ZMQ_MESSAGE if self.strict else limits.ZMQ_WINDOW
-        many = self._in - self._processed > 2 * limits.ZMQ_WINDOW_MESSAGES
-        if many or self._fresh > most + limits.ZMQ_WINDOW:
+        most = limits.MAX_ZMQ_MESSAGE if self.strict else ZMQ_WINDOW
+        many = self._in - self._processed > 2 * ZMQ_WINDOW_MESSAGES
+        if many or self._fresh > most + ZMQ_WINDOW:
             raise self.fail(
                 ConnectionLost(
                     f"the {self.role.peer.value} at {self.where} sends more than its window allows"
@@ -273,8 +283,8 @@ class TlsSession:
         return (
             bool(self._chunks)
             or self._answer_ping
-            or self._untold >= limits.ZMQ_WINDOW // 2
-            or self._processed - self._told >= limits.ZMQ_WINDOW_MESSAGES // 4
+            or self._untold >= ZMQ_WINDOW // 2
+            or self._processed - self._told >= ZMQ_WINDOW_MESSAGES // 4
         )
 
     def greet(self) -> None:

@@ -1,0 +1,22 @@
+"""Limits that several modules of the migration share. Times are seconds."""
+
+from __future__ import annotations
+
+from typing import Final
+
+MOVE_CONNECT_TIMEOUT: Final = 30.0
+"""For a connection to a broker, which may still be starting."""
+
+MOVE_ANSWER_TIMEOUT: Final = 60.0
+"""For one answer of a management API or of the proxy. Importing 10,000 queues takes 20 s."""
+
+MOVE_PREFETCH: Final = 1000
+"""Messages of a queue that are on their way. RabbitMQ confirms every 25 ms or sooner, so this
+allows 40,000 messages a second for each queue. It is also how many messages can be duplicated when
+the move or the target broker is killed. A killed source broker can repeat as many."""
+
+MOVE_CLOSE_TIMEOUT: Final = 15.0
+"""How long clients may take to answer their Close before the proxy disconnects them."""
+
+MOVE_QUIET_TIMEOUT: Final = 60.0
+"""How long a broker may take to notice that its connections have ended."""
