@@ -9,14 +9,17 @@ from __future__ import annotations
 
 import base64
 import binascii
+import re
+from contextlib import suppress
 from pathlib import Path
 from typing import Final, Literal
 
 from pydantic import Field, SecretStr, field_validator
 
+from ciphermq import limits
 from ciphermq.errors import ConfigError
 from ciphermq.settings.section import Section, none_when_empty, secret_of
-from ciphermq.settings.values import is_loopback
+from ciphermq.settings.values import Address, SecondsValue, is_host, is_loopback, parse_address
 
 _KEY_SIZE: Final = 32
 
@@ -27,9 +30,12 @@ class DatabaseSection(Section):
     host: str = Field(
         default="localhost",
         min_length=1,
-        description="the database's host, or the directory of its Unix socket",
+        description="the database's host, or the directory of its Unix socket; or a primary and "
+        "its standbys, as a list or with commas, each HOST, HOST:PORT or [IPV6]:PORT",
     )
-    port: int = Field(default=5432, ge=1, le=65_535, description="its port, 1 to 65535")
+    port: int = Field(
+        default=5432, ge=1, le=65_535, description="the port of hosts that name none, 1 to 65535"
+    )
     user: str = Field(default="ciphermq", min_length=1, description="the user's name")
     password: SecretStr | None = Field(
         default=None, description="the user's password; or give password_path"
@@ -53,12 +59,47 @@ class DatabaseSection(Section):
         description="the authority of the database's certificate, a PEM file; \"\": the system's",
     )
     connections: int = Field(
-        default=4, ge=1, le=64, description="connections to the database, 1 to 64"
+        default=4,
+        ge=1,
+        le=64,
+        description="connections to the database, 1 to 64; health checks take one more",
+    )
+    key_cache_seconds: SecondsValue = Field(
+        default=3600.0,
+        ge=0,
+        le=7 * limits.DAY,
+        description="for how long a server that can't reach the database gives out the key records "
+        "that it has seen, up to 7 days; 0: not at all",
     )
 
     _absent = field_validator("password", "password_path", "ca_cert_path", mode="before")(
         none_when_empty
     )
+
+    @field_validator("host", mode="before")
+    @classmethod
+    def _join_hosts(cls, value: object) -> object:
+        if not isinstance(value, list | tuple) or not all(isinstance(e, str) for e in value):
+            return value
+        if len(value) > 1 and any(entry.startswith("/") for entry in value):
+            raise ValueError("a Unix socket can't be one of several hosts")
+        return ",".join(value)
+
+    @property
+    def hosts(self) -> tuple[Address, ...]:
+        """Each host with its port. A malformed one stays as it is, and can't be reached."""
+        if self.host.startswith("/") or "@" in self.host or "=" in self.host:
+            # A directory, a URL or a connection string: a password in it must not be taken apart.
+            return (Address(self.host, self.port),)
+        # The environment may have a list as it is written in the file.
+        text = re.sub(r"""^\s*\[\s*["']|["']\s*,?\s*\]\s*$""", "", self.host)
+        entries = re.findall(r"""[^\s,"']+""", text) or [self.host]
+        return tuple(dict.fromkeys(_address(entry, self.port) for entry in entries))
+
+    @property
+    def where(self) -> str:
+        """The hosts, for messages."""
+        return ", ".join(map(shown, self.hosts))
 
     @property
     def verified(self) -> bool:
@@ -68,11 +109,26 @@ class DatabaseSection(Section):
     @property
     def local(self) -> bool:
         """Whether the database is on this machine, so that nothing passes over a network."""
-        return self.host.startswith("/") or is_loopback(self.host)
+        return self.host.startswith("/") or all(is_loopback(each.host) for each in self.hosts)
 
     def secret(self) -> str | None:
         """The password, from the setting or its file; `ConfigError` when the file can't be read."""
         return secret_of("database.password", self.password, self.password_path)
+
+
+def _address(entry: str, default_port: int) -> Address:
+    if not is_host(entry):  # which a bare IPv6 address is
+        with suppress(ValueError):
+            if (address := parse_address(entry, default_port)).port:
+                return address
+    return Address(entry, default_port)
+
+
+def shown(address: Address) -> str:
+    """One of the database's hosts, for messages. A URL in its place may contain a password."""
+    if is_host(address.host) or address.host.startswith("/"):
+        return str(address)
+    return "(a malformed database.host)"
 
 
 class EncryptionSection(Section):

@@ -66,8 +66,21 @@ class Catalog(Protocol):
         is stored, or the same version with other bytes. The caller must have verified the record.
         """
 
-    async def get_key(self, client: str) -> bytes | None:
-        """Return the newest record, or None; raise `CatalogError` if it can't be decrypted."""
+    async def replace_key(
+        self, client: str, version: int, record: bytes, *, expected: bytes | None
+    ) -> bool:
+        """Store `record` as `put_key` does, but only in the place of `expected` (compare-and-set).
+
+        `expected` is None if there must be no record yet. Returns whether `record` is the stored
+        one now. Of several calls with one `expected`, by any servers, at most one stores anything.
+        """
+
+    async def get_key(self, client: str, *, cached: bool = False) -> bytes | None:
+        """Return the newest record, or None if there is none.
+
+        Raises `CatalogError` if it can't be read or decrypted. With `cached`, a catalog whose
+        database is unavailable may instead return the record that it has last seen, but never None.
+        """
 
     async def keys(self) -> list[KeyEntry]:
         """Return all stored records, sorted by client id."""

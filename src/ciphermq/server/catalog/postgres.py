@@ -1,9 +1,9 @@
 """The catalog in PostgreSQL, which also uses the tables of 1.x.
 
-Keys are written at once, metadata later. The database may be unavailable at any time. Then requests
-for keys fail with an error, and everything else goes on: metadata waits in memory, at most
-`limits.MAX_PENDING_METADATA` rows, and is written when the database is back, each row once. The
-status shows how many rows wait, whether the database is available, and how many rows were dropped.
+Keys are written at once, metadata later. The database may be unavailable at any time. Then keys
+can't be written, and only cached ones can be read (`postgres_keys`). Metadata waits in memory, at
+most `limits.MAX_PENDING_METADATA` rows, and is written when the database is back, each row once.
+The status shows whether the database is available, how many rows wait, and how many were dropped.
 """
 
 from __future__ import annotations
@@ -22,13 +22,15 @@ import msgspec
 
 from ciphermq import limits
 from ciphermq.clock import RetentionClock
-from ciphermq.errors import CatalogError, KeyRecordRolledBack
+from ciphermq.errors import CatalogError
 from ciphermq.server.catalog import postgres_schema as schema
 from ciphermq.server.catalog.at_rest import ANOTHER_AES_KEY, AtRestKey
 from ciphermq.server.catalog.identity import CHECK, FIRST_CHECK, of_postgres
 from ciphermq.server.catalog.interface import KeyEntry, V1Publication
 from ciphermq.server.catalog.pending import MessageRow, MetadataNotes, PendingMetadata, PendingRows
+from ciphermq.server.catalog.postgres_keys import PostgresKeys
 from ciphermq.server.catalog.postgres_pool import PostgresPool
+from ciphermq.server.catalog.postgres_primary import FAILURES, Connection
 from ciphermq.server.catalog.revocations import PostgresRevocations
 from ciphermq.server.catalog.spool import SpoolFile
 from ciphermq.server.catalog.sqlite_schema import TRACE_COLUMNS
@@ -38,13 +40,8 @@ from ciphermq.telemetry import Counters, get_logger
 from ciphermq.v1.catalog import StoredKey, V1AtRestKey, timestamp
 
 T = TypeVar("T")
-Connection = Any
-"""An asyncpg connection; asyncpg has no type hints."""
 
-_VERSION_SIZE: Final = 8
 _MIGRATION_TIMEOUT: Final = 3600.0
-_FAILURES: Final = (OSError, asyncpg.PostgresError, asyncpg.InterfaceError)
-_BROKEN: Final = (ConnectionError, asyncpg.PostgresConnectionError, asyncpg.InterfaceError)
 
 _log = get_logger("catalog")
 
@@ -74,6 +71,7 @@ class PostgresCatalog(MetadataNotes):
         self._database = database
         self._pool = PostgresPool(database)
         self._key = key
+        self._keys = PostgresKeys(self._pool, key, self._now_ms, database.key_cache_seconds)
         self._v1_key = v1_key
         self._clock = clock
         self._waiting = None if waiting is None else SpoolFile(waiting)
@@ -114,10 +112,12 @@ class PostgresCatalog(MetadataNotes):
                 'database.tls = "verify" and database.ca_cert_path',
                 where=self._pool.where,
             )
+        self._keys.start()
         self._writer.start()
 
     async def stop(self) -> None:
         """Write everything that waits, then close."""
+        await self._keys.stop()
         await self._writer.stop()
         if self._waiting is not None:
             self._waiting.close()
@@ -136,7 +136,7 @@ class PostgresCatalog(MetadataNotes):
                     if found := await of_postgres(connection):
                         self.identity = found.name
                 await self._check_v1_key(connection)
-        except _FAILURES as error:
+        except FAILURES as error:
             raise self._pool.failed(error) from None
 
     async def _migrate(self, connection: Connection) -> None:
@@ -207,36 +207,21 @@ class PostgresCatalog(MetadataNotes):
 
     async def put_key(self, client: str, version: int, record: bytes) -> None:
         """Store a client's newest record; it is durable when this returns."""
-        number = version.to_bytes(_VERSION_SIZE, "big")
-        sealed = self._key.seal(client, version, record)
-        values = (client, number, sealed, self._now_ms())
-        if await self._ask(lambda connection: connection.fetchval(schema.PUT_KEY, *values)):
-            return
-        found = await self._ask(lambda connection: connection.fetchrow(schema.GET_KEY, client))
-        # The record still exists: keys are never deleted, and versions never decrease.
-        stored = int.from_bytes(found[0], "big")
-        if stored == version:
-            kept = self._key.find(client, version, found[1])
-            if kept is None:
-                await self._ask(lambda connection: connection.execute(schema.SEAL_ANEW, *values))
-            if kept in {None, record}:
-                return
-        raise KeyRecordRolledBack(
-            f"version {version} of {client!r}'s key record is not newer than the stored version "
-            f"{stored}"
-        )
+        await self._keys.put(client, version, record)
 
-    async def get_key(self, client: str) -> bytes | None:
-        """Return the client's newest record."""
-        found = await self._ask(lambda connection: connection.fetchrow(schema.GET_KEY, client))
-        if found is None:
-            return None
-        return self._key.open(client, int.from_bytes(found[0], "big"), found[1])
+    async def replace_key(
+        self, client: str, version: int, record: bytes, *, expected: bytes | None
+    ) -> bool:
+        """Store a record only in the place of `expected`; return whether it is stored now."""
+        return await self._keys.replace(client, version, record, expected)
+
+    async def get_key(self, client: str, *, cached: bool = False) -> bytes | None:
+        """Return the client's newest record; with `cached`, the last one seen in an outage."""
+        return await self._keys.get(client, cached=cached)
 
     async def keys(self) -> list[KeyEntry]:
         """Return all stored records."""
-        rows = await self._ask(lambda connection: connection.fetch(schema.LIST_KEYS))
-        return [KeyEntry(row[0], int.from_bytes(row[1], "big"), row[2]) for row in rows]
+        return await self._keys.entries()
 
     async def put_v1_key(self, client: str, public_key: bytes) -> None:
         """Store a 1.x client's only key where 1.x would look for it; durable when this returns."""
@@ -301,15 +286,18 @@ class PostgresCatalog(MetadataNotes):
     def stats(self) -> dict[str, int | float | str]:
         """Return counters for the status.
 
-        ``database`` shows whether the database is available, ``metadata_rows_waiting`` how many
-        rows wait, ``metadata_rows_dropped`` how many were dropped for lack of memory.
+        ``available`` is 0 while the database is unreachable or takes no writes, and ``database``
+        says why. ``metadata_rows_waiting`` shows how many rows wait, ``metadata_rows_dropped`` how
+        many were dropped for lack of memory.
         """
-        away = self._writer.away
+        away = self._writer.away or self._pool.outage
         return {
             "kind": "postgresql",
+            "available": int(not away),
             "database": f"away: {away}" if away else "connected",
             "metadata_rows_waiting": len(self._pending),
             "metadata_rows_dropped": self._pending.dropped,
+            **self._keys.counters.snapshot(),
             **self._writer.counters.snapshot(),
         }
 
@@ -320,27 +308,13 @@ class PostgresCatalog(MetadataNotes):
         if self._pool.open:
             try:
                 await self._writer.flush()
-            except _FAILURES as error:
+            except FAILURES as error:
                 raise self._pool.failed(error) from None
         return await self._ask(lambda connection: connection.fetchrow(query, name))
 
     async def _ask(self, work: Callable[[Connection], Awaitable[T]]) -> T:
-        """Run `work` on a connection and return its result; `CatalogError` if the database fails.
-
-        If the connection proves to be broken, as all are after a restart of the database, `work`
-        runs once more on another one. So it must be safe to repeat.
-        """
-        try:
-            try:
-                return await self._once(work)
-            except _BROKEN:
-                return await self._once(work)
-        except _FAILURES as error:
-            raise self._pool.failed(error) from None
-
-    async def _once(self, work: Callable[[Connection], Awaitable[T]]) -> T:
-        async with self._pool.connection() as connection:
-            return await work(connection)
+        """Run `work`, which must be safe to repeat; `CatalogError` if the database fails."""
+        return await self._pool.ask(work, repeat=True)
 
     def _now_ms(self) -> int:
         return int(self._clock() * 1000)
@@ -559,7 +533,7 @@ class MetadataWriter:
             async with self._pool.connection() as connection:
                 said = await connection.execute(schema.PRUNE, before, _PRUNE_ROWS)
                 pruned = int(said.rpartition(" ")[2])
-        except (OSError, asyncpg.PostgresError, asyncpg.InterfaceError) as error:
+        except FAILURES as error:
             _log.warning("old metadata can't be deleted", why=self._pool.explain(error))
         self.counters.add("metadata_rows_pruned", pruned)
         if pruned < _PRUNE_ROWS:

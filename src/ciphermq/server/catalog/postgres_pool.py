@@ -1,5 +1,8 @@
 """Connections to PostgreSQL, and explanations when they fail.
 
+All connections go to the one host that takes writes, which `postgres_primary` finds. While that
+host hangs, every use fails at once, so that no request holds up others by waiting for it.
+
 A pooler such as PgBouncer may be in between, and use another database session for each transaction.
 Settings and prepared statements of a session are then lost, or affect other clients. So behind a
 pooler, each use of a connection is a transaction that sets what it needs, and no statement is
@@ -14,6 +17,7 @@ import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable
 from socket import gaierror
 from typing import Any, Final, TypeVar
+from weakref import WeakSet
 
 import asyncpg
 
@@ -21,17 +25,29 @@ from ciphermq import limits
 from ciphermq.errors import CatalogError
 from ciphermq.keystore import formats
 from ciphermq.pki.tls import client_context
+from ciphermq.server.catalog.postgres_primary import (
+    FAILURES,
+    Connection,
+    PrimaryMonitor,
+    require_writable,
+)
 from ciphermq.settings import DatabaseSection
+from ciphermq.settings.catalog import shown
+from ciphermq.settings.values import Address
+from ciphermq.telemetry import get_logger
 
 T = TypeVar("T")
 
 _TIMEOUT: Final = limits.DATABASE_TIMEOUT
-_FAILURES: Final = (
-    OSError,
-    asyncpg.PostgresError,
+_BROKEN: Final = (
+    ConnectionError,
+    asyncpg.PostgresConnectionError,
+    asyncpg.AdminShutdownError,
+    asyncpg.ReadOnlySQLTransactionError,
     asyncpg.InterfaceError,
-    asyncpg.InternalClientError,  # the server ends, and the connection has not noticed it yet
+    asyncpg.InternalClientError,
 )
+"""Failures of one connection, which a new one may not have."""
 
 # Every statement here selects rows by name, thousands at most. The planner has poor estimates for
 # arrays, and would sometimes scan a whole table to find them.
@@ -45,6 +61,8 @@ _SESSION: Final = {
 _SET_LOCAL: Final = "".join(f"SET LOCAL {name} = {value};" for name, value in _SESSION.items())
 _NAME: Final = {"application_name": "ciphermq"}
 
+_log = get_logger("catalog")
+
 
 class PostgresPool:
     """A few connections, replaced when they are lost. Its errors never contain the password."""
@@ -53,12 +71,25 @@ class PostgresPool:
         self._database = database
         self._password = database.secret()
         self._pool: asyncpg.Pool | None = None
-        self._pooler = False
+        self._poolers: dict[Address, bool] = {}
+        """Whether a host is a pooler; known from the first connection to it."""
+        self._ssl: ssl.SSLContext | str = "prefer"
+        self._connections: WeakSet[Connection] = WeakSet()
+        self._primary = PrimaryMonitor(
+            database.hosts, self._connect, on_lost=self._drop_connections, on_change=self._log_state
+        )
         self.size = database.connections
         self.where = (
-            f"PostgreSQL at {database.host}:{database.port} (user {database.user!r}, database "
-            f"{database.dbname!r})"
+            f"PostgreSQL at {database.where} (user {database.user!r}, database {database.dbname!r})"
         )
+
+    @property
+    def outage(self) -> str:
+        """Why no host takes writes, as of the last health check; empty while one does."""
+        failures = self._primary.failures
+        if len(self._database.hosts) == 1:
+            return "".join(map(self.explain, failures.values()))
+        return "; ".join(f"{shown(host)}: {self.explain(why)}" for host, why in failures.items())
 
     @property
     def open(self) -> bool:
@@ -67,42 +98,32 @@ class PostgresPool:
 
     async def start(self) -> None:
         """Make the first connection; raise `CatalogError` with address and reason if that fails."""
-        database = self._database
+        self._ssl = self._tls()
         try:
-            options = {
-                "host": database.host,
-                "port": database.port,
-                "user": database.user,
-                "password": self._password,
-                "database": database.dbname,
-                "ssl": self._tls(),
-                "timeout": _TIMEOUT,
-                "command_timeout": _TIMEOUT,
-            }
-            self._pooler = await _behind_a_pooler(options)
-            if self._pooler:
-                options |= {"statement_cache_size": 0, "reset": _nothing_to_reset}
+            await self._primary.start()
+            if self._primary.failures:
+                raise CatalogError(f"{self.where}: {self.outage}")
             self._pool = await asyncpg.create_pool(
-                **options,
+                connect=self._connect_for_pool,
+                reset=_nothing_to_reset,
                 min_size=0,
-                max_size=database.connections,
-                server_settings=_NAME if self._pooler else _NAME | _SESSION,
+                max_size=self.size,
             )
-            async with self.connection():
-                pass
-        except (OSError, ValueError, asyncpg.PostgresError, asyncpg.InterfaceError) as error:
+            await self.ask(require_writable)
+        except BaseException:
             await self.stop()
-            raise self.failed(error) from None
+            raise
 
     async def stop(self) -> None:
         """Close all connections. May be called again."""
+        await self._primary.stop()
         pool, self._pool = self._pool, None
         if pool is None:
             return
         try:
             async with asyncio.timeout(_TIMEOUT):
                 await pool.close()
-        except (TimeoutError, OSError, asyncpg.PostgresError, asyncpg.InterfaceError):
+        except FAILURES:
             pool.terminate()
 
     @contextlib.asynccontextmanager
@@ -111,30 +132,96 @@ class PostgresPool:
         pool = self._pool
         if pool is None:
             raise CatalogError("the catalog is not open")
+        self._require_answers()
         connection = await pool.acquire(timeout=_TIMEOUT)
         try:
-            if self._pooler:
+            if self._poolers[self._primary.host]:
                 async with connection.transaction():
                     await connection.execute(_SET_LOCAL)
                     yield connection
             else:
                 yield connection
-        except asyncpg.PostgresError:
-            raise
-        except BaseException:
-            # The connection's state is unknown, so it must not be used again.
-            connection.terminate()
+        except BaseException as error:
+            if isinstance(error, asyncpg.ReadOnlySQLTransactionError):
+                self._drop_connections()  # the others lead to the same host
+            elif not isinstance(error, asyncpg.PostgresError):
+                # The connection's state is unknown, so it must not be used again.
+                with contextlib.suppress(asyncpg.InterfaceError):  # it is closed already
+                    connection.terminate()
             raise
         finally:
             await pool.release(connection, timeout=_TIMEOUT)
 
-    async def ask(self, work: Callable[[Any], Awaitable[T]]) -> T:
-        """Return what `work` gets from a connection; raise `CatalogError` if the database fails."""
+    async def ask(self, work: Callable[[Any], Awaitable[T]], *, repeat: bool = False) -> T:
+        """Return what `work` gets from a connection; raise `CatalogError` if the database fails.
+
+        `repeat`: if the connection proves to be broken, as all are after a restart or a failover,
+        `work` runs once more on another one.
+        """
         try:
             async with self.connection() as connection:
                 return await work(connection)
-        except _FAILURES as error:
-            raise self.failed(error) from error
+        except FAILURES as error:
+            if not (repeat and isinstance(error, _BROKEN)):
+                raise self.failed(error) from error
+        return await self.ask(work)
+
+    # --- connecting -----------------------------------------------------------------------------
+
+    def _require_answers(self) -> None:
+        if self._primary.hangs:
+            raise TimeoutError
+
+    async def _connect_for_pool(self, *_: object, **_options: object) -> Connection:
+        self._require_answers()  # the caller may have waited for a free connection
+        host = self._primary.host
+        connection = await self._connect(host)
+        if host != self._primary.host:
+            connection.terminate()
+            raise ConnectionResetError("another host has become the primary")
+        self._connections.add(connection)
+        return connection
+
+    async def _connect(self, host: Address) -> Connection:
+        """Return a writable connection to `host`."""
+        database = self._database
+        options = {
+            "host": host.host,
+            "port": host.port,
+            "user": database.user,
+            "password": self._password,
+            "database": database.dbname,
+            "ssl": self._ssl,
+            "timeout": _TIMEOUT,
+            "command_timeout": _TIMEOUT,
+        }
+        if host not in self._poolers:
+            self._poolers[host] = await _behind_a_pooler(options)
+        if self._poolers[host]:
+            options |= {"statement_cache_size": 0, "server_settings": _NAME}
+        else:
+            options |= {"server_settings": _NAME | _SESSION}
+        connection = await asyncpg.connect(**options)
+        try:
+            await require_writable(connection)
+        except BaseException:
+            connection.terminate()
+            raise
+        return connection
+
+    def _drop_connections(self) -> None:
+        """Close all connections of the pool; whoever waits for an answer on one gets an error."""
+        for connection in list(self._connections):
+            connection.terminate()
+        self._connections.clear()
+
+    # --- failures -------------------------------------------------------------------------------
+
+    def _log_state(self) -> None:
+        if self.outage:
+            _log.error("the database is unavailable", where=self.where, reason=self.outage)
+        else:
+            _log.info("the database is available", host=shown(self._primary.host))
 
     def failed(self, error: BaseException) -> CatalogError:
         """Return the error for a failure, with the database's address."""
@@ -170,14 +257,18 @@ async def _behind_a_pooler(options: dict[str, Any]) -> bool:
             answers = await connection.fetchval("SELECT pg_backend_pid()")
         return bool(answers != connection.get_server_pid())
     finally:
-        await connection.close(timeout=_TIMEOUT)
+        connection.terminate()
 
 
 async def _nothing_to_reset(_connection: object) -> None:
-    """Do nothing: a transaction that has ended leaves nothing in the session to reset."""
+    """Do nothing: no statement here leaves anything in the session once its transaction ends."""
 
 
 def _explain(error: BaseException) -> str:
+    return _explain_network(error) if isinstance(error, OSError) else _explain_refusal(error)
+
+
+def _explain_refusal(error: BaseException) -> str:
     match error:
         case asyncpg.InvalidPasswordError() | asyncpg.InvalidAuthorizationSpecificationError():
             return f"the log-in was refused ({error}): check database.user and its password"
@@ -187,6 +278,17 @@ def _explain(error: BaseException) -> str:
             return f"{error}: the user must own 1.x's tables and may make more (GRANT CREATE)"
         case asyncpg.TooManyConnectionsError():
             return f"{error}: lower database.connections or raise max_connections there"
+        case asyncpg.ReadOnlySQLTransactionError():
+            return (
+                "it is read-only (a standby, or default_transaction_read_only is on): name the "
+                "primary and its standbys in database.host"
+            )
+        case _:
+            return str(error) or type(error).__name__
+
+
+def _explain_network(error: OSError) -> str:
+    match error:
         case ssl.SSLCertVerificationError():
             return (
                 f"its certificate can't be verified ({error.verify_message}): check "
@@ -202,7 +304,5 @@ def _explain(error: BaseException) -> str:
             return "nothing listens there (connection refused): start it, or correct database.port"
         case ConnectionError() if "SSL" in str(error):
             return "it does not speak TLS, which database.tls demands"
-        case OSError():
-            return f"it can't be reached: {error}"
         case _:
-            return str(error) or type(error).__name__
+            return f"it can't be reached: {error}"

@@ -129,6 +129,21 @@ PUT_KEY: Final = """
 
 SEAL_ANEW: Final = """
     UPDATE ciphermq_keys SET sealed = $3, stored_ms = $4 WHERE client = $1 AND version = $2
+    RETURNING 1
+"""
+ADD_KEY: Final = """
+    INSERT INTO ciphermq_keys VALUES ($1, $2, $3, $4) ON CONFLICT DO NOTHING RETURNING 1
+"""
+REPLACE_KEY: Final = """
+    UPDATE ciphermq_keys SET version = $2, sealed = $3, stored_ms = $4
+    WHERE client = $1 AND version = $5 RETURNING 1
+"""
+"""Compare-and-set: an update that has waited for another checks its condition again."""
+
+CHANGED_KEYS: Final = """
+    SELECT known.client, k.version FROM unnest($1::text[], $2::bytea[]) AS known (client, version)
+    LEFT JOIN ciphermq_keys k ON k.client = known.client
+    WHERE k.version IS DISTINCT FROM known.version
 """
 
 _V1_KEY: Final = "public_key_ciphertext, nonce, tag FROM public_keys"

@@ -113,8 +113,25 @@ class SqliteCatalog(MetadataNotes):
         """Store a client's newest record; it is durable when this returns."""
         await self._store(lambda connection: self._replace_key(connection, client, version, record))
 
-    async def get_key(self, client: str) -> bytes | None:
-        """Return the client's newest record."""
+    async def replace_key(
+        self, client: str, version: int, record: bytes, *, expected: bytes | None
+    ) -> bool:
+        """Store a record only in the place of `expected`; return whether it is stored now."""
+        stored = False
+
+        def replace(connection: sqlite3.Connection) -> None:
+            nonlocal stored
+            row = _stored(connection, client)
+            found = None if row is None else self._key.open(client, *row)
+            stored = found == expected or (row is not None and (row[0], found) == (version, record))
+            if stored:
+                self._replace_key(connection, client, version, record)
+
+        await self._store(replace)
+        return stored
+
+    async def get_key(self, client: str, *, cached: bool = False) -> bytes | None:
+        """Return the client's newest record. A local file needs no cache."""
         found = await self._call(lambda connection: _stored(connection, client))
         if found is None:
             return None

@@ -1,0 +1,184 @@
+"""Key records in PostgreSQL, with a cache that bridges an outage.
+
+Every look-up asks the database first. The cache answers only if that fails, and is compared with
+the database every few seconds, so that it doesn't have what another server has replaced long ago.
+
+A record's version never decreases. If the database has a lower one than the cache, a failover has
+lost a commit, and the cached record is stored again: it may be the removal of a group's member.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Callable
+from typing import Any, Final
+
+from ciphermq.errors import CatalogError, KeyRecordRolledBack
+from ciphermq.server.catalog import postgres_schema as schema
+from ciphermq.server.catalog.at_rest import AtRestKey
+from ciphermq.server.catalog.cached_keys import CachedKeys
+from ciphermq.server.catalog.interface import KeyEntry
+from ciphermq.server.catalog.postgres_pool import PostgresPool
+from ciphermq.telemetry import Counters, get_logger
+
+_VERSION_SIZE: Final = 8
+_REFRESH_INTERVAL: Final = 5.0
+"""Seconds between comparisons of the cache with the database."""
+
+_log = get_logger("catalog")
+
+
+class PostgresKeys:
+    """The key records of `ciphermq.server.catalog.interface.Catalog`, which documents them."""
+
+    def __init__(
+        self, pool: PostgresPool, key: AtRestKey, now_ms: Callable[[], int], max_age: float
+    ) -> None:
+        """`max_age`: seconds of an outage for which cached records are given out."""
+        self._pool = pool
+        self._key = key
+        self._now_ms = now_ms
+        self._cache = CachedKeys(max_age, time.monotonic)
+        self._task: asyncio.Task[None] | None = None
+        self.counters = Counters("keys_from_cache", "keys_restored")
+
+    def start(self) -> None:
+        """Begin to keep the cache current."""
+        self._task = asyncio.get_running_loop().create_task(self._run())
+
+    async def stop(self) -> None:
+        """End that. May be called again."""
+        task, self._task = self._task, None
+        if task is not None:
+            task.cancel()
+            await asyncio.wait([task])
+
+    # --- reading --------------------------------------------------------------------------------
+
+    async def get(self, client: str, *, cached: bool = False) -> bytes | None:
+        """Return the newest record; with `cached`, the cache's if the database fails."""
+        try:
+            row = await self._row(client)
+        except CatalogError:
+            record = self._cache.recent(client) if cached else None
+            if record is None:
+                raise
+            self.counters.add("keys_from_cache")
+            return record
+        if row is None:
+            self._cache.discard(client)
+            return None
+        version, sealed = row
+        known = self._cache.get(client)
+        if known is not None and known.version > version:
+            # Nothing is stored if this answer is only older than a write of this server.
+            if await self._write(schema.PUT_KEY, client, known.version, known.record):
+                self.counters.add("keys_restored")
+                _log.warning(
+                    "the database had lost a key record, which is stored again",
+                    client=client,
+                    version=known.version,
+                )
+            return known.record
+        self._cache.discard(client)  # also if the row can't be decrypted
+        record = self._key.open(client, version, sealed)
+        self._cache.put(client, version, record)
+        return record
+
+    async def entries(self) -> list[KeyEntry]:
+        """Return all stored records' names and versions."""
+        rows = await self._pool.ask(lambda each: each.fetch(schema.LIST_KEYS), repeat=True)
+        entries = [KeyEntry(name, _number(version), stored_ms) for name, version, stored_ms in rows]
+        self._cache.confirm((entry.client, entry.version) for entry in entries)
+        return entries
+
+    async def _row(self, client: str) -> tuple[int, bytes] | None:
+        row = await self._pool.ask(lambda each: each.fetchrow(schema.GET_KEY, client), repeat=True)
+        return None if row is None else (_number(row[0]), row[1])
+
+    # --- writing --------------------------------------------------------------------------------
+
+    async def put(self, client: str, version: int, record: bytes) -> None:
+        """Store a record with a higher version than the stored one."""
+        while not await self._write(schema.PUT_KEY, client, version, record):
+            if (row := await self._row(client)) is None or row[0] < version:
+                continue  # a failover has just lost the row that was in the way
+            stored, sealed = row
+            if stored == version:
+                kept = self._key.find(client, version, sealed)
+                if kept == record:
+                    return
+                if kept is None and await self._write(schema.SEAL_ANEW, client, version, record):
+                    return
+            raise _rolled_back(client, version, stored)
+
+    async def replace(
+        self, client: str, version: int, record: bytes, expected: bytes | None
+    ) -> bool:
+        """Store a record if the stored one is `expected`; return whether it is stored now."""
+        while True:
+            row = await self._row(client)
+            found = None if row is None else self._key.open(client, *row)
+            if row is not None and (row[0], found) == (version, record):
+                return True
+            if found != expected:
+                return False
+            if row is None:
+                written = await self._write(schema.ADD_KEY, client, version, record)
+            elif row[0] >= version:
+                raise _rolled_back(client, version, row[0])
+            else:
+                before = _bytes(row[0])
+                written = await self._write(schema.REPLACE_KEY, client, version, record, before)
+            if written:
+                return True
+
+    async def _write(
+        self, statement: str, client: str, version: int, record: bytes, *more: Any
+    ) -> bool:
+        """Run a statement that may store a record; return whether it has."""
+        sealed = self._key.seal(client, version, record)
+        values = (client, _bytes(version), sealed, self._now_ms(), *more)
+        written = await self._pool.ask(lambda each: each.fetchval(statement, *values), repeat=True)
+        if written:
+            self._cache.put(client, version, record)
+        return bool(written)
+
+    # --- keeping the cache current --------------------------------------------------------------
+
+    async def refresh(self) -> None:
+        """Compare the cache with the database, and read the records that differ."""
+        known = self._cache.versions()
+        if not known:
+            return
+        values = list(known), list(map(_bytes, known.values()))
+        rows = await self._pool.ask(lambda each: each.fetch(schema.CHANGED_KEYS, *values))
+        changed = {name: _number(version or b"") for name, version in rows}
+        self._cache.confirm((known | changed).items())
+        for name in changed:
+            with contextlib.suppress(CatalogError):  # one damaged row must not hide the others
+                await self.get(name)
+
+    async def _run(self) -> None:
+        # If a connection breaks while it is cancelled, the pool raises that error instead.
+        while self._task is not None:
+            await asyncio.sleep(_REFRESH_INTERVAL)
+            with contextlib.suppress(CatalogError):  # the pool logs an outage
+                await self.refresh()
+
+
+def _bytes(version: int) -> bytes:
+    return version.to_bytes(_VERSION_SIZE, "big")
+
+
+def _number(version: bytes) -> int:
+    return int.from_bytes(version, "big")
+
+
+def _rolled_back(client: str, version: int, stored: int) -> KeyRecordRolledBack:
+    return KeyRecordRolledBack(
+        f"version {version} of {client!r}'s key record is not newer than the stored version "
+        f"{stored}"
+    )
