@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import ast
-import importlib.util
+import importlib
 import re
 import shlex
 from collections.abc import Iterator
@@ -13,6 +13,8 @@ from typing import Any
 
 import pytest
 import typer.main
+
+from ciphermq import limits
 
 ROOT = Path(__file__).resolve().parent.parent
 PAGES = [*sorted(ROOT.glob("*.md")), *sorted((ROOT / "docs").rglob("*.md"))]
@@ -54,6 +56,26 @@ def test_every_page_is_in_the_index() -> None:
     linked = set(re.findall(r"\]\(([^)#\s]+\.md)", (ROOT / "docs" / "README.md").read_text()))
     pages = {str(page.relative_to(ROOT / "docs")) for page in PAGES if "docs" in page.parts}
     assert pages - linked == {"README.md"}
+
+
+def test_the_readme_leads_to_every_guide() -> None:
+    table = (ROOT / "README.md").read_text().partition("\n## Documentation\n")[2]
+    guides = {name_of(page) for page in (ROOT / "docs/guides").glob("*.md")}
+    assert guides - set(re.findall(r"\]\(([^)#\s]+)", table)) == set()
+
+
+def test_pages_named_outside_of_the_documentation_exist() -> None:
+    files = [*(ROOT / "src").rglob("*.py"), *(ROOT / "bench").glob("*.py")]
+    files += [path for path in (ROOT / "deploy").iterdir() if path.is_file()]
+    named = {name for path in files for name in re.findall(r"docs/[\w/.-]+\.md", path.read_text())}
+    assert named
+    assert {name for name in named if not (ROOT / name).is_file()} == set()
+
+
+def test_the_map_has_every_package() -> None:
+    (_, drawing), *_ = FENCE.findall((ROOT / "docs/internals/design.md").read_text())
+    packages = {path.parent.name for path in (ROOT / "src/ciphermq").glob("*/__init__.py")}
+    assert packages - set(re.findall(r"(\w+)/", drawing)) == set()
 
 
 def test_the_map_of_the_code_is_right() -> None:
@@ -142,11 +164,24 @@ def test_tests_that_a_page_names_exist(page: Path) -> None:
     ],
 )
 def test_generated_pages_are_current(name: str) -> None:
-    spec = importlib.util.spec_from_file_location("generate", ROOT / "docs" / "generate.py")
-    assert spec is not None
-    assert spec.loader is not None
-    generate = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(generate)
-    assert (ROOT / "docs" / name).read_text() == generate.PAGES[name](), (
+    assert (ROOT / "docs" / name).read_text() == generator().PAGES[name](), (
         "the code has moved on: run `make docs`"
     )
+
+
+@cache
+def generator() -> Any:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.syspath_prepend(ROOT / "docs")
+        return importlib.import_module("generate")
+
+
+def test_limits_are_collected_from_the_modules_that_use_them() -> None:
+    def names(module: str) -> set[str]:
+        rows = generator().limits_in(ROOT / "src/ciphermq" / module)
+        return {row.split("`")[1] for _, row in rows}
+
+    assert "MAX_EARLIER_HEADS" in names("audit/heads.py")
+    assert "SIGNED" not in names("amqp/format.py")
+    shared = {name for name in vars(limits) if name.isupper()} - {"KIB", "MIB", "DAY"}
+    assert names("limits.py") == shared
