@@ -1,0 +1,38 @@
+"""The page on upgrading has the formats' present versions."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from ciphermq.amqp import format as amqp_format
+from ciphermq.cli.broker import archive
+from ciphermq.client.receiving import inbox_store
+from ciphermq.client.sending import outbox
+from ciphermq.model import envelope, grouprecord, keyrecord
+from ciphermq.server.catalog import postgres_schema, sqlite_schema
+from ciphermq.server.journal import format as journal_format
+from support.pages import DOCS, section
+
+PAGE = DOCS / "guides/upgrading.md"
+
+
+@pytest.mark.parametrize(
+    ("name", "version"),
+    [
+        ("sealed batch", envelope.FORMAT_VERSION),
+        ("key record", keyrecord.BODY_VERSION),
+        ("group record", grouprecord.BODY_VERSION),
+        ("sealed AMQP message", amqp_format.VERSION),
+        ("journal segment", journal_format.VERSION),
+        ("catalog in SQLite", sqlite_schema.VERSION),
+        ("catalog in PostgreSQL", postgres_schema.VERSION),
+        ("backup", archive.FORMAT),
+        ("Inbox", len(inbox_store.SCHEMA)),
+        ("Outbox", len(outbox.SCHEMA)),
+    ],
+)
+def test_the_present_version_of_a_format_has_its_commit(name: str, version: int) -> None:
+    row = rf"^\| \[?{name}\b[^|]* \| {version} \| `[0-9a-f]{{8}}` \|"
+    assert re.search(row, section(PAGE, "Stored formats"), re.MULTILINE)
