@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 import ast
-import importlib
 import json
 import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict
-from itertools import pairwise, zip_longest
+from itertools import zip_longest
 from pathlib import Path
 from typing import Any, get_args
 
 import typer
 import typer.main
+from limit_reference import limits_section
 
 from ciphermq import errors, limits
 from ciphermq.cli.common import errors as endings
@@ -34,7 +34,6 @@ from ciphermq.settings.server import sections
 from ciphermq.settings.values import Address
 
 DOCS = Path(__file__).resolve().parent
-SOURCE = Path(limits.__file__).parent
 NOTICE = "<!-- Written by `make docs` from the code: change it there. -->\n\n"
 
 
@@ -66,61 +65,6 @@ def error_page() -> str:
     )
 
 
-NOT_LIMITS = frozenset(
-    {
-        *("AMQP_KEY_LABEL", "ANNOUNCING", "BLOCK_SIZE", "CRC", "FORMER_KEY_SIZE", "FRAME_ERROR"),
-        *("GAUGES", "HEADER_FRAME", "LOCK", "MESSAGE_OVERHEAD", "OPENING", "PACED", "PAUSED"),
-        *("PAYLOAD_DIVISOR", "PLACED", "POINT_SIZE", "REPLACED", "SECRET_SIZE", "SERIAL_SIZE"),
-        *("SIGNED", "SPARE_AT", "STALLED", "TIME", "VERSION", "WAITING"),
-        *("ENTRY_OVERHEAD", "OFF", "PUBLIC_KEY_INFO", "UNTIL_DUE"),
-    }
-)
-"""Public numeric constants that are flags, codes or parts of a format."""
-
-
-def limits_in(path: Path) -> Iterator[tuple[int, str]]:
-    """The line number and table row of each limit that a module defines.
-
-    A limit is a public module constant with a numeric value, and a docstring that gives its reason.
-    """
-    module = ".".join(path.relative_to(SOURCE.parent).with_suffix("").parts)
-    for node, following in pairwise(ast.parse(path.read_text(encoding="utf-8")).body):
-        if not (isinstance(node, ast.AnnAssign) and isinstance(following, ast.Expr)):
-            continue
-        name = ast.unparse(node.target)
-        if name.startswith("_") or name in NOT_LIMITS:
-            continue
-        value = getattr(importlib.import_module(module.removesuffix(".__init__")), name)
-        if type(value) in {int, float}:
-            reason = _prose(ast.literal_eval(following.value))
-            yield node.lineno, f"| `{name}` | {value:,} | {reason} |"
-
-
-def _limits() -> str:
-    """The shared limits by their sections in `limits.py`, then the others by their package."""
-    shared = SOURCE / "limits.py"
-    headings = {
-        number: line.strip("# -")
-        for number, line in enumerate(shared.read_text(encoding="utf-8").splitlines(), 1)
-        if line.startswith("# ---")
-    }
-    tables: dict[str, list[str]] = {}
-    columns = "| limit | value | why |\n| --- | --- | --- |"
-    for line, row in limits_in(shared):
-        heading = headings[max(number for number in headings if number < line)]
-        tables.setdefault(heading[:1].upper() + heading[1:], [columns]).append(row)
-    columns = "| limit | value | why | defined in |\n| --- | --- | --- | --- |"
-    for path in sorted(set(SOURCE.rglob("*.py")) - {shared}):
-        place = path.relative_to(SOURCE)
-        for _, row in limits_in(path):
-            heading = f"In `ciphermq.{Path(place.parts[0]).stem}`"
-            tables.setdefault(heading, [columns]).append(f"{row} `{place}` |")
-    return (
-        "## Fixed limits\n\nSizes are bytes and times are seconds, unless stated otherwise.\n"
-        + "".join(f"\n### {name}\n\n" + "\n".join(rows) + "\n" for name, rows in tables.items())
-    )
-
-
 def settings_page() -> str:
     """Every key of the broker's configuration, as `ciphermq init` writes it, and every limit."""
     rows = []
@@ -141,7 +85,7 @@ def settings_page() -> str:
         "file, for example `CIPHERMQ_SERVER__ADDRESS=0.0.0.0:7443`. An unknown key is an error.\n"
         + "\n".join(rows)
         + "\n\n"
-        + _limits()
+        + limits_section()
     )
 
 

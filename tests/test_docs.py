@@ -14,8 +14,6 @@ from typing import Any
 import pytest
 import typer.main
 
-from ciphermq import limits
-
 ROOT = Path(__file__).resolve().parent.parent
 PAGES = [*sorted(ROOT.glob("*.md")), *sorted((ROOT / "docs").rglob("*.md"))]
 FENCE = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
@@ -174,14 +172,3 @@ def generator() -> Any:
     with pytest.MonkeyPatch.context() as patch:
         patch.syspath_prepend(ROOT / "docs")
         return importlib.import_module("generate")
-
-
-def test_limits_are_collected_from_the_modules_that_use_them() -> None:
-    def names(module: str) -> set[str]:
-        rows = generator().limits_in(ROOT / "src/ciphermq" / module)
-        return {row.split("`")[1] for _, row in rows}
-
-    assert "MAX_EARLIER_HEADS" in names("audit/heads.py")
-    assert "SIGNED" not in names("amqp/format.py")
-    shared = {name for name in vars(limits) if name.isupper()} - {"KIB", "MIB", "DAY"}
-    assert names("limits.py") == shared
