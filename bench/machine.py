@@ -12,6 +12,8 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
+from ciphermq import __version__
+
 ROOT = Path(__file__).resolve().parent.parent
 
 
@@ -25,7 +27,7 @@ def describe(directory: Path) -> dict[str, Any]:
         "python": platform.python_version(),
         "openssl": ssl.OPENSSL_VERSION,
         "versions": {name: version(name) for name in ("cryptography", "uvloop", "msgspec")},
-        "ciphermq": version("ciphermq"),
+        "ciphermq": __version__,
         "revision": _revision(),
         "filesystem": filesystem(directory),
         "at": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),

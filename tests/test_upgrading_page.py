@@ -6,8 +6,10 @@ import re
 
 import pytest
 
+from ciphermq import __version__
 from ciphermq.amqp import format as amqp_format
 from ciphermq.cli.broker import archive
+from ciphermq.cli.main import run
 from ciphermq.client.receiving import inbox_store
 from ciphermq.client.sending import outbox
 from ciphermq.model import envelope, grouprecord, keyrecord
@@ -36,3 +38,9 @@ PAGE = DOCS / "guides/upgrading.md"
 def test_the_present_version_of_a_format_has_its_commit(name: str, version: int) -> None:
     row = rf"^\| \[?{name}\b[^|]* \| {version} \| `[0-9a-f]{{8}}` \|"
     assert re.search(row, section(PAGE, "Stored formats"), re.MULTILINE)
+
+
+def test_the_command_prints_the_version_of_the_table(capsys: pytest.CaptureFixture[str]) -> None:
+    assert run(["--version"]) == 0
+    assert capsys.readouterr().out == f"ciphermq {__version__}\n"
+    assert f"| this one | `ciphermq {__version__}` |" in section(PAGE, "Releases")

@@ -33,6 +33,7 @@ from ciphermq.cli.demo import demo
 from ciphermq.cli.identities import ca, groups, hsm, identity, init, keys
 from ciphermq.cli.messages import receive, send
 from ciphermq.v1.cli import programs
+from ciphermq.version import __version__
 
 COMMANDS: Final[Mapping[str, tuple[Callable[..., None] | typer.Typer, ...]]] = {
     "Set up": (
@@ -79,9 +80,7 @@ app = typer.Typer(
 
 def _print_version(wanted: bool) -> None:
     if wanted:
-        from importlib.metadata import version
-
-        typer.echo(f"ciphermq {version('ciphermq')}")
+        typer.echo(f"ciphermq {__version__}")
         raise typer.Exit
 
 

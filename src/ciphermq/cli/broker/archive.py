@@ -23,7 +23,6 @@ import os
 import shutil
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
-from importlib.metadata import version
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -38,6 +37,7 @@ from ciphermq.server.journal import OsFiles, tools
 from ciphermq.server.storage.inspection import BrokerStorage, inspect
 from ciphermq.server.storage.marker import INNER, Marker, journal_id, write_marker
 from ciphermq.settings import load_server_settings
+from ciphermq.version import __version__
 
 if TYPE_CHECKING:
     from ciphermq.settings import ServerSettings
@@ -120,7 +120,7 @@ def back_up(config: Path, target: Path, *, progress: Progress | None = None) -> 
         made = datetime.now(UTC).isoformat(timespec="seconds")
         manifest = Manifest(
             made=made,
-            software=version("ciphermq"),
+            software=__version__,
             files=files,
             source=str(config.parent.resolve()),
             catalog=catalog,
