@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import tomllib
 
 import pytest
 
@@ -15,7 +16,7 @@ from ciphermq.client.sending import outbox
 from ciphermq.model import envelope, grouprecord, keyrecord
 from ciphermq.server.catalog import postgres_schema, sqlite_schema
 from ciphermq.server.journal import format as journal_format
-from support.pages import DOCS, section
+from support.pages import DOCS, ROOT, section
 
 PAGE = DOCS / "guides/upgrading.md"
 
@@ -44,3 +45,7 @@ def test_the_command_prints_the_version_of_the_table(capsys: pytest.CaptureFixtu
     assert run(["--version"]) == 0
     assert capsys.readouterr().out == f"ciphermq {__version__}\n"
     assert f"| this one | `ciphermq {__version__}` |" in section(PAGE, "Releases")
+
+
+def test_the_package_is_built_with_the_version_that_it_reports() -> None:
+    assert tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"] == __version__
