@@ -8,8 +8,8 @@ import pytest
 
 from ciphermq.cli.messages.outputs import KeptFile
 from ciphermq.client import Batch, Inbox
+from ciphermq.client.receiving.acks import AckFlusher, BatchAcks, DeliveryInfo
 from ciphermq.client.receiving.inbox import UnsealedBatch
-from ciphermq.client.receiving.messages import AckFlusher, BatchAcks, DeliveryInfo
 from ciphermq.errors import InboxError
 from ciphermq.model import bitmap, body, ids
 from ciphermq.model.bitmap import Bitmap

@@ -16,7 +16,7 @@ import pytest
 import ciphermq
 from ciphermq import limits, sync
 from ciphermq.client import Client, Message
-from ciphermq.client.receiving.receiver import check_handler
+from ciphermq.client.receiving.handling import check_handler
 from ciphermq.errors import UsageError, WaitTimeout
 from support.background import background_broker
 from support.deployment import Deployment

@@ -17,9 +17,9 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition,
 
 from ciphermq import limits
 from ciphermq.client import Batch, Inbox
+from ciphermq.client.receiving.acks import AckFlusher, DeliveryInfo
+from ciphermq.client.receiving.buffer import ReceiveBuffer
 from ciphermq.client.receiving.inbox import UnsealedBatch
-from ciphermq.client.receiving.messages import AckFlusher, DeliveryInfo
-from ciphermq.client.receiving.receiver import ReceiveBuffer
 from ciphermq.errors import AlreadyDone, InboxError, UsageError
 from ciphermq.keystore import disk
 from ciphermq.model import bitmap, body, ids

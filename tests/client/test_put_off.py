@@ -5,9 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 from ciphermq.client import Inbox
+from ciphermq.client.receiving.acks import DeliveryInfo
+from ciphermq.client.receiving.buffer import ReceiveBuffer
 from ciphermq.client.receiving.inbox import UnsealedBatch
-from ciphermq.client.receiving.messages import DeliveryInfo
-from ciphermq.client.receiving.receiver import ReceiveBuffer
 from ciphermq.model import body, ids
 from ciphermq.model.bitmap import Bitmap
 from ciphermq.model.body import Body

@@ -10,7 +10,7 @@ from nacl import bindings
 
 from ciphermq.client.identity.trust import TrustFile
 from ciphermq.errors import ConnectionLost, KeyNotPinned, PinnedKeyChanged
-from ciphermq.v1.client.peers import V1KeyCache
+from ciphermq.v1.client.key_cache import V1KeyCache
 from ciphermq.v1.keys import fingerprint
 
 

@@ -18,7 +18,7 @@ from ciphermq.errors import (
     WrapRefused,
 )
 from ciphermq.v1 import keys
-from ciphermq.v1.client.peers import check_pinned
+from ciphermq.v1.client.key_cache import check_pinned
 from ciphermq.v1.keys import V1Key
 from ciphermq.v1.message import SessionSeal
 

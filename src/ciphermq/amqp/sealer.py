@@ -70,9 +70,9 @@ class AmqpSealer:
         self.rule = rule
         self.vhost = vhost
         self.receivers = (receivers,) if isinstance(receivers, str) else tuple(receivers)
-        if not rule or len(rule) > limits.MAX_PROXY_NAME or not rule.isprintable():
+        if not rule or len(rule) > limits.MAX_NAME or not rule.isprintable():
             raise UsageError(
-                f"a rule's name has 1 to {limits.MAX_PROXY_NAME} characters, unlike {rule[:40]!r}"
+                f"a rule's name has 1 to {limits.MAX_NAME} characters, unlike {rule[:40]!r}"
             )
         if not 0 < len(self.receivers) <= limits.MAX_RECEIVERS:
             raise UsageError(f"a message is sealed for 1 to {limits.MAX_RECEIVERS} receivers")

@@ -15,9 +15,9 @@ from typing import Final
 
 from ciphermq import limits
 from ciphermq.client.client import Client
+from ciphermq.client.receiving.fetching import messages_of
 from ciphermq.client.receiving.inbox import UnsealedBatch
 from ciphermq.client.receiving.messages import Message
-from ciphermq.client.receiving.receiver import messages_of
 from ciphermq.kombu.admission import AdmittedMessage, MessageAdmission
 from ciphermq.kombu.prefetch import ChannelPrefetch
 from ciphermq.kombu.wakeup import Wakeup

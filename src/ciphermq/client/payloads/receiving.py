@@ -28,9 +28,9 @@ from ciphermq.client.payloads.headers import (
     announcement_in,
     piece_mark,
 )
+from ciphermq.client.receiving.acks import DeliveryHolder
 from ciphermq.client.receiving.deliveries import BrokerDelivery
 from ciphermq.client.receiving.inbox import UnsealedBatch
-from ciphermq.client.receiving.messages import DeliveryHolder
 from ciphermq.client.receiving.subscription import Subscription
 from ciphermq.client.receiving.unseal import Unsealer
 from ciphermq.errors import (

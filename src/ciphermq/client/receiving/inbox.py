@@ -36,15 +36,9 @@ from typing import NamedTuple, Self
 
 from ciphermq import limits
 from ciphermq.client.receiving import inbox_store
+from ciphermq.client.receiving.acks import AckFlusher, BatchAcks, DeliveryHolder, DeliveryInfo
 from ciphermq.client.receiving.inbox_store import InboxTables
-from ciphermq.client.receiving.messages import (
-    AckFlusher,
-    Batch,
-    BatchAcks,
-    DeliveryHolder,
-    DeliveryInfo,
-    Message,
-)
+from ciphermq.client.receiving.messages import Batch, Message
 from ciphermq.client.receiving.pending import PendingDelivery, PendingMessages, Rejected
 from ciphermq.client.sqlite import SqliteStore
 from ciphermq.errors import (

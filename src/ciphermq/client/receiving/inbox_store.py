@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple
 
 from ciphermq import limits
 from ciphermq.client.receiving import pending
-from ciphermq.client.receiving.messages import DeliveryInfo
+from ciphermq.client.receiving.acks import DeliveryInfo
 from ciphermq.client.sqlite import SqliteStore
 from ciphermq.errors import BatchTooOld, DuplicateConflict, UsageError
 from ciphermq.model import bitmap, ids

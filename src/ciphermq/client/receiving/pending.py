@@ -16,7 +16,8 @@ from typing import Final, NamedTuple
 import msgspec
 
 from ciphermq import limits
-from ciphermq.client.receiving.messages import AckFlusher, Batch, BatchAcks, DeliveryInfo
+from ciphermq.client.receiving.acks import AckFlusher, BatchAcks, DeliveryInfo
+from ciphermq.client.receiving.messages import Batch
 from ciphermq.client.sqlite import SqliteStore
 from ciphermq.model import bitmap, body, ids
 from ciphermq.model.bitmap import Bitmap, Levels

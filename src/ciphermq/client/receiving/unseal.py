@@ -18,11 +18,11 @@ from ciphermq import limits
 from ciphermq.client.connection.key_cache import KeyCache
 from ciphermq.client.context import ClientContext
 from ciphermq.client.receiving.acceptance import EVERYTHING, Acceptance
+from ciphermq.client.receiving.acks import DeliveryInfo
 from ciphermq.client.receiving.deliveries import BrokerDelivery
 from ciphermq.client.receiving.gate import SenderGate
 from ciphermq.client.receiving.group_keys import GroupKeys, Postponed
 from ciphermq.client.receiving.inbox import UnsealedBatch
-from ciphermq.client.receiving.messages import DeliveryInfo
 from ciphermq.clock import now_ms
 from ciphermq.errors import (
     BatchError,

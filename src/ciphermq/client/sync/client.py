@@ -2,37 +2,34 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import ExitStack
-from datetime import timedelta
 from pathlib import Path
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from ciphermq import limits
 from ciphermq.client import client as connection
-from ciphermq.client import connecting, groups
+from ciphermq.client import connecting
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.receiving.acceptance import Routes, Senders
+from ciphermq.client.receiving.fetching import messages_of
 from ciphermq.client.receiving.inbox import Inbox
 from ciphermq.client.receiving.messages import Message
-from ciphermq.client.receiving.receiver import messages_of
 from ciphermq.client.sending.bulk import Progress
 from ciphermq.client.sending.outbox import Outbox
+from ciphermq.client.sync.administration import BlockingAdministration
+from ciphermq.client.sync.groups import Groups
 from ciphermq.client.sync.loop import Loop, called, result_of, running_loop
 from ciphermq.client.sync.receiver import Receiver, elsewhere
 from ciphermq.client.sync.sender import Relay, Sender
 from ciphermq.errors import UsageError
-from ciphermq.group_records import VerifiedGroup
 from ciphermq.key_records import VerifiedRecord
 from ciphermq.model.message import Payload
-from ciphermq.model.topology import ExchangeType
 from ciphermq.quantities import Seconds
 from ciphermq.v1.client.sync_peers import V1Peers
 
-T = TypeVar("T")
 
-
-class Client:
+class Client(BlockingAdministration):
     """See `ciphermq.client.client.Client`. Made by `connect`.
 
     It is closed when the program has dropped it and all that it has made."""
@@ -204,68 +201,7 @@ class Client:
         """The key record of `client`, verified and remembered."""
         return self._loop.run(self._client.key_record(client))
 
-    # --- queues and exchanges --------------------------------------------------------------------
-
-    def declare_queue(self, name: str, **properties: Any) -> None:
-        """Create a queue that this client owns. Does nothing if it exists with the same properties.
-
-        `properties` and errors are those of `ciphermq.client.client.Client.declare_queue`: sizes in
-        bytes, times in milliseconds; `PreconditionFailed` when it exists with other properties.
-        """
-        self._loop.run(self._client.declare_queue(name, **properties))
-
-    def update_queue(self, name: str, **properties: Any) -> None:
-        """Change properties of a queue or an inbox. Its messages and receivers stay.
-
-        Arguments and errors are those of `ciphermq.client.client.Client.update_queue`.
-        """
-        self._loop.run(self._client.update_queue(name, **properties))
-
-    def queue_info(self, name: str) -> dict[str, Any]:
-        """A queue's properties, counts and bindings, as `ciphermq.client.client.Client.queue_info`
-        describes them. Raises `NotFound`."""
-        return self._loop.run(self._client.queue_info(name))
-
-    def declare_exchange(self, name: str, kind: ExchangeType | str = ExchangeType.DIRECT) -> None:
-        """Create an exchange that this client owns. Does nothing if it exists with the same kind.
-
-        `kind`: `direct`, `fanout` or `topic`. Raises `PreconditionFailed` when it exists with
-        another; see `ciphermq.client.client.Client.declare_exchange`.
-        """
-        self._loop.run(self._client.declare_exchange(name, kind))
-
-    def delete_queue(self, name: str, *, if_empty: bool = False, if_unused: bool = False) -> int:
-        """Delete a queue with its messages, and return how many there were.
-
-        `if_empty`, `if_unused`: only while it has no messages, or no receivers; otherwise
-        `PreconditionFailed`. Raises `NotFound`, `AccessRefused`; `ConnectionLost` when the queue
-        may be deleted or not.
-        """
-        return self._loop.run(
-            self._client.delete_queue(name, if_empty=if_empty, if_unused=if_unused)
-        )
-
-    def delete_exchange(self, name: str, *, if_unused: bool = False) -> None:
-        """Delete an exchange with its bindings. The queues and their messages stay.
-
-        `if_unused`: only while nothing is bound to it; otherwise `PreconditionFailed`. Raises
-        `NotFound`, `AccessRefused`, `BadRequest`, `ConnectionLost`.
-        """
-        self._loop.run(self._client.delete_exchange(name, if_unused=if_unused))
-
-    def bind(self, exchange: str, queue: str, routing_key: str = "") -> None:
-        """Have `exchange` also route to `queue` what is published with a key that matches
-        `routing_key`. Does nothing if the binding exists.
-
-        The client must own both, or be an administrator. Raises `NotFound`, `AccessRefused`,
-        `BadRequest`, `ResourceLimit`.
-        """
-        self._loop.run(self._client.bind(exchange, queue, routing_key))
-
-    def unbind(self, exchange: str, queue: str, routing_key: str = "") -> None:
-        """The reverse of `bind`; messages in the queue stay there. Raises `NotFound` when there is
-        no such binding, otherwise as `bind` does."""
-        self._loop.run(self._client.unbind(exchange, queue, routing_key))
+    # --- subscriptions --------------------------------------------------------------------------
 
     def subscribe(
         self, exchange: str, routing_key: str = "", *, queue: str | None = None, **options: Any
@@ -282,44 +218,6 @@ class Client:
     ) -> None:
         """The reverse of `subscribe`, with the same arguments; messages in the queue stay there."""
         self._loop.run(self._client.unsubscribe(exchange, routing_key, queue=queue))
-
-    def purge(self, queue: str) -> int:
-        """Delete all waiting messages of a queue, and return how many. Receivers keep their unacked
-        messages. Raises `NotFound`, `AccessRefused`; `ConnectionLost` when they may be deleted or
-        not."""
-        return self._loop.run(self._client.purge(queue))
-
-    def peek(self, queue: str, batches: int = 10) -> list[dict[str, Any]]:
-        """The first batches of a queue, as far as they can be seen without a key. They stay in the
-        queue.
-
-        At most `batches` of them, 1 to `limits.MAX_PEEK`, oldest first, each a dict whose members
-        `ciphermq.client.client.Client.peek` explains. Raises `NotFound`, `AccessRefused`,
-        `BadRequest`.
-        """
-        return self._loop.run(self._client.peek(queue, batches))
-
-    def redrive(self, queue: str, messages: int | None = None) -> int:
-        """Move dead letters back to the queues they came from, unchanged, and return how many.
-
-        `queue`: the dead-letter queue, usually ``dead.<name>``. `messages`: at most so many, the
-        oldest first; None: all. What can't go back stays; if nothing can, `NotFound` or `QueueFull`
-        is raised. Raises `AccessRefused`, `BadRequest`; `ConnectionLost` when they may have moved
-        or not.
-        """
-        return self._loop.run(self._client.redrive(queue, messages))
-
-    def rows(self, what: str, prefix: str = "") -> list[dict[str, Any]]:
-        """All `queues`, `exchanges`, `bindings`, `consumers` or `connections`, by name."""
-        return self._loop.run(_collected(self._client.rows(what, prefix)))
-
-    def status(self) -> dict[str, dict[str, Any]]:
-        """The broker's counters."""
-        return self._loop.run(self._client.status())
-
-    def trace(self, message_id: str) -> dict[str, Any] | None:
-        """What became of a message's batch; None when the broker doesn't know it."""
-        return self._loop.run(self._client.trace(message_id))
 
     # --- end --------------------------------------------------------------------------------------
 
@@ -363,50 +261,3 @@ def connect(
     except BaseException:
         loop.stop()
         raise
-
-
-async def _collected(rows: AsyncIterator[T]) -> list[T]:
-    return [row async for row in rows]
-
-
-class Groups:
-    """See `ciphermq.client.groups.Groups`."""
-
-    def __init__(self, loop: Loop, own: groups.Groups) -> None:
-        self._loop = loop
-        self._groups = own
-
-    def show(self, name: str) -> VerifiedGroup:
-        """The newest record of any group, verified."""
-        return self._loop.run(self._groups.show(name))
-
-    def names(self) -> list[str]:
-        """The names of the groups that this identity owns and has records of."""
-        return self._loop.run(self._groups.names())
-
-    def create(
-        self,
-        name: str,
-        members: Iterable[str] = (),
-        *,
-        days: int | timedelta = limits.GROUP_RECORD_DAYS,
-    ) -> VerifiedGroup:
-        """Make a group with these clients and this one, and its queue. `days`: how long each record
-        is valid."""
-        return self._loop.run(self._groups.create(name, members, days=days))
-
-    def add(self, name: str, *members: str) -> VerifiedGroup:
-        """Add members. They can open everything that was ever sent to the group."""
-        return self._loop.run(self._groups.add(name, *members))
-
-    def remove(self, name: str, *members: str) -> VerifiedGroup:
-        """Remove members. They can't open what is sealed for the group from its new record on."""
-        return self._loop.run(self._groups.remove(name, *members))
-
-    def renew(self, name: str, *, days: int | timedelta | None = None) -> VerifiedGroup:
-        """Sign a new record with the same members."""
-        return self._loop.run(self._groups.renew(name, days=days))
-
-    def delete(self, name: str) -> int:
-        """Delete the group's queue with its messages, and renew the record no more."""
-        return self._loop.run(self._groups.delete(name))

@@ -10,9 +10,11 @@ from typing import Self, TypeVar
 
 from ciphermq.client import tracing
 from ciphermq.client.payloads.receiving import ArrivalQueue
+from ciphermq.client.receiving.acks import Answer, DeliveryHolder
+from ciphermq.client.receiving.buffer import ReceiveBuffer
+from ciphermq.client.receiving.handling import Handling, check_handler
 from ciphermq.client.receiving.inbox import Inbox, UnsealedBatch
-from ciphermq.client.receiving.messages import Answer, Batch, DeliveryHolder, Message
-from ciphermq.client.receiving.receiver import Handling, ReceiveBuffer, check_handler
+from ciphermq.client.receiving.messages import Batch, Message
 from ciphermq.client.receiving.subscription import Subscription
 from ciphermq.client.sync.loop import Loop
 from ciphermq.errors import UsageError

@@ -10,25 +10,19 @@ connections, the bytes and the id stay the same, and the broker stores it once.
 from __future__ import annotations
 
 import asyncio
-import hmac
 import secrets
-from collections.abc import Callable, Coroutine
 from datetime import UTC, datetime
-from typing import Any, Final
+from typing import Final
 
 from ciphermq import limits
-from ciphermq.client.connection.key_cache import FetchCache
 from ciphermq.client.connection.reconnect import Backoff
 from ciphermq.client.context import ClientContext
-from ciphermq.client.identity.trust import TrustFile
 from ciphermq.client.sending.batching import outgoing_message
 from ciphermq.client.sending.publisher import OrderedPublisher, PublishStream
 from ciphermq.errors import (
     ConfigError,
     ConnectFailed,
     ConnectionLost,
-    KeyNotPinned,
-    PinnedKeyChanged,
     Refused,
     RemoteProtocolError,
     UnknownReceiver,
@@ -38,7 +32,8 @@ from ciphermq.model.message import Payload
 from ciphermq.net.address import SCHEME, parse_address, split_url
 from ciphermq.net.threads import in_thread
 from ciphermq.v1.client.connection import V1ClientConnection
-from ciphermq.v1.keys import fingerprint, read_public_key, write_public_key
+from ciphermq.v1.client.key_cache import V1KeyCache
+from ciphermq.v1.keys import read_public_key, write_public_key
 from ciphermq.v1.message import Dialect
 from ciphermq.v1.protocol import messages
 from ciphermq.v1.protocol.messages import Command, Reply
@@ -46,70 +41,6 @@ from ciphermq.v1.seal import seal_message
 
 _LOST: Final = 3
 """Number of connections that may end without an answer before the request fails."""
-
-
-class V1KeyCache:
-    """The 1.x keys of receivers that a person has pinned, by client id.
-
-    The broker could send a wrong key. So a key is compared with its pin at each use, and the pin is
-    read from the file each time. Only the request to the broker is cached, for as long as for a
-    verified key record.
-    """
-
-    def __init__(
-        self,
-        trust: TrustFile,
-        fetch: Callable[[str], Coroutine[Any, Any, bytes]],
-        *,
-        lifetime: float = limits.KEY_CACHE_LIFETIME,
-        max_entries: int = limits.V1_KEY_CACHE,
-    ) -> None:
-        """`fetch` gets a client's current key from the broker; it is called again after `lifetime`
-        seconds."""
-        self._trust = trust
-        self._cache = FetchCache(fetch, lifetime, max_entries)
-
-    async def key(self, client: str) -> bytes:
-        """The key to seal to. Raises `KeyNotPinned`, `PinnedKeyChanged`, or what `fetch` raises."""
-        cached = self._cache.get(client)
-        if cached is not None:
-            try:
-                return await self._checked(client, cached)
-            except PinnedKeyChanged:
-                self._cache.discard(client)  # another key was pinned since
-        return await self.newest(client)
-
-    async def newest(self, client: str) -> bytes:
-        """The key that the broker hands out now; raises as `key`."""
-        return await self._checked(client, await self._cache.fetch(client))
-
-    async def _checked(self, client: str, key: bytes) -> bytes:
-        pinned = await in_thread(self._trust.v1_pin, client)
-        return check_pinned(client, key, pinned)
-
-
-# A 1.x key is not signed by its owner, so a server could hand out a key of its own and read the
-# messages. The only protection is a person who has compared the key's fingerprint with its owner's,
-# without using the server. Nothing is sealed to a key without that.
-
-
-def check_pinned(client: str, public_key: bytes, pinned: str | None) -> bytes:
-    """Return `public_key` if `pinned` is its fingerprint.
-
-    Raises `KeyNotPinned` without a fingerprint, `PinnedKeyChanged` for another one.
-    """
-    found = fingerprint(public_key)
-    if pinned is None:
-        raise KeyNotPinned(
-            f"{client!r} has a key of CipherMQ 1.x, which no certificate confirms. Ask its owner "
-            f"for the fingerprint, not through this server; if it is {found}, confirm it"
-        )
-    if not hmac.compare_digest(found, pinned.lower()):
-        raise PinnedKeyChanged(
-            f"the 1.x key of {client!r} has the fingerprint {found}, and {pinned} was confirmed: "
-            "ask its owner which one is right; the server may have replaced the key"
-        )
-    return public_key
 
 
 class V1Peers:

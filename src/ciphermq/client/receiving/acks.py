@@ -1,0 +1,307 @@
+"""The ack state of delivered batches, and how acks reach the Inbox and the broker.
+
+One ack frame for each message, and one Inbox commit with its disk write, would be expensive. So
+acks are collected and flushed together: when enough batches are done, when the receiver is idle,
+and at least every `limits.ACK_INTERVAL`.
+
+The order matters: the Inbox commits "done" before the broker gets the ack. After a crash between
+the two, the messages are redelivered and the Inbox knows them. In the other order they would be
+lost.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final, Protocol
+
+import msgspec
+
+from ciphermq import limits
+from ciphermq.errors import UsageError
+from ciphermq.model.bitmap import Bitmap
+from ciphermq.model.message import Payload
+from ciphermq.model.topology import DeadInfo
+
+_FLUSHED_TOGETHER: Final = 8
+"""Finished batches for one commit of the Inbox: every commit costs one disk sync."""
+
+
+class DeliveryHolder(Protocol):
+    """Keeps the batch until it is settled: the broker, or an Inbox that stores payloads."""
+
+    @property
+    def lost(self) -> bool:
+        """Whether the batch will be redelivered, however this delivery is settled."""
+
+    def ack(self, bits: Bitmap) -> None:
+        """Ack these. Messages that are already settled, or lost with their connection, are no
+        error."""
+
+    def nack(self, bits: Bitmap, *, requeue: bool, reason: str, detail: str) -> None:
+        """Redeliver these later (`requeue`), or dead-letter them with the reason."""
+
+    def put_off(self, bits: Bitmap, *, delay: float | None, tried: bool) -> None:
+        """Redeliver these after `delay` seconds; None: after the usual time. Not `tried`: no try is
+        counted."""
+
+    def release(self, bits: Bitmap) -> None:
+        """The receiver stops before these are settled: they are redelivered without counting a
+        try."""
+
+
+Answer = Callable[[str, str, Payload, Mapping[str, str] | None, str | None], Any]
+"""Sends a reply: to that client, for its request of that number, with headers and content type. An
+asynchronous client returns an awaitable."""
+
+
+class AckStore(Protocol):
+    """Remembers done messages across crashes: `Inbox`."""
+
+    def finish(self, done: Sequence[tuple[BatchAcks, Bitmap]]) -> None:
+        """Commit together that these messages are done."""
+
+
+class BatchAcks:
+    """The state of one delivered batch's messages: open, acked, flushed."""
+
+    __slots__ = ("_flusher", "acked", "committed", "delivery", "open", "origin")
+
+    def __init__(
+        self, origin: DeliveryInfo, live: Bitmap, delivery: DeliveryHolder, flusher: AckFlusher
+    ) -> None:
+        self.origin = origin
+        self.open = live
+        """Messages that the application has not settled."""
+        self.acked: Bitmap = 0
+        """Acked by the application, and not flushed."""
+        self.committed: Bitmap = 0
+        """Done, as the Inbox knows."""
+        self.delivery = delivery
+        self._flusher = flusher
+        flusher.hold(self)
+
+    @property
+    def memory(self) -> AckStore | None:
+        """The Inbox that the batch came through, if any."""
+        return self._flusher.memory
+
+    @property
+    def answer(self) -> Answer | None:
+        """Sends the replies to its messages."""
+        return self._flusher.answer
+
+    def ack(self, bits: Bitmap) -> None:
+        """The application has acked these."""
+        with self._flusher.lock:
+            bits &= self.open
+            if bits:
+                self.open ^= bits
+                self.acked |= bits
+                self._flusher.note(self)
+
+    def nack(self, bits: Bitmap, *, requeue: bool, reason: str = "", detail: str = "") -> None:
+        """The application could not handle these now, or (not `requeue`) never will.
+
+        Messages whose effect is already committed are acked: otherwise they would be handled twice.
+        """
+        with self._flusher.lock:
+            self.ack(bits & self.committed)
+            bits &= self.open
+            if bits:
+                self.open ^= bits
+                self.delivery.nack(bits, requeue=requeue, reason=reason, detail=detail)
+                self._flusher.note(self)
+
+    def put_off(self, bits: Bitmap, *, delay: float | None, tried: bool) -> None:
+        """The application wants these again after `delay` seconds; None: after the usual time."""
+        if delay is not None and not 0 <= delay <= limits.MAX_PUT_OFF:
+            raise UsageError(
+                f"a message can't be put off for {delay} s; 0 to {limits.MAX_PUT_OFF} are allowed"
+            )
+        if delay is None and tried:
+            self.nack(bits, requeue=True)
+            return
+        with self._flusher.lock:
+            self.ack(bits & self.committed)
+            bits &= self.open
+            if bits:
+                self.open ^= bits
+                self.delivery.put_off(bits, delay=delay, tried=tried)
+                self._flusher.note(self)
+
+    def forget(self, bits: Bitmap) -> None:
+        """Another receiver that shares the Inbox has done these."""
+        with self._flusher.lock:
+            self.committed |= bits
+            self.ack(bits)
+
+    def drop(self, bits: Bitmap) -> None:
+        """These were not shown and will be redelivered."""
+        with self._flusher.lock:
+            self.open &= ~bits
+            self._flusher.note(self)
+
+    def release(self) -> None:
+        """This receiver will not settle the open messages."""
+        with self._flusher.lock:
+            bits, self.open = self.open, 0
+            if bits:
+                self.delivery.release(bits)
+
+
+class AckFlusher:
+    """Collects the acks of one receiver, and flushes them to the Inbox, then to the broker.
+
+    It has no clock: its owner calls `flush` in time while acks are `unflushed`.
+    """
+
+    def __init__(
+        self,
+        memory: AckStore | None = None,
+        on_unflushed: Callable[[], None] | None = None,
+        answer: Answer | None = None,
+        on_done: Callable[[int], None] | None = None,
+    ) -> None:
+        """`on_unflushed` is called when the first ack waits to be flushed. `on_done` is called with
+        the number of messages that are done and only wait for the Inbox's commit: when another
+        batch is, and with those that are left before the broker gets the acks."""
+        self.lock = threading.RLock()
+        """Held during every change: several threads may settle a receiver's messages."""
+        self.memory = memory
+        self.answer = answer
+        self._on_unflushed = on_unflushed or (lambda: None)
+        self._on_done = on_done or (lambda _: None)
+        # Without an Inbox there is no reason to wait: the broker's connection collects acks by
+        # itself.
+        self._enough = 1 if memory is None else _FLUSHED_TOGETHER
+        self._held: dict[int, BatchAcks] = {}
+        self._by_batch: defaultdict[tuple[str | None, bytes], list[BatchAcks]] = defaultdict(list)
+        self._unflushed: dict[int, BatchAcks] = {}
+        self._finished = 0
+
+    @property
+    def unflushed(self) -> bool:
+        """Whether acks wait to be flushed."""
+        return bool(self._unflushed)
+
+    @property
+    def held(self) -> list[BatchAcks]:
+        """Batches that are not settled and flushed, oldest first."""
+        return list(self._held.values())
+
+    def hold(self, settling: BatchAcks) -> None:
+        """The receiver has got this batch."""
+        self._held[id(settling)] = settling
+        if self.memory is not None:
+            self._by_batch[_batch_of(settling.origin)].append(settling)
+
+    def in_hand(self, origin: DeliveryInfo) -> Bitmap:
+        """Unsettled messages of that batch from another delivery, which the Inbox does not know as
+        done. Deliveries whose connection has ended don't count."""
+        bits = 0
+        for settling in self._by_batch.get(_batch_of(origin), ()):
+            if not settling.delivery.lost:
+                bits |= settling.open | settling.acked
+        return bits
+
+    def _let_go(self, settling: BatchAcks) -> None:
+        if self._held.pop(id(settling), None) is None or self.memory is None:
+            return
+        batch = _batch_of(settling.origin)
+        self._by_batch[batch].remove(settling)
+        if not self._by_batch[batch]:
+            del self._by_batch[batch]
+
+    def note(self, settling: BatchAcks) -> None:
+        """Messages of `settling` have been settled."""
+        if not settling.open:
+            self._finished += 1
+        if settling.acked:
+            begins = not self._unflushed
+            self._unflushed[id(settling)] = settling
+            if self._finished >= self._enough:
+                self.flush()
+                return
+            if begins:
+                self._on_unflushed()
+            if not settling.open:
+                self._on_done(sum(each.acked.bit_count() for each in self._unflushed.values()))
+        elif not settling.open:
+            self._let_go(settling)
+
+    def flush(self) -> None:
+        """Commit all collected acks, and send them to the broker; none is sent if the commit
+        fails."""
+        if self.memory is not None:
+            fresh = [
+                (settling, bits)
+                for settling in self._unflushed.values()
+                if (bits := settling.acked & ~settling.committed)
+            ]
+            if fresh:
+                self.memory.finish(fresh)
+                for settling, bits in fresh:
+                    settling.committed |= bits
+        self.flush_committed()
+
+    def flush_committed(self) -> None:
+        """Send the acks that need no commit of the Inbox, which has one thread: any thread may call
+        this."""
+        if self.memory is not None and self._unflushed:
+            # A transaction of the application's may have committed some, or all.
+            left = (each.acked & ~each.committed for each in self._unflushed.values())
+            self._on_done(sum(bits.bit_count() for bits in left))
+        for key, settling in list(self._unflushed.items()):
+            bits = settling.acked
+            if self.memory is not None:
+                bits &= settling.committed
+            if not bits:
+                continue
+            settling.acked ^= bits
+            if not settling.acked:
+                del self._unflushed[key]
+            settling.delivery.ack(bits)
+            if not (settling.open or settling.acked):
+                self._let_go(settling)
+        if not self._unflushed:
+            self._finished = 0
+
+    def release(self) -> None:
+        """The receiver stops: flush the acks, return the rest."""
+        try:
+            self.flush()
+        finally:
+            held, self._held = self._held, {}
+            self._by_batch.clear()
+            for settling in held.values():
+                settling.release()
+
+
+def _batch_of(origin: DeliveryInfo) -> tuple[str | None, bytes]:
+    """The key of a batch. A receiver has one queue, so the key doesn't include it."""
+    return origin.sender, origin.batch_id
+
+
+class DeliveryInfo(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Where a batch comes from. An Inbox that stores payloads keeps this with them."""
+
+    queue: str
+    sender: str | None
+    """The client id of the signer; None when it is not signed."""
+    batch_id: bytes
+    count: int
+    """Messages in the whole batch."""
+    digest: bytes = b""
+    """Equal only for equal batches."""
+    created_ms: int = 0
+    exchange: str = ""
+    routing_key: str = ""
+    redeliveries: int = 0
+    """The highest count of its messages; 0 at first."""
+    redelivered: bool = False
+    published_ms: int = 0
+    dead: DeadInfo | None = None
+    max_tries: int | None = None
+    """The queue's limit; None: the broker didn't send it."""

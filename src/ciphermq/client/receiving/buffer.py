@@ -1,0 +1,205 @@
+"""The opened messages of one receiver, until they are settled.
+
+The async and the blocking receiver each wait for deliveries in their own way, and add the opened
+batches here. Everything after that happens in the application's thread, the only one that may use
+the application's Inbox.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from itertools import islice
+from typing import Final
+
+from ciphermq import limits
+from ciphermq.client.receiving.acks import AckFlusher, Answer, BatchAcks
+from ciphermq.client.receiving.inbox import Inbox, UnsealedBatch
+from ciphermq.client.receiving.messages import Batch, Message
+from ciphermq.errors import AlreadyDone, ReceiverFault
+from ciphermq.model import bitmap
+
+_OPENED_TOGETHER: Final = 8
+"""Batches for one commit of an Inbox that stores payloads. Without an Inbox, small ones: then
+their acks share a write."""
+_SMALL: Final = 64 * limits.KIB
+
+
+class ReceiveBuffer:
+    """One receiver's messages from opening to settling."""
+
+    def __init__(
+        self,
+        queue: str,
+        inbox: Inbox | None,
+        limit: int | None,
+        on_unflushed: Callable[[], None] | None = None,
+        answer: Answer | None = None,
+        on_done: Callable[[int], None] | None = None,
+        on_over: Callable[[], None] = lambda: None,
+    ) -> None:
+        """`limit`: how many messages to show in all; then `on_over` is called.
+        `on_unflushed`, `answer`: see `AckFlusher`.
+        `on_done`: as there, unless the Inbox stores payloads: then the broker has its acks already.
+        """
+        self._queue = queue
+        self._inbox = inbox
+        self._left = limit
+        self._on_over = on_over
+        if inbox is not None and inbox.store_payloads:
+            on_done = None
+        self._flusher = AckFlusher(inbox, on_unflushed, answer, on_done)
+        self.lock = self._flusher.lock
+        """To be held around every call where threads share a receiver."""
+        self._opened: list[UnsealedBatch] = []
+        """Batches that the Inbox has not admitted yet."""
+        self._ready: deque[Batch] = deque()
+        self._showing: Iterator[Message] = iter(())
+        self._shown_of: Batch | None = None
+        self._in_hand: Message | Batch | None = None
+
+    def knows(self, arrival: UnsealedBatch) -> bool:
+        """Whether the Inbox will show nothing of this batch."""
+        return self._inbox is not None and self._inbox.knows(arrival)
+
+    @property
+    def remembers(self) -> bool:
+        """Whether there is an Inbox."""
+        return self._inbox is not None
+
+    # --- showing --------------------------------------------------------------------------------
+
+    @property
+    def over(self) -> bool:
+        """Whether `limit` messages were shown."""
+        return self._left is not None and self._left <= 0
+
+    @property
+    def wanted(self) -> tuple[int, int]:
+        """How many batches to open at a time, and no more once they have so many bytes."""
+        if self._inbox is None:
+            return _OPENED_TOGETHER, _SMALL
+        # An Inbox without payloads tells two deliveries of one batch apart when it has shown one.
+        return (_OPENED_TOGETHER if self._inbox.store_payloads else 1), limits.PREFETCH_BYTES
+
+    def next_message(self) -> Message | None:
+        """The next message to show; None: more must be opened first."""
+        while (message := self._next_shown()) is None:
+            self._shown_of = self._next_ready()
+            if self._shown_of is None:
+                return None
+            self._showing = iter(self._shown_of)
+        if self._left is not None:
+            self._count(1)
+        return message
+
+    def next_batch(self) -> Batch | None:
+        """The next batch to show; None: more must be opened first."""
+        batch = self._next_ready()
+        if batch is not None and self._left is not None:
+            if len(batch) > self._left:
+                # Messages beyond the limit return to the queue at the end.
+                batch.narrow(bitmap.of(islice(bitmap.indices(batch.bits), self._left)))
+            self._count(len(batch))
+        return batch
+
+    def _count(self, messages: int) -> None:
+        self._left = (self._left or 0) - messages
+        if self.over:
+            self._on_over()
+
+    def next_due(self) -> float | None:
+        """Seconds until a pending message is due without a new delivery; None: there is none."""
+        return None if self._inbox is None else self._inbox.next_due(self._queue)
+
+    def waiting(self, wake: Callable[[], None]) -> AbstractContextManager[None]:
+        """During the block, `wake` is called when `next_due` may have changed: another worker or
+        another receiver has given back a pending message."""
+        return nullcontext() if self._inbox is None else self._inbox.waiting(self._queue, wake)
+
+    def admit(self, arrivals: Sequence[UnsealedBatch]) -> None:
+        """Add opened batches. What an Inbox can't admit now is tried again at the next look."""
+        self._opened += arrivals
+        arrivals = self._opened
+        if self._inbox is None:
+            self._ready += [
+                Batch(
+                    arrival.messages,
+                    arrival.origin,
+                    BatchAcks(arrival.origin, arrival.live, arrival.delivery, self._flusher),
+                )
+                for arrival in arrivals
+            ]
+        else:
+            if any(arrival.origin.redelivered for arrival in arrivals):
+                # Finished messages among these may not be in the Inbox yet.
+                self._flusher.flush()
+            self._ready += self._inbox.admit(arrivals, self._flusher)
+        self._opened = []
+
+    def _next_shown(self) -> Message | None:
+        batch = self._shown_of
+        if batch is None:
+            return None
+        if batch.settling.delivery.lost:
+            # The rest will be redelivered: shown now, it would be shown twice.
+            batch.settling.drop(bitmap.of(message.index for message in self._showing))
+        for message in self._showing:
+            if not message.settled:
+                return message
+        self._shown_of = None
+        return None
+
+    def _next_ready(self) -> Batch | None:
+        if self._opened:
+            self.admit(())
+        while self._ready:
+            batch = self._ready.popleft()
+            if not batch.settling.delivery.lost:
+                return batch
+            batch.settling.drop(batch.settling.open)
+        return None if self._inbox is None else self._inbox.take(self._queue, self._flusher)
+
+    # --- in work --------------------------------------------------------------------------------
+
+    def hold(self, shown: Message | Batch) -> None:
+        """A loop starts to work on this."""
+        self._in_hand = shown
+
+    def finish(self) -> None:
+        """The loop asks for the next one: ack this one."""
+        hand, self._in_hand = self._in_hand, None
+        if hand is not None:
+            hand.ack()
+
+    def give_up(self) -> None:
+        """The loop was left for an unknown reason: nack what it worked on."""
+        hand, self._in_hand = self._in_hand, None
+        if hand is not None:
+            hand.nack()
+
+    def flush_acks(self) -> None:
+        """Flush the acks to the Inbox and the broker; raises `InboxError`."""
+        self._flusher.flush()
+
+    def flush_committed(self) -> bool:
+        """Send the acks that need no commit of the Inbox; return whether others wait."""
+        self._flusher.flush_committed()
+        return self._flusher.unflushed
+
+    def close(self, error: BaseException | None) -> None:
+        """The receiver ends, by `error` or in order: settle the message in work, return the
+        rest."""
+        if isinstance(error, AlreadyDone):
+            self.finish()
+        elif error is None or not _nobodys_fault(error):
+            self.give_up()
+        self._in_hand = None
+        self._flusher.release()
+
+
+def _nobodys_fault(error: BaseException) -> bool:
+    """Whether a block was left for a reason unrelated to its message: it was cancelled or
+    interrupted, or this machine's Inbox failed."""
+    return not isinstance(error, Exception) or isinstance(error, ReceiverFault)

@@ -1,0 +1,74 @@
+"""Takes messages from a queue once, without a consumer."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from ciphermq import limits
+from ciphermq.client.context import ClientContext
+from ciphermq.client.payloads.receiving import ArrivalQueue
+from ciphermq.client.receiving.acceptance import Acceptance
+from ciphermq.client.receiving.acks import AckFlusher, Answer, BatchAcks
+from ciphermq.client.receiving.deliveries import ConsumerDeliveries
+from ciphermq.client.receiving.inbox import UnsealedBatch
+from ciphermq.client.receiving.messages import Batch, Message
+from ciphermq.client.receiving.unseal import Unsealer
+from ciphermq.clock import now_ms
+
+
+async def fetch(
+    context: ClientContext,
+    unsealer: Unsealer,
+    queue: str,
+    messages: int,
+    directory: Path,
+    acceptance: Acceptance,
+) -> list[UnsealedBatch]:
+    """The oldest messages of `queue`, in whole batches, opened. Large payloads go to `directory`.
+
+    Raises a `ReceiverFault` when this machine can't open them now; they return to the queue then.
+    """
+    connection = await context.connection.wait_connected(context.timeouts.request)
+    connection.clock.check(now_ms())
+    await context.register(connection)
+    consumer = ConsumerDeliveries(connection)
+    for frame in await connection.fetch(queue, messages):
+        consumer.deliver(frame)
+    arrivals: list[UnsealedBatch] = []
+    waiting = ArrivalQueue(
+        unsealer, None, max_payload=limits.PAYLOAD_IN_MEMORY, directory=directory
+    )
+    try:
+        for delivery in list(consumer.held.values()):
+            arrival = await unsealer.open(delivery, queue, acceptance)
+            if arrival is not None:
+                waiting.add([arrival])
+        while waiting.waiting:
+            arrivals += waiting.ready(lambda _: False)
+            if waiting.waiting:
+                await waiting.fetch()
+    except BaseException:  # cancelled, too, while a token or the broker was asked
+        for delivery in list(consumer.held.values()):
+            delivery.put_off(delivery.live, delay=None, tried=False)
+        raise
+    return arrivals
+
+
+def messages_of(arrivals: Sequence[UnsealedBatch], answer: Answer) -> list[Message]:
+    """All messages of `arrivals`. Each ack is sent at once, since no later call would flush it.
+    `answer` sends their replies."""
+
+    def flush() -> None:
+        flusher.flush()
+
+    flusher = AckFlusher(None, flush, answer)
+    return [
+        message
+        for arrival in arrivals
+        for message in Batch(
+            arrival.messages,
+            arrival.origin,
+            BatchAcks(arrival.origin, arrival.live, arrival.delivery, flusher),
+        )
+    ]

@@ -1,0 +1,81 @@
+"""The keys of 1.x receivers, checked against their pinned fingerprints.
+
+A 1.x key is not signed by its owner, so a server could hand out a key of its own and read the
+messages. The only protection is a person who has compared the key's fingerprint with its owner's,
+without using the server. Nothing is sealed to a key without that.
+"""
+
+from __future__ import annotations
+
+import hmac
+from collections.abc import Callable, Coroutine
+from typing import Any
+
+from ciphermq import limits
+from ciphermq.client.connection.key_cache import FetchCache
+from ciphermq.client.identity.trust import TrustFile
+from ciphermq.errors import (
+    KeyNotPinned,
+    PinnedKeyChanged,
+)
+from ciphermq.net.threads import in_thread
+from ciphermq.v1.keys import fingerprint
+
+
+class V1KeyCache:
+    """The 1.x keys of receivers that a person has pinned, by client id.
+
+    The broker could send a wrong key. So a key is compared with its pin at each use, and the pin is
+    read from the file each time. Only the request to the broker is cached, for as long as for a
+    verified key record.
+    """
+
+    def __init__(
+        self,
+        trust: TrustFile,
+        fetch: Callable[[str], Coroutine[Any, Any, bytes]],
+        *,
+        lifetime: float = limits.KEY_CACHE_LIFETIME,
+        max_entries: int = limits.V1_KEY_CACHE,
+    ) -> None:
+        """`fetch` gets a client's current key from the broker; it is called again after `lifetime`
+        seconds."""
+        self._trust = trust
+        self._cache = FetchCache(fetch, lifetime, max_entries)
+
+    async def key(self, client: str) -> bytes:
+        """The key to seal to. Raises `KeyNotPinned`, `PinnedKeyChanged`, or what `fetch` raises."""
+        cached = self._cache.get(client)
+        if cached is not None:
+            try:
+                return await self._checked(client, cached)
+            except PinnedKeyChanged:
+                self._cache.discard(client)  # another key was pinned since
+        return await self.newest(client)
+
+    async def newest(self, client: str) -> bytes:
+        """The key that the broker hands out now; raises as `key`."""
+        return await self._checked(client, await self._cache.fetch(client))
+
+    async def _checked(self, client: str, key: bytes) -> bytes:
+        pinned = await in_thread(self._trust.v1_pin, client)
+        return check_pinned(client, key, pinned)
+
+
+def check_pinned(client: str, public_key: bytes, pinned: str | None) -> bytes:
+    """Return `public_key` if `pinned` is its fingerprint.
+
+    Raises `KeyNotPinned` without a fingerprint, `PinnedKeyChanged` for another one.
+    """
+    found = fingerprint(public_key)
+    if pinned is None:
+        raise KeyNotPinned(
+            f"{client!r} has a key of CipherMQ 1.x, which no certificate confirms. Ask its owner "
+            f"for the fingerprint, not through this server; if it is {found}, confirm it"
+        )
+    if not hmac.compare_digest(found, pinned.lower()):
+        raise PinnedKeyChanged(
+            f"the 1.x key of {client!r} has the fingerprint {found}, and {pinned} was confirmed: "
+            "ask its owner which one is right; the server may have replaced the key"
+        )
+    return public_key

@@ -1,0 +1,106 @@
+"""TLS contexts that load newer revocation lists automatically.
+
+A service over ZeroMQ may wait for requests for weeks. If its list expires meanwhile, no client
+can connect, so no request would make it read the next list. So the context checks the file every
+few seconds while a service uses it, and when a session begins. It ignores older lists, and those
+not signed by one of its authorities.
+"""
+
+from __future__ import annotations
+
+import ssl
+import tempfile
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from cryptography import x509
+
+from ciphermq import clock, limits
+from ciphermq.errors import CipherMQError, RevocationListStale
+from ciphermq.pki import pem
+from ciphermq.pki.revocation import RevocationList
+from ciphermq.telemetry import get_logger
+
+_log = get_logger("zmq")
+
+
+class ListedContext(ssl.SSLContext):
+    """A context whose revocation lists are in a file that may be replaced. See `follow_lists`."""
+
+    _path: Path
+    _authorities: Sequence[x509.Certificate]
+    _lists: dict[x509.Certificate, RevocationList]
+    _seen: tuple[int, int, int]
+    _next_look: float
+    _next_warning: float
+
+    def follow(self, path: Path, authority: Path) -> None:
+        """Load newer lists from `path`, of the authorities in `authority`. The caller has read both
+        files already, and logged warnings."""
+        self._path = path
+        self._authorities = x509.load_pem_x509_certificates(authority.read_bytes())
+        self._lists = {}
+        self._seen = (0, 0, 0)
+        self._next_warning = time.monotonic() + limits.DAY
+        self.look()
+
+    def wrap_bio(self, *arguments: Any, **options: Any) -> ssl.SSLObject:
+        """See `ssl.SSLContext.wrap_bio`. A session begins, so this checks the lists first."""
+        self.look_if_due()
+        return super().wrap_bio(*arguments, **options)
+
+    def look_if_due(self) -> None:
+        """`look`, unless that was a moment ago. Sockets call this all the time: see
+        `ClientNames`."""
+        if time.monotonic() >= self._next_look:
+            self.look()
+
+    def look(self) -> None:
+        """Load new lists from the file; once a day, warn of those that expire soon."""
+        now = time.monotonic()
+        self._next_look = now + limits.TRUST_POLL
+        try:
+            found = self._path.stat()
+            before, self._seen = self._seen, (found.st_mtime_ns, found.st_ino, found.st_size)
+            if self._seen != before:
+                self._take(self._path.read_bytes())
+        except (OSError, CipherMQError) as error:
+            _log.warning(f"{self._path} was not loaded, and the old list stays in use: {error}")
+        if now >= self._next_warning:
+            self._next_warning = now + limits.DAY
+            self._warn()
+
+    def _take(self, text: bytes) -> None:
+        fresh = []
+        for der in pem.blocks("X509 CRL", text):
+            try:
+                new = RevocationList(der, self._authorities)
+            except RevocationListStale as error:
+                _log.warning(f"a list in {self._path} will not be replaced automatically: {error}")
+                continue
+            old = self._lists.get(new.issuer)
+            if old is None or new.number > old.number:
+                self._lists[new.issuer] = new
+                fresh.append(pem.block("X509 CRL", der))
+        if fresh:
+            # Not the file itself: OpenSSL would trust a certificate in it. OpenSSL uses the newer
+            # of two valid lists, so the old one may stay loaded.
+            with tempfile.NamedTemporaryFile() as copy:
+                copy.write(b"".join(fresh))
+                copy.flush()
+                self.load_verify_locations(cafile=copy.name)
+
+    def _warn(self) -> None:
+        now_ms = clock.now_ms()
+        for crl in self._lists.values():
+            if (said := crl.warning(now_ms)) is not None:
+                _log.warning(f"{said}. With an expired list no client can connect")
+
+
+def follow_lists(context: ssl.SSLContext, path: Path, authority: Path) -> None:
+    """Have `context`, which has read the lists in `path`, load newer ones from there."""
+    context.__class__ = ListedContext
+    assert isinstance(context, ListedContext)  # noqa: S101 - for the type checker
+    context.follow(path, authority)
