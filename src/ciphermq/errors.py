@@ -131,7 +131,7 @@ from ciphermq.escaping import printable
 
 
 class CipherMQError(Exception):
-    """The base of all errors that this package raises."""
+    """The base class of CipherMQ's errors."""
 
     code: ClassVar[str] = "error"
     """The class's name in words (``QueueFull``: ``queue-full``) unless it says another."""
@@ -659,5 +659,13 @@ REFUSALS: dict[str, type[Refused]] = {cls.code: cls for cls in _walk(Refused)}
 
 
 def refusal(code: str, message: str) -> Refused:
-    """The exception for a refusal that came over the wire; unknown codes become `Refused`."""
+    """Make the exception for a refusal that the broker has sent.
+
+    Args:
+        code: The refusal's code.
+        message: Its text. Control characters are escaped.
+
+    Returns:
+        An instance of the class with that code, or of `Refused` for an unknown code.
+    """
     return REFUSALS.get(code, Refused)(printable(message))

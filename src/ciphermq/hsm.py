@@ -33,17 +33,29 @@ def encrypt(
     pin: str | None = None,
     pkcs1: bool = False,
 ) -> bytes:
-    """Encrypt `data` for the RSA or P-256 key `key_id` (in hexadecimal) on a token.
+    """Encrypt data for an RSA or P-256 key on a hardware token.
 
-    Returns a text that names the key that decrypts it, in the format of ``ciphermq hsm wrap``.
+    Only the public key is read from the token. `ciphermq hsm roundtrip` tests beforehand whether
+    the token can decrypt the result.
 
-    Only the public key is read from the token, which most tokens allow without a PIN. ``ciphermq
-    hsm roundtrip`` tests beforehand whether the token can decrypt the result. `token`: its label or
-    serial number, by default the only token; `module`: the path of its PKCS#11 module, by default
-    the one that finds the token; `pkcs1`: for an RSA key whose token lacks OAEP.
+    Args:
+        data: The secret.
+        key_id: The key's id on the token, in hexadecimal.
+        token: The token's label or serial number. The default is the only token there is.
+        module: The path of the token's PKCS#11 module. The default is the installed module that
+            finds the token.
+        pin: The token's PIN, which most tokens don't need for this. The default is `$CIPHERMQ_PIN`.
+        pkcs1: Use PKCS#1 v1.5, for an RSA key whose token lacks OAEP.
 
-    Raises a kind of `TokenError`, `TokenAway`, or `UsageError` when it is not clear which token is
-    meant."""
+    Returns:
+        The encrypted secret as `ciphermq hsm wrap` writes it: a text that names the key.
+
+    Raises:
+        UsageError: `key_id` is not hexadecimal, or the token or module is ambiguous.
+        TokenKeyUnclear: The token shows no key of that id, or several.
+        TokenError: The token or its module refuses a request.
+        TokenAway: The token is unavailable.
+    """
     chosen = discovery.key_id(key_id)
     found = Token(discovery.find_address(module, token), _pin(pin))
     try:
@@ -66,12 +78,25 @@ def decrypt(
     module: str | None = None,
     pin: str | None = None,
 ) -> bytes:
-    """Decrypt what `encrypt` returned, or the secret in a file that ``ciphermq hsm wrap`` wrote.
-    The token does the private-key operation.
+    """Decrypt a secret with the private key on a hardware token.
 
-    `token`: by default the one that `encrypted` names; `pin`: by default $CIPHERMQ_PIN. Raises
-    `IdentityError` when `encrypted` is damaged or for another key, and otherwise the errors of
-    `encrypt`."""
+    Args:
+        encrypted: What `encrypt` returned, or a file that `ciphermq hsm wrap` wrote.
+        token: The token's label or serial number. The default is the token that `encrypted` names.
+        module: The path of the token's PKCS#11 module. The default is the installed module that
+            finds the token.
+        pin: The token's PIN. The default is `$CIPHERMQ_PIN`.
+
+    Returns:
+        The secret.
+
+    Raises:
+        PinError: The PIN is missing, wrong or locked.
+        TokenError: The token lacks the key, or refuses a request.
+        IdentityError: `encrypted` is damaged, or for another key.
+        UsageError: The token or module is ambiguous.
+        TokenAway: The token is unavailable.
+    """
     wrapped = wrapping.decode(encrypted, "what was encrypted")
     known = _pin(pin)
     if known is None:

@@ -42,7 +42,19 @@ _log = get_logger("amqp")
 
 
 class ReceivedAmqp(NamedTuple):
-    """A message from RabbitMQ, out of its seal."""
+    """An opened message from RabbitMQ.
+
+    Attributes:
+        body: The body as it was published.
+        properties: The properties as they were published, with RabbitMQ's own headers. A sealed
+            message also has the headers `x-ciphermq-id` and `x-ciphermq-sender`.
+        id: An id that only duplicates share, whoever the senders are. Empty if the message was not
+            sealed.
+        sender: The publisher's client id. Empty if the message was not sealed.
+        exchange: The exchange that the publisher has sealed; without a seal, the reported one.
+        routing_key: The routing key that the publisher has sealed; without a seal, the reported
+            one.
+    """
 
     body: bytes
     properties: dict[str, Any]
@@ -92,10 +104,30 @@ class _KeyCache:
 
 
 class AmqpOpener:
-    """Opens the messages of one queue, or of several with the same rule.
+    """Opens the messages of one RabbitMQ queue, or of several with the same rule.
 
-    The first message under each data key needs the identity's private key, and perhaps records from
-    their source. Each further one costs one decryption. Threads may share an opener.
+    The first message under each data key needs the identity's private key, and perhaps key records
+    from their source. Each further one costs one decryption. Threads may share an opener.
+
+    Args:
+        identity: The consumer's identity, its name, or its directory.
+        rules: The names of the publish rules whose messages are accepted.
+        senders: The clients and groups that may send them.
+        keys: Where key records come from: a directory, an `https://` or `http://` address, or a
+            broker's URL.
+        vhost: The virtual host that the messages were published in.
+        required: Refuse messages that are not sealed.
+        signed: Refuse sealed messages without a signature of their own.
+        unchanged: Refuse messages that RabbitMQ reports with another exchange or routing key than
+            the sealed one, and those that were sent directly to another `queue`.
+        max_age: Refuse older messages. None accepts any age.
+        queue: The queue that the messages come from. Without it, RabbitMQ can bring a message of
+            the same rule from another queue unnoticed.
+        other_vhosts: Further virtual hosts whose messages a shovel or federation brings here.
+
+    Raises:
+        IdentityError: The identity can't be loaded.
+        UsageError: `keys` is neither a directory nor an address.
     """
 
     def __init__(
@@ -113,27 +145,6 @@ class AmqpOpener:
         queue: str | None = None,
         other_vhosts: str | Iterable[str] = (),
     ) -> None:
-        """Make an opener.
-
-        Args:
-            identity: The consumer's identity, its name, or its directory.
-            rules: The names of the publish rules whose messages are taken.
-            senders: The clients and groups that may send them.
-            keys: Where key records come from: see `AmqpSealer`.
-            vhost: The virtual host that the messages were published in.
-            required: Refuse messages that are not sealed.
-            signed: Refuse sealed messages without a signature of their own.
-            unchanged: Refuse messages that RabbitMQ reports with another exchange or routing key
-                than the sealed one, and those that were sent directly to another `queue`.
-            max_age: Refuse older messages; in seconds. None takes any age.
-            queue: The queue that the messages come from. Without it, RabbitMQ can bring a message
-                of the same rule from another queue unnoticed.
-            other_vhosts: Further virtual hosts whose messages a shovel or federation brings here.
-
-        Raises:
-            IdentityError: The identity can't be loaded.
-            UsageError: `keys` is neither a folder nor an address.
-        """
         self.rules = frozenset((rules,) if isinstance(rules, str) else rules)
         self.senders = (senders,) if isinstance(senders, str) else tuple(senders)
         others = (other_vhosts,) if isinstance(other_vhosts, str) else other_vhosts
@@ -159,11 +170,26 @@ class AmqpOpener:
         exchange: str = "",
         routing_key: str = "",
     ) -> ReceivedAmqp:
-        """Open a message as RabbitMQ has delivered it, with all that it reports.
+        """Verify and open a message that RabbitMQ has delivered.
 
-        Raises a `BatchError` when the message is at fault: put it aside, and acknowledge it. Raises
-        a `ReceiverFault`, or what the source of key records raises, when this machine can't judge
-        it now: stop, and leave the queue as it is."""
+        Without `required`, a message that is not sealed is returned with an empty `sender`.
+
+        Args:
+            body: The delivered body.
+            properties: The delivered AMQP properties, by their names.
+            exchange: The exchange that RabbitMQ reports.
+            routing_key: The routing key that RabbitMQ reports.
+
+        Returns:
+            The opened message.
+
+        Raises:
+            BatchError: The message is at fault. Dead-letter it, and don't requeue it.
+            ReceiverFault: This machine can't judge the message now. Stop, and leave the queue as it
+                is.
+            CipherMQError: The source of key records is unavailable. Stop, and leave the queue as it
+                is.
+        """
         outer = property_list.encode_delivered(properties or {})
         if not amqp_format.is_sealed(body):
             given = property_list.decode(self.take_plain(outer))
@@ -183,7 +209,19 @@ class AmqpOpener:
     # --- the steps, for callers that must not wait ------------------------------------------------
 
     def take_plain(self, outer: bytes) -> bytes:
-        """The properties of a message that is not sealed. Raises `NotSealed` if that is refused."""
+        """Accept a message that is not sealed.
+
+        Internal: for CipherMQ's own use.
+
+        Args:
+            outer: Its encoded properties.
+
+        Returns:
+            The encoded properties to deliver.
+
+        Raises:
+            NotSealed: Sealed messages are `required`.
+        """
         if self._required:
             raise NotSealed("the message is not sealed, and the rule of this queue requires it")
         if not self._took_plain:
@@ -196,8 +234,19 @@ class AmqpOpener:
         return property_list.plain(outer)
 
     def find(self, body: bytes) -> KnownKey | None:
-        """The data key of a sealed body, if `learn` has seen one with the same not long ago. Raises
-        `MalformedBatch`."""
+        """Look up a message's data key in the cache, without waiting.
+
+        Internal: for CipherMQ's own use.
+
+        Args:
+            body: The sealed body.
+
+        Returns:
+            The key, or None if `learn` has to check it first.
+
+        Raises:
+            MalformedBatch: The body has no valid head.
+        """
         cache = self._cache
         if self._is_stale(cache):
             return None
@@ -210,12 +259,31 @@ class AmqpOpener:
         return known
 
     def knows(self, head: bytes, known: KnownKey) -> bool:
-        """Whether `find` would still return `known` for the messages with this head."""
+        """Check that a data key is still in the cache.
+
+        Internal: for CipherMQ's own use.
+
+        Args:
+            head: The head of the sealed bodies.
+            known: The key that `find` returned for it.
+
+        Returns:
+            Whether `find` would return it again.
+        """
         cache = self._cache
         return not self._is_stale(cache) and cache.keys.get(head) is known
 
     def times(self, known: KnownKey) -> tuple[int, int]:
-        """The earliest and the latest time in ms that a message under this key can have now."""
+        """Compute the times that a message under a data key may have now.
+
+        Internal: for CipherMQ's own use.
+
+        Args:
+            known: The key.
+
+        Returns:
+            The earliest and the latest time, in milliseconds since 1970.
+        """
         now, created = now_ms(), known.created_ms
         earliest = created - _SKEW_MS
         if self._max_age_ms is not None:
@@ -223,9 +291,26 @@ class AmqpOpener:
         return earliest, min(created + _SPAN_MS, now + _SKEW_MS)
 
     def learn(self, body: bytes) -> KnownKey:
-        """Check and open a body's data key, and keep it for some minutes: then certificates, lists,
-        records and groups may have changed. It may wait for records, or for a token. Raises as
-        `open` does."""
+        """Verify and open a message's data key, and cache it for five minutes.
+
+        After that, certificates, CRLs, records and groups may have changed. This may wait for key
+        records or a token.
+
+        Internal: for CipherMQ's own use.
+
+        Args:
+            body: The sealed body.
+
+        Returns:
+            The key.
+
+        Raises:
+            BatchError: The message is at fault. Dead-letter it, and don't requeue it.
+            ReceiverFault: This machine can't judge the message now. Stop, and leave the queue as it
+                is.
+            CipherMQError: The source of key records is unavailable. Stop, and leave the queue as it
+                is.
+        """
         cache = self._cache
         if self._is_stale(cache):
             self._directory.refresh()
@@ -275,11 +360,22 @@ class AmqpOpener:
     def open_encoded(
         self, known: KnownKey, body: bytes, outer: bytes, reported: bytes
     ) -> OpenedEncoded:
-        """Open a sealed body whose data key is `known`. `outer` and `reported` are the properties
-        and the route that RabbitMQ reports.
+        """Open a sealed body whose data key is known.
 
-        Raises a `BatchError`: `BodyRefused`, `BadSignature`, `MessageMoved`, `BatchTooOld`,
-        `BatchFromTheFuture`.
+        Internal: for CipherMQ's own use.
+
+        Args:
+            known: The key.
+            body: The sealed body.
+            outer: The encoded properties that RabbitMQ reports.
+            reported: The encoded route that RabbitMQ reports.
+
+        Returns:
+            The message in AMQP's encoding.
+
+        Raises:
+            BatchError: `BodyRefused`, `BadSignature`, `MessageMoved`, `BatchTooOld` or
+                `BatchFromTheFuture`.
         """
         if known.signer is not None:
             body, signature = amqp_format.split_signature(body)
@@ -295,10 +391,19 @@ class AmqpOpener:
         return OpenedEncoded(plain.content, properties, plain.route)
 
     def check_queue(self, route: bytes, properties: bytes) -> None:
-        """Warn once, or with `unchanged` raise `MessageMoved`, if the sealed `route` and valid
-        `properties` send a message directly to other queues only.
+        """Warn once, or refuse, if a message was sent directly to other queues only.
 
-        The route that RabbitMQ reports proves nothing, since RabbitMQ can report the sealed one."""
+        The route that RabbitMQ reports proves nothing, since RabbitMQ can report the sealed one.
+
+        Internal: for CipherMQ's own use.
+
+        Args:
+            route: The sealed route.
+            properties: The sealed properties, which must be valid.
+
+        Raises:
+            MessageMoved: The message was for other queues, and the opener is `unchanged`.
+        """
         queue = self._queue
         if queue is None or route[0] or route == self._direct_route or route in self._warned:
             return

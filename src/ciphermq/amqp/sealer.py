@@ -33,7 +33,13 @@ _log = get_logger("amqp")
 
 
 class SealedMessage(NamedTuple):
-    """What goes to RabbitMQ."""
+    """A sealed message, ready to be published to RabbitMQ.
+
+    Attributes:
+        body: The sealed body.
+        properties: The properties that stay readable, by their AMQP names: keyword arguments for
+            `pika.BasicProperties` or `aio_pika.Message`.
+    """
 
     body: bytes
     properties: dict[str, Any]
@@ -47,11 +53,26 @@ class _Current(NamedTuple):
 
 
 class AmqpSealer:
-    """Seals messages for the same receivers, under one rule's name.
+    """Seals messages for RabbitMQ, for the same receivers and under one rule's name.
 
-    The first message, and one every ten minutes, needs a new data key, for which the receivers' key
-    records may have to be fetched. `renew` does that, so that a program with an event loop can call
-    it in a thread. Threads may share a sealer.
+    The first message needs a data key, for which the receivers' key records may have to be fetched.
+    A program with an event loop can call `renew` in a thread beforehand. While messages are sealed,
+    the key is replaced every ten minutes in the background. Threads may share a sealer.
+
+    Args:
+        rule: The name of the publish rule, which openers must list in their `rules`.
+        identity: The publisher's identity, its name, or its directory.
+        receivers: The client or group that can open the messages, or up to 32 of them.
+        keys: Where key records come from: a directory, an `https://` or `http://` address, or a
+            broker's URL.
+        vhost: The virtual host that the messages are published in.
+        signed: Sign each message, so that not even its receivers can forge one.
+
+    Raises:
+        IdentityError: The identity can't be loaded.
+        UsageError: `rule` or `receivers` is invalid, or `keys` is neither a directory nor an
+            address.
+        BatchTooLarge: The receivers' names don't fit a batch's header.
     """
 
     def __init__(
@@ -64,9 +85,6 @@ class AmqpSealer:
         vhost: str = "/",
         signed: bool = False,
     ) -> None:
-        """`keys`: where key records come from, a folder's path, a web address or a broker's URL.
-        `vhost`: the virtual host that the messages are for. `signed`: sign each message, so that
-        not even its receivers can write one in this name."""
         self.rule = rule
         self.vhost = vhost
         self.receivers = (receivers,) if isinstance(receivers, str) else tuple(receivers)
@@ -95,9 +113,23 @@ class AmqpSealer:
         exchange: str = "",
         routing_key: str = "",
     ) -> SealedMessage:
-        """Seal one message that will be published to `exchange` with `routing_key`.
+        """Seal one message. This blocks while a new data key is needed.
 
-        `properties`: by their names in AMQP. Raises `UsageError`, and as `renew` does.
+        Args:
+            content: The body: bytes, or text, which is sent as UTF-8.
+            properties: The AMQP properties, by their names.
+            exchange: The exchange that it will be published to.
+            routing_key: The routing key that it will be published with.
+
+        Returns:
+            The body and the properties to publish.
+
+        Raises:
+            UsageError: AMQP can't carry the content, a property or the route.
+            KeyRecordError: A receiver's key can't be found or trusted.
+            CertificateError: The identity's certificate is expired or revoked, so every receiver
+                would refuse its messages.
+            CipherMQError: The source of key records, or the identity's token, is unavailable.
         """
         data = content.encode() if isinstance(content, str) else content
         if not isinstance(data, bytes):
@@ -125,7 +157,7 @@ class AmqpSealer:
 
     @property
     def key(self) -> DataKey | None:
-        """The present data key; None: `renew` must make one first."""
+        """The current data key; None if `renew` must make one first."""
         current, now = self._current, now_ms()
         if current is None or current.state != self._directory.state or not current.key.usable(now):
             return None
@@ -135,19 +167,40 @@ class AmqpSealer:
         return key
 
     def renew(self) -> DataKey:
-        """Make a data key if there is none that can be used. This waits for the receivers' records,
-        and for a token if the identity signs with one.
+        """Make a data key, unless the current one can still be used.
 
-        Raises `KeyRecordError`, what the records' source raises, and `CertificateError` for an
-        identity that has expired or is revoked: every receiver would refuse what it seals.
+        This waits for the receivers' key records, and for a token if the identity signs with one.
+
+        Returns:
+            The data key.
+
+        Raises:
+            KeyRecordError: A receiver's key can't be found or trusted.
+            CertificateError: The identity's certificate is expired or revoked, so every receiver
+                would refuse its messages.
+            CipherMQError: The source of key records, or the identity's token, is unavailable.
         """
         with self._renewing:
             # Many connections may ask at once: the first one makes the key for all.
             return self.key or self._make_key()
 
     def seal_encoded(self, key: DataKey, route: bytes, properties: bytes, content: bytes) -> bytes:
-        """A sealed body. `properties` as AMQP encodes them; `route`: see `DataKey.seal`.
-        Raises `ValueError` if it is larger than what consumers open."""
+        """Seal a message whose parts are in AMQP's encoding.
+
+        Internal: for CipherMQ's own use.
+
+        Args:
+            key: The data key.
+            route: The exchange and the routing key, as two short strings.
+            properties: The encoded properties.
+            content: The body.
+
+        Returns:
+            The sealed body.
+
+        Raises:
+            ValueError: The result is larger than what consumers open.
+        """
         sealed = key.seal(now_ms(), route, properties, content)
         if self._signed:
             signature = self._directory.identity.signer.sign(amqp_format.signed_bytes(sealed))
@@ -157,8 +210,16 @@ class AmqpSealer:
         return sealed
 
     def open_own(self, body: bytes) -> amqp_format.Plain | None:
-        """A message of this sealer that RabbitMQ returns because no queue took it; None for
-        others."""
+        """Open a message of this sealer that RabbitMQ has returned as unroutable.
+
+        Internal: for CipherMQ's own use.
+
+        Args:
+            body: The sealed body.
+
+        Returns:
+            The opened message, or None if no recent key of this sealer has sealed it.
+        """
         keys = list(self._former)
         if self._current is not None:
             keys.append(self._current.key)

@@ -21,30 +21,43 @@ class Administration:
     _context: ClientContext
 
     async def declare_queue(self, name: str, **properties: Any) -> None:
-        """Create a queue that this client owns. Does nothing if it exists with the same properties.
+        """Create a queue that this client owns, unless it exists with the same properties.
 
-        `properties`, each with a default: `max_messages` and `max_bytes`, above which publishes are
-        refused; `ttl_ms`, the longest a message waits here (0: as long as its batch lives);
-        `dead_letter_exchange` and `dead_letter_key`, where dead letters go instead of to
-        ``dead.<name>``; `max_tries`, after which a message is dead-lettered; `ack_timeout_ms`,
-        after which a receiver's unacked messages go to another. Sizes are in bytes, times in
-        milliseconds or a `timedelta`.
+        Each property has a default. Sizes are bytes, and times are milliseconds or a `timedelta`.
 
-        Raises `PreconditionFailed` when it exists with other properties, `BadRequest` for an
-        unknown property, a value out of bounds or an invalid name, `AccessRefused` for a client's
-        inbox, `ResourceLimit` when the broker has as many queues as it may.
+        - `max_messages`, `max_bytes`: above these, publishes are refused with `QueueFull`.
+        - `ttl_ms`: the longest that a message waits in the queue; 0: until its batch expires.
+        - `max_tries`: the delivery attempts after which a message becomes a dead letter.
+        - `ack_timeout_ms`: after this, a silent receiver's unacked messages are redelivered.
+        - `dead_letter_exchange`, `dead_letter_key`: where dead letters go, instead of to the queue
+          `dead.NAME`.
+
+        Args:
+            name: The queue's name.
+            **properties: Any of the properties above.
+
+        Raises:
+            PreconditionFailed: The queue exists with other properties.
+            BadRequest: The name is invalid, or a property is unknown or out of bounds.
+            AccessRefused: This client may not declare it, for example because it is a client's
+                inbox queue.
+            ResourceLimit: The broker has as many queues as it allows.
+            WaitTimeout: There was no connection, or no answer, within `request_timeout`.
+
+        Cancellation:
+            The broker may still carry out the request.
         """
         queue = {"name": name, **queue_properties.in_milliseconds(properties)}
         await self._context.request(frames.Declare, again=True, queue=queue)
 
     async def update_queue(self, name: str, **properties: Any) -> None:
-        """Change properties of a queue or an inbox. Its messages and receivers stay.
+        """Change properties of a queue or an inbox queue. Its messages and receivers stay.
 
         Programs may go on declaring the queue with its first properties.
 
         Args:
-            name: The queue; `Client.name` for this client's inbox.
-            properties: Some of those of `declare_queue`. None restores a default. A lower limit
+            name: The queue; `Client.name` for this client's inbox queue.
+            **properties: Any properties of `declare_queue`. None restores a default. A lower limit
                 drops no message; `ttl_ms` also applies to the messages that wait; a shorter
                 `ack_timeout_ms` applies to receivers that start later.
 
@@ -53,13 +66,20 @@ class Administration:
             AccessRefused: This client may not configure it.
             BadRequest: A property is unknown or out of bounds, or it is a dead-letter queue.
             PreconditionFailed: A cluster can't raise a limit above the declared one.
-            Unavailable: The broker is too old for this.
-            ConnectionLost: The connection ended before the answer; the call may be repeated.
+            Unavailable: The broker is too old for this request.
+            ConnectionLost: The connection ended before the answer. The call may be repeated.
+            WaitTimeout: There was no connection, or no answer, within `request_timeout`.
+
+        Cancellation:
+            The broker may still carry out the request.
         """
         await queue_properties.update_queue(self._context, name, properties)
 
     async def queue_info(self, name: str) -> dict[str, Any]:
-        """A queue's properties, counts and bindings.
+        """Return a queue's properties, counts and bindings.
+
+        Args:
+            name: The queue.
 
         Returns:
             A dict with `name`, `owner`, `inbox`, every property of `declare_queue`,
@@ -68,20 +88,33 @@ class Administration:
 
         Raises:
             NotFound: There is no such queue, or this client may not see it.
+            WaitTimeout: There was no connection, or no answer, within `request_timeout`.
+
+        Cancellation:
+            Has no effect on the broker.
         """
         return await queue_properties.queue_info(self.rows, name)
 
     async def declare_exchange(
         self, name: str, kind: ExchangeType | str = ExchangeType.DIRECT
     ) -> None:
-        """Create an exchange that this client owns. Does nothing if it exists with the same kind.
+        """Create an exchange that this client owns, unless it exists with the same kind.
 
-        `kind`: `direct` routes to the queues bound with the same routing key, `fanout` to all bound
-        queues, `topic` to those bound with a pattern that matches (``*`` is one word between dots,
-        ``#`` any number of them).
+        Args:
+            name: The exchange's name.
+            kind: `"direct"` routes to the queues bound with the same routing key, `"fanout"` to all
+                bound queues, and `"topic"` to those whose pattern matches: `*` is one word between
+                dots, and `#` any number of words.
 
-        Raises `PreconditionFailed` when it exists with another kind, `BadRequest` for an invalid
-        name, `ResourceLimit` when the broker has as many exchanges as it may.
+        Raises:
+            UsageError: `kind` is none of these.
+            PreconditionFailed: The exchange exists with another kind.
+            BadRequest: The name is invalid.
+            ResourceLimit: The broker has as many exchanges as it allows.
+            WaitTimeout: There was no connection, or no answer, within `request_timeout`.
+
+        Cancellation:
+            The broker may still carry out the request.
         """
         if kind not in {each.value for each in ExchangeType}:
             raise UsageError(f"no kind {kind!r} of exchange: use {', '.join(ExchangeType)}")
@@ -91,12 +124,26 @@ class Administration:
     async def delete_queue(
         self, name: str, *, if_empty: bool = False, if_unused: bool = False
     ) -> int:
-        """Delete a queue with its messages and bindings, and end its receivers. Returns how many
-        messages were deleted, unacked ones included.
+        """Delete a queue with its messages and bindings, and end its receivers.
 
-        `if_empty`, `if_unused`: only while it has no messages, or no receivers; otherwise
-        `PreconditionFailed`. Raises `NotFound`, `AccessRefused`; `ConnectionLost` when the
-        connection ends before the answer, so that the queue may be deleted or not.
+        Args:
+            name: The queue.
+            if_empty: Delete it only if it has no messages.
+            if_unused: Delete it only if it has no receivers.
+
+        Returns:
+            The number of deleted messages, including unacked ones.
+
+        Raises:
+            NotFound: There is no such queue.
+            AccessRefused: This client may not delete it.
+            PreconditionFailed: `if_empty` or `if_unused` doesn't hold.
+            ConnectionLost: The connection ended before the answer. The request may have been
+                carried out.
+            WaitTimeout: There was no connection, or no answer, within `request_timeout`.
+
+        Cancellation:
+            The broker may still carry out the request.
         """
         lost: int = await self._context.request(
             frames.Delete, queue=name, if_empty=if_empty, if_unused=if_unused
@@ -106,62 +153,124 @@ class Administration:
     async def delete_exchange(self, name: str, *, if_unused: bool = False) -> None:
         """Delete an exchange with its bindings. The queues and their messages stay.
 
-        `if_unused`: only while nothing is bound to it; otherwise `PreconditionFailed`. Raises
-        `NotFound`, `AccessRefused`, `BadRequest` for the default exchange; `ConnectionLost` as
-        `delete_queue` does.
+        Args:
+            name: The exchange.
+            if_unused: Delete it only if nothing is bound to it.
+
+        Raises:
+            NotFound: There is no such exchange.
+            AccessRefused: This client may not delete it.
+            PreconditionFailed: `if_unused` doesn't hold.
+            BadRequest: It is the default exchange.
+            ConnectionLost: The connection ended before the answer. The request may have been
+                carried out.
+            WaitTimeout: There was no connection, or no answer, within `request_timeout`.
+
+        Cancellation:
+            The broker may still carry out the request.
         """
         await self._context.request(frames.Delete, exchange=name, if_unused=if_unused)
 
     async def bind(self, exchange: str, queue: str, routing_key: str = "") -> None:
-        """Have `exchange` also route to `queue` what is published with a key that matches
-        `routing_key` (a fanout exchange: any key). Does nothing if the binding exists.
+        """Bind a queue to an exchange, unless that binding exists.
 
-        Messages published before are not moved. The client must own both, be an administrator, or
-        have an access rule. Raises `NotFound` when either doesn't exist, `AccessRefused`,
-        `BadRequest` for the default exchange, `ResourceLimit` when the broker has as many bindings
-        as it may.
+        The binding applies to messages that are published from now on.
+
+        Args:
+            exchange: The exchange.
+            queue: The queue.
+            routing_key: The key to match, or the pattern for a topic exchange. A fanout exchange
+                ignores it.
+
+        Raises:
+            NotFound: The exchange or the queue doesn't exist.
+            AccessRefused: This client is no administrator, and lacks ownership or an access rule
+                for one of the two.
+            BadRequest: `exchange` is the default exchange.
+            ResourceLimit: The broker has as many bindings as it allows.
+            WaitTimeout: There was no connection, or no answer, within `request_timeout`.
+
+        Cancellation:
+            The broker may still carry out the request.
         """
         await self._context.request(
             frames.Bind, again=True, exchange=exchange, queue=queue, routing_key=routing_key
         )
 
     async def unbind(self, exchange: str, queue: str, routing_key: str = "") -> None:
-        """The reverse of `bind`, with the same arguments. Messages in the queue stay there. The
-        client needs rights to the queue only.
+        """Remove a binding. Messages in the queue stay there.
 
-        Raises `NotFound` when there is no such binding, otherwise as `bind` does. The client
-        repeats the request when a connection breaks, so `NotFound` may also mean that it was done.
+        Args:
+            exchange: The exchange.
+            queue: The queue.
+            routing_key: The binding's key or pattern.
+
+        Raises:
+            NotFound: There is no such binding, or a request that was repeated on a new connection
+                had removed it already.
+            AccessRefused: This client has no right to the queue. It needs none to the exchange.
+            WaitTimeout: There was no connection, or no answer, within `request_timeout`.
+
+        Cancellation:
+            The broker may still carry out the request.
         """
         await self._context.request(
             frames.Unbind, again=True, exchange=exchange, queue=queue, routing_key=routing_key
         )
 
     async def purge(self, queue: str) -> int:
-        """Delete all waiting messages of a queue, and return how many. Receivers keep their unacked
-        messages, which return to the queue if they are not acknowledged.
+        """Delete the waiting messages of a queue.
 
-        Raises `NotFound`, `AccessRefused`; `ConnectionLost` as `delete_queue` does.
+        Receivers keep their unacked messages, which return to the queue if they are not acked.
+
+        Args:
+            queue: The queue.
+
+        Returns:
+            The number of deleted messages.
+
+        Raises:
+            NotFound: There is no such queue.
+            AccessRefused: This client may not purge it.
+            ConnectionLost: The connection ended before the answer. The request may have been
+                carried out.
+            WaitTimeout: There was no connection, or no answer, within `request_timeout`.
+
+        Cancellation:
+            The broker may still carry out the request.
         """
         removed: int = await self._context.request(frames.Purge, queue=queue)
         return removed
 
     async def peek(self, queue: str, batches: int = 10) -> list[dict[str, Any]]:
-        """The first batches of a queue, as far as they can be seen without a key. They stay in the
-        queue.
+        """Describe the oldest batches of a queue, without opening or removing them.
 
-        At most so many `batches`, 1 to `limits.MAX_PEEK`, oldest first, each a dict:
+        The sender and the broker state these values, and only a receiver could verify them:
 
-        * `batch_id`: 16 bytes; `sender`; `receivers`: a list of clients; `exchange`, `routing_key`
-        * `messages`: how many are in the queue, of `count` in the batch; `bitmap`: which ones
-        * `size`: bytes of the sealed batch
-        * `created_ms`, `expires_ms` (0: never), `published_ms`: milliseconds since 1970
-        * `redeliveries`: earlier deliveries of its most retried message
-        * `unacked`: whether a receiver has unacked messages of it
-        * `dead`: in a dead-letter queue a dict of `queue`, `reason`, and where they are known
-          `detail` and `at_ms`; otherwise None
+        - `batch_id` (16 bytes), `sender`, `receivers`, `exchange`, `routing_key`
+        - `messages`: how many of the batch's `count` are in the queue; `bitmap`: which ones
+        - `size`: the bytes of the sealed batch
+        - `created_ms`, `expires_ms` (0: never), `published_ms`: milliseconds since 1970
+        - `redeliveries`: the earlier deliveries of its most retried message
+        - `unacked`: whether a receiver holds unacked messages of it
+        - `dead`: in a dead-letter queue, a dict of `queue`, `reason` and, where known, `detail` and
+          `at_ms`; otherwise None
 
-        Sender and broker state these values; only a receiver can verify them. Raises `NotFound`,
-        `AccessRefused`, `BadRequest` for another number of batches.
+        Args:
+            queue: The queue.
+            batches: The most batches to describe, 1 to 100.
+
+        Returns:
+            A dict with these values for each batch, oldest first.
+
+        Raises:
+            NotFound: There is no such queue.
+            AccessRefused: This client may not peek into it.
+            BadRequest: `batches` is out of bounds.
+            WaitTimeout: There was no connection, or no answer, within `request_timeout`.
+
+        Cancellation:
+            Has no effect on the broker.
         """
         rows: list[dict[str, Any]] = await self._context.request(
             frames.Peek, again=True, queue=queue, batches=batches
@@ -169,20 +278,49 @@ class Administration:
         return rows
 
     async def redrive(self, queue: str, messages: int | None = None) -> int:
-        """Move dead letters back to the queues they came from, unchanged, with their tries reset.
-        Returns how many messages were moved.
+        """Move dead letters back to their original queues, and reset their delivery counts.
 
-        `queue`: the dead-letter queue, usually ``dead.<name>``. `messages`: at most so many, the
-        oldest first; None: all. Messages whose queue is gone or full stay; if none can go back,
-        `NotFound` or `QueueFull` is raised. Raises `AccessRefused`, `BadRequest` for a queue
-        without dead letters or for less than one message; `ConnectionLost` as `delete_queue` does.
+        Messages whose queue is gone or full stay where they are.
+
+        Args:
+            queue: The dead-letter queue, usually `dead.NAME`.
+            messages: The most messages to move, oldest first. None: all.
+
+        Returns:
+            The number of moved messages.
+
+        Raises:
+            NotFound: There is no such queue, or no message can go back because its queue is gone.
+            QueueFull: No message can go back because its queue is full.
+            AccessRefused: This client may not redrive the queue.
+            BadRequest: The queue has no dead letters, or `messages` is below 1.
+            ConnectionLost: The connection ended before the answer. The request may have been
+                carried out.
+            WaitTimeout: There was no connection, or no answer, within `request_timeout`.
+
+        Cancellation:
+            The broker may still carry out the request.
         """
         moved: int = await self._context.request(frames.Redrive, queue=queue, messages=messages)
         return moved
 
     async def rows(self, what: str, prefix: str = "") -> AsyncIterator[dict[str, Any]]:
-        """All `queues`, `exchanges`, `bindings`, `consumers` or `connections` that this client
-        may see, by name."""
+        """List the broker's objects of one kind, as far as this client may see them.
+
+        Args:
+            what: `"queues"`, `"exchanges"`, `"bindings"`, `"consumers"` or `"connections"`.
+            prefix: List only the names that begin with this. A binding goes by its queue's name.
+
+        Yields:
+            A dict for each object, sorted by name.
+
+        Raises:
+            BadRequest: `what` is none of these.
+            WaitTimeout: There was no connection, or no answer, within `request_timeout`.
+
+        Cancellation:
+            Has no effect on the broker.
+        """
         offset = 0
         while True:
             page = await self._context.request(
@@ -195,14 +333,38 @@ class Administration:
                 return
 
     async def status(self) -> dict[str, dict[str, Any]]:
-        """The broker's counters: maps of server, engine, journal and catalog."""
+        """Return the broker's counters.
+
+        Returns:
+            A dict of counters for each part of the broker, among them `server`, `engine`, `journal`
+            and `catalog`.
+
+        Raises:
+            AccessRefused: This client may not see the broker's status.
+            WaitTimeout: There was no connection, or no answer, within `request_timeout`.
+
+        Cancellation:
+            Has no effect on the broker.
+        """
         status: dict[str, dict[str, Any]] = await self._context.request(frames.Status, again=True)
         return status
 
     async def trace(self, message_id: str) -> dict[str, Any] | None:
-        """What became of a message's batch; None when the broker doesn't know it.
+        """Look up what became of a message.
 
-        For the id of a 1.x message, a row with its ``message_id`` and the times of 1.x."""
+        Args:
+            message_id: The id that `Sender.send` returned, or the id of a CipherMQ 1.x message.
+
+        Returns:
+            The broker's record of the message's batch, or of the 1.x message. None if the broker
+            doesn't know the id, or this client may not see the record.
+
+        Raises:
+            WaitTimeout: There was no connection, or no answer, within `request_timeout`.
+
+        Cancellation:
+            Has no effect on the broker.
+        """
         row: dict[str, Any] | None = None
         batch_id = ids.batch_of(message_id)
         if batch_id is not None:
@@ -212,9 +374,24 @@ class Administration:
         return row
 
     async def ask(self, kind: type[frames.Request], **members: Any) -> Any:
-        """Send any request of the protocol (`ciphermq.wire.cmq2.frames`), once.
+        """Send any request of the protocol, once.
 
-        Raises the broker's refusal; `WaitTimeout`; `ConnectionLost` when the connection ends before
-        the answer, so that the request may have been carried out or not.
+        Internal: for CipherMQ's own use.
+
+        Args:
+            kind: The request's class in `ciphermq.wire.cmq2.frames`.
+            **members: Its fields.
+
+        Returns:
+            The result in the broker's answer.
+
+        Raises:
+            Refused: The broker refused the request.
+            ConnectionLost: The connection ended before the answer. The request may have been
+                carried out.
+            WaitTimeout: There was no connection, or no answer, within `request_timeout`.
+
+        Cancellation:
+            The broker may still carry out the request.
         """
         return await self._context.request(kind, **members)

@@ -62,8 +62,19 @@ _closing: set[asyncio.Task[None]] = set()
 
 
 class Client(Administration):
-    """A connection to the broker as one identity. Made by `connect`; use it in that event loop
-    only. It is closed when the program has dropped it and all that it has made."""
+    """A connection to the broker as one identity, which reconnects by itself.
+
+    `connect` makes a client. Use it only in the event loop and the process that connected it.
+    Leaving its `async with` block closes it.
+
+    A client is also closed when the program has dropped it and all its senders, receivers and
+    messages. Requests of a closed client raise `UsageError`, and any request may raise
+    `Unavailable` while the broker can't serve it. For a name that doesn't exist, a client that
+    would not be allowed to see it gets `AccessRefused` instead of `NotFound`.
+
+    Attributes:
+        groups: The `Groups` of this client, which creates and changes groups.
+    """
 
     def __init__(self, context: ClientContext, window: int) -> None:
         self._context = context
@@ -106,12 +117,12 @@ class Client(Administration):
 
     @property
     def name(self) -> str:
-        """This client's id, and the name of its inbox queue."""
+        """This client's id, which is also the name of its inbox queue."""
         return self._context.name
 
     @property
     def identity(self) -> Identity:
-        """The identity in use."""
+        """The identity that this client connects and signs with."""
         return self._context.identity
 
     @property
@@ -126,7 +137,7 @@ class Client(Administration):
 
     @property
     def connections(self) -> int:
-        """How many connections were made so far, replacements included."""
+        """The number of connections made so far, including reconnections."""
         return self._context.connection.connections_made
 
     # --- messages -------------------------------------------------------------------------------
@@ -143,13 +154,28 @@ class Client(Administration):
         window: int | None = None,
         batch_bytes: int = limits.SEND_BATCH,
     ) -> Sender:
-        """A sender of messages that only the clients `to` can open.
+        """Make a sender of messages that only the receivers `to` can open.
 
-        They go to the inbox of each, or to `queue`, or through `exchange` with `routing_key`.
-        `ttl`: seconds that each message lives, unless `send` gives another. `timeout`: seconds to
-        wait for a confirmation. `window`: how many batches may be unconfirmed. `batch_bytes`: how
-        large a batch may grow while more messages wait; large batches cost less per message, small
-        ones have less delay.
+        Args:
+            to: The client or group that can open the messages, or up to 32 of them. Without
+                `queue`, `exchange` and `routing_key`, the messages go to the inbox queue of each.
+            queue: The queue to send to instead.
+            exchange: The exchange to send through instead.
+            routing_key: The routing key for `exchange`.
+            ttl: The time to live of each message, unless `send` gives another. None: no expiry.
+            timeout: How long to wait for a confirmation. The default is the client's
+                `send_timeout`.
+            window: How many batches may be unconfirmed. The default is the client's `send_window`.
+            batch_bytes: How large a batch may grow while more messages wait. Large batches give
+                more throughput, small ones less latency.
+
+        Returns:
+            A `Sender`. It fetches the receivers' keys when it first sends.
+
+        Raises:
+            UsageError: A receiver's name is invalid, there are none or too many, or `queue` is
+                given together with `exchange` or `routing_key`.
+            BatchTooLarge: The names don't fit a batch's header.
         """
         self._context.connection.check_open()
         route = Route.of(
@@ -174,7 +200,7 @@ class Client(Administration):
 
     @property
     def v1(self) -> V1Peers:
-        """Access to clients of CipherMQ 1.x."""
+        """This client's `V1Peers`, which exchanges keys and messages with 1.x clients."""
         if self._v1 is None:
             with needing("CipherMQ 1.x"):
                 from ciphermq.v1.client.peers import V1Peers
@@ -200,24 +226,38 @@ class Client(Administration):
         routes: Routes | None = None,
         max_size: int | None = None,
     ) -> Receiver:
-        """A receiver of the messages in `queue`, by default this client's own inbox queue.
+        """Make a receiver of the messages in a queue.
 
-        With `inbox`, messages that are already done are not shown again. `prefetch`: how many
-        messages the receiver may hold that are not done; with few, competing receivers share more
-        evenly.
-        `limit`: how many messages to show in all. `timeout`: seconds without a message after which
-        the receiver raises `WaitTimeout`; None: never. `name`: a new receiver replaces this
-        client's earlier one of the same name.
+        A message that `senders`, `routes` or `max_size` don't accept becomes a dead letter, and its
+        large payload is not fetched.
 
-        `max_payload`: a payload of more bytes is not kept in memory. `Message.file` is its file
-        then, in `directory`; by default that is ``payloads`` in the identity's directory. The file
-        is not encrypted, and is deleted when the message is acked or rejected.
+        Args:
+            queue: The queue. The default is this client's inbox queue.
+            inbox: An `Inbox`, which filters out messages that are already done. Use the receiver in
+                the thread that made the Inbox.
+            prefetch: How many unacked messages the receiver may hold. With few, competing receivers
+                share a queue more evenly.
+            limit: How many messages to deliver in all. None: no limit.
+            timeout: How long to wait for a message before `WaitTimeout` is raised. None: forever.
+            name: The consumer's name. A receiver replaces this client's earlier one of the same
+                name.
+            max_payload: The largest payload to keep in memory, in bytes. A larger one is in
+                `Message.file`.
+            directory: Where those files are. They are not encrypted. The default is `payloads` in
+                the identity's directory.
+            senders: The senders to accept: clients, groups whose members count, and patterns of
+                clients such as `"web-*"`. None accepts every client of the CA.
+            routes: The routes to accept, as the sender has signed them: `"QUEUE"`,
+                `"exchange:NAME"`, or `"exchange:NAME:KEY"` with a topic pattern. None accepts every
+                route.
+            max_size: The largest payload to accept, in bytes. None accepts any size.
 
-        Three arguments say what the receiver accepts. All else becomes a dead letter, and no large
-        payload is fetched for it. `senders`: clients, groups whose members count, and patterns of
-        clients such as ``"web-*"``. `routes`: where the sender must have sent the message, as its
-        signature shows: ``"QUEUE"``, ``"exchange:NAME"``, or ``"exchange:NAME:KEY"`` with a topic
-        pattern. `max_size`: the most bytes of a payload. Raises `UsageError` for a mistake in them.
+        Returns:
+            A `Receiver`, which starts to consume at its first use.
+
+        Raises:
+            UsageError: `prefetch` or `limit` is below 1, or `senders`, `routes` or `max_size` is
+                invalid.
         """
         self._context.connection.affinity.check()
         if prefetch < 1 or (limit is not None and limit < 1):
@@ -246,7 +286,18 @@ class Client(Administration):
     def arrivals(
         self, source: Subscription, max_payload: int, directory: str | Path | None
     ) -> ArrivalQueue:
-        """What fetches the large payloads of the batches from `source`; see `receiver`."""
+        """Make the queue in which a subscription's batches wait for their large payloads.
+
+        Internal: for CipherMQ's own use.
+
+        Args:
+            source: The subscription.
+            max_payload: The largest payload to keep in memory, in bytes.
+            directory: Where larger payloads go. None: `payloads` in the identity's directory.
+
+        Returns:
+            An empty queue.
+        """
         return ArrivalQueue(
             self._unsealer, source, max_payload=max_payload, directory=self._directory(directory)
         )
@@ -262,7 +313,28 @@ class Client(Administration):
         routes: Routes | None = None,
         max_size: int | None = None,
     ) -> Subscription:
-        """Opened batches as they arrive, for the caller to settle. Receivers are built on this."""
+        """Make the subscription that a receiver is built on.
+
+        Internal: for CipherMQ's own use.
+
+        Args:
+            queue: The queue. The default is this client's inbox queue.
+            prefetch: How many unacked messages it may hold.
+            name: The consumer's name.
+            on_ending: Called when a connection is about to end, while acks can still be sent.
+            senders: The senders to accept: clients, groups whose members count, and patterns of
+                clients such as `"web-*"`. None accepts every client of the CA.
+            routes: The routes to accept, as the sender has signed them: `"QUEUE"`,
+                `"exchange:NAME"`, or `"exchange:NAME:KEY"` with a topic pattern. None accepts every
+                route.
+            max_size: The largest payload to accept, in bytes. None accepts any size.
+
+        Returns:
+            A subscription that has not started. The caller settles its batches.
+
+        Raises:
+            UsageError: `senders`, `routes` or `max_size` is invalid.
+        """
         source = Subscription(
             self._context,
             self._unsealer,
@@ -283,9 +355,36 @@ class Client(Administration):
         routes: Routes | None = None,
         max_size: int | None = None,
     ) -> list[Message]:
-        """The oldest messages in `queue`, in whole batches: at least `messages` of them if there
-        are so many. Settle each with `ack`, `nack`, `release` or `reject`; unsettled ones are
-        redelivered when the connection ends. `senders`, `routes`, `max_size`: see `receiver`."""
+        """Take the oldest messages of a queue, without waiting for more to arrive.
+
+        Settle each message with `ack`, `nack`, `release` or `reject`. Unsettled ones are
+        redelivered when the connection ends. Messages that can't be opened or are not accepted
+        become dead letters.
+
+        Args:
+            queue: The queue. The default is this client's inbox queue.
+            messages: How many messages to ask for. Batches come whole, so there may be more.
+            senders: The senders to accept: clients, groups whose members count, and patterns of
+                clients such as `"web-*"`. None accepts every client of the CA.
+            routes: The routes to accept, as the sender has signed them: `"QUEUE"`,
+                `"exchange:NAME"`, or `"exchange:NAME:KEY"` with a topic pattern. None accepts every
+                route.
+            max_size: The largest payload to accept, in bytes. None accepts any size.
+
+        Returns:
+            The messages, oldest first; an empty list if the queue is empty.
+
+        Raises:
+            NotFound: There is no such queue.
+            AccessRefused: This client may not consume from it.
+            ReceiverFault: This machine can't open the messages now. They are requeued.
+            UsageError: `senders`, `routes` or `max_size` is invalid.
+            ConnectionLost: The connection ended before the answer.
+            WaitTimeout: There was no connection, or no answer, within `request_timeout`.
+
+        Cancellation:
+            The messages are requeued, at the latest when the connection ends.
+        """
         opened = await self.fetch_opened(
             queue, messages, senders=senders, routes=routes, max_size=max_size
         )
@@ -300,7 +399,31 @@ class Client(Administration):
         routes: Routes | None = None,
         max_size: int | None = None,
     ) -> list[UnsealedBatch]:
-        """`fetch`, with opened batches for the caller to settle."""
+        """Take the oldest batches of a queue, as `fetch` does, and open them.
+
+        Internal: for CipherMQ's own use.
+
+        Args:
+            queue: The queue. None: this client's inbox queue.
+            messages: How many messages to ask for.
+            senders: The senders to accept: clients, groups whose members count, and patterns of
+                clients such as `"web-*"`. None accepts every client of the CA.
+            routes: The routes to accept, as the sender has signed them: `"QUEUE"`,
+                `"exchange:NAME"`, or `"exchange:NAME:KEY"` with a topic pattern. None accepts every
+                route.
+            max_size: The largest payload to accept, in bytes. None accepts any size.
+
+        Returns:
+            The opened batches, for the caller to settle.
+
+        Raises:
+            Refused: The broker refused the request.
+            ReceiverFault: This machine can't open the messages now. They are requeued.
+            TransportError: The connection ended, or there was no answer in time.
+
+        Cancellation:
+            The messages are requeued, at the latest when the connection ends.
+        """
         return await fetch(
             self._context,
             self._unsealer,
@@ -318,12 +441,21 @@ class Client(Administration):
         window: int | None = None,
         progress: Progress | None = None,
     ) -> Relay:
-        """A relay that sends what is in `outbox` while its ``async with`` block runs.
+        """Make a relay, which sends the messages of an Outbox while its block runs.
 
-        `patient`: a message that can't be sent now (an unknown receiver, no binding) is logged and
-        retried for ever. Otherwise the error ends the relay, and `Relay.drained` raises it. Either
-        way the message stays in the Outbox. `progress` is called with the number of messages
-        confirmed so far.
+        Args:
+            outbox: The Outbox.
+            patient: Whether to log and retry forever a message that can't be sent now, such as one
+                for an unknown receiver. Otherwise the error ends the relay, and `Relay.drained`
+                raises it. Either way the message stays in the Outbox.
+            window: How many batches may be unconfirmed. The default is the client's `send_window`.
+            progress: Called with the number of messages confirmed so far.
+
+        Returns:
+            A `Relay`, for `async with`.
+
+        Raises:
+            UsageError: The Outbox is in memory only.
         """
         self._context.connection.affinity.check()
         relay = Relay(
@@ -341,11 +473,25 @@ class Client(Administration):
     async def drain(
         self, outbox: Outbox, *, limit: Seconds | None = None, progress: Progress | None = None
     ) -> int:
-        """Send everything in `outbox`, wait until it is confirmed, and return the number of
-        messages.
+        """Send all messages of an Outbox, and wait until they are confirmed.
 
-        Raises the error that stops a message, and `WaitTimeout` after `limit` seconds. Unconfirmed
-        messages stay in the Outbox.
+        Args:
+            outbox: The Outbox.
+            limit: How long to wait. None: forever.
+            progress: Called with the number of messages confirmed so far.
+
+        Returns:
+            The number of messages that were confirmed.
+
+        Raises:
+            KeyRecordError: A receiver's key can't be trusted.
+            Refused: The broker refuses a message.
+            WaitTimeout: `limit` has passed.
+            StoreError: The Outbox can't be used, or has a relay already.
+
+        Cancellation:
+            Waits up to `close_timeout` for the batches in flight. Unconfirmed messages stay in the
+            Outbox, as they do after an error.
         """
         async with self.relay(outbox, patient=False, progress=progress) as relay:
             await relay.drained(to_seconds(limit))
@@ -362,13 +508,32 @@ class Client(Administration):
         headers: Mapping[str, str] | None = None,
         content_type: str | None = None,
     ) -> Message:
-        """Send a message to the inbox of the client `to`, and wait for its `Message.reply`.
+        """Send a request to a client's inbox queue, and wait for its `Message.reply`.
 
-        Only `to` can open the request, and only this client the reply. The client accepts a reply
-        only if `to` has signed it. Requests sent at the same time share batches.
+        Only `to` can open the request, and only this client the reply. A reply counts only if `to`,
+        or a member of the group `to`, has signed it. Concurrent requests share batches.
 
-        Raises `WaitTimeout` after `timeout` seconds without a reply; `to` may still have done what
-        was asked, or do it later. Otherwise raises what `Sender.send` does.
+        Args:
+            to: The client or group to ask.
+            payload: Bytes, another buffer, or text, which is sent as UTF-8.
+            timeout: How long to wait for the reply.
+            headers: Application headers, sealed like the payload.
+            content_type: The payload's media type, sealed like the payload.
+
+        Returns:
+            The reply. It needs no ack.
+
+        Raises:
+            WaitTimeout: No reply came in time. `to` may have carried out the request, or do so
+                later.
+            KeyRecordError: The key of `to` can't be trusted; `UnknownReceiver` if it has registered
+                none.
+            Refused: The broker refused the request.
+            BatchTooLarge: The headers are too large, or the reply has more than 64 MiB.
+            UsageError: An argument is invalid.
+
+        Cancellation:
+            A request that was already sent may still be carried out. Its reply is dropped.
         """
         self._context.connection.affinity.check()
         return await self.requests.send(
@@ -378,20 +543,63 @@ class Client(Administration):
     # --- keys -----------------------------------------------------------------------------------
 
     async def register_key(self) -> bytes:
-        """Register this client's key record with the broker, renewed if needed, and return it. This
-        also creates the client's inbox queue. Receivers do it by themselves."""
+        """Register this client's key record, so that others can seal messages for it.
+
+        This also creates the client's inbox queue, and renews the record if needed. Receivers do it
+        by themselves.
+
+        Returns:
+            The signed key record.
+
+        Raises:
+            IdentityError: Another copy of this identity has registered a newer key, which this copy
+                lacks.
+            ConnectionLost: The connection ended before the answer. The request may have been
+                carried out.
+            WaitTimeout: There was no connection, or no answer, within `request_timeout`.
+
+        Cancellation:
+            The broker may still carry out the request.
+        """
         return await self._context.register_key()
 
     async def rotate_key(self) -> bytes:
-        """Start to use a new sealing key, register it, and return its key record. The former key
-        still opens what was sealed to it."""
+        """Make a new sealing key and register it.
+
+        The former key still opens what was sealed to it. If the registration fails, the new key is
+        kept: call `register_key`.
+
+        Returns:
+            The signed key record of the new key.
+
+        Raises:
+            ConnectionLost: The connection ended before the answer. The request may have been
+                carried out.
+            WaitTimeout: There was no connection, or no answer, within `request_timeout`.
+
+        Cancellation:
+            The new key may have been made without being registered.
+        """
         await in_thread(self.identity.rotate_key, now_ms())
         return await self._context.register_key()
 
     async def key_record(self, client: str) -> VerifiedRecord:
-        """The key record of `client`, fetched and verified as before sealing.
+        """Fetch a client's key record, bypassing the cache, and verify it as before sealing.
 
-        Raises `UnknownReceiver` or another `KeyRecordError`.
+        Args:
+            client: The client id.
+
+        Returns:
+            The verified record, with `client`, `suite`, `public_key`, `key_id`, `version`,
+            `not_before_ms`, `not_after_ms` and `certificate_key_sha256`.
+
+        Raises:
+            UnknownReceiver: That client has registered no key.
+            KeyRecordError: The record can't be trusted.
+            WaitTimeout: There was no connection, or no answer, in time.
+
+        Cancellation:
+            Has no effect on the broker.
         """
         self._key_cache.discard(client)
         return await self._key_cache.record(client)
@@ -401,22 +609,55 @@ class Client(Administration):
     async def subscribe(
         self, exchange: str, routing_key: str = "", *, queue: str | None = None, **options: Any
     ) -> Receiver:
-        """`bind` this client's inbox queue to `exchange`, and return a receiver of it.
+        """Bind this client's inbox queue to an exchange, and make a receiver of that queue.
 
-        The inbox also gets messages sent to this client directly: `Message.exchange` tells them
-        apart. `queue`: another queue of this client instead. `options`: those of `receiver`. The
-        subscription outlasts the receiver and the client: messages wait in the queue until
-        `unsubscribe`. The client needs the right to consume the exchange. Raises what `bind` does.
+        The binding outlasts the receiver and the client: messages wait in the queue until
+        `unsubscribe`. The inbox queue also gets messages that are sent to this client directly,
+        which `Message.exchange` tells apart. While this client reads several subscriptions of one
+        queue, each gets the messages of its own binding, and all other messages go to any of them.
 
-        While this client reads several subscriptions of one queue, each gets the messages of its
-        own binding. All other messages of the queue go to any of them.
+        Args:
+            exchange: The exchange.
+            routing_key: The binding's key, or its pattern for a topic exchange.
+            queue: Another queue of this client, instead of its inbox queue.
+            **options: The keyword arguments of `receiver`.
+
+        Returns:
+            A `Receiver`, which starts to consume at its first use.
+
+        Raises:
+            NotFound: The exchange or the queue doesn't exist.
+            AccessRefused: This client may not consume from the exchange, or has no right to the
+                queue.
+            BadRequest: `exchange` is the default exchange.
+            ResourceLimit: The broker has as many bindings as it allows.
+            UsageError: One of `options` is invalid.
+            WaitTimeout: There was no connection, or no answer, within `request_timeout`.
+
+        Cancellation:
+            The broker may still make the binding.
         """
         receiver = self.receiver(queue, **options)
         await self.bind_source(receiver.source, exchange, routing_key)
         return receiver
 
     async def bind_source(self, source: Subscription, exchange: str, routing_key: str) -> None:
-        """`subscribe`, for a `source` that has not started."""
+        """Do the work of `subscribe` for a subscription that has not started.
+
+        Internal: for CipherMQ's own use.
+
+        Args:
+            source: The subscription.
+            exchange: The exchange.
+            routing_key: The binding's key or pattern.
+
+        Raises:
+            Refused: The broker refused the binding.
+            WaitTimeout: There was no connection, or no answer, within `request_timeout`.
+
+        Cancellation:
+            The broker may still carry out the request.
+        """
         siblings = self._siblings.setdefault(source.queue, Siblings())
         source.bound_to(SubscribedRoute(exchange, routing_key), siblings)
         # Publishers seal to the registered key, and registering creates the inbox.
@@ -426,17 +667,40 @@ class Client(Administration):
     async def unsubscribe(
         self, exchange: str, routing_key: str = "", *, queue: str | None = None
     ) -> None:
-        """The reverse of `subscribe`, with the same arguments."""
+        """Remove the binding that `subscribe` made. Messages in the queue stay there.
+
+        Args:
+            exchange: The exchange.
+            routing_key: The binding's key or pattern.
+            queue: The queue, if it is not this client's inbox queue.
+
+        Raises:
+            NotFound: There is no such binding, or a request that was repeated on a new connection
+                had removed it already.
+            AccessRefused: This client has no right to the queue.
+            WaitTimeout: There was no connection, or no answer, within `request_timeout`.
+
+        Cancellation:
+            The broker may still carry out the request.
+        """
         await self.unbind(exchange, self.name if queue is None else queue, routing_key)
 
     # --- end --------------------------------------------------------------------------------------
 
     async def close(self, error: BaseException | None = None) -> None:
-        """Close the client: receivers return unsettled messages, senders wait for their
-        confirmations. `error` is the exception that ends the program; it decides how the messages
-        in work are settled. After a cancellation or an interrupt, confirmations are not awaited.
+        """Close the client's receivers, its senders and its connection.
 
-        Does nothing when the event loop has ended, or in a forked child.
+        Receivers requeue their unsettled messages, and senders wait up to `close_timeout` for their
+        confirmations. A second call does nothing.
+
+        Neither does a call after the event loop has ended, or in a forked child.
+
+        Args:
+            error: The exception that ends the client's use, if any. It decides how receivers settle
+                the current message. After a cancellation or an interrupt, senders don't wait.
+
+        Cancellation:
+            Ends the current wait. The remaining parts are still closed.
         """
         affinity = self._context.connection.affinity
         if affinity.over:

@@ -61,23 +61,46 @@ def connect(
     send_window: int = limits.SEND_WINDOW,
     options: LinkOptions | None = None,
 ) -> ConnectContext:
-    """Connect to the broker at `url` as `identity`.
+    """Connect to a broker.
 
-    `identity`: a loaded one, its directory, or its name in the deployment ($CIPHERMQ_HOME) or among
-    the user's own; by default $CIPHERMQ_IDENTITY, else the only one there is. `url`: by default
-    $CIPHERMQ_URL, else the identity's. `passphrase`: by default $CIPHERMQ_PASSPHRASE.
-
+    After the first connection, the client reconnects by itself whenever the connection breaks.
     Durations are seconds or a `timedelta`.
 
-    `wait`: how long to retry while the broker can't be reached, `math.inf`
-    for ever; by default the first failure is raised. Errors that waiting can't fix, such as a name
-    without an address or a refused certificate, are raised at once. `connect_timeout`: for each
-    step of one try. `request_timeout`: for an answer, `send_timeout`: for a confirmation, both with
-    the wait for a connection; `close_timeout`: for pending work at the end. `send_window`: how many
-    batches may be unconfirmed.
+    The connection is made, and its errors are raised, when the result is awaited or entered.
 
-    Raises `IdentityError`; `ConnectFailed` (`HostUnknown`), `TlsFailed`, `ProtocolNotOffered`,
-    `WaitTimeout`.
+    Args:
+        url: `cmq://HOST:PORT`, `zmq+tls://HOST:PORT`, or `cmq://A:PORT,B:PORT` for several servers.
+            The default is `$CIPHERMQ_URL`, else the identity's URL.
+        identity: An `Identity`, its directory, or its name in the deployment (`$CIPHERMQ_HOME`) or
+            among the user's own. The default is `$CIPHERMQ_IDENTITY`, else the only identity there
+            is.
+        passphrase: Opens the identity's keys. The default is `$CIPHERMQ_PASSPHRASE`.
+        wait: How long to retry while the broker is unreachable; `math.inf` retries forever. By
+            default the first failure is raised. Errors that waiting can't fix, such as an unknown
+            host or a refused certificate, are raised at once.
+        connect_timeout: The timeout for each step of one attempt: TCP, TLS and HELLO.
+        request_timeout: The timeout for the answer to a request, including the wait for a
+            connection.
+        send_timeout: The timeout for a message's confirmation, including the wait for a connection.
+        close_timeout: How long closing waits for what is in flight.
+        send_window: How many batches of a sender may be unconfirmed.
+        options: Low-level timeouts and buffer sizes of the connection. They replace
+            `connect_timeout`.
+
+    Returns:
+        An object that gives a `Client`: by `async with`, which also closes the client, or by
+        `await`.
+
+    Raises:
+        UsageError: An argument is invalid, or there is no URL.
+        IdentityError: The identity can't be found or opened, or its certificate is not valid.
+        ConnectFailed: The broker is unreachable; `HostUnknown` if its name has no address.
+        TlsFailed: One side refused the other's certificate.
+        ProtocolNotOffered: The server doesn't speak cmq/2.
+        WaitTimeout: A step took longer than `connect_timeout`.
+
+    Cancellation:
+        Abandons the attempt.
     """
     if send_window < 1:
         raise UsageError("send_window is 1 or more")

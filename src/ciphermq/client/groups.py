@@ -112,7 +112,18 @@ class _Basis(NamedTuple):
 
 
 class Groups:
-    """`Client.groups`. A group's name is its owner's, ``/``, a second part: ``alice/orders``."""
+    """Creates and changes groups, whose members share a key and a queue.
+
+    `Client.groups` is this object. A group's name is its owner's, a slash and a second part, such
+    as `alice/orders`, and only the owner changes it.
+
+    Methods that return a group's record return it verified, with `group`, `owner`, `clients`,
+    `version`, `not_before_ms` and `not_after_ms`.
+
+    A change counts once its record is signed, even if the call then fails or is cancelled. The
+    client sends such a record again within an hour and at its next start. Repeat the call so that
+    senders learn of the change at once.
+    """
 
     def __init__(self, context: ClientContext, discard_key: Callable[[str], None]) -> None:
         """`discard_key` is called with the name of a group that has a new record: this client must
@@ -124,9 +135,22 @@ class Groups:
     # --- for everybody --------------------------------------------------------------------------
 
     async def show(self, name: str) -> VerifiedGroup:
-        """The newest record of any group, verified as before sealing.
+        """Fetch the newest record of any group, and verify it as before sealing.
 
-        Raises `UnknownReceiver` or another `KeyRecordError`.
+        Args:
+            name: The group.
+
+        Returns:
+            The record.
+
+        Raises:
+            UsageError: `name` is not a group's name.
+            UnknownReceiver: There is no such group.
+            KeyRecordError: The record can't be trusted.
+            WaitTimeout: There was no connection, or no answer, in time.
+
+        Cancellation:
+            Has no effect on the broker.
         """
         ids.check_group(name)
         record = await group_record(self._context, name)
@@ -136,7 +160,14 @@ class Groups:
     # --- for the owner --------------------------------------------------------------------------
 
     async def names(self) -> list[str]:
-        """The names of the groups that this identity owns and has records of."""
+        """List the groups that this identity owns, by the records in its directory.
+
+        Returns:
+            Their names.
+
+        Cancellation:
+            Has no effect on the broker.
+        """
         return await in_thread(self._context.identity.groups.names)
 
     async def create(
@@ -146,13 +177,28 @@ class Groups:
         *,
         days: int | timedelta = limits.GROUP_RECORD_DAYS,
     ) -> VerifiedGroup:
-        """Make a group with these clients and this one, and its queue, which has the same name.
+        """Create a group, and its queue of the same name.
 
-        `days`: how long each record is valid. For so long a hostile broker can hide from a sender
-        that a member was removed; and so long others can send when this client is away.
+        Args:
+            name: The group's name, which begins with this client's id and a slash.
+            members: The other members. This client is always one.
+            days: How long each record is valid, 1 to 365 whole days. For so long a hostile broker
+                can hide a member's removal from a sender, and others can send while this client is
+                offline.
 
-        Raises `UsageError` when it exists, `UnknownReceiver` or another `KeyRecordError` for a
-        member whose key can't be used, `PreconditionFailed` when a queue has its name.
+        Returns:
+            The group's first record.
+
+        Raises:
+            UsageError: The group exists, its name is not this client's, or `days` is out of bounds.
+            KeyRecordError: A member's key can't be trusted; `UnknownReceiver` if it has registered
+                none.
+            PreconditionFailed: A queue has that name.
+            Refused: The broker refused the record.
+            WaitTimeout: There was no connection, or no answer, in time.
+
+        Cancellation:
+            A change that was already signed still counts.
         """
         self._check_owned(name)
         wanted = {*members, self._context.name}
@@ -168,18 +214,47 @@ class Groups:
     async def add(self, name: str, *members: str) -> VerifiedGroup:
         """Add members. They can open everything that was ever sent to the group.
 
-        Raises `UnknownReceiver` for an unknown group or client, or another `KeyRecordError` for a
-        client whose key can't be used. If the broker fails after the record was signed, they are
-        members all the same: repeat the call, or `remove` them.
+        Args:
+            name: The group.
+            *members: The client ids to add.
+
+        Returns:
+            The group's new record.
+
+        Raises:
+            UsageError: This client doesn't own the group.
+            UnknownReceiver: There is no such group, or a new member has registered no key.
+            KeyRecordError: A new member's key can't be trusted.
+            Refused: The broker refused the record.
+            WaitTimeout: There was no connection, or no answer, in time.
+
+        Cancellation:
+            A change that was already signed still counts.
         """
         return await self._change(name, lambda basis: {*_clients(name, basis), *members})
 
     async def remove(self, name: str, *members: str) -> VerifiedGroup:
-        """Remove members. The broker ends their receivers, and they can't open what is sealed for
-        the group from its new record on; they keep the keys for everything before.
+        """Remove members, and give the group a new key.
 
-        Raises `UsageError` for a client that is no member, or the owner. If the broker fails after
-        the record was signed, they stay removed, but senders don't know yet: repeat the call.
+        The broker ends their receivers. They can't open what is sealed with the new record, but
+        they keep the keys for everything before.
+
+        Args:
+            name: The group.
+            *members: The client ids to remove.
+
+        Returns:
+            The group's new record.
+
+        Raises:
+            UsageError: This client doesn't own the group, or one of `members` is the owner or not a
+                member.
+            UnknownReceiver: There is no such group.
+            Refused: The broker refused the record.
+            WaitTimeout: There was no connection, or no answer, in time.
+
+        Cancellation:
+            A change that was already signed still counts.
         """
 
         def less(basis: _Basis) -> set[str]:
@@ -194,16 +269,44 @@ class Groups:
         return await self._change(name, less)
 
     async def renew(self, name: str, *, days: int | timedelta | None = None) -> VerifiedGroup:
-        """Sign a new record with the same members. A connected client does so every day.
+        """Sign a new record with the same members. A connected owner does so every day.
 
-        `days`: how long records are valid from now on; None: as long as before.
+        Args:
+            name: The group.
+            days: How long records are valid from now on, 1 to 365 whole days. None: as before.
+
+        Returns:
+            The group's new record.
+
+        Raises:
+            UsageError: This client doesn't own the group, or `days` is out of bounds.
+            UnknownReceiver: There is no such group.
+            Refused: The broker refused the record.
+            WaitTimeout: There was no connection, or no answer, in time.
+
+        Cancellation:
+            A change that was already signed still counts.
         """
         return await self._change(name, lambda basis: _clients(name, basis), days)
 
     async def delete(self, name: str) -> int:
-        """Delete the group and its queue with its messages. Returns how many there were.
+        """Delete a group, and its queue with its messages.
 
-        `create` can make another group of that name. Nobody gets the keys of this one from it.
+        `create` can then make another group of that name, which has none of this one's keys.
+
+        Args:
+            name: The group.
+
+        Returns:
+            The number of deleted messages; 0 if the queue was gone already.
+
+        Raises:
+            UsageError: This client doesn't own the group.
+            ConnectionLost: The connection ended before the answer. Repeat the call.
+            WaitTimeout: There was no connection, or no answer, in time.
+
+        Cancellation:
+            The queue may be deleted while this identity still has the group. Repeat the call.
         """
         self._check_owned(name)
         async with self._changing(name):
@@ -215,9 +318,16 @@ class Groups:
         return lost
 
     async def keep(self, *, starting: bool = False) -> None:
-        """Renew the records that are due. Errors are logged: one group must not stop the others.
+        """Renew the records that are due, and log errors so that one group doesn't stop the others.
 
-        `starting`: ask the broker only about those that are due by this identity's directory.
+        Internal: for CipherMQ's own use.
+
+        Args:
+            starting: Ask the broker only about the groups that are due by this identity's
+                directory.
+
+        Cancellation:
+            A change that was already signed still counts.
         """
         for name in await self.names():
             try:

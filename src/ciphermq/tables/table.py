@@ -50,12 +50,24 @@ T = TypeVar("T")
 def create_table(
     path: Path, layout: str, *, slots: int, key_size: int, value_size: int, secret: bytes = b""
 ) -> HashTable:
-    """Make a table in the file `path`, in place of any other there, and open it for writing.
+    """Create a table, replacing any other at that path, and open it for writing.
 
-    `slots`: how many records there is place for. A table is slow when it is nearly full.
-    `secret`: the hash's key, 16 bytes that nobody else knows; random by default.
+    Args:
+        path: The table's file.
+        layout: `"robin-hood"`, `"hopscotch"` or `"cuckoo"`.
+        slots: The capacity, in records. A table is slow when it is nearly full.
+        key_size: The size of every key, in bytes.
+        value_size: The size of every value, in bytes.
+        secret: The key of the hash function: 16 bytes that nobody else knows. The default is
+            random.
 
-    Raises `OSError` if the disk has no room for the whole table, and `TableInUse`.
+    Returns:
+        The empty table.
+
+    Raises:
+        TableInUse: The table at `path` has a writer.
+        OSError: The disk has no space for the whole table.
+        ValueError: `layout` is unknown.
     """
     check_unused(path)
     kind = _KINDS.index(layout)
@@ -67,10 +79,18 @@ def create_table(
 
 
 def open_table(path: Path) -> tuple[HashTable, bytes]:
-    """Open a table for writing; return it and the note of its last checkpoint.
+    """Verify a table's whole file, and open it for writing.
 
-    Reads the whole file. Raises `TableRefused` if it is not as that checkpoint left it, and
-    `TableInUse`.
+    Args:
+        path: The table's file.
+
+    Returns:
+        The table, and the note of its last checkpoint.
+
+    Raises:
+        TableRefused: The file is not as its last checkpoint left it. Create the table again.
+        TableInUse: The table has a writer.
+        OSError: The file can't be opened.
     """
     file = MappedFile.open(path, write=True)
     try:
@@ -82,9 +102,18 @@ def open_table(path: Path) -> tuple[HashTable, bytes]:
 
 
 def read_table(path: Path, patience: Seconds = limits.TABLE_TIMEOUT) -> TableReader:
-    """Open a table that another process writes to.
+    """Open a table for reading, while another process may write to it.
 
-    `patience`: for how many seconds to wait when its writer is in the middle of a change.
+    Args:
+        path: The table's file.
+        patience: How long a read waits for a writer that is in the middle of a change.
+
+    Returns:
+        The reader.
+
+    Raises:
+        TableRefused: The file is not a table.
+        OSError: The file can't be opened.
     """
     return TableReader(MappedFile.open(path, write=False), patience)
 
@@ -109,7 +138,7 @@ class _Table:
         self.close()
 
     def close(self) -> None:
-        """Close the file as it is: `open_table` takes it only right after a checkpoint."""
+        """Close the file. `open_table` accepts it only if it is unchanged since a checkpoint."""
         del self._counters, self._layout
         self._file.close()
 
@@ -118,7 +147,7 @@ class _Table:
 
     @property
     def slots(self) -> int:
-        """How many records there is place for."""
+        """The capacity, in records."""
         return self._file.shape.slots
 
     @property
@@ -134,33 +163,75 @@ class _Table:
 
 
 class HashTable(_Table):
-    """A table for the process that writes to it, one thread at a time.
+    """A hash table in a mapped file, open for writing by one thread at a time.
 
-    A method raises `TableRefused` when it finds a damaged record, and each one does after an
-    exception in the middle of a change. The table has to be made anew then.
+    `create_table` and `open_table` make one. `len` gives the number of records, and leaving its
+    `with` block closes it. A method raises `TableRefused` when it finds a damaged record, and after
+    an exception has interrupted a change. The table has to be created again then.
     """
 
     def get(self, key: bytes) -> bytes | None:
-        """Return the value of a key."""
+        """Look up a key.
+
+        Args:
+            key: The key.
+
+        Returns:
+            Its value, or None if it is not in the table.
+
+        Raises:
+            UsageError: The key has the wrong size.
+        """
         slot = self._layout.find(self._hash.one(key), key)
         return None if slot < 0 else self._layout.read(slot)[self._value]
 
     def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
-        """Return the value of each key."""
+        """Look up many keys.
+
+        Args:
+            keys: The keys.
+
+        Returns:
+            The value of each, or None, in the same order.
+
+        Raises:
+            UsageError: A key has the wrong size.
+        """
         read, value = self._layout.read, self._value
         slots = map(self._layout.find, self._hash.many(keys), keys)
         return [None if slot < 0 else read(slot)[value] for slot in slots]
 
     def items(self) -> Iterator[tuple[bytes, bytes]]:
-        """Return all keys and values. The table must not change meanwhile."""
+        """Iterate over all records. The table must not change meanwhile.
+
+        Returns:
+            Pairs of key and value, in no particular order.
+        """
         return self._items()
 
     def put(self, key: bytes, value: bytes) -> None:
-        """Set the value of a key; raise `TableFull` if there is no slot for it."""
+        """Set the value of a key.
+
+        Args:
+            key: The key.
+            value: The value.
+
+        Raises:
+            TableFull: There is no slot for a new key. Call `grow`.
+            UsageError: The key or the value has the wrong size.
+        """
         self._put(self._hash.one(key), key, value)
 
     def put_many(self, items: Sequence[tuple[bytes, bytes]]) -> None:
-        """Set the value of each key. After a `TableFull`, those before are set."""
+        """Set the values of many keys, in order.
+
+        Args:
+            items: Pairs of key and value.
+
+        Raises:
+            TableFull: There is no slot for a new key. The items before it are set.
+            UsageError: A key or a value has the wrong size.
+        """
         digests = self._hash.many([key for key, _ in items])
         for digest, (key, value) in zip(digests, items, strict=True):
             self._put(digest, key, value)
@@ -189,7 +260,17 @@ class HashTable(_Table):
             raise
 
     def delete(self, key: bytes) -> bool:
-        """Remove a key; return whether it was there."""
+        """Remove a key.
+
+        Args:
+            key: The key.
+
+        Returns:
+            Whether it was in the table.
+
+        Raises:
+            UsageError: The key has the wrong size.
+        """
         slot = self._layout.find(self._hash.one(key), key)
         if slot < 0:
             return False
@@ -211,9 +292,14 @@ class HashTable(_Table):
             self._layout = HalfChanged(self._file)
 
     def grow(self, slots: int = 0) -> None:
-        """Move everything into a new table with `slots`, by default with twice as many as now.
+        """Move all records into a new file. Readers switch to it by themselves.
 
-        Readers go over to it by themselves.
+        Args:
+            slots: The new capacity. 0 doubles it.
+
+        Raises:
+            TableFull: The records don't fit. The table stays as it was.
+            OSError: The disk has no space for the new file.
         """
         self._check_whole()
         former = self._file
@@ -238,7 +324,14 @@ class HashTable(_Table):
         self._use(larger)
 
     def checkpoint(self, note: bytes = b"") -> None:
-        """Write everything to the disk, with checksums and a note for the next `open_table`."""
+        """Sync the table to disk with checksums, so that `open_table` accepts it.
+
+        Args:
+            note: Bytes for `open_table` to return. They are kept in the file's header.
+
+        Raises:
+            UsageError: The note doesn't fit the header.
+        """
         self._check_whole()
         self._file.checkpoint(note)
 
@@ -248,35 +341,66 @@ class HashTable(_Table):
 
 
 class TableReader(_Table):
-    """A table that another process writes to. Methods raise `TableRefused` if that process stays in
-    the middle of a change, as one that was killed there, or a record is damaged."""
+    """A hash table in a mapped file, open for reading while another process writes to it.
+
+    `read_table` makes one. `len` gives the number of records, and leaving its `with` block closes
+    it. A method raises `TableRefused` when it finds a damaged record, or when the writer stays in
+    the middle of a change, as a killed one does.
+    """
 
     def __init__(self, file: MappedFile, patience: Seconds) -> None:
         super().__init__(file)
         self._tries = _TRIES + round(to_seconds(patience) / _PAUSE)
 
     def get(self, key: bytes) -> bytes | None:
-        """Return the value of a key."""
+        """Look up a key.
+
+        Args:
+            key: The key.
+
+        Returns:
+            Its value, or None if it is not in the table.
+
+        Raises:
+            UsageError: The key has the wrong size.
+        """
         return self._steadily(lambda: self._find(self._hash.one(key), key))
 
     def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
-        """Return the value of each key, not all from the same moment."""
+        """Look up many keys.
+
+        The table may change between two of them.
+
+        Args:
+            keys: The keys.
+
+        Returns:
+            The value of each, or None, in the same order.
+
+        Raises:
+            UsageError: A key has the wrong size.
+        """
         return [self._steadily(partial(self._find, *each)) for each in self._hashed(keys)]
 
     def items(self) -> list[tuple[bytes, bytes]]:
-        """Return all keys and values as they were at one moment. Only for small tables: while the
-        writer is quicker than this, it begins again."""
+        """Read all records as they were at one moment.
+
+        This starts again after each change, so it suits only small tables.
+
+        Returns:
+            Pairs of key and value, in no particular order.
+        """
         return self._steadily(lambda: list(self._items()))
 
     @property
     def changes(self) -> int:
-        """A number that is another after each change."""
+        """A counter that grows with each change, and begins again when the table grows."""
         self._follow()
         return self._counters[CHANGES]
 
     @property
     def has_writer(self) -> bool:
-        """Whether there is still a process that has the table open for writing."""
+        """Whether a process has the table open for writing."""
         self._follow()
         return self._file.is_locked()
 

@@ -44,17 +44,26 @@ def server_context(
     anonymous: bool = False,
     tls_1_2: bool = False,
 ) -> ssl.SSLContext:
-    """For a `TlsRouter`: clients must have a certificate of `authority`.
+    """Make the TLS context of a `TlsRouter`. All files are PEM.
 
-    All files are PEM, `certificate` the chain with the leaf first. `revocations` is the authority's
-    revocation list: without it, no certificate is refused as revoked; once it has expired, all are
-    refused. A newer list in the same file is loaded automatically.
+    A warning is logged for a certificate or CRL that has expired or soon will, and for a
+    certificate that is not a server's.
 
-    `passphrase` decrypts the key, or the ``key.pass`` beside it. `anonymous` admits clients without
-    a certificate, `tls_1_2` those that can't use TLS 1.3.
+    Args:
+        certificate: The server's certificate chain, leaf first.
+        key: Its private key.
+        authority: The certificate of the CA whose clients may connect.
+        revocations: The CA's CRL. Without it no client is refused as revoked, and once it has
+            expired all are refused. A newer CRL in the same file is loaded automatically.
+        passphrase: Decrypts the key, or the `key.pass` beside it.
+        anonymous: Also admit clients without a certificate.
+        tls_1_2: Allow TLS 1.2 besides TLS 1.3.
 
-    Raises `IdentityError` and its kinds, naming the file. Logs a warning for a certificate or list
-    that has expired or will soon, and for a certificate that is not a server's.
+    Returns:
+        A new context.
+
+    Raises:
+        IdentityError: A file is unusable, or the passphrase is wrong. The message names the file.
     """
     certificate, key = Path(certificate), Path(key)
     context = tls.server_context(
@@ -82,19 +91,30 @@ def client_context(
     passphrase: str | None = None,
     tls_1_2: bool = False,
 ) -> ssl.SSLContext:
-    """For a `TlsDealer` or `TlsReq`, which checks the server's certificate: its authority, its
-    name, and with `revocations` whether it was revoked.
+    """Make the TLS context of a `TlsDealer` or `TlsReq`, from an identity or from PEM files.
 
-    Give either `identity` or `authority`. `identity` is as in `ciphermq.connect`: the directory
-    made by ``ciphermq identity add``, its name, or a loaded identity. It has a certificate, key,
-    authority and revocation list. Its `passphrase` is by default $CIPHERMQ_PASSPHRASE, and takes
-    half a second to check: on an event loop, make the context in a thread. With `authority`, also
-    give the client's own `certificate` and `key`, unless the server is `anonymous`. All files are
-    PEM.
+    The context verifies the server's CA and name, and with a CRL that the server is not revoked. A
+    warning is logged for what has expired or soon will. An identity's passphrase takes about half a
+    second to check, so in an event loop call this in a thread.
 
-    Raises `UsageError` for other combinations; `IdentityError` and its kinds, naming the file; also
-    `TokenAway` for an identity whose key files need a hardware token. Logs a warning for what has
-    expired or will soon.
+    Args:
+        identity: An `Identity`, its directory or its name. It brings its own certificate, key, CA
+            and CRL.
+        authority: The certificate of the server's CA, instead of `identity`.
+        certificate: The client's certificate. Only an `anonymous` server needs none.
+        key: Its private key.
+        revocations: The CA's CRL. A newer CRL in the same file is loaded automatically.
+        passphrase: Decrypts the key. For an identity, the default is `$CIPHERMQ_PASSPHRASE`.
+        tls_1_2: Allow TLS 1.2 besides TLS 1.3.
+
+    Returns:
+        A new context.
+
+    Raises:
+        UsageError: There is neither `identity` nor `authority`, `identity` comes with files, or
+            only one of `certificate` and `key` is given.
+        IdentityError: A file is unusable, or the passphrase is wrong. The message names the file.
+        TokenAway: The token that opens the identity's key files is unavailable.
     """
     if identity is not None:
         if (authority, certificate, key, revocations) != (None, None, None, None):

@@ -59,11 +59,26 @@ def read_secret(path: Path, passphrase: str | None, token: Token | None) -> byte
 
 
 class Identity:
-    """An identity whose private keys are open. Made by `load`."""
+    """A client's name, certificate and open private keys, and the CAs and CRLs that it trusts.
+
+    Use `load` to open one, or let `connect` do that. The methods read files and may wait for a
+    hardware token, so call them outside of an event loop's thread.
+
+    Args:
+        path: The identity's directory.
+        secret: The password of its key files, which `load` derives; None if they are not encrypted.
+        token: The hardware token with the keys that are not in files.
+
+    Attributes:
+        name: The client id.
+        certificate: The client's certificate.
+
+    Raises:
+        IdentityError: A file is missing or unusable.
+        ConfigError: `identity.toml` has an invalid value.
+    """
 
     def __init__(self, path: Path, secret: bytes | None, token: Token | None = None) -> None:
-        """See `load`. `secret` opens encrypted key files; `token` holds the keys that are not in
-        files."""
         self.path = path
         self.settings = IdentitySettings.read(path)
         self.certificate = files.read_certificate(path)
@@ -92,13 +107,23 @@ class Identity:
     def load(
         cls, path: Path | str, passphrase: str | None = None, *, pin: Pin | None = None
     ) -> Identity:
-        """The identity in directory `path`.
+        """Open the identity in a directory. With a passphrase, this takes about half a second.
 
-        `pin` is that of its hardware token, if it has one; by default it comes from the source in
-        ``identity.toml``. The token is used only if it must open the key files.
+        Args:
+            path: The identity's directory.
+            passphrase: Its passphrase, if its keys are encrypted.
+            pin: The PIN of its hardware token. The default comes from the source that
+                `identity.toml` names. The token is used now only if it must open the key files.
 
-        Raises `IdentityNotFound`, `PassphraseError` when `passphrase` is wrong or missing,
-        `ConfigError` for its settings, `TokenAway`, else another `IdentityError`.
+        Returns:
+            The identity.
+
+        Raises:
+            IdentityNotFound: There is no identity in `path`.
+            PassphraseError: The passphrase is wrong or missing.
+            IdentityError: A file or the token is unusable.
+            ConfigError: `identity.toml` has an invalid value.
+            TokenAway: The token that opens the key files is unavailable.
         """
         path = Path(path)
         settings = IdentitySettings.read(path)
@@ -122,7 +147,7 @@ class Identity:
 
     @property
     def url(self) -> str:
-        """The broker's address."""
+        """The broker's URL in `identity.toml`."""
         return self.settings.url
 
     @property
@@ -132,34 +157,35 @@ class Identity:
 
     @property
     def suite(self) -> Suite:
-        """The suite of new sealing keys."""
+        """The cryptographic suite of new sealing keys."""
         return Suite.P256 if fips.active() else Suite[self.settings.suite]
 
     @property
     def keyring(self) -> Keyring:
-        """Opens what was sealed to this identity's current key or a former one."""
+        """The current and the former sealing keys, which open what was sealed to this identity."""
         return self.keys.keyring
 
     @property
     def current_key(self) -> Opener:
-        """The key that others should seal to."""
+        """The sealing key that others should seal to."""
         return self.keys.current
 
     @cached_property
     def ca_ders(self) -> tuple[bytes, ...]:
-        """The certificates of the authorities that it trusts."""
+        """The certificates of the trusted CAs, in DER."""
         return files.read_authorities(self.path)
 
     @property
     def crl_ders(self) -> tuple[bytes, ...]:
-        """The revocation lists on disk, one for each authority."""
+        """The CRLs on disk, one for each CA, in DER."""
         return files.read_revocation_lists(self.path)
 
     @cached_property
     def verifier(self) -> ChainVerifier:
-        """Checks certificates against this identity's authorities and newest revocation lists.
+        """The verifier that checks certificates against this identity's CAs and newest CRLs.
 
-        Raises `RevocationListStale` when a list on disk is older than one seen before.
+        Raises:
+            RevocationListStale: A CRL on disk is older than one seen before.
         """
         return self._new_verifier(self.ca_ders)
 
@@ -174,10 +200,16 @@ class Identity:
         return files.read_authorities(self.path), set(self.crl_ders)
 
     def refresh(self) -> bool:
-        """Load what was renewed on disk: the certificate and its key, authorities, revocation
-        lists. Returns whether anything was.
+        """Reload the certificate, its key, the CAs and the CRLs, if they have changed on disk.
 
-        Raises as `load` and `verifier` do; what can't be loaded leaves the former in place.
+        What can't be loaded leaves the former in use. A connected client does this by itself.
+
+        Returns:
+            Whether anything had changed.
+
+        Raises:
+            IdentityError: A file is unusable, or the certificate is another client's.
+            RevocationListStale: A CRL on disk is older than one seen before.
         """
         certificate = files.read_certificate(self.path)
         renewed = certificate != self.certificate
@@ -201,11 +233,20 @@ class Identity:
         return renewed
 
     def check(self, now_ms: int) -> int:
-        """Raise `CertificateError`, with what to do, when the own certificate is not valid now;
-        `ClockWrong` when the time can't be right. Returns until when the result is the same, unless
-        something is renewed.
+        """Check that this identity's certificate is valid.
 
-        A stale revocation list is no error here: the receiver decides what follows from it.
+        A stale CRL is no error here: the receiver decides what follows from it.
+
+        Args:
+            now_ms: The current time, in milliseconds since 1970.
+
+        Returns:
+            The time in milliseconds until which the result holds, unless something is renewed.
+
+        Raises:
+            CertificateError: The certificate is expired, revoked or not trusted. The message says
+                what to do.
+            ClockWrong: `now_ms` is before the certificate was issued.
         """
         try:
             self.verifier.check_signer(self.signer.chain, now_ms, now_ms)
@@ -236,11 +277,11 @@ class Identity:
         return max(now_ms, min(end_ms, signer_end_ms, self.verifier.next_date_ms(now_ms)))
 
     def check_token(self) -> None:
-        """Log in to the hardware token, if there is one, and look for the current keys there: an
-        error at the start is better than one at the first message.
+        """Log in to the hardware token, if there is one, and check that it has the current keys.
 
-        Raises a `TokenError`, or `TokenAway`. It waits for a device: don't call it in an event
-        loop.
+        Raises:
+            TokenError: The token refuses the PIN, or lacks a key.
+            TokenAway: The token is unavailable.
         """
         if self._token is None:
             return
@@ -252,16 +293,30 @@ class Identity:
             self._token.check_private(held.signing_id)
 
     def warnings(self, now_ms: int) -> list[str]:
-        """Warnings about what expires soon, or has expired."""
+        """Describe what has expired or expires soon.
+
+        Args:
+            now_ms: The current time, in milliseconds since 1970.
+
+        Returns:
+            A sentence for each such certificate or CRL.
+        """
         return files.warnings(self.path, now_ms)
 
     def ssl_context(
         self, *, protocols: Iterable[str] = (tls.ALPN,), tls_1_2: bool = False
     ) -> ssl.SSLContext:
-        """The context for connecting to the broker: with the own certificate, a check of the
-        broker's, and TLS 1.3; `tls_1_2` also allows 1.2.
+        """Make a TLS client context that presents this identity and verifies the server.
 
-        `protocols`: those to offer; none: connect as clients of CipherMQ 1.x do.
+        Args:
+            protocols: The ALPN names to offer. Without any, it connects as CipherMQ 1.x clients do.
+            tls_1_2: Allow TLS 1.2 besides TLS 1.3.
+
+        Returns:
+            A new context.
+
+        Raises:
+            IdentityError: A file is unusable.
         """
         certificate, key = files.CERTIFICATE, files.KEY
         if self.settings.signs_on_token:
@@ -277,24 +332,61 @@ class Identity:
         )
 
     def key_record(self, now_ms: int) -> bytes:
-        """The key record to register: the last one while it is valid, else a new one."""
+        """Return the key record to register: the last one while it is valid, else a new one.
+
+        Args:
+            now_ms: The current time, in milliseconds since 1970.
+
+        Returns:
+            The signed key record.
+        """
         return self.keys.record(self.signer, self.name, now_ms, self._record_end(now_ms))
 
     def make_key_record(self, now_ms: int, *, after: int = 0) -> bytes:
-        """A new key record of the current key, for `limits.KEY_RECORD_LIFETIME`. Its version is
-        higher than `after`, and than all before."""
+        """Sign a new record of the current key, valid for a year or until the certificate expires.
+
+        Args:
+            now_ms: The current time, in milliseconds since 1970.
+            after: A version that the new one must exceed. It always exceeds this identity's earlier
+                versions.
+
+        Returns:
+            The signed key record.
+        """
         end_ms = self._record_end(now_ms)
         return self.keys.new_record(self.signer, self.name, now_ms, end_ms, after=after)
 
     def rotate_key(self, now_ms: int) -> bytes:
-        """Start to use a new sealing key, and return its record. The former key is kept, since
-        batches sealed to it may still come."""
+        """Make a new sealing key, without registering it as `Client.rotate_key` does.
+
+        The former key is kept, since batches that were sealed to it may still arrive.
+
+        Args:
+            now_ms: The current time, in milliseconds since 1970.
+
+        Returns:
+            The signed key record of the new key.
+        """
         self.keys.rotate(self.suite)
         return self.make_key_record(now_ms)
 
     def accept(self, record: bytes, client: str, now_ms: int) -> VerifiedRecord:
-        """The key record of `client`, verified against what the trust file remembers. Raises as
-        `TrustFile.accept` does."""
+        """Verify a client's key record, and remember its version and certificate key.
+
+        The first certificate key that is seen of a client is trusted.
+
+        Args:
+            record: The signed key record.
+            client: The client that it must belong to.
+            now_ms: The current time, in milliseconds since 1970.
+
+        Returns:
+            The verified record.
+
+        Raises:
+            KeyRecordError: The record is malformed, forged, another client's, expired, revoked or
+                rolled back, or its certificate key has changed.
+        """
         self._trust_itself(client, now_ms)
         return self.trust.accept(
             record, expected_client=client, verifier=self.verifier, now_ms=now_ms
@@ -303,8 +395,22 @@ class Identity:
     def accept_group(
         self, record: bytes, group: str, now_ms: int, *, ended: bool = False
     ) -> VerifiedGroup:
-        """The record of `group`, verified against what the trust file remembers. Raises as
-        `TrustFile.accept_group` does."""
+        """Verify a group's record, and remember its version and its owner's certificate key.
+
+        Args:
+            record: The signed group record.
+            group: The group that it must belong to.
+            now_ms: The current time, in milliseconds since 1970.
+            ended: Also accept an expired record.
+
+        Returns:
+            The verified record.
+
+        Raises:
+            UsageError: `group` is not a group's name.
+            KeyRecordError: The record is malformed, forged, another group's, expired, revoked or
+                rolled back, or its owner's certificate key has changed.
+        """
         self._trust_itself(ids.check_group(group), now_ms)
         return self.trust.accept_group(
             record, expected_group=group, verifier=self.verifier, now_ms=now_ms, ended=ended
@@ -320,9 +426,17 @@ class Identity:
             self.trust.trust(client, self._key_sha256, now_ms)
 
     def install_crl(self, der: bytes) -> bool:
-        """Store and use this newer revocation list; False when it is known.
+        """Use and store a newer CRL.
 
-        Raises `RevocationListStale` when our authority did not sign it, or it is an old one.
+        Args:
+            der: The CRL, in DER.
+
+        Returns:
+            False if that CRL was already stored and in use, otherwise True.
+
+        Raises:
+            RevocationListStale: No trusted CA has signed it, or it is older than one seen before.
+            OSError: It can't be stored. It is in use all the same.
         """
         crl = RevocationList(der, self.verifier.authorities)
         # In use before it is stored: a revocation must hold even if another process has stored the

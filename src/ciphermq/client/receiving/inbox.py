@@ -68,10 +68,29 @@ class UnsealedBatch(NamedTuple):
 
 
 class Inbox:
-    """Remembers which messages are done, for one receiver or several competing ones.
+    """Remembers in SQLite which messages are done, so that each has its effect exactly once.
 
-    Use it in the thread that made it. Several processes may share one file; with `store_payloads`
-    only one process at a time may use it.
+    Give it to `Client.receiver`, and write each effect inside `transaction`. Use it in the thread
+    and the process that made it. Several processes may share its file, except with
+    `store_payloads`. Leaving its `with` block closes it.
+
+    Args:
+        where: A file for the Inbox alone, created if needed, or the application's own connection.
+            That keeps its settings, which decide how durable a commit is.
+        store_payloads: Store opened messages until they are done, and ack them to the broker at
+            once. They are readable in the database.
+        timeout: How long to wait for another process that is writing to the file.
+        remember: How long done messages are remembered, at least a day. Older batches become dead
+            letters, done or not. None: forever.
+        clock: Returns the time in seconds since 1970.
+
+    Attributes:
+        duplicates: The number of duplicate messages that it has filtered out since it was opened.
+
+    Raises:
+        InboxError: The database can't be used, or another process has it open with
+            `store_payloads`.
+        UsageError: `remember` is less than a day.
     """
 
     def __init__(
@@ -83,14 +102,6 @@ class Inbox:
         remember: Seconds | None = None,
         clock: Callable[[], float] = time.time,
     ) -> None:
-        """`where`: a file for the Inbox alone, created if needed, or the application's own
-        connection, which keeps its settings (above all, how durable a commit is). `timeout`:
-        seconds to wait for another process that is writing. `remember`: seconds for which done
-        messages are remembered, a day at least; None: for ever. Older batches are dead-lettered,
-        done or not.
-
-        Raises `InboxError` when it can't be used.
-        """
         self.store_payloads = store_payloads
         self.duplicates = 0
         """Messages that were delivered again and not shown."""
@@ -121,7 +132,7 @@ class Inbox:
             raise
 
     def close(self) -> None:
-        """Close the file; an application's own connection stays open."""
+        """Close the file. An application's own connection stays open."""
         self._store.close()
         self._unclaim()
 
@@ -143,13 +154,23 @@ class Inbox:
 
     @contextmanager
     def transaction(self, *work: Message | Batch) -> Iterator[sqlite3.Connection]:
-        """Commit the block's effect together with the note that `work` is done.
+        """Commit the writes of a `with` block together with the record that `work` is done.
 
-        Yields the database. The block must neither commit nor roll back; when it raises, its writes
-        are rolled back. Inside the block, a batch shows only messages that are not done yet.
+        The block must neither commit nor roll back. If it raises, its writes are rolled back.
+        Inside the block, a batch has only the messages that are not done yet.
 
-        Raises `AlreadyDone` before the block when other receivers that share this Inbox have done
-        all of it. It will be acked.
+        Args:
+            *work: The messages and batches whose effect the block writes.
+
+        Yields:
+            The database connection, inside a transaction.
+
+        Raises:
+            AlreadyDone: All of `work` was done before, for example by a receiver that shares this
+                Inbox. The block doesn't run, and the messages are acked.
+            InboxError: The Inbox can't be written.
+            UsageError: A message came through another Inbox, a transaction is open already, or the
+                block has committed or rolled back.
         """
         for each in work:
             if each.settling.memory not in (None, self):
@@ -182,8 +203,20 @@ class Inbox:
             )
 
     def apply(self, work: Message | Batch, effect: Callable[[sqlite3.Connection], object]) -> bool:
-        """`transaction` as a call: run `effect` once. Returns False when the work was already
-        done."""
+        """Call `effect` inside a `transaction`, unless `work` is already done.
+
+        Args:
+            work: A message or a batch.
+            effect: Called with the database connection. If it raises, its writes are rolled back.
+
+        Returns:
+            True if the effect was committed, False if the work was done before.
+
+        Raises:
+            InboxError: The Inbox can't be written.
+            UsageError: The work came through another Inbox, a transaction is open already, or
+                `effect` has committed or rolled back.
+        """
         try:
             with self.transaction(work) as connection:
                 effect(connection)
@@ -192,21 +225,50 @@ class Inbox:
         return True
 
     def rejected(self) -> Iterator[Rejected]:
-        """Messages that were rejected after the broker had deleted them (`store_payloads`)."""
+        """List the stored messages that were rejected, or have used up their delivery attempts.
+
+        With `store_payloads` the broker has deleted them already, so they are not among its dead
+        letters.
+
+        Returns:
+            An iterator of `Rejected`.
+
+        Raises:
+            InboxError: The Inbox can't be read.
+        """
         return self._kept.rejected()
 
     def prune(self) -> int:
-        """Forget what is older than `remember`, and return how many batches. Also runs by
-        itself."""
+        """Forget the batches that are older than `remember`. The Inbox also does this by itself.
+
+        Returns:
+            The number of forgotten batches.
+
+        Raises:
+            InboxError: The Inbox can't be written.
+        """
         self._pruned_at = self._clock()
         return self._rows.prune()
 
     # --- the receiver's side ---------------------------------------------------------------
 
     def admit(self, arrivals: Sequence[UnsealedBatch], teller: AckFlusher) -> list[Batch]:
-        """The messages of `arrivals` to be shown. Those already done are acked and counted. A batch
-        that reuses the id of another is refused with `DuplicateConflict`, one that may have been
-        forgotten with `BatchTooOld`."""
+        """Filter opened batches: ack and count the duplicates, and return the rest.
+
+        A batch that reuses another's id, or that may have been forgotten, becomes a dead letter.
+
+        Internal: for CipherMQ's own use.
+
+        Args:
+            arrivals: The opened batches.
+            teller: Collects the receiver's acks.
+
+        Returns:
+            The batches to deliver to the application.
+
+        Raises:
+            InboxError: The Inbox can't be used.
+        """
         if not 0 <= self._clock() - self._pruned_at < limits.STORE_PRUNE:
             self.prune()
         admitted = []
@@ -232,7 +294,16 @@ class Inbox:
         return batches
 
     def knows(self, arrival: UnsealedBatch) -> bool:
-        """Whether `admit` will show nothing of it: all of it is done, or it will be refused."""
+        """Check a batch before its large payload is fetched.
+
+        Internal: for CipherMQ's own use.
+
+        Args:
+            arrival: The opened batch.
+
+        Returns:
+            Whether `admit` would deliver nothing of it.
+        """
         try:
             return not arrival.live & ~self._rows.admitted(arrival.origin)
         except (DuplicateConflict, BatchTooOld):
@@ -275,22 +346,60 @@ class Inbox:
         return admitted
 
     def finish(self, done: Sequence[tuple[BatchAcks, Bitmap]]) -> None:
-        """Commit together that these messages are done (`messages.AckStore`)."""
+        """Commit in one transaction that messages are done.
+
+        Internal: for CipherMQ's own use.
+
+        Args:
+            done: The ack state of each batch, with its done messages.
+
+        Raises:
+            InboxError: The Inbox can't be written.
+        """
         with self._store.transaction():
             for settling, bits in done:
                 self._mark(settling.origin, bits)
 
     def next_due(self, queue: str) -> float | None:
-        """Seconds until the next pending batch of `queue` is due; None: there is none."""
+        """Look up when a stored batch is to be delivered again.
+
+        Internal: for CipherMQ's own use.
+
+        Args:
+            queue: The queue that it came from.
+
+        Returns:
+            The seconds until then, or None if no batch waits.
+        """
         at = self._kept.next_due(queue) if self.store_payloads else None
         return None if at is None else max(0.0, at - self._passing())
 
     def waiting(self, queue: str, wake: Callable[[], None]) -> AbstractContextManager[None]:
-        """See `PendingMessages.waiting`."""
+        """Watch for changes of `next_due`.
+
+        Internal: for CipherMQ's own use.
+
+        Args:
+            queue: The queue.
+            wake: Called when the result may have changed.
+
+        Returns:
+            A context manager. The watch lasts for its block.
+        """
         return self._kept.waiting(queue, wake)
 
     def take(self, queue: str, teller: AckFlusher) -> Batch | None:
-        """The next pending batch of `queue` that is due."""
+        """Take the next stored batch that is due.
+
+        Internal: for CipherMQ's own use.
+
+        Args:
+            queue: The queue that it came from.
+            teller: Collects the receiver's acks.
+
+        Returns:
+            The batch, or None if none is due.
+        """
         return self._kept.take(queue, teller) if self.store_payloads else None
 
     def _mark(self, origin: DeliveryInfo, bits: Bitmap) -> int | None:

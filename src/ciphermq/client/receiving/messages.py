@@ -22,8 +22,16 @@ from ciphermq.quantities import Seconds, to_seconds
 
 
 class Message:
-    """A received message. Settle it with `ack`, `nack`, `release` or `reject`, or let the receiver
-    do it."""
+    """A received message, opened and verified.
+
+    Settle it with `ack`, `nack`, `release` or `reject`, or let the receiver's loop or `run` do
+    that. Only the first of these calls counts, and none waits for the broker. A message whose
+    effect an Inbox has committed is acked, whichever is called.
+
+    Attributes:
+        index: Its position in its batch.
+        origin: Internal: the metadata of its batch's delivery.
+    """
 
     __slots__ = ("_messages", "_settling", "index", "origin")
 
@@ -40,18 +48,29 @@ class Message:
 
     @property
     def payload(self) -> bytes:
-        """The bytes that were sent. `UsageError` when they are in `file`."""
+        """The bytes that were sent.
+
+        Raises:
+            UsageError: The payload is in `file`.
+        """
         return self._messages.payload(self.index)
 
     @property
     def file(self) -> Path | None:
-        """The file with the payload, when that is larger than the receiver's `max_payload`;
-        otherwise None. It is deleted when the message is acked or rejected."""
+        """The file with the payload if that is larger than the receiver's `max_payload`, else None.
+
+        The file is deleted when the message is acked or rejected.
+        """
         return self._messages.file
 
     @property
     def text(self) -> str:
-        """The payload as text; raises `UnicodeDecodeError` when it isn't UTF-8."""
+        """The payload, decoded as UTF-8.
+
+        Raises:
+            UnicodeDecodeError: The payload is not UTF-8.
+            UsageError: The payload is in `file`.
+        """
         return self.payload.decode()
 
     @property
@@ -61,7 +80,7 @@ class Message:
 
     @property
     def content_type(self) -> str | None:
-        """The type that the sender gave; None without one."""
+        """The media type that the sender gave, or None."""
         return self._messages.properties(self.index).content_type
 
     @property
@@ -71,23 +90,23 @@ class Message:
 
     @property
     def sent_at(self) -> datetime:
-        """`sent_ms` as a date in UTC."""
+        """When the sender's application sent it, as a `datetime` in UTC."""
         return datetime.fromtimestamp(self.sent_ms / 1000, UTC)
 
     # --- where it comes from ----------------------------------------------------------------
 
     @property
     def id(self) -> str:
-        """A UUID, the same at every delivery; ``ciphermq trace`` finds the batch by it.
+        """A UUID that is the same at every delivery, and that `Client.trace` takes.
 
-        Its sender chose it, and another client can choose the same. As a key, use it together with
-        `sender`.
+        The sender chose it, and another client can choose the same. As a deduplication key, use it
+        together with `sender`.
         """
         return ids.message_id(self.origin.batch_id, self.index)
 
     @property
     def sender(self) -> str | None:
-        """The client id of the signer; None when it is not signed."""
+        """The client id of the signer; None for an unsigned message of CipherMQ 1.x."""
         return self.origin.sender
 
     @property
@@ -112,24 +131,24 @@ class Message:
 
     @property
     def redeliveries(self) -> int:
-        """How often it was delivered before, as the broker counts; 0 at first."""
+        """The broker's count of earlier deliveries, the highest in this batch; 0 at first."""
         return self.origin.redeliveries
 
     @property
     def redelivered(self) -> bool:
-        """Whether it may have been shown before, by this or another receiver."""
+        """Whether it may have been delivered before, to this or another receiver."""
         return self.origin.redelivered
 
     @property
     def dead(self) -> DeadInfo | None:
-        """Why it was dead-lettered, and from which queue; None outside of dead-letter queues."""
+        """Why it is a dead letter: `queue`, `reason`, `detail` and `at_ms`. None if it is none."""
         return self.origin.dead
 
     # --- answering --------------------------------------------------------------------------
 
     @property
     def wants_reply(self) -> bool:
-        """Whether its sender waits for a `reply` (`Client.request`)."""
+        """Whether it was sent by `Client.request`, and its sender waits for a `reply`."""
         return self.verified and REQUEST_HEADER in self.headers
 
     def reply(
@@ -139,12 +158,27 @@ class Message:
         headers: Mapping[str, str] | None = None,
         content_type: str | None = None,
     ) -> Any:
-        """Answer a request, sealed for its sender only. Await the result, except in
-        `ciphermq.sync`.
+        """Answer a request. The reply is sealed for the request's sender only.
 
-        Returns the reply's id once the broker has it, or None when the client that asked has gone.
-        Settle the request like any other message. Raises `UsageError` for a message that is no
-        request, otherwise what `Sender.send` does.
+        Await the result, except in `ciphermq.sync`. Settle the request like any other message.
+
+        Args:
+            payload: Bytes, another buffer, or text, which is sent as UTF-8.
+            headers: Application headers, sealed like the payload.
+            content_type: The payload's media type, sealed like the payload.
+
+        Returns:
+            The reply's id once the broker has stored it, or None if the client that asked is gone.
+
+        Raises:
+            UsageError: This message is not a request.
+            KeyRecordError: The key of the client that asked can't be trusted.
+            Refused: The broker did not store the reply.
+            WaitTimeout: There was no confirmation within `send_timeout`. The reply may have been
+                stored.
+
+        Cancellation:
+            A reply that was already sent may still arrive.
         """
         answer = self._settling.answer
         if self.sender is None or not self.wants_reply or answer is None:
@@ -155,38 +189,70 @@ class Message:
 
     @property
     def settling(self) -> BatchAcks:
-        """The state it shares with the rest of its batch."""
+        """The ack state that it shares with the rest of its batch.
+
+        Internal: for CipherMQ's own use.
+        """
         return self._settling
 
     @property
     def bits(self) -> Bitmap:
-        """This message in its batch's bitmaps."""
+        """Its bit in its batch's bitmaps.
+
+        Internal: for CipherMQ's own use.
+        """
         return 1 << self.index
 
     @property
     def settled(self) -> bool:
-        """Whether it has been acked, nacked or rejected."""
+        """Whether it has been acked, nacked, released or rejected."""
         return not self._settling.open >> self.index & 1
 
     def ack(self) -> None:
-        """Done: it is not delivered again. Acking twice or too late is no error."""
+        """Acknowledge the message, so that the broker removes it.
+
+        An ack after the connection has ended is no error, but the message is redelivered. An Inbox
+        filters that duplicate out.
+
+        Raises:
+            InboxError: The ack can't be committed to the receiver's Inbox.
+        """
         self._settling.ack(1 << self.index)
 
     def nack(self, delay: Seconds | None = None) -> None:
-        """Not done: it is redelivered after `delay` seconds, by default a delay that grows with
-        each try, and counts as a try."""
+        """Requeue the message, and count a delivery attempt.
+
+        After the queue's `max_tries` attempts, the message becomes a dead letter.
+
+        Args:
+            delay: How long until it is redelivered, at most a day. The default is a backoff that
+                grows from 1 to 60 s.
+
+        Raises:
+            UsageError: `delay` is out of bounds.
+        """
         self._settling.put_off(1 << self.index, delay=to_seconds(delay), tried=True)
 
     def release(self, delay: Seconds = 0) -> None:
-        """Not done, for a reason outside the message: it is redelivered to any ready receiver, at
-        once or after `delay` seconds, and counts no try."""
+        """Requeue the message without counting a delivery attempt.
+
+        Args:
+            delay: How long until it is redelivered, at most a day.
+
+        Raises:
+            UsageError: `delay` is out of bounds.
+        """
         self._settling.put_off(1 << self.index, delay=to_seconds(delay), tried=False)
 
     def reject(self, reason: str = "rejected", detail: str = "") -> None:
-        """Dead-letter the message with this reason: it is not redelivered.
+        """Make the message a dead letter.
 
         `reason` and `detail` are not sealed. The broker stores them and its operators read them, so
         put nothing from the message into them.
+
+        Args:
+            reason: A short code for the cause.
+            detail: An explanation.
         """
         self._settling.nack(1 << self.index, requeue=False, reason=reason, detail=detail)
 
@@ -195,9 +261,13 @@ class Message:
 
 
 class Batch(Sequence[Message]):
-    """The messages of one sealed batch that this receiver has to handle now.
+    """A sequence of the `Message` objects that were sealed together and delivered to this receiver.
 
-    Messages that other receivers have, or that are already done, are not included.
+    Messages of the same sealed batch that other receivers hold, or that are done, are left out.
+
+    Attributes:
+        bits: Internal: the bitmap of its messages.
+        origin: Internal: the metadata of its delivery.
     """
 
     __slots__ = ("_indices", "_messages", "_settling", "bits", "origin")
@@ -209,7 +279,13 @@ class Batch(Sequence[Message]):
         self.narrow(settling.open)
 
     def narrow(self, bits: Bitmap) -> None:
-        """Keep only these messages: an Inbox found that the others are done."""
+        """Leave out messages that an Inbox has found to be done.
+
+        Internal: for CipherMQ's own use.
+
+        Args:
+            bits: The messages to keep.
+        """
         self.bits: Bitmap = bits
         whole = bits == bitmap.full(self.origin.count)
         self._indices: Sequence[int] = (
@@ -225,12 +301,12 @@ class Batch(Sequence[Message]):
 
     @property
     def id(self) -> str:
-        """The batch's id: that of its first message."""
+        """The id of the first message of the sealed batch."""
         return ids.message_id(self.origin.batch_id, 0)
 
     @property
     def sender(self) -> str | None:
-        """The client id of the signer; None when it is not signed."""
+        """The client id of the signer; None for an unsigned message of CipherMQ 1.x."""
         return self.origin.sender
 
     @property
@@ -240,7 +316,7 @@ class Batch(Sequence[Message]):
 
     @property
     def redeliveries(self) -> int:
-        """The highest count of its messages; 0 at first."""
+        """The highest count of earlier deliveries among its messages; 0 at first."""
         return self.origin.redeliveries
 
     def __len__(self) -> int:
@@ -263,23 +339,52 @@ class Batch(Sequence[Message]):
 
     @property
     def settling(self) -> BatchAcks:
-        """The state its messages share."""
+        """The ack state that its messages share.
+
+        Internal: for CipherMQ's own use.
+        """
         return self._settling
 
     def ack(self) -> None:
-        """Ack all unsettled messages."""
+        """Acknowledge all unsettled messages.
+
+        Raises:
+            InboxError: The acks can't be committed to the receiver's Inbox.
+        """
         self._settling.ack(self.bits)
 
     def nack(self, delay: Seconds | None = None) -> None:
-        """Redeliver all unsettled messages, and count a try; see `Message.nack`."""
+        """Requeue all unsettled messages, and count a delivery attempt for each.
+
+        Args:
+            delay: How long until they are redelivered, at most a day. The default is a backoff that
+                grows from 1 to 60 s.
+
+        Raises:
+            UsageError: `delay` is out of bounds.
+        """
         self._settling.put_off(self.bits, delay=to_seconds(delay), tried=True)
 
     def release(self, delay: Seconds = 0) -> None:
-        """Redeliver all unsettled messages without counting a try; see `Message.release`."""
+        """Requeue all unsettled messages without counting a delivery attempt.
+
+        Args:
+            delay: How long until they are redelivered, at most a day.
+
+        Raises:
+            UsageError: `delay` is out of bounds.
+        """
         self._settling.put_off(self.bits, delay=to_seconds(delay), tried=False)
 
     def reject(self, reason: str = "rejected", detail: str = "") -> None:
-        """Dead-letter all unsettled messages. The texts are not sealed; see `Message.reject`."""
+        """Make all unsettled messages dead letters.
+
+        `reason` and `detail` are not sealed, so put nothing from the messages into them.
+
+        Args:
+            reason: A short code for the cause.
+            detail: An explanation.
+        """
         self._settling.nack(self.bits, requeue=False, reason=reason, detail=detail)
 
     def __repr__(self) -> str:

@@ -71,7 +71,17 @@ _decode_tries = msgspec.msgpack.Decoder(dict[int, bytes]).decode
 
 
 class Rejected(msgspec.Struct, frozen=True):
-    """A message that the application rejected after the broker had deleted it."""
+    """A stored message that was rejected after the broker had deleted it.
+
+    Attributes:
+        message_id: The message's id.
+        sender: The client id of its signer.
+        queue: The queue that it came from.
+        reason: A short code for the cause.
+        detail: An explanation.
+        at_ms: When it was rejected, in milliseconds since 1970.
+        payload: Its payload.
+    """
 
     message_id: str
     sender: str

@@ -46,7 +46,23 @@ Handler = Callable[[Message], Awaitable[object] | object]
 
 
 class Receiver:
-    """Receives from one queue. Made by `Client.receiver`; starts at its first use."""
+    """Receives the messages of one queue, one by one, in batches or with a handler.
+
+    `Client.receiver` and `Client.subscribe` make a receiver. Use it with `async with`, and loop
+    over it with `async for`.
+
+    Asking a loop for the next message acks the current one. Nothing else does, since an iterator
+    can't see how the loop's body ended. When the block is left with the current message unsettled:
+
+    - by a cancellation, an interrupt or a `ReceiverFault`, the message is released;
+    - by another exception, `break` or `return`, it is nacked.
+
+    To leave early with a finished message, call its `ack` first, or set a `limit`. A batch that
+    can't be opened becomes a dead letter, and the next one is delivered.
+
+    Attributes:
+        queue: The name of the queue.
+    """
 
     def __init__(
         self,
@@ -64,7 +80,6 @@ class Receiver:
         directory: Path,
         acceptance: Acceptance,
     ) -> None:
-        """See `Client.receiver`. `answer` sends the replies to its messages."""
         self.queue = queue
         self._context = context
         # Weakly: the connection holds it, and would keep a dropped client from being collected.
@@ -110,41 +125,91 @@ class Receiver:
         return message
 
     async def next(self) -> Message | None:
-        """The next message, for the caller to settle; None at the end (`stop`, `limit`).
+        """Wait for the next message, which the caller has to settle.
 
-        Raises `WaitTimeout` when none arrives within the receiver's time-out, a `ReceiverFault`
-        when this machine can't open what arrives, or the broker's refusal.
+        Returns:
+            The message, or None after `stop` or once `limit` is reached.
+
+        Raises:
+            WaitTimeout: Nothing arrived within the receiver's `timeout`.
+            ReceiverFault: This machine can't open messages now, for example because of its clock,
+                its CRL, a missing key or its Inbox. The messages stay in the queue.
+            Refused: The broker refused or ended the consumer: `NotFound`, `AccessRefused`,
+                `Superseded`.
+            UsageError: The receiver is closed.
+
+        Cancellation:
+            Loses no message: a later call gets it.
         """
         return await self._next(self._buffer.next_message)
 
     # --- in batches ---------------------------------------------------------------------------
 
     def batches(self) -> AsyncIterator[Batch]:
-        """The messages in the batches they were sent in: the fast way to receive many.
+        """Iterate over the messages in the batches that they were sent in, for the most throughput.
 
-        Asking for the next batch acks the unsettled messages of the one before.
+        Asking for the next batch acks the unsettled messages of the current one.
+
+        Returns:
+            An asynchronous iterator of `Batch`, which ends after `stop` or once `limit` is reached.
+
+        Raises:
+            WaitTimeout: Nothing arrived within the receiver's `timeout`.
+            ReceiverFault: This machine can't open messages now, for example because of its clock,
+                its CRL, a missing key or its Inbox. The messages stay in the queue.
+            Refused: The broker refused or ended the consumer: `NotFound`, `AccessRefused`,
+                `Superseded`.
+            UsageError: The receiver is closed.
         """
         self._buffer.give_up()
         return _Batches(self, self._buffer)
 
     async def next_batch(self) -> Batch | None:
-        """The next batch, for the caller to settle; see `next`."""
+        """Wait for the next batch, which the caller has to settle.
+
+        Returns:
+            The batch, or None after `stop` or once `limit` is reached.
+
+        Raises:
+            WaitTimeout: Nothing arrived within the receiver's `timeout`.
+            ReceiverFault: This machine can't open messages now, for example because of its clock,
+                its CRL, a missing key or its Inbox. The messages stay in the queue.
+            Refused: The broker refused or ended the consumer: `NotFound`, `AccessRefused`,
+                `Superseded`.
+            UsageError: The receiver is closed.
+
+        Cancellation:
+            Loses no message: a later call gets it.
+        """
         return await self._next(self._buffer.next_batch)
 
     # --- by a handler -------------------------------------------------------------------------
 
     async def run(self, handler: Handler, *, concurrency: int = 1) -> None:
-        """Give each message to `handler`, a function or a coroutine function, until `stop`.
+        """Call a handler with each message until `stop` or `limit`, then close the receiver.
 
-        A message is acked when the handler returns. When it raises, the error is logged, the
-        message is nacked and redelivered later, and the next one is shown. A handler that can't
-        work now, whatever the message, raises `Requeue`: no try is counted, and all handlers pause,
-        longer each time.
+        A message is acked when the handler returns. If the handler raises, the error is logged and
+        the message is nacked. A handler that can't work now, whatever the message, raises
+        `Requeue`: the message is released, and all handlers pause for about a second, and longer
+        each time up to 30 s, until one succeeds. SQLite's errors for a full disk or a locked file
+        count as `Requeue`.
 
-        Up to `concurrency` messages are handled at a time; with more than one, order is not kept.
-        Closes the receiver at the end.
+        Args:
+            handler: A function or a coroutine function that takes a `Message`. A plain function
+                blocks the event loop.
+            concurrency: How many messages are handled at a time. Above 1, their order is not kept.
 
-        Raises what `next` raises. Cancelling releases the messages in work.
+        Raises:
+            WaitTimeout: Nothing arrived within the receiver's `timeout`.
+            ReceiverFault: This machine can't open messages now, or a handler raised such a fault
+                other than `Requeue`. The messages stay in the queue.
+            Refused: The broker refused or ended the consumer: `NotFound`, `AccessRefused`,
+                `Superseded`.
+            UsageError: `concurrency` is below 1, the handler is a generator function, or the
+                receiver is closed.
+
+        Cancellation:
+            Cancels the running handlers and releases their messages.
         """
         if concurrency < 1:
             raise UsageError(f"concurrency is 1 or more, not {concurrency}")
@@ -187,14 +252,31 @@ class Receiver:
     # --- end ------------------------------------------------------------------------------------
 
     def stop(self) -> None:
-        """Show no more messages: `next` returns None, loops end, `run` returns when its handlers
-        have."""
+        """Deliver no more messages.
+
+        Loops end, `next` returns None, and `run` returns when its handlers have. Messages that were
+        delivered can still be settled.
+        """
         self._source.stop()
 
     async def close(self, error: BaseException | None = None) -> None:
-        """Settle the message in work as the top of this module says, return the rest to the
-        queue, and wait until the broker has confirmed the acks, at most the client's time-out
-        for closing."""
+        """Settle the current message, requeue all unsettled ones, and end the consumer.
+
+        This waits up to the client's `close_timeout` for the broker to confirm the acks. A second
+        call does nothing.
+
+        Args:
+            error: The exception that ends the receiver's use, if any. The current message of a loop
+                is released after a cancellation, an interrupt or a `ReceiverFault`, acked after
+                `AlreadyDone`, and otherwise nacked.
+
+        Raises:
+            InboxError: The last acks can't be committed to the Inbox. Their messages are
+                redelivered.
+
+        Cancellation:
+            Ends the wait. Messages whose acks did not reach the broker are redelivered.
+        """
         if self._closed or self._affinity.over:
             return
         self._affinity.check()
@@ -218,34 +300,45 @@ class Receiver:
     # --- state ------------------------------------------------------------------------------------
 
     def skip_payloads(self, unwanted: Callable[[UnsealedBatch], bool]) -> None:
-        """Deliver the manifest, and fetch nothing, of each large payload that is `unwanted`. For
-        receivers without an Inbox."""
+        """Deliver only the manifest of some large payloads. The receiver must have no Inbox.
+
+        Internal: for CipherMQ's own use.
+
+        Args:
+            unwanted: Returns whether a batch's payload is not to be fetched.
+        """
         self._skips_payload = unwanted
 
     def renew(self) -> None:
-        """Tell the broker that unacked messages are still wanted. It redelivers them after a time
-        without any sign of the receiver (5 minutes by default). Asking for the next message is such
-        a sign, so this is only for a single message that takes longer."""
+        """Tell the broker that this receiver still works on its unacked messages.
+
+        The broker redelivers them after the queue's `ack_timeout_ms`, by default five minutes.
+        Asking for the next message renews them too, so call this only during a single message that
+        takes longer.
+        """
         self._source.renew()
 
     @property
     def source(self) -> Subscription:
-        """What its batches come from; see `Client.source`."""
+        """The subscription that the batches come from.
+
+        Internal: for CipherMQ's own use.
+        """
         return self._source
 
     @property
     def closed(self) -> bool:
-        """Whether it has been closed, or is being closed."""
+        """Whether `close` has been called."""
         return self._closed
 
     @property
     def refused(self) -> int:
-        """Messages of this client that were dead-lettered because they can't be opened."""
+        """The number of messages that this client has dead-lettered because it can't open them."""
         return self._source.refused
 
     @property
     def fetching(self) -> bool:
-        """Whether a message has come whose large payload is still on its way."""
+        """Whether a message has arrived whose large payload is still being fetched."""
         return self._arrivals.fetching
 
     def _start(self) -> None:

@@ -98,7 +98,17 @@ SCHEMA: Final = (_TABLES, _DELAYS)
 
 
 class FailedMessages(msgspec.Struct, frozen=True):
-    """A record of messages that could not be sent in time."""
+    """Messages of an Outbox that will never be sent.
+
+    Attributes:
+        receivers: The clients and groups that they were for.
+        exchange: Their exchange; empty for the default exchange.
+        routing_key: Their routing key or queue; empty for inbox queues.
+        count: The number of messages.
+        code: The `code` of the error.
+        detail: The text of the error.
+        at_ms: When they failed, in milliseconds since 1970.
+    """
 
     receivers: tuple[str, ...]
     exchange: str
@@ -110,9 +120,20 @@ class FailedMessages(msgspec.Struct, frozen=True):
 
 
 class Outbox:
-    """Stored messages that are not confirmed yet, in a SQLite database.
+    """Stores messages in SQLite, in the same transaction as the data that they are about.
 
-    Add messages in the thread that made it; the relay has a connection of its own.
+    `Client.relay` or `Client.drain` sends them, and deletes them once they are confirmed. They are
+    not sealed until then. Use an Outbox in the thread and the process that made it; the relay has a
+    connection of its own. Leaving its `with` block closes it.
+
+    Args:
+        where: A file for the Outbox alone, created if needed, or the application's own connection.
+            That keeps its settings, which decide how durable a commit is.
+        timeout: How long to wait for another process that is writing to the file.
+        clock: Returns the time in seconds since 1970.
+
+    Raises:
+        StoreError: The database can't be used.
     """
 
     def __init__(
@@ -122,19 +143,13 @@ class Outbox:
         timeout: Seconds = limits.STORE_TIMEOUT,
         clock: Callable[[], float] = time.time,
     ) -> None:
-        """`where`: a file for the Outbox alone, created if needed, or the application's own
-        connection, which keeps its settings (above all, how durable a commit is). `timeout`:
-        seconds to wait for another process that is writing.
-
-        Raises `StoreError` when it can't be used.
-        """
         self._clock = clock
         self._store = SqliteStore(
             where, name="outbox", schema=SCHEMA, failure=StoreError, timeout=to_seconds(timeout)
         )
 
     def close(self) -> None:
-        """Close the file; an application's own connection stays open."""
+        """Close the file. An application's own connection stays open."""
         self._store.close()
 
     def __enter__(self) -> Self:
@@ -147,10 +162,17 @@ class Outbox:
 
     @contextmanager
     def transaction(self) -> Iterator[sqlite3.Connection]:
-        """Commit the block's writes and its added messages together; none of them when it raises.
+        """Commit the writes and the added messages of a `with` block together.
 
-        Yields the database. An application that begins transactions on its own connection doesn't
-        need this: `add` joins an open one.
+        If the block raises, nothing is committed. An application that begins transactions on its
+        own connection doesn't need this, since `add` joins an open one.
+
+        Yields:
+            The database connection, inside a transaction.
+
+        Raises:
+            StoreError: The Outbox can't be written.
+            UsageError: A transaction is open already, or the block has committed or rolled back.
         """
         with self._store.transaction() as connection:
             yield connection
@@ -169,9 +191,28 @@ class Outbox:
         delay: Seconds | None = None,
         at: datetime | None = None,
     ) -> None:
-        """Store one message to be sent, in the open transaction or one of its own.
+        """Store one message to be sent, in the open transaction or in one of its own.
 
-        The arguments are those of `Client.sender` and `Sender.send`.
+        Args:
+            payload: Bytes, another buffer, or text, which is sent as UTF-8.
+            to: The client or group that can open the messages, or up to 32 of them. Without
+                `queue`, `exchange` and `routing_key`, the messages go to the inbox queue of each.
+            queue: The queue to send to instead.
+            exchange: The exchange to send through instead.
+            routing_key: The routing key for `exchange`.
+            headers: Application headers, sealed like the payload.
+            content_type: The payload's media type, sealed like the payload.
+            ttl: The time to live, counted from now. None: no expiry.
+            delay: How long the broker waits before it delivers, at most 365 days.
+            at: When the broker delivers, instead of `delay`. A time without a time zone is local
+                time.
+
+        Raises:
+            UsageError: An argument is invalid, or no transaction is open on an application's
+                connection that is in autocommit mode.
+            BatchTooLarge: A message has more than 1 MiB with its headers, or the names don't fit a
+                batch's header.
+            StoreError: The Outbox can't be written.
         """
         message = outgoing_message(payload, headers, content_type)
         self.add_many(
@@ -199,10 +240,32 @@ class Outbox:
         delay: Seconds | None = None,
         at: datetime | None = None,
     ) -> int:
-        """Store many messages, all or none of them, and return how many.
+        """Store many messages to be sent, in the open transaction or in one of its own.
 
-        `source` and `position` are stored in the same transaction: where the messages were read
-        from, and how far. After a crash, `position` tells where to continue.
+        Args:
+            messages: Payloads, or `OutgoingMessage` objects.
+            to: The client or group that can open the messages, or up to 32 of them. Without
+                `queue`, `exchange` and `routing_key`, the messages go to the inbox queue of each.
+            queue: The queue to send to instead.
+            exchange: The exchange to send through instead.
+            routing_key: The routing key for `exchange`.
+            ttl: The time to live, counted from now. None: no expiry.
+            source: A name for where the messages were read from.
+            position: How far `source` has been read. It is stored in the same transaction, so that
+                `Outbox.position` tells where to continue after a crash.
+            delay: How long the broker waits before it delivers, at most 365 days.
+            at: When the broker delivers, instead of `delay`. A time without a time zone is local
+                time.
+
+        Returns:
+            The number of stored messages.
+
+        Raises:
+            UsageError: An argument is invalid, or no transaction is open on an application's
+                connection that is in autocommit mode.
+            BatchTooLarge: A message has more than 1 MiB with its headers, or the names don't fit a
+                batch's header.
+            StoreError: The Outbox can't be written.
         """
         route = Route.of(to, queue=queue, exchange=exchange, routing_key=routing_key)
         now = int(self._clock() * 1000)
@@ -227,7 +290,17 @@ class Outbox:
         return added
 
     def position(self, source: str) -> int:
-        """How far `source` has been added; 0 when nothing was."""
+        """Look up how far a source has been added.
+
+        Args:
+            source: The name that was given to `add_many`.
+
+        Returns:
+            The last stored position, or 0.
+
+        Raises:
+            StoreError: The Outbox can't be read.
+        """
         rows = self._store.ask(
             "SELECT position FROM ciphermq_outbox_source WHERE source = ?", (source,)
         )
@@ -252,7 +325,7 @@ class Outbox:
 
     @property
     def promised(self) -> int:
-        """How many messages were added and are not known to be confirmed."""
+        """The number of messages that were added and are not known to be confirmed or failed."""
         rows = self._store.ask(
             "SELECT (SELECT coalesce(sum(count), 0) FROM ciphermq_outbox_waiting)"
             " + (SELECT coalesce(sum(count), 0) FROM ciphermq_outbox_sealed)"
@@ -260,7 +333,14 @@ class Outbox:
         return int(rows[0][0])
 
     def failed(self) -> list[FailedMessages]:
-        """Messages that could not be sent and never will be, oldest first."""
+        """List the messages that will never be sent, for example because they have expired.
+
+        Returns:
+            A `FailedMessages` for each batch, oldest first. The payloads are not kept.
+
+        Raises:
+            StoreError: The Outbox can't be read.
+        """
         rows = self._store.ask(
             "SELECT receivers, exchange, routing_key, count, code, detail, at_ms"
             " FROM ciphermq_outbox_failed f JOIN ciphermq_outbox_route r ON r.id = f.route"
@@ -270,7 +350,11 @@ class Outbox:
 
     @property
     def path(self) -> Path:
-        """The database's file, for the relay; raises `UsageError` when it is in memory only."""
+        """The database's file.
+
+        Raises:
+            UsageError: The database is in memory only.
+        """
         if self._store.path is None:
             raise UsageError("an Outbox in memory can't be relayed: a crash would lose it")
         return self._store.path

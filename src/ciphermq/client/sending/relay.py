@@ -71,7 +71,20 @@ class _PausedRoute(NamedTuple):
 
 
 class Relay:
-    """Sends the messages of an Outbox. Made by `Client.relay`; an Outbox has one at a time."""
+    """Seals the messages of an Outbox, and sends them in order until they are confirmed.
+
+    `Client.relay` makes a relay, which works in the background while its block runs. At the end of
+    the block it waits up to the client's `close_timeout` for the batches in flight, and the rest
+    stays in the Outbox.
+
+    Attributes:
+        confirmed: The number of messages that the broker has confirmed since the relay began.
+
+    Raises:
+        StoreError: On entering the block, if the Outbox can't be used or has a relay already.
+        UsageError: On entering the block, if the Outbox has unconfirmed batches that another client
+            has sealed.
+    """
 
     def __init__(
         self,
@@ -85,7 +98,6 @@ class Relay:
         close_timeout: Seconds,
         progress: Callable[[int], object] | None,
     ) -> None:
-        """See `Client.relay`."""
         self.confirmed = 0
         """How many messages the broker has confirmed since this relay began."""
         self._publisher = publisher
@@ -125,16 +137,28 @@ class Relay:
 
     @property
     def refusal(self) -> Refused | None:
-        """Why the broker accepts no more messages for some route (a queue or its disk is full);
-        None when it does, or there is no connection."""
+        """The broker's temporary refusal that holds messages back, such as `QueueFull`.
+
+        It is None if there is no such refusal, or no connection.
+        """
         refusals = map(self._publisher.refusal, self._streams.values())
         return next((refusal for refusal in refusals if refusal is not None), None)
 
     async def drained(self, limit: Seconds | None = None) -> None:
-        """Wait until all stored messages have been confirmed (or are in `Outbox.failed`).
+        """Wait until every stored message is confirmed, or is in `Outbox.failed`.
 
-        Raises the error that stops a message, unless the relay is patient. After `limit` seconds it
-        raises the broker's `refusal` if that is the reason, otherwise `WaitTimeout`.
+        Args:
+            limit: How long to wait. None: forever.
+
+        Raises:
+            WaitTimeout: `limit` has passed.
+            Refused: `limit` has passed because of this refusal, or a relay that is not `patient`
+                was refused.
+            CipherMQError: Another error stopped a message of a relay that is not `patient`.
+            UsageError: The relay's block has not been entered.
+
+        Cancellation:
+            Ends only the wait. The relay goes on.
         """
         if self._task is None:
             raise UsageError("the relay has not begun: use it as `async with`")

@@ -30,9 +30,17 @@ from ciphermq.v1.client.sync_peers import V1Peers
 
 
 class Client(BlockingAdministration):
-    """See `ciphermq.client.client.Client`. Made by `connect`.
+    """A connection to the broker as one identity, which reconnects by itself.
 
-    It is closed when the program has dropped it and all that it has made."""
+    `connect` makes a client, whose connection runs in a thread of its own. Threads may share it,
+    but a forked child must connect again. Leaving its `with` block closes it. Ctrl-C cancels the
+    call that is waiting.
+
+    A client is also closed when the program has dropped it and all its senders, receivers and
+    messages. Requests of a closed client raise `UsageError`, and any request may raise
+    `Unavailable` while the broker can't serve it. For a name that doesn't exist, a client that
+    would not be allowed to see it gets `AccessRefused` instead of `NotFound`.
+    """
 
     def __init__(self, loop: Loop, client: connection.Client) -> None:
         self._loop = loop
@@ -43,12 +51,12 @@ class Client(BlockingAdministration):
 
     @property
     def name(self) -> str:
-        """This client's id, and the name of its inbox queue."""
+        """This client's id, which is also the name of its inbox queue."""
         return self._client.name
 
     @property
     def identity(self) -> Identity:
-        """The identity in use."""
+        """The identity that this client connects and signs with."""
         return self._client.identity
 
     @property
@@ -64,14 +72,28 @@ class Client(BlockingAdministration):
     # --- messages -------------------------------------------------------------------------------
 
     def sender(self, to: str | Iterable[str], **options: Any) -> Sender:
-        """A sender of messages that only the clients `to` can open; `options` as those of
-        `ciphermq.client.client.Client.sender`."""
+        """Make a sender of messages that only the receivers `to` can open.
+
+        Args:
+            to: The client or group that can open the messages, or up to 32 of them. Without
+                `queue`, `exchange` and `routing_key`, the messages go to the inbox queue of each.
+            **options: `queue`, `exchange`, `routing_key`, `ttl`, `timeout`, `window` and
+                `batch_bytes`, which are passed to `ciphermq.Client.sender`.
+
+        Returns:
+            A `Sender`. It fetches the receivers' keys when it first sends.
+
+        Raises:
+            UsageError: A receiver's name is invalid, there are none or too many, or `queue` is
+                given together with `exchange` or `routing_key`.
+            BatchTooLarge: The names don't fit a batch's header.
+        """
         sender = self._loop.run(called(self._client.sender, to, **options))
         return Sender(self._loop, sender)
 
     @property
     def v1(self) -> V1Peers:
-        """Access to clients of CipherMQ 1.x."""
+        """This client's `V1Peers`, which exchanges keys and messages with 1.x clients."""
         return V1Peers(self._loop, self._client.v1)
 
     onex = v1
@@ -79,7 +101,7 @@ class Client(BlockingAdministration):
 
     @property
     def groups(self) -> Groups:
-        """Names that messages are sealed for, and whose members share a queue."""
+        """The `Groups` of this client, which creates and changes groups."""
         return Groups(self._loop, self._client.groups)
 
     def receiver(
@@ -97,8 +119,39 @@ class Client(BlockingAdministration):
         routes: Routes | None = None,
         max_size: int | None = None,
     ) -> Receiver:
-        """A receiver of the messages in `queue`, by default this client's own inbox queue; see
-        `ciphermq.client.client.Client.receiver`. `inbox` is used in this thread."""
+        """Make a receiver of the messages in a queue.
+
+        A message that `senders`, `routes` or `max_size` don't accept becomes a dead letter, and its
+        large payload is not fetched.
+
+        Args:
+            queue: The queue. The default is this client's inbox queue.
+            inbox: An `Inbox`, which filters out messages that are already done. Use the receiver in
+                the thread that made the Inbox.
+            prefetch: How many unacked messages the receiver may hold. With few, competing receivers
+                share a queue more evenly.
+            limit: How many messages to deliver in all. None: no limit.
+            timeout: How long to wait for a message before `WaitTimeout` is raised. None: forever.
+            name: The consumer's name. A receiver replaces this client's earlier one of the same
+                name.
+            max_payload: The largest payload to keep in memory, in bytes. A larger one is in
+                `Message.file`.
+            directory: Where those files are. They are not encrypted. The default is `payloads` in
+                the identity's directory.
+            senders: The senders to accept: clients, groups whose members count, and patterns of
+                clients such as `"web-*"`. None accepts every client of the CA.
+            routes: The routes to accept, as the sender has signed them: `"QUEUE"`,
+                `"exchange:NAME"`, or `"exchange:NAME:KEY"` with a topic pattern. None accepts every
+                route.
+            max_size: The largest payload to accept, in bytes. None accepts any size.
+
+        Returns:
+            A `Receiver`, which starts to consume at its first use.
+
+        Raises:
+            UsageError: `prefetch` or `limit` is below 1, or `senders`, `routes` or `max_size` is
+                invalid.
+        """
         if prefetch < 1 or (limit is not None and limit < 1):
             raise UsageError("prefetch and limit are 1 or more")
         source = self._loop.run(
@@ -134,8 +187,36 @@ class Client(BlockingAdministration):
         routes: Routes | None = None,
         max_size: int | None = None,
     ) -> list[Message]:
-        """The oldest messages in `queue`, in whole batches; see
-        `ciphermq.client.client.Client.fetch`."""
+        """Take the oldest messages of a queue, without waiting for more to arrive.
+
+        Settle each message with `ack`, `nack`, `release` or `reject`. Unsettled ones are
+        redelivered when the connection ends. Messages that can't be opened or are not accepted
+        become dead letters.
+
+        Args:
+            queue: The queue. The default is this client's inbox queue.
+            messages: How many messages to ask for. Batches come whole, so there may be more.
+            senders: The senders to accept: clients, groups whose members count, and patterns of
+                clients such as `"web-*"`. None accepts every client of the CA.
+            routes: The routes to accept, as the sender has signed them: `"QUEUE"`,
+                `"exchange:NAME"`, or `"exchange:NAME:KEY"` with a topic pattern. None accepts every
+                route.
+            max_size: The largest payload to accept, in bytes. None accepts any size.
+
+        Returns:
+            The messages, oldest first; an empty list if the queue is empty.
+
+        Raises:
+            NotFound: There is no such queue.
+            AccessRefused: This client may not consume from it.
+            ReceiverFault: This machine can't open the messages now. They are requeued.
+            UsageError: `senders`, `routes` or `max_size` is invalid.
+            ConnectionLost: The connection ended before the answer.
+            WaitTimeout: There was no connection, or no answer, within `request_timeout`.
+
+        Cancellation:
+            The messages are requeued, at the latest when the connection ends.
+        """
         arrivals = self._loop.run(
             self._client.fetch_opened(
                 queue, messages, senders=senders, routes=routes, max_size=max_size
@@ -148,8 +229,23 @@ class Client(BlockingAdministration):
     def relay(
         self, outbox: Outbox, *, patient: bool = True, progress: Progress | None = None
     ) -> Relay:
-        """A relay that sends what is in `outbox` while its ``with`` block runs. The client's own
-        thread calls `progress`."""
+        """Make a relay, which sends the messages of an Outbox while its block runs.
+
+        `progress` is called in the client's own thread.
+
+        Args:
+            outbox: The Outbox.
+            patient: Whether to log and retry forever a message that can't be sent now, such as one
+                for an unknown receiver. Otherwise the error ends the relay, and `Relay.drained`
+                raises it. Either way the message stays in the Outbox.
+            progress: Called with the number of messages confirmed so far.
+
+        Returns:
+            A `Relay`, for `with`.
+
+        Raises:
+            UsageError: The Outbox is in memory only.
+        """
         relay = self._loop.run(
             called(self._client.relay, outbox, patient=patient, progress=progress)
         )
@@ -158,8 +254,28 @@ class Client(BlockingAdministration):
     def drain(
         self, outbox: Outbox, *, limit: Seconds | None = None, progress: Progress | None = None
     ) -> int:
-        """Send everything in `outbox`, wait until it is confirmed, and return the number of
-        messages."""
+        """Send all messages of an Outbox, and wait until they are confirmed.
+
+        `progress` is called in the client's own thread.
+
+        Args:
+            outbox: The Outbox.
+            limit: How long to wait. None: forever.
+            progress: Called with the number of messages confirmed so far.
+
+        Returns:
+            The number of messages that were confirmed.
+
+        Raises:
+            KeyRecordError: A receiver's key can't be trusted.
+            Refused: The broker refuses a message.
+            WaitTimeout: `limit` has passed.
+            StoreError: The Outbox can't be used, or has a relay already.
+
+        Cancellation:
+            Waits up to `close_timeout` for the batches in flight. Unconfirmed messages stay in the
+            Outbox, as they do after an error.
+        """
         with self.relay(outbox, patient=False, progress=progress) as relay:
             relay.drained(limit)
             return relay.confirmed
@@ -175,8 +291,33 @@ class Client(BlockingAdministration):
         headers: Mapping[str, str] | None = None,
         content_type: str | None = None,
     ) -> Message:
-        """Send a message to the client `to`, and wait for its reply; `WaitTimeout` after `timeout`
-        seconds. See `ciphermq.client.client.Client.request`."""
+        """Send a request to a client's inbox queue, and wait for its `Message.reply`.
+
+        Only `to` can open the request, and only this client the reply. A reply counts only if `to`,
+        or a member of the group `to`, has signed it. Concurrent requests share batches.
+
+        Args:
+            to: The client or group to ask.
+            payload: Bytes, another buffer, or text, which is sent as UTF-8.
+            timeout: How long to wait for the reply.
+            headers: Application headers, sealed like the payload.
+            content_type: The payload's media type, sealed like the payload.
+
+        Returns:
+            The reply. It needs no ack.
+
+        Raises:
+            WaitTimeout: No reply came in time. `to` may have carried out the request, or do so
+                later.
+            KeyRecordError: The key of `to` can't be trusted; `UnknownReceiver` if it has registered
+                none.
+            Refused: The broker refused the request.
+            BatchTooLarge: The headers are too large, or the reply has more than 64 MiB.
+            UsageError: An argument is invalid.
+
+        Cancellation:
+            A request that was already sent may still be carried out. Its reply is dropped.
+        """
         return self._loop.run(
             self._client.request(
                 to, payload, timeout=timeout, headers=headers, content_type=content_type
@@ -190,15 +331,63 @@ class Client(BlockingAdministration):
     # --- keys -----------------------------------------------------------------------------------
 
     def register_key(self) -> bytes:
-        """Register this client's key record, and return it. This also creates its inbox queue."""
+        """Register this client's key record, so that others can seal messages for it.
+
+        This also creates the client's inbox queue, and renews the record if needed. Receivers do it
+        by themselves.
+
+        Returns:
+            The signed key record.
+
+        Raises:
+            IdentityError: Another copy of this identity has registered a newer key, which this copy
+                lacks.
+            ConnectionLost: The connection ended before the answer. The request may have been
+                carried out.
+            WaitTimeout: There was no connection, or no answer, within `request_timeout`.
+
+        Cancellation:
+            The broker may still carry out the request.
+        """
         return self._loop.run(self._client.register_key())
 
     def rotate_key(self) -> bytes:
-        """Start to use a new sealing key, register it, and return its key record."""
+        """Make a new sealing key and register it.
+
+        The former key still opens what was sealed to it. If the registration fails, the new key is
+        kept: call `register_key`.
+
+        Returns:
+            The signed key record of the new key.
+
+        Raises:
+            ConnectionLost: The connection ended before the answer. The request may have been
+                carried out.
+            WaitTimeout: There was no connection, or no answer, within `request_timeout`.
+
+        Cancellation:
+            The new key may have been made without being registered.
+        """
         return self._loop.run(self._client.rotate_key())
 
     def key_record(self, client: str) -> VerifiedRecord:
-        """The key record of `client`, verified and remembered."""
+        """Fetch a client's key record, bypassing the cache, and verify it as before sealing.
+
+        Args:
+            client: The client id.
+
+        Returns:
+            The verified record, with `client`, `suite`, `public_key`, `key_id`, `version`,
+            `not_before_ms`, `not_after_ms` and `certificate_key_sha256`.
+
+        Raises:
+            UnknownReceiver: That client has registered no key.
+            KeyRecordError: The record can't be trusted.
+            WaitTimeout: There was no connection, or no answer, in time.
+
+        Cancellation:
+            Has no effect on the broker.
+        """
         return self._loop.run(self._client.key_record(client))
 
     # --- subscriptions --------------------------------------------------------------------------
@@ -206,9 +395,34 @@ class Client(BlockingAdministration):
     def subscribe(
         self, exchange: str, routing_key: str = "", *, queue: str | None = None, **options: Any
     ) -> Receiver:
-        """`bind` this client's inbox queue, or another `queue` of this client, to `exchange`, and
-        return a receiver of it with the `options` of `receiver`. The subscription lasts until
-        `unsubscribe`; see `ciphermq.client.client.Client.subscribe`."""
+        """Bind this client's inbox queue to an exchange, and make a receiver of that queue.
+
+        The binding outlasts the receiver and the client: messages wait in the queue until
+        `unsubscribe`. The inbox queue also gets messages that are sent to this client directly,
+        which `Message.exchange` tells apart. While this client reads several subscriptions of one
+        queue, each gets the messages of its own binding, and all other messages go to any of them.
+
+        Args:
+            exchange: The exchange.
+            routing_key: The binding's key, or its pattern for a topic exchange.
+            queue: Another queue of this client, instead of its inbox queue.
+            **options: The keyword arguments of `receiver`.
+
+        Returns:
+            A `Receiver`, which starts to consume at its first use.
+
+        Raises:
+            NotFound: The exchange or the queue doesn't exist.
+            AccessRefused: This client may not consume from the exchange, or has no right to the
+                queue.
+            BadRequest: `exchange` is the default exchange.
+            ResourceLimit: The broker has as many bindings as it allows.
+            UsageError: One of `options` is invalid.
+            WaitTimeout: There was no connection, or no answer, within `request_timeout`.
+
+        Cancellation:
+            The broker may still make the binding.
+        """
         receiver = self.receiver(queue, **options)
         self._loop.run(self._client.bind_source(receiver.source, exchange, routing_key))
         return receiver
@@ -216,15 +430,37 @@ class Client(BlockingAdministration):
     def unsubscribe(
         self, exchange: str, routing_key: str = "", *, queue: str | None = None
     ) -> None:
-        """The reverse of `subscribe`, with the same arguments; messages in the queue stay there."""
+        """Remove the binding that `subscribe` made. Messages in the queue stay there.
+
+        Args:
+            exchange: The exchange.
+            routing_key: The binding's key or pattern.
+            queue: The queue, if it is not this client's inbox queue.
+
+        Raises:
+            NotFound: There is no such binding, or a request that was repeated on a new connection
+                had removed it already.
+            AccessRefused: This client has no right to the queue.
+            WaitTimeout: There was no connection, or no answer, within `request_timeout`.
+
+        Cancellation:
+            The broker may still carry out the request.
+        """
         self._loop.run(self._client.unsubscribe(exchange, routing_key, queue=queue))
 
     # --- end --------------------------------------------------------------------------------------
 
     def close(self, error: BaseException | None = None) -> None:
-        """Close the client and end its thread.
+        """Close the client's receivers, its senders and its connection.
 
-        Does nothing in a forked child: the connection is its parent's.
+        Receivers requeue their unsettled messages, and senders wait up to `close_timeout` for their
+        confirmations. A second call does nothing.
+
+        Neither does a call in a forked child, since the connection is its parent's.
+
+        Args:
+            error: The exception that ends the client's use, if any. It decides how receivers settle
+                the current message. After a cancellation or an interrupt, senders don't wait.
         """
         if self._closed or self._loop.over or not self._loop.closing():
             return
@@ -252,8 +488,34 @@ def connect(
     identity: Identity | str | Path | None = None,
     **options: Any,
 ) -> Client:
-    """Connect to the broker at `url` as `identity`; `options` as those of
-    `ciphermq.client.connecting.connect`. Close the client, or use it in ``with``."""
+    """Connect to a broker.
+
+    After the first connection, the client reconnects by itself whenever the connection breaks.
+    Durations are seconds or a `timedelta`.
+
+    Args:
+        url: `cmq://HOST:PORT`, `zmq+tls://HOST:PORT`, or `cmq://A:PORT,B:PORT` for several servers.
+            The default is `$CIPHERMQ_URL`, else the identity's URL.
+        identity: An `Identity`, its directory, or its name in the deployment (`$CIPHERMQ_HOME`) or
+            among the user's own. The default is `$CIPHERMQ_IDENTITY`, else the only identity there
+            is.
+        **options: `passphrase`, `wait`, `connect_timeout`, `request_timeout`, `send_timeout`,
+            `close_timeout` and `send_window`, which are passed to `ciphermq.connect`.
+
+    Returns:
+        A connected client. Close it, or use it in a `with` block.
+
+    Raises:
+        UsageError: An argument is invalid, or there is no URL.
+        IdentityError: The identity can't be found or opened, or its certificate is not valid.
+        ConnectFailed: The broker is unreachable; `HostUnknown` if its name has no address.
+        TlsFailed: One side refused the other's certificate.
+        ProtocolNotOffered: The server doesn't speak cmq/2.
+        WaitTimeout: A step took longer than `connect_timeout`.
+
+    Cancellation:
+        Abandons the attempt.
+    """
     loop = running_loop()
     try:
         opening = connecting.connect(url, identity=identity, **options)

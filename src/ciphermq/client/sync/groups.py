@@ -12,18 +12,52 @@ from ciphermq.group_records import VerifiedGroup
 
 
 class Groups:
-    """See `ciphermq.client.groups.Groups`."""
+    """Creates and changes groups, whose members share a key and a queue.
+
+    `Client.groups` is this object. A group's name is its owner's, a slash and a second part, such
+    as `alice/orders`, and only the owner changes it.
+
+    Methods that return a group's record return it verified, with `group`, `owner`, `clients`,
+    `version`, `not_before_ms` and `not_after_ms`.
+
+    A change counts once its record is signed, even if the call then fails or is cancelled. The
+    client sends such a record again within an hour and at its next start. Repeat the call so that
+    senders learn of the change at once.
+    """
 
     def __init__(self, loop: Loop, own: groups.Groups) -> None:
         self._loop = loop
         self._groups = own
 
     def show(self, name: str) -> VerifiedGroup:
-        """The newest record of any group, verified."""
+        """Fetch the newest record of any group, and verify it as before sealing.
+
+        Args:
+            name: The group.
+
+        Returns:
+            The record.
+
+        Raises:
+            UsageError: `name` is not a group's name.
+            UnknownReceiver: There is no such group.
+            KeyRecordError: The record can't be trusted.
+            WaitTimeout: There was no connection, or no answer, in time.
+
+        Cancellation:
+            Has no effect on the broker.
+        """
         return self._loop.run(self._groups.show(name))
 
     def names(self) -> list[str]:
-        """The names of the groups that this identity owns and has records of."""
+        """List the groups that this identity owns, by the records in its directory.
+
+        Returns:
+            Their names.
+
+        Cancellation:
+            Has no effect on the broker.
+        """
         return self._loop.run(self._groups.names())
 
     def create(
@@ -33,22 +67,116 @@ class Groups:
         *,
         days: int | timedelta = limits.GROUP_RECORD_DAYS,
     ) -> VerifiedGroup:
-        """Make a group with these clients and this one, and its queue. `days`: how long each record
-        is valid."""
+        """Create a group, and its queue of the same name.
+
+        Args:
+            name: The group's name, which begins with this client's id and a slash.
+            members: The other members. This client is always one.
+            days: How long each record is valid, 1 to 365 whole days. For so long a hostile broker
+                can hide a member's removal from a sender, and others can send while this client is
+                offline.
+
+        Returns:
+            The group's first record.
+
+        Raises:
+            UsageError: The group exists, its name is not this client's, or `days` is out of bounds.
+            KeyRecordError: A member's key can't be trusted; `UnknownReceiver` if it has registered
+                none.
+            PreconditionFailed: A queue has that name.
+            Refused: The broker refused the record.
+            WaitTimeout: There was no connection, or no answer, in time.
+
+        Cancellation:
+            A change that was already signed still counts.
+        """
         return self._loop.run(self._groups.create(name, members, days=days))
 
     def add(self, name: str, *members: str) -> VerifiedGroup:
-        """Add members. They can open everything that was ever sent to the group."""
+        """Add members. They can open everything that was ever sent to the group.
+
+        Args:
+            name: The group.
+            *members: The client ids to add.
+
+        Returns:
+            The group's new record.
+
+        Raises:
+            UsageError: This client doesn't own the group.
+            UnknownReceiver: There is no such group, or a new member has registered no key.
+            KeyRecordError: A new member's key can't be trusted.
+            Refused: The broker refused the record.
+            WaitTimeout: There was no connection, or no answer, in time.
+
+        Cancellation:
+            A change that was already signed still counts.
+        """
         return self._loop.run(self._groups.add(name, *members))
 
     def remove(self, name: str, *members: str) -> VerifiedGroup:
-        """Remove members. They can't open what is sealed for the group from its new record on."""
+        """Remove members, and give the group a new key.
+
+        The broker ends their receivers. They can't open what is sealed with the new record, but
+        they keep the keys for everything before.
+
+        Args:
+            name: The group.
+            *members: The client ids to remove.
+
+        Returns:
+            The group's new record.
+
+        Raises:
+            UsageError: This client doesn't own the group, or one of `members` is the owner or not a
+                member.
+            UnknownReceiver: There is no such group.
+            Refused: The broker refused the record.
+            WaitTimeout: There was no connection, or no answer, in time.
+
+        Cancellation:
+            A change that was already signed still counts.
+        """
         return self._loop.run(self._groups.remove(name, *members))
 
     def renew(self, name: str, *, days: int | timedelta | None = None) -> VerifiedGroup:
-        """Sign a new record with the same members."""
+        """Sign a new record with the same members. A connected owner does so every day.
+
+        Args:
+            name: The group.
+            days: How long records are valid from now on, 1 to 365 whole days. None: as before.
+
+        Returns:
+            The group's new record.
+
+        Raises:
+            UsageError: This client doesn't own the group, or `days` is out of bounds.
+            UnknownReceiver: There is no such group.
+            Refused: The broker refused the record.
+            WaitTimeout: There was no connection, or no answer, in time.
+
+        Cancellation:
+            A change that was already signed still counts.
+        """
         return self._loop.run(self._groups.renew(name, days=days))
 
     def delete(self, name: str) -> int:
-        """Delete the group's queue with its messages, and renew the record no more."""
+        """Delete a group, and its queue with its messages.
+
+        `create` can then make another group of that name, which has none of this one's keys.
+
+        Args:
+            name: The group.
+
+        Returns:
+            The number of deleted messages; 0 if the queue was gone already.
+
+        Raises:
+            UsageError: This client doesn't own the group.
+            ConnectionLost: The connection ended before the answer. Repeat the call.
+            WaitTimeout: There was no connection, or no answer, in time.
+
+        Cancellation:
+            The queue may be deleted while this identity still has the group. Repeat the call.
+        """
         return self._loop.run(self._groups.delete(name))

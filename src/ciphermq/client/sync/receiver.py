@@ -25,7 +25,21 @@ T = TypeVar("T")
 
 
 class Receiver:
-    """See `ciphermq.client.receiving.receiver.Receiver`: messages are settled by the same rules."""
+    """Receives the messages of one queue, one by one, in batches or with a handler.
+
+    `Client.receiver` and `Client.subscribe` make a receiver. Use it in a `with` block, and loop
+    over it with `for`. Threads may share it, unless it has an Inbox. Each thread has its own
+    current message, which is nacked if the thread ends inside its loop.
+
+    Asking a loop for the next message acks the current one. Nothing else does, since an iterator
+    can't see how the loop's body ended. When the block is left with the current message unsettled:
+
+    - by a cancellation, an interrupt or a `ReceiverFault`, the message is released;
+    - by another exception, `break` or `return`, it is nacked.
+
+    To leave early with a finished message, call its `ack` first, or set a `limit`. A batch that
+    can't be opened becomes a dead letter, and the next one is delivered.
+    """
 
     def __init__(
         self,
@@ -39,7 +53,6 @@ class Receiver:
         answer: Answer,
         arrivals: ArrivalQueue,
     ) -> None:
-        """See `Client.receiver`. `answer` sends the replies to its messages."""
         self._loop = loop
         self._source = source
         self._arrivals = arrivals
@@ -79,7 +92,21 @@ class Receiver:
         return message
 
     def batches(self) -> Iterator[Batch]:
-        """The messages in the batches they were sent in: the fast way to receive many."""
+        """Iterate over the messages in the batches that they were sent in, for the most throughput.
+
+        Asking for the next batch acks the unsettled messages of the current one.
+
+        Yields:
+            Each `Batch`, until `stop` is called or `limit` is reached.
+
+        Raises:
+            WaitTimeout: Nothing arrived within the receiver's `timeout`.
+            ReceiverFault: This machine can't open messages now, for example because of its clock,
+                its CRL, a missing key or its Inbox. The messages stay in the queue.
+            Refused: The broker refused or ended the consumer: `NotFound`, `AccessRefused`,
+                `Superseded`.
+            UsageError: The receiver is closed.
+        """
         self._give_up()
         while True:
             self._finish()
@@ -109,11 +136,41 @@ class Receiver:
     # --- one by one -----------------------------------------------------------------------------
 
     def next(self) -> Message | None:
-        """The next message, for the caller to settle; None at the end (`stop`, `limit`)."""
+        """Wait for the next message, which the caller has to settle.
+
+        Returns:
+            The message, or None after `stop` or once `limit` is reached.
+
+        Raises:
+            WaitTimeout: Nothing arrived within the receiver's `timeout`.
+            ReceiverFault: This machine can't open messages now, for example because of its clock,
+                its CRL, a missing key or its Inbox. The messages stay in the queue.
+            Refused: The broker refused or ended the consumer: `NotFound`, `AccessRefused`,
+                `Superseded`.
+            UsageError: The receiver is closed.
+
+        Cancellation:
+            Loses no message: a later call gets it.
+        """
         return self._next(self._buffer.next_message)
 
     def next_batch(self) -> Batch | None:
-        """The next batch, for the caller to settle; see `next`."""
+        """Wait for the next batch, which the caller has to settle.
+
+        Returns:
+            The batch, or None after `stop` or once `limit` is reached.
+
+        Raises:
+            WaitTimeout: Nothing arrived within the receiver's `timeout`.
+            ReceiverFault: This machine can't open messages now, for example because of its clock,
+                its CRL, a missing key or its Inbox. The messages stay in the queue.
+            Refused: The broker refused or ended the consumer: `NotFound`, `AccessRefused`,
+                `Superseded`.
+            UsageError: The receiver is closed.
+
+        Cancellation:
+            Loses no message: a later call gets it.
+        """
         return self._next(self._buffer.next_batch)
 
     def _next(self, look: Callable[[], T | None]) -> T | None:
@@ -187,11 +244,31 @@ class Receiver:
     # --- by a handler ---------------------------------------------------------------------------
 
     def run(self, handler: Callable[[Message], object], *, concurrency: int = 1) -> None:
-        """Give each message to `handler` until `stop`: acked when it returns, nacked when it
-        raises. See `ciphermq.client.receiving.receiver.Receiver.run`.
+        """Call a handler with each message until `stop` or `limit`, then close the receiver.
 
-        With a `concurrency` of more than one, handlers run in so many threads. Closes the receiver
-        at the end.
+        A message is acked when the handler returns. If the handler raises, the error is logged and
+        the message is nacked. A handler that can't work now, whatever the message, raises
+        `Requeue`: the message is released, and all handlers pause for about a second, and longer
+        each time up to 30 s, until one succeeds. SQLite's errors for a full disk or a locked file
+        count as `Requeue`.
+
+        Args:
+            handler: A plain function that takes a `Message`.
+            concurrency: How many messages are handled at a time. Above 1, handlers run in threads
+                of their own, and the order is not kept.
+
+        Raises:
+            WaitTimeout: Nothing arrived within the receiver's `timeout`.
+            ReceiverFault: This machine can't open messages now, or a handler raised such a fault
+                other than `Requeue`. The messages stay in the queue.
+            Refused: The broker refused or ended the consumer: `NotFound`, `AccessRefused`,
+                `Superseded`.
+            UsageError: `concurrency` is below 1, or above 1 with an Inbox; the handler is a
+                generator or coroutine function; or the receiver is closed.
+
+        Cancellation:
+            Ctrl-C interrupts a single handler and releases its message. Handlers in threads of
+            their own finish first.
         """
         if concurrency < 1:
             raise UsageError(f"concurrency is 1 or more, not {concurrency}")
@@ -254,35 +331,65 @@ class Receiver:
     # --- state and end --------------------------------------------------------------------------
 
     def renew(self) -> None:
-        """See `ciphermq.client.receiving.receiver.Receiver.renew`."""
+        """Tell the broker that this receiver still works on its unacked messages.
+
+        The broker redelivers them after the queue's `ack_timeout_ms`, by default five minutes.
+        Asking for the next message renews them too, so call this only during a single message that
+        takes longer.
+        """
         self._loop.call(self._source.renew)
 
     @property
     def source(self) -> Subscription:
-        """What its batches come from; see `Client.source`."""
+        """The subscription that the batches come from.
+
+        Internal: for CipherMQ's own use.
+        """
         return self._source
 
     @property
     def closed(self) -> bool:
-        """Whether it has been closed."""
+        """Whether `close` has been called."""
         return self._closed
 
     @property
     def refused(self) -> int:
-        """Messages of this client that were dead-lettered because they can't be opened."""
+        """The number of messages that this client has dead-lettered because it can't open them."""
         return self._source.refused
 
     @property
     def fetching(self) -> bool:
-        """Whether a message has come whose large payload is still on its way."""
+        """Whether a message has arrived whose large payload is still being fetched."""
         return self._arrivals.fetching
 
     def stop(self) -> None:
-        """Show no more messages. Any thread or signal handler may call it."""
+        """Deliver no more messages.
+
+        Loops end, `next` returns None, and `run` returns when its handlers have. Messages that were
+        delivered can still be settled.
+
+        Any thread or signal handler may call this.
+        """
         self._loop.call(self._source.stop)
 
     def close(self, error: BaseException | None = None) -> None:
-        """Settle the message in work, return the rest, and wait until the broker has confirmed."""
+        """Settle the current message, requeue all unsettled ones, and end the consumer.
+
+        This waits up to the client's `close_timeout` for the broker to confirm the acks. A second
+        call does nothing.
+
+        Args:
+            error: The exception that ends the receiver's use, if any. The current message of a loop
+                is released after a cancellation, an interrupt or a `ReceiverFault`, acked after
+                `AlreadyDone`, and otherwise nacked.
+
+        Raises:
+            InboxError: The last acks can't be committed to the Inbox. Their messages are
+                redelivered.
+
+        Cancellation:
+            Ends the wait. Messages whose acks did not reach the broker are redelivered.
+        """
         if self._closed or self._loop.over:
             return
         self._closed = True

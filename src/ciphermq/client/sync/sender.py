@@ -168,7 +168,17 @@ class Sender:
 
 
 class Relay:
-    """See `ciphermq.client.sending.relay.Relay`."""
+    """Seals the messages of an Outbox, and sends them in order until they are confirmed.
+
+    `Client.relay` makes a relay, which works in the background while its block runs. At the end of
+    the block it waits up to the client's `close_timeout` for the batches in flight, and the rest
+    stays in the Outbox.
+
+    Raises:
+        StoreError: On entering the block, if the Outbox can't be used or has a relay already.
+        UsageError: On entering the block, if the Outbox has unconfirmed batches that another client
+            has sealed.
+    """
 
     def __init__(self, loop: Loop, relay: relaying.Relay) -> None:
         self._loop = loop
@@ -176,16 +186,33 @@ class Relay:
 
     @property
     def confirmed(self) -> int:
-        """Messages that the broker has confirmed since this relay began."""
+        """The number of messages that the broker has confirmed since the relay began."""
         return self._relay.confirmed
 
     @property
     def refusal(self) -> Refused | None:
-        """Why the broker accepts no more messages for some route."""
+        """The broker's temporary refusal that holds messages back, such as `QueueFull`.
+
+        It is None if there is no such refusal, or no connection.
+        """
         return self._relay.refusal
 
     def drained(self, limit: Seconds | None = None) -> None:
-        """Wait until all stored messages have been confirmed, at most `limit` seconds."""
+        """Wait until every stored message is confirmed, or is in `Outbox.failed`.
+
+        Args:
+            limit: How long to wait. None: forever.
+
+        Raises:
+            WaitTimeout: `limit` has passed.
+            Refused: `limit` has passed because of this refusal, or a relay that is not `patient`
+                was refused.
+            CipherMQError: Another error stopped a message of a relay that is not `patient`.
+            UsageError: The relay's block has not been entered.
+
+        Cancellation:
+            Ends only the wait. The relay goes on.
+        """
         self._loop.run(self._relay.drained(limit))
 
     def __enter__(self) -> Self:

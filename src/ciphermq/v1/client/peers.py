@@ -44,7 +44,11 @@ _LOST: Final = 3
 
 
 class V1Peers:
-    """Use `Client.v1`."""
+    """Exchanges keys and messages with clients of CipherMQ 1.x.
+
+    `Client.v1` is this object. The broker must have `[one_x]` enabled, and keys need its `cmq://`
+    URL. A 1.x key is not signed, so it is used only after a person has pinned its fingerprint.
+    """
 
     def __init__(self, context: ClientContext, publisher: OrderedPublisher) -> None:
         self._context = context
@@ -53,8 +57,16 @@ class V1Peers:
         self._keys = V1KeyCache(context.identity.trust, self._given_key)
 
     async def register_key(self) -> None:
-        """Register this identity's 1.x key with the broker, so that senders of 1.x can seal to it.
-        `ConfigError` if its ``identity.toml`` accepts no messages of 1.x."""
+        """Register this identity's 1.x key with the broker, so that 1.x senders can seal to it.
+
+        Raises:
+            ConfigError: The identity's `identity.toml` doesn't enable `[one_x]`.
+            Refused: The broker refused the key.
+            TransportError: The broker is unreachable, or doesn't serve 1.x clients.
+
+        Cancellation:
+            The broker may still carry out the request.
+        """
         reader = self._context.identity.v1
         if reader is None:
             raise ConfigError(
@@ -67,29 +79,85 @@ class V1Peers:
             raise _refused("the 1.x key was not registered", reply)
 
     async def public_key(self, client: str) -> bytes:
-        """The 1.x key that the broker hands out for `client` now, if its fingerprint was pinned.
+        """Fetch a client's 1.x key, bypassing the cache, and check it against its pin.
 
-        Raises `UnknownReceiver`, `KeyNotPinned`, `PinnedKeyChanged` or `KeyRecordMalformed`.
+        Args:
+            client: The client id.
+
+        Returns:
+            The public key.
+
+        Raises:
+            UnknownReceiver: The client has registered no 1.x key.
+            KeyNotPinned: Nobody has pinned a fingerprint for the client.
+            PinnedKeyChanged: The broker's key is not the pinned one.
+            KeyRecordMalformed: The broker's answer is not a key.
+            TransportError: The broker is unreachable, or doesn't serve 1.x clients.
+
+        Cancellation:
+            Has no effect on the broker.
         """
         return await self._keys.newest(client)
 
     async def send(
         self, to: str, payload: Payload, *, exchange: str = "", routing_key: str | None = None
     ) -> str:
-        """Seal a message to the 1.x client `to`, wait until the broker has it on disk, and return
-        its 1.x id. It goes to the exchange, by default to the queue called `to`.
+        """Seal a message for a 1.x client, and wait until the broker has it on disk.
 
-        The receiver can't verify the sender. Keys are cached (`limits.KEY_CACHE_LIFETIME`). Raises
-        as `public_key`; `ConfigError` if ``identity.toml`` does not set the dialect; the broker's
-        refusal; `WaitTimeout` and `ConnectionLost`, after which the message may have been stored.
+        The receiver can't verify who sent it. Keys are cached for five minutes.
+
+        Args:
+            to: The 1.x client that can open the message.
+            payload: Bytes, another buffer, or text, which is sent as UTF-8.
+            exchange: The exchange to send through; empty for the default exchange.
+            routing_key: The routing key. The default is `to`.
+
+        Returns:
+            The message's 1.x id.
+
+        Raises:
+            ConfigError: The identity's `identity.toml` doesn't set `one_x.dialect`.
+            UnknownReceiver: The client has registered no 1.x key.
+            KeyNotPinned: Nobody has pinned a fingerprint for the client.
+            PinnedKeyChanged: The broker's key is not the pinned one.
+            KeyRecordMalformed: The broker's answer is not a key.
+            Refused: The broker did not store the message.
+            TransportError: The key can't be fetched, or no confirmation came. In the latter case
+                the message may have been stored.
+
+        Cancellation:
+            A message that was already sent may still be stored.
         """
         return await (await self.post(to, payload, exchange=exchange, routing_key=routing_key))
 
     async def post(
         self, to: str, payload: Payload, *, exchange: str = "", routing_key: str | None = None
     ) -> asyncio.Future[str]:
-        """As `send`, but wait only until there is room for the message, and return a future of its
-        id. Messages that are posted one after the other keep their order."""
+        """Seal and queue a message for a 1.x client, and wait only while the send window is full.
+
+        Messages that are posted one after the other keep their order.
+
+        Args:
+            to: The 1.x client that can open the message.
+            payload: Bytes, another buffer, or text, which is sent as UTF-8.
+            exchange: The exchange to send through; empty for the default exchange.
+            routing_key: The routing key. The default is `to`.
+
+        Returns:
+            A future of the message's 1.x id. It fails with the broker's refusal, `WaitTimeout` or
+            `ConnectionLost`.
+
+        Raises:
+            ConfigError: The identity's `identity.toml` doesn't set `one_x.dialect`.
+            UnknownReceiver: The client has registered no 1.x key.
+            KeyNotPinned: Nobody has pinned a fingerprint for the client.
+            PinnedKeyChanged: The broker's key is not the pinned one.
+            KeyRecordMalformed: The broker's answer is not a key.
+            TransportError: The key can't be fetched, or the window stayed full for `send_timeout`.
+
+        Cancellation:
+            Nothing is sent.
+        """
         dialect = self._dialect()
         message = outgoing_message(payload)
         message_id = f"{self._context.name}-{secrets.token_hex(16)}-{to}"
