@@ -73,24 +73,45 @@ class _LoopSocket:
         leave_to_parent(self)
 
     def abandon(self) -> None:
-        """Called in a forked child: the socket and the loop belong to its parent."""
+        """Give the socket up in a forked child, since it belongs to the parent.
+
+        Internal: for CipherMQ's own use.
+        """
         self._closed = True
         self._end.machine.inbox.clear()
 
     def bind(self, address: str) -> None:
-        """As in ZeroMQ: ``tcp://127.0.0.1:5555``, ``ipc://…``, ``inproc://…``."""
+        """Listen on an endpoint.
+
+        Args:
+            address: A ZeroMQ endpoint, such as `tcp://127.0.0.1:5555`, `ipc://PATH` or
+                `inproc://NAME`.
+
+        Raises:
+            zmq.ZMQError: The endpoint is invalid or in use.
+        """
         size_buffer(self.socket, address)
         self.socket.bind(address)
 
     def connect(self, address: str) -> None:
-        """As in ZeroMQ: returns before there is a connection."""
+        """Connect to an endpoint. This returns before there is a connection.
+
+        Args:
+            address: A ZeroMQ endpoint, such as `tcp://127.0.0.1:5555`, `ipc://PATH` or
+                `inproc://NAME`.
+
+        Raises:
+            zmq.ZMQError: The endpoint is invalid.
+        """
         self._end.connect(address)
         self._look_soon()
 
     def close(self) -> None:
-        """Send as many queued messages as possible at once, end the sessions, and close the socket.
-        ZeroMQ goes on sending for as long as its LINGER says. Unsent messages are dropped with a
-        warning in the log: call `drain` first. Idempotent."""
+        """Send what can be sent at once, end the sessions, and close the socket.
+
+        Other queued messages are dropped with a warning, so call `drain` first. ZeroMQ goes on
+        sending for its LINGER time. A second call does nothing.
+        """
         if self._closed:
             return
         self._closed = True
@@ -117,9 +138,14 @@ class _LoopSocket:
             self._raise_untold()
 
     async def drain(self) -> None:
-        """Wait until ZeroMQ has all sent messages, for two seconds at most: a session may have to
-        begin first, or a window to open. The end of an ``async with`` does this. `close` ends the
-        wait."""
+        """Wait up to two seconds until ZeroMQ has all sent messages.
+
+        A handshake may have to finish first, or the peer may have to read. Leaving `async with`
+        does this too.
+
+        Cancellation:
+            Ends only the wait.
+        """
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(limits.LINGER):
                 self._push()
@@ -275,7 +301,27 @@ class _LoopSocket:
 
 
 class TlsDealer(DealerSessions, _LoopSocket):
-    """As `ciphermq.zmq.TlsDealer`; needs a running event loop."""
+    """A DEALER socket whose messages go through TLS to one `TlsRouter`, over any number of hops.
+
+    An error that ends a session is raised once, by the next call or at the end of the block. The
+    call after that begins a new session. Messages in flight in the old one may be lost.
+
+    Make the socket in a running event loop, and use it only there. Leaving `async with` drains and
+    closes it.
+
+    Args:
+        tls: The result of `client_context`.
+        server_name: The name that the server's certificate must have.
+        context: The ZeroMQ context. The default is the process's own.
+        bare: Must be False, since only `TlsReq` has the bare protocol.
+        times: The session's timeouts.
+
+    Attributes:
+        socket: The ZeroMQ socket, for setting options. Don't poll or read it.
+
+    Raises:
+        UsageError: `tls` is not a client's context, `server_name` is invalid, or `bare` is set.
+    """
 
     _KIND = PacketKind.DATA
 
@@ -288,8 +334,6 @@ class TlsDealer(DealerSessions, _LoopSocket):
         bare: bool = False,
         times: Timeouts | None = None,
     ) -> None:
-        """`tls`: see `client_context`; `server_name`: the name in the server's certificate;
-        `context`: ZeroMQ's, plain or `zmq.asyncio`'s, by default the process's own."""
         self._machine = dealer_machine(tls, self._KIND, server_name, bare=bare, times=times)
         self._inbox = self._machine.inbox
         self._told = ""
@@ -298,16 +342,35 @@ class TlsDealer(DealerSessions, _LoopSocket):
         )
 
     def renew(self, tls: ssl.SSLContext) -> None:
-        """Use `tls` for new sessions: see `ciphermq.zmq.TlsDealer.renew`."""
+        """Use another TLS context for new sessions. The current session goes on.
+
+        Args:
+            tls: A context with a renewed certificate, for example.
+
+        Raises:
+            UsageError: `tls` is not a client's context.
+        """
         self._machine.renew(tls)
 
     async def send_multipart(self, parts: Sequence[Buffer]) -> None:
-        """Send a message of one or more parts; waits while too much is under way.
+        """Send a message of one or more parts.
 
-        While 65,536 messages wait to be received, the socket reads nothing, including
-        acknowledgements from the server: a caller that sends without receiving waits here in the
-        end. If the wait is cancelled or raises an error, the message is not sent. An error that
-        ended the session is raised once, by the next call or the end of an ``async with``.
+        This waits while too much is in flight. After an error, the message is not sent.
+
+        While 65,536 messages wait to be received, the socket reads no acknowledgements either, so a
+        caller that never receives ends up waiting here.
+
+        Args:
+            parts: Up to 4,096 buffers, of 64 MiB in all.
+
+        Raises:
+            TransportError: The session has ended: `TlsFailed`, `ConnectionLost` or
+                `ProtocolNotOffered`.
+            UsageError: The message is invalid, the socket is closed, or a `TlsReq` has not received
+                its last answer.
+
+        Cancellation:
+            The message is not sent.
         """
         machine = self._machine
         if self._closed or self._behind or machine.error is not None:
@@ -325,11 +388,42 @@ class TlsDealer(DealerSessions, _LoopSocket):
             self._push_soon()
 
     async def send(self, data: Buffer) -> None:
-        """Send a message of one part."""
+        """Send a message of one part.
+
+        This waits while too much is in flight. After an error, the message is not sent.
+
+        While 65,536 messages wait to be received, the socket reads no acknowledgements either, so a
+        caller that never receives ends up waiting here.
+
+        Args:
+            data: A buffer of up to 64 MiB.
+
+        Raises:
+            TransportError: The session has ended: `TlsFailed`, `ConnectionLost` or
+                `ProtocolNotOffered`.
+            UsageError: The message is invalid, the socket is closed, or a `TlsReq` has not received
+                its last answer.
+
+        Cancellation:
+            The message is not sent.
+        """
         await self.send_multipart([data])
 
     async def recv_multipart(self) -> Parts:
-        """The next message's parts."""
+        """Wait for the next message.
+
+        Returns:
+            Its parts.
+
+        Raises:
+            TransportError: The session has ended: `TlsFailed`, `ConnectionLost` or
+                `ProtocolNotOffered`.
+            UsageError: The socket is closed, or a `TlsReq` has sent no request.
+
+        Cancellation:
+            Loses no message. A `TlsReq` may then send its next request, which abandons the last
+            one.
+        """
         inbox, machine = self._inbox, self._machine
         if not inbox:
             self._check_open()
@@ -347,7 +441,20 @@ class TlsDealer(DealerSessions, _LoopSocket):
         return inbox.popleft()
 
     async def recv(self) -> bytes:
-        """The next message with its parts joined."""
+        """Wait for the next message.
+
+        Returns:
+            Its parts, joined.
+
+        Raises:
+            TransportError: The session has ended: `TlsFailed`, `ConnectionLost` or
+                `ProtocolNotOffered`.
+            UsageError: The socket is closed, or a `TlsReq` has sent no request.
+
+        Cancellation:
+            Loses no message. A `TlsReq` may then send its next request, which abandons the last
+            one.
+        """
         parts = await self.recv_multipart()
         return parts[0] if len(parts) == 1 else b"".join(parts)
 
@@ -365,13 +472,48 @@ class TlsDealer(DealerSessions, _LoopSocket):
 
 
 class TlsReq(TlsDealer):
-    """As `ciphermq.zmq.TlsReq`; needs a running event loop."""
+    """A REQ socket over TLS: a `TlsDealer` that alternates between a request and its answer.
+
+    Args:
+        tls: The result of `client_context`.
+        server_name: The name that the server's certificate must have.
+        context: The ZeroMQ context. The default is the process's own.
+        bare: Speak the bare protocol: TLS bytes after an empty frame, and nothing else. Its
+            messages have one part, of less than 4 MiB.
+        times: The session's timeouts.
+
+    Raises:
+        UsageError: `tls` is not a client's context, or `server_name` is invalid.
+    """
 
     _KIND = PacketKind.REQUEST
 
 
 class TlsRouter(RouterSessions, _LoopSocket):
-    """As `ciphermq.zmq.TlsRouter`; needs a running event loop."""
+    """A ROUTER socket for many TLS clients, each identified by its certificate.
+
+    When a session fails, `on_end` is called and the others go on. The socket reads ahead until
+    65,536 messages wait to be received.
+
+    Make the socket in a running event loop, and use it only there. Leaving `async with` drains and
+    closes it.
+
+    Args:
+        tls: The result of `server_context`.
+        context: The ZeroMQ context. The default is the process's own.
+        bare: Also admit REQ sockets with the bare protocol: TLS bytes after an empty frame, and
+            nothing else.
+        on_end: Called when a session ends, with its `Peer` if that was known yet, and with the
+            error, or None after an orderly end. It must return at once and not use the router.
+        times: The sessions' timeouts.
+        bounds: The limits on sessions.
+
+    Attributes:
+        socket: The ZeroMQ socket, for setting options. Don't poll or read it.
+
+    Raises:
+        UsageError: `tls` is not a server's context.
+    """
 
     def __init__(
         self,
@@ -383,9 +525,6 @@ class TlsRouter(RouterSessions, _LoopSocket):
         times: Timeouts | None = None,
         bounds: SessionLimits | None = None,
     ) -> None:
-        """`tls`: see `server_context`. ``bare=True`` also admits clients of the published example.
-        `on_end` is called with the `Peer`, if it was known yet, and the error, or None when the
-        session ended in order."""
         self._set_up(tls, bare=bare, on_end=on_end, times=times, bounds=bounds)
         self._inbox = self._machine.inbox
         super().__init__(zmq.ROUTER, context, self._io)
@@ -396,23 +535,54 @@ class TlsRouter(RouterSessions, _LoopSocket):
         return self._machine.peers
 
     def renew(self, tls: ssl.SSLContext) -> None:
-        """Use `tls` for new sessions: see `ciphermq.zmq.TlsRouter.renew`."""
+        """Use another TLS context for new sessions. Current sessions go on until `end`.
+
+        Args:
+            tls: A context with a renewed certificate, for example.
+
+        Raises:
+            UsageError: `tls` is not a server's context.
+        """
         self._machine.renew(tls)
         self._client_names.tls = tls
 
     def end(self, peer: Peer, reason: str = "the application has ended its session") -> None:
-        """End `peer`'s session in order: see `ciphermq.zmq.TlsRouter.end`."""
+        """End a peer's session in order, unless it has ended.
+
+        Queued messages to the peer are dropped, and received ones can still be read. The peer may
+        begin a new session, if the TLS context admits it.
+
+        Args:
+            peer: The peer.
+            reason: The text of the `ConnectionLost` that `on_end` gets.
+
+        Raises:
+            UsageError: The socket is closed.
+        """
         self._check_open()
         self._machine.end(peer, reason)
         self._push()
         self._wake()
 
     async def send_multipart(self, peer: Peer, parts: Sequence[Buffer]) -> None:
-        """Send a message to `peer`. Waits while too much is under way to it, and in the end also
-        while 65,536 messages wait to be received, since the socket reads nothing then.
+        """Send a message of one or more parts to a peer.
 
-        Raises `ConnectionLost` when the peer has ended. If the wait is cancelled, the message is
-        not sent.
+        This waits while too much is in flight. After an error, the message is not sent.
+
+        While 65,536 messages wait to be received, the socket reads no acknowledgements either, so a
+        caller that never receives ends up waiting here.
+
+        Args:
+            peer: The peer.
+            parts: Up to 4,096 buffers, of 64 MiB in all.
+
+        Raises:
+            ConnectionLost: The peer's session has ended.
+            UsageError: The message is invalid, the socket is closed, or the peer is a REQ that
+                waits for no answer.
+
+        Cancellation:
+            The message is not sent.
         """
         if self._closed or self._behind:
             await self._catch_up()
@@ -426,11 +596,39 @@ class TlsRouter(RouterSessions, _LoopSocket):
             self._push_soon()
 
     async def send(self, peer: Peer, data: Buffer) -> None:
-        """Send a message of one part to `peer`."""
+        """Send a message of one part to a peer.
+
+        This waits while too much is in flight. After an error, the message is not sent.
+
+        While 65,536 messages wait to be received, the socket reads no acknowledgements either, so a
+        caller that never receives ends up waiting here.
+
+        Args:
+            peer: The peer.
+            data: A buffer of up to 64 MiB.
+
+        Raises:
+            ConnectionLost: The peer's session has ended.
+            UsageError: The message is invalid, the socket is closed, or the peer is a REQ that
+                waits for no answer.
+
+        Cancellation:
+            The message is not sent.
+        """
         await self.send_multipart(peer, [data])
 
     async def recv_multipart(self) -> tuple[Peer, Parts]:
-        """The next message: its sender and its parts."""
+        """Wait for the next message from any peer.
+
+        Returns:
+            The peer, and the message's parts.
+
+        Raises:
+            UsageError: The socket is closed.
+
+        Cancellation:
+            Loses no message.
+        """
         inbox = self._inbox
         if not inbox:
             self._look_soon()
@@ -441,6 +639,16 @@ class TlsRouter(RouterSessions, _LoopSocket):
         return inbox.popleft()
 
     async def recv(self) -> tuple[Peer, bytes]:
-        """The next message: its sender, and its parts joined."""
+        """Wait for the next message from any peer.
+
+        Returns:
+            The peer, and the message's parts, joined.
+
+        Raises:
+            UsageError: The socket is closed.
+
+        Cancellation:
+            Loses no message.
+        """
         peer, parts = await self.recv_multipart()
         return peer, parts[0] if len(parts) == 1 else b"".join(parts)

@@ -72,7 +72,10 @@ class BackgroundSocket(ABC):
         leave_to_parent(self)
 
     def abandon(self) -> None:
-        """Called in a forked child: the socket belongs to its parent."""
+        """Give the socket up in a forked child, since it belongs to the parent.
+
+        Internal: for CipherMQ's own use.
+        """
         self._socket_lock.forget()
         self._lock = self._socket_lock.lock
         self._closed = threading.Event()

@@ -66,32 +66,54 @@ class BlockingSocket(BackgroundSocket):
         super().__init__(kind, context, end)
 
     def bind(self, address: str) -> None:
-        """As in ZeroMQ: ``tcp://127.0.0.1:5555``, ``ipc://…``, ``inproc://…``."""
+        """Listen on an endpoint.
+
+        Args:
+            address: A ZeroMQ endpoint, such as `tcp://127.0.0.1:5555`, `ipc://PATH` or
+                `inproc://NAME`.
+
+        Raises:
+            zmq.ZMQError: The endpoint is invalid or in use.
+            UsageError: The socket is closed.
+        """
         with self._socket_lock:
             self._check_open()
             size_buffer(self.socket, address)
             self.socket.bind(address)
 
     def connect(self, address: str) -> None:
-        """As in ZeroMQ: returns before there is a connection."""
+        """Connect to an endpoint. This returns before there is a connection.
+
+        Args:
+            address: A ZeroMQ endpoint, such as `tcp://127.0.0.1:5555`, `ipc://PATH` or
+                `inproc://NAME`.
+
+        Raises:
+            zmq.ZMQError: The endpoint is invalid.
+            UsageError: The socket is closed.
+        """
         with self._socket_lock:
             self._check_open()
             self._end.connect(address)
 
     def flush(self) -> None:
-        """Send the messages that wait for others to share their TLS write."""
+        """Send the small messages that wait to share a TLS write with later ones.
+
+        Raises:
+            UsageError: The socket is closed.
+        """
         with self._socket_lock:
             self._push_on()
 
     def close(self, timeout: Seconds = limits.LINGER) -> None:
-        """Send the queued messages, for `timeout` seconds at most (a session may have to begin
-        first, or a window to open), end the sessions, and close the socket. ZeroMQ goes on sending
-        for as long as its LINGER says. Unsent messages are logged as a warning. Raises nothing: an
-        error that no call has raised is for the end of a ``with``. Idempotent.
+        """Send the queued messages, end the sessions, and close the socket.
 
-        Another thread may call this to stop those that use the socket: their calls raise
-        `UsageError` ("this socket is closed"). So does the call that a signal handler interrupts to
-        close the socket.
+        Unsent messages are dropped with a warning. ZeroMQ goes on sending for its LINGER time. A
+        second call does nothing. Another thread or a signal handler may call this to end waiting
+        calls, which then raise `UsageError`.
+
+        Args:
+            timeout: How long to wait for a handshake, or for the peer to read.
         """
         timeout = to_seconds(timeout)
         if threading.get_ident() in self._waiting:
@@ -237,14 +259,26 @@ class BlockingSocket(BackgroundSocket):
 
 
 class TlsDealer(DealerSessions, BlockingSocket):
-    """A DEALER whose messages go through TLS to one `TlsRouter`, over any number of hops.
+    """A DEALER socket whose messages go through TLS to one `TlsRouter`, over any number of hops.
 
-    Errors end a session and are raised once, by the next call: `TlsFailed`, `ConnectionLost`,
-    `ProtocolNotOffered`. The call after that begins a new session; as with ZeroMQ itself, messages
-    under way in the old one may be lost.
+    An error that ends a session is raised once, by the next call or at the end of the block. The
+    call after that begins a new session. Messages in flight in the old one may be lost.
 
-    A background thread keeps the session alive, and repeats attempts without an answer. It uses
-    `socket` too: do not poll or read that.
+    Threads may share the socket, and a background thread keeps its sessions alive. Leaving its
+    `with` block closes it.
+
+    Args:
+        tls: The result of `client_context`.
+        server_name: The name that the server's certificate must have.
+        context: The ZeroMQ context. The default is the process's own.
+        bare: Must be False, since only `TlsReq` has the bare protocol.
+        times: The session's timeouts.
+
+    Attributes:
+        socket: The ZeroMQ socket, for setting options. Don't poll or read it.
+
+    Raises:
+        UsageError: `tls` is not a client's context, `server_name` is invalid, or `bare` is set.
     """
 
     _KIND = PacketKind.DATA
@@ -258,8 +292,6 @@ class TlsDealer(DealerSessions, BlockingSocket):
         bare: bool = False,
         times: Timeouts | None = None,
     ) -> None:
-        """`tls`: see `client_context`; `server_name`: the name in the server's certificate;
-        `context`: ZeroMQ's, by default the process's own."""
         self._machine = dealer_machine(tls, self._KIND, server_name, bare=bare, times=times)
         self._full = False
         super().__init__(
@@ -269,16 +301,32 @@ class TlsDealer(DealerSessions, BlockingSocket):
         self._found: list[Parts] = []
 
     def renew(self, tls: ssl.SSLContext) -> None:
-        """Use `tls` for new sessions, for example with a renewed certificate or a newer revocation
-        list. The current session goes on. `UsageError` as in the constructor."""
+        """Use another TLS context for new sessions. The current session goes on.
+
+        Args:
+            tls: A context with a renewed certificate, for example.
+
+        Raises:
+            UsageError: `tls` is not a client's context.
+        """
         with self._socket_lock:
             self._machine.renew(tls)
 
     def send_multipart(self, parts: Sequence[Buffer], *, timeout: Seconds | None = None) -> None:
-        """Send a message of one or more parts; waits while too much is under way.
+        """Send a message of one or more parts.
 
-        `WaitTimeout` after `timeout` seconds, or an error that ended the session: the message is
-        not sent.
+        This waits while too much is in flight. After an error, the message is not sent.
+
+        Args:
+            parts: Up to 4,096 buffers, of 64 MiB in all.
+            timeout: How long to wait. None: forever.
+
+        Raises:
+            WaitTimeout: `timeout` has passed.
+            TransportError: The session has ended: `TlsFailed`, `ConnectionLost` or
+                `ProtocolNotOffered`.
+            UsageError: The message is invalid, the socket is closed, or a `TlsReq` has not received
+                its last answer.
         """
         machine, lock = self._machine, self._lock
         # This runs for every message, so it calls no method of ours, and passes no keyword: that
@@ -298,11 +346,38 @@ class TlsDealer(DealerSessions, BlockingSocket):
             lock.release()
 
     def send(self, data: Buffer, *, timeout: Seconds | None = None) -> None:
-        """Send a message of one part."""
+        """Send a message of one part.
+
+        This waits while too much is in flight. After an error, the message is not sent.
+
+        Args:
+            data: A buffer of up to 64 MiB.
+            timeout: How long to wait. None: forever.
+
+        Raises:
+            WaitTimeout: `timeout` has passed.
+            TransportError: The session has ended: `TlsFailed`, `ConnectionLost` or
+                `ProtocolNotOffered`.
+            UsageError: The message is invalid, the socket is closed, or a `TlsReq` has not received
+                its last answer.
+        """
         self.send_multipart([data], timeout=timeout)
 
     def recv_multipart(self, *, timeout: Seconds | None = None) -> Parts:
-        """The next message's parts; `WaitTimeout` after `timeout` seconds."""
+        """Wait for the next message.
+
+        Args:
+            timeout: How long to wait. None: forever.
+
+        Returns:
+            Its parts.
+
+        Raises:
+            WaitTimeout: `timeout` has passed. A `TlsReq` may then send its next request.
+            TransportError: The session has ended: `TlsFailed`, `ConnectionLost` or
+                `ProtocolNotOffered`.
+            UsageError: The socket is closed, or a `TlsReq` has sent no request.
+        """
         inbox = self._inbox
         if inbox:
             try:
@@ -312,7 +387,20 @@ class TlsDealer(DealerSessions, BlockingSocket):
         return self._wait_for_message(to_seconds(timeout))
 
     def recv(self, *, timeout: Seconds | None = None) -> bytes:
-        """The next message with its parts joined."""
+        """Wait for the next message.
+
+        Args:
+            timeout: How long to wait. None: forever.
+
+        Returns:
+            Its parts, joined.
+
+        Raises:
+            WaitTimeout: `timeout` has passed. A `TlsReq` may then send its next request.
+            TransportError: The session has ended: `TlsFailed`, `ConnectionLost` or
+                `ProtocolNotOffered`.
+            UsageError: The socket is closed, or a `TlsReq` has sent no request.
+        """
         parts = self.recv_multipart(timeout=timeout)
         return parts[0] if len(parts) == 1 else b"".join(parts)
 
@@ -374,8 +462,19 @@ class TlsDealer(DealerSessions, BlockingSocket):
 
 
 class TlsReq(TlsDealer):
-    """A REQ: a request, its answer, the next request. With ``bare=True`` it works with servers of
-    the published example, which use TLS bytes after an empty frame, and nothing else."""
+    """A REQ socket over TLS: a `TlsDealer` that alternates between a request and its answer.
+
+    Args:
+        tls: The result of `client_context`.
+        server_name: The name that the server's certificate must have.
+        context: The ZeroMQ context. The default is the process's own.
+        bare: Speak the bare protocol: TLS bytes after an empty frame, and nothing else. Its
+            messages have one part, of less than 4 MiB.
+        times: The session's timeouts.
+
+    Raises:
+        UsageError: `tls` is not a client's context, or `server_name` is invalid.
+    """
 
     _KIND = PacketKind.REQUEST
 
@@ -385,13 +484,30 @@ class TlsReq(TlsDealer):
 
 
 class TlsRouter(RouterSessions, BlockingSocket):
-    """A ROUTER for any number of clients, each identified by its certificate.
+    """A ROUTER socket for many TLS clients, each identified by its certificate.
 
-    When a session fails, `on_end` is called, and the others go on.
+    When a session fails, `on_end` is called and the others go on. The socket reads ahead until
+    65,536 messages wait to be received.
 
-    While the application is busy, a background thread reads messages, answers clients that ask
-    whether the server is there, and lets new sessions begin, until 65,536 messages
-    (`zmq_limits.ZMQ_INBOX`) wait to be received. It uses `socket` too: do not poll or read that.
+    Threads may share the socket, and a background thread keeps its sessions alive. Leaving its
+    `with` block closes it.
+
+    Args:
+        tls: The result of `server_context`.
+        context: The ZeroMQ context. The default is the process's own.
+        bare: Also admit REQ sockets with the bare protocol: TLS bytes after an empty frame, and
+            nothing else.
+        on_end: Called when a session ends, with its `Peer` if that was known yet, and with the
+            error, or None after an orderly end. It must return at once and not use the router. The
+            background thread may call it.
+        times: The sessions' timeouts.
+        bounds: The limits on sessions.
+
+    Attributes:
+        socket: The ZeroMQ socket, for setting options. Don't poll or read it.
+
+    Raises:
+        UsageError: `tls` is not a server's context.
     """
 
     def __init__(
@@ -404,11 +520,6 @@ class TlsRouter(RouterSessions, BlockingSocket):
         times: Timeouts | None = None,
         bounds: SessionLimits | None = None,
     ) -> None:
-        """`tls`: see `server_context`. ``bare=True`` also admits clients of the published example:
-        REQ sockets that send TLS bytes after an empty frame, and nothing else. `on_end` is called
-        with the `Peer`, if it was known yet, and the error, or None when the session ended in
-        order. It must return at once, raise nothing, and not use the router; the background thread
-        may call it."""
         self._set_up(tls, bare=bare, on_end=on_end, times=times, bounds=bounds)
         super().__init__(zmq.ROUTER, context, self._io)
         self._inbox: deque[tuple[Peer, Parts]] = deque()
@@ -422,18 +533,30 @@ class TlsRouter(RouterSessions, BlockingSocket):
             return self._machine.peers
 
     def renew(self, tls: ssl.SSLContext) -> None:
-        """Use `tls` for new sessions, for example with a renewed certificate or a newer revocation
-        list. Current sessions go on: see `end`. `UsageError` as in the constructor."""
+        """Use another TLS context for new sessions. Current sessions go on until `end`.
+
+        Args:
+            tls: A context with a renewed certificate, for example.
+
+        Raises:
+            UsageError: `tls` is not a server's context.
+        """
         with self._socket_lock:
             self._machine.renew(tls)
             self._client_names.tls = tls
 
     def end(self, peer: Peer, reason: str = "the application has ended its session") -> None:
-        """End `peer`'s session in order; `on_end` gets a `ConnectionLost` with `reason`.
+        """End a peer's session in order, unless it has ended.
 
-        Queued messages to the peer are not sent; received ones can still be read. The peer may
-        begin a new session, if the TLS context admits it. Does nothing when the peer has ended
-        already.
+        Queued messages to the peer are dropped, and received ones can still be read. The peer may
+        begin a new session, if the TLS context admits it.
+
+        Args:
+            peer: The peer.
+            reason: The text of the `ConnectionLost` that `on_end` gets.
+
+        Raises:
+            UsageError: The socket is closed.
         """
         with self._socket_lock:
             self._check_open()
@@ -443,10 +566,20 @@ class TlsRouter(RouterSessions, BlockingSocket):
     def send_multipart(
         self, peer: Peer, parts: Sequence[Buffer], *, timeout: Seconds | None = None
     ) -> None:
-        """Send a message to `peer`; waits while too much is under way to it.
+        """Send a message of one or more parts to a peer.
 
-        Raises `ConnectionLost` when the peer has ended, `WaitTimeout` after `timeout` seconds: the
-        message is not sent.
+        This waits while too much is in flight. After an error, the message is not sent.
+
+        Args:
+            peer: The peer.
+            parts: Up to 4,096 buffers, of 64 MiB in all.
+            timeout: How long to wait. None: forever.
+
+        Raises:
+            WaitTimeout: `timeout` has passed.
+            ConnectionLost: The peer's session has ended.
+            UsageError: The message is invalid, the socket is closed, or the peer is a REQ that
+                waits for no answer.
         """
         lock = self._lock
         if not lock.acquire(False):  # as in `TlsDealer`
@@ -470,11 +603,36 @@ class TlsRouter(RouterSessions, BlockingSocket):
             lock.release()
 
     def send(self, peer: Peer, data: Buffer, *, timeout: Seconds | None = None) -> None:
-        """Send a message of one part to `peer`."""
+        """Send a message of one part to a peer.
+
+        This waits while too much is in flight. After an error, the message is not sent.
+
+        Args:
+            peer: The peer.
+            data: A buffer of up to 64 MiB.
+            timeout: How long to wait. None: forever.
+
+        Raises:
+            WaitTimeout: `timeout` has passed.
+            ConnectionLost: The peer's session has ended.
+            UsageError: The message is invalid, the socket is closed, or the peer is a REQ that
+                waits for no answer.
+        """
         self.send_multipart(peer, [data], timeout=timeout)
 
     def recv_multipart(self, *, timeout: Seconds | None = None) -> tuple[Peer, Parts]:
-        """The next message: its sender and its parts; `WaitTimeout` after `timeout` seconds."""
+        """Wait for the next message from any peer.
+
+        Args:
+            timeout: How long to wait. None: forever.
+
+        Returns:
+            The peer, and the message's parts.
+
+        Raises:
+            WaitTimeout: `timeout` has passed.
+            UsageError: The socket is closed.
+        """
         inbox = self._inbox
         if inbox:
             try:
@@ -484,7 +642,18 @@ class TlsRouter(RouterSessions, BlockingSocket):
         return self._wait_for_message(to_seconds(timeout))
 
     def recv(self, *, timeout: Seconds | None = None) -> tuple[Peer, bytes]:
-        """The next message: its sender, and its parts joined."""
+        """Wait for the next message from any peer.
+
+        Args:
+            timeout: How long to wait. None: forever.
+
+        Returns:
+            The peer, and the message's parts, joined.
+
+        Raises:
+            WaitTimeout: `timeout` has passed.
+            UsageError: The socket is closed.
+        """
         peer, parts = self.recv_multipart(timeout=timeout)
         return peer, parts[0] if len(parts) == 1 else b"".join(parts)
 

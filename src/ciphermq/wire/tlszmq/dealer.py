@@ -51,7 +51,16 @@ ZMQ_RETIRE: Final = 60.0
 
 @dataclass(frozen=True, slots=True, init=False, match_args=False)
 class Timeouts:
-    """Times in seconds, and a record count, which tests make small."""
+    """The timeouts of TLS sessions over ZeroMQ. Each is seconds or a `timedelta`.
+
+    Args:
+        handshake: The timeout of a TLS handshake.
+        keepalive: The silence after which a keep-alive is sent. After three unanswered ones, the
+            session is lost.
+        idle: The silence after which a server drops a session. Its client then makes a new one.
+        retire: How long a replaced session can still receive answers.
+        tls_records: The number of TLS records in one direction after which a session is replaced.
+    """
 
     handshake: float
     keepalive: float
@@ -69,7 +78,6 @@ class Timeouts:
         retire: Seconds = ZMQ_RETIRE,
         tls_records: int = limits.TLS_RECORDS_BEFORE_RECONNECT,
     ) -> None:
-        """Each time is a number of seconds or a `timedelta`."""
         object.__setattr__(self, "handshake", to_seconds(handshake))
         object.__setattr__(self, "keepalive", to_seconds(keepalive))
         object.__setattr__(self, "idle", to_seconds(idle))

@@ -59,7 +59,14 @@ MAX_ZMQ_SESSIONS: Final = 10_000
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SessionLimits:
-    """Limits on sessions."""
+    """The limits of a `TlsRouter` on its sessions.
+
+    Args:
+        sessions: The most sessions in all.
+        handshakes: The most sessions that are not authenticated yet.
+        per_client: The most sessions of one client.
+        large: The most bytes of one client's incomplete large messages, in all its sessions.
+    """
 
     sessions: int = MAX_ZMQ_SESSIONS
     handshakes: int = limits.MAX_HANDSHAKES
@@ -70,7 +77,16 @@ class SessionLimits:
 
 
 class Peer:
-    """A connected client. It stays the same when its session is replaced."""
+    """A client of a `TlsRouter`. It stays the same object when its session is replaced.
+
+    Attributes:
+        client: The client id in its certificate; None without one.
+        certificate: Its certificate in DER; empty without one.
+        envelope: The ZeroMQ route to it: a frame for each hop.
+        error: Why its session has ended; None while it is connected, or after it left in order.
+        entry: Internal: the router's record of its session.
+        token: Internal: not used.
+    """
 
     __slots__ = ("certificate", "client", "entry", "envelope", "error", "token")
 
@@ -93,7 +109,10 @@ class Peer:
 
     @property
     def speaker(self) -> TlsEndpoint | None:
-        """Its session, with the messages that wait for it."""
+        """Its session, with the messages that wait for it.
+
+        Internal: for CipherMQ's own use.
+        """
         return None if self.entry is None else self.entry.speaker
 
     @property
