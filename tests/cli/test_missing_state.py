@@ -248,6 +248,7 @@ def test_an_empty_data_directory_takes_one_command(server: Path, capsys: Capture
         start(server)
     assert list((server / "data").iterdir()) == []
     assert run(["journal", "verify", str(server)]) == 6
+    assert command in capsys.readouterr().out
     status, said = run_json(capsys, "journal", "repair", server, "--yes")
     assert status == 6
     assert command in said["message"]

@@ -102,7 +102,8 @@ def verify(directory: DirectoryArgument, as_json: JsonOption = False) -> None:
     from ciphermq.server.journal import OsFiles, tools
 
     journal, storage = locate(directory)
-    others = _problems(_inspect(storage))
+    inspection = _inspect(storage)
+    others = _problems(inspection)
     found = tools.JournalCheck(0, 0, 0, 0, 0, [], None)
     if not others or tools.has_log(OsFiles(), journal):
         with bar("verifying", shown=not as_json) as progress:
@@ -117,18 +118,22 @@ def verify(directory: DirectoryArgument, as_json: JsonOption = False) -> None:
         )
         if found.torn is not None:
             print(f"unfinished end, which the next start removes: {found.torn.describe()}")
-        _print_problems(found.problems)
+        _print_problems(found.problems, storage, inspection)
     if found.problems:
         raise typer.Exit(STORED)
 
 
-def _print_problems(problems: list[Problem]) -> None:
+def _print_problems(
+    problems: list[Problem], storage: BrokerStorage | None, inspection: Inspection
+) -> None:
     for problem in problems:
         print(problem.describe())
-    if problems:
-        print("damaged: `ciphermq journal repair` keeps the rest, and accepts the loss")
-    else:
+    if not problems:
         print("sound")
+    elif storage is not None and not inspection.is_repairable:
+        print(printable(f"damaged: {storage.refusal(inspection.losses)}"))
+    else:
+        print("damaged: `ciphermq journal repair` keeps the rest, and accepts the loss")
 
 
 @group.command()

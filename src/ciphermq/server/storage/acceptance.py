@@ -24,7 +24,7 @@ from ciphermq.server.storage.marker import (
 def check_acceptable(storage: BrokerStorage, found: Inspection) -> None:
     """Raise an error that says what to do instead if `accept` can't help, or a broker runs."""
     parts = {loss.part for loss in found.losses}
-    if parts & {LostPart.EVERYTHING, LostPart.RESTORE}:
+    if not found.is_repairable:
         raise storage.refusal(found.losses)
     if parts:
         _check_stopped(storage)

@@ -115,6 +115,11 @@ class Inspection(NamedTuple):
     unchecked: CipherMQError | None
     """Why the catalog could not be looked at."""
 
+    @property
+    def is_repairable(self) -> bool:
+        """False for an empty data directory and an unfinished restore, which `repair` refuses."""
+        return not {loss.part for loss in self.losses} & {LostPart.EVERYTHING, LostPart.RESTORE}
+
 
 async def inspect(storage: BrokerStorage, *, database: bool = True) -> Inspection:
     """Compare the parts of a broker's state with its markers. Changes nothing.
