@@ -18,7 +18,7 @@ from ciphermq.errors import JournalInUse, NoSpace, QueueFull, ResourceLimit, Una
 from ciphermq.limits import KIB
 from ciphermq.model.topology import QueueSpec
 from ciphermq.server.broker import BrokerLimits
-from ciphermq.server.engine.embedded import EmbeddedEngine, EmbeddedOptions, journal_store
+from ciphermq.server.engine.embedded import EmbeddedEngine, EmbeddedOptions, disk_space_log
 from ciphermq.server.engine.embedded.journal_store import StoreOptions
 
 Open = Callable[..., Awaitable[EmbeddedEngine]]
@@ -377,7 +377,7 @@ async def test_compaction_under_load_loses_nothing_and_brings_nothing_back(runni
 async def test_a_full_disk_is_said_once_and_so_is_its_end(
     running: Open, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(journal_store, "_STEADY", 0.3)
+    monkeypatch.setattr(disk_space_log, "_STEADY", 0.3)
     files = MoodyFiles()
     engine = await running(files=files)
 

@@ -14,11 +14,8 @@ from ciphermq.model.topology import QueueSpec
 from ciphermq.server.broker import Broker
 from ciphermq.server.broker.records import CopiedEntry, CopyRecord, RecordKind, encode
 from ciphermq.server.broker.state import JournalPort
-from ciphermq.server.engine.embedded.journal_store import (
-    DurabilityWaiters,
-    JournalStore,
-    StoreOptions,
-)
+from ciphermq.server.engine.embedded.durability import DurabilityWaiters
+from ciphermq.server.engine.embedded.journal_store import JournalStore, StoreOptions
 from ciphermq.server.engine.embedded.payload_cache import (
     PayloadCache,
     pack_place,

@@ -10,8 +10,10 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from ciphermq.errors import FrameTooLarge, MalformedFrame, RemoteProtocolError, UnknownFrame
+from ciphermq.wire.cmq2.codec import HEAD, encode
 from ciphermq.wire.cmq2.frames import Frame, FrameType, Hello
-from ciphermq.wire.cmq2.machine import HEAD, Cmq2Machine, Role, encode
+from ciphermq.wire.cmq2.machine import Cmq2Machine
+from ciphermq.wire.cmq2.rules import Role
 from support.frames import any_frame
 
 ALLOWED = {RemoteProtocolError, FrameTooLarge, UnknownFrame, MalformedFrame}

@@ -13,7 +13,7 @@ from journal_harness import Threaded, drop_as_a_broker
 from test_journal_roundtrip import Owner
 
 from ciphermq.errors import JournalDamaged, JournalError
-from ciphermq.server.journal import OsFiles, tools
+from ciphermq.server.journal import OsFiles, backup
 from ciphermq.server.journal.format import BLOCK_SIZE, new_header
 from ciphermq.server.journal.segments import segment_path
 from ciphermq.server.journal.tools import verify
@@ -25,7 +25,7 @@ def test_a_copy_of_a_log_at_rest_is_the_log(tmp_path: Path) -> None:
         lsn = owner.journal.append(1, b"meta %d" % i, bytes(2000))
     owner.wait(lsn)
     steps: list[tuple[int, int]] = []
-    done = tools.copy(
+    done = backup.copy(
         tmp_path / "log", tmp_path / "new" / "copy", progress=lambda *step: steps.append(step)
     )
     assert done.last_lsn == lsn
@@ -67,7 +67,7 @@ def test_a_copy_of_a_running_log_holds_what_was_confirmed_before(tmp_path: Path)
             owner.wait(1 if not i else owner.durable[-1][0] + 50)
             before = owner.durable[-1][0]
             target = tmp_path / f"copy{i}"
-            done = tools.copy(tmp_path / "log", target)
+            done = backup.copy(tmp_path / "log", target)
             assert done.last_lsn >= before
             assert verify(target).problems == []
             copied = Owner(target)
@@ -88,7 +88,7 @@ def test_an_unfinished_end_is_left_out(tmp_path: Path) -> None:
     path = segment_path(tmp_path / "log", 1)
     whole = path.read_bytes()
     path.write_bytes(whole + b"in flight")
-    tools.copy(tmp_path / "log", tmp_path / "copy")
+    backup.copy(tmp_path / "log", tmp_path / "copy")
     assert segment_path(tmp_path / "copy", 1).read_bytes() == whole
 
 
@@ -102,22 +102,22 @@ def test_a_damaged_log_is_not_copied_in_silence(tmp_path: Path) -> None:
     content[BLOCK_SIZE + 20] ^= 1
     path.write_bytes(content)
     with pytest.raises(JournalDamaged, match=str(path)):
-        tools.copy(tmp_path / "log", tmp_path / "copy")
+        backup.copy(tmp_path / "log", tmp_path / "copy")
 
 
 def test_a_target_in_use_is_refused(tmp_path: Path) -> None:
     owner = Threaded(tmp_path / "log")
     owner.journal.append(1, b"meta")
     owner.journal.close()
-    tools.copy(tmp_path / "log", tmp_path / "copy")
+    backup.copy(tmp_path / "log", tmp_path / "copy")
     with pytest.raises(JournalError, match="holds a journal already"):
-        tools.copy(tmp_path / "log", tmp_path / "copy")
+        backup.copy(tmp_path / "log", tmp_path / "copy")
     (tmp_path / "empty").mkdir()
     with pytest.raises(JournalError, match="holds no journal"):
-        tools.copy(tmp_path / "empty", tmp_path / "other")
+        backup.copy(tmp_path / "empty", tmp_path / "other")
     (tmp_path / "file").write_text("")
     with pytest.raises(JournalError, match="the copy failed"):
-        tools.copy(tmp_path / "log", tmp_path / "file" / "copy")
+        backup.copy(tmp_path / "log", tmp_path / "file" / "copy")
 
 
 def test_a_segment_dropped_before_it_was_opened_starts_the_copy_anew(
@@ -138,8 +138,8 @@ def test_a_segment_dropped_before_it_was_opened_starts_the_copy_anew(
                     drop_as_a_broker(path)
             return super().open(path, create=create, write=write)
 
-    monkeypatch.setattr(tools, "OsFiles", Dropping)
-    done = tools.copy(tmp_path / "log", tmp_path / "copy")
+    monkeypatch.setattr(backup, "OsFiles", Dropping)
+    done = backup.copy(tmp_path / "log", tmp_path / "copy")
     assert Dropping.opened == 2
     assert not segment_path(tmp_path / "copy", 1).exists()
     assert done.segments == len(list((tmp_path / "log").glob("segment-*")))
@@ -164,14 +164,14 @@ def test_a_last_segment_that_changed_under_the_copy_is_copied_again(
 
         def pread(self, fd: int, length: int, offset: int) -> bytes:
             data = super().pread(fd, length, offset)
-            if length == tools._CHUNK and data:
+            if length == backup._CHUNK and data:
                 Changing.reads += 1
                 if Changing.reads == 1:  # a group's header among them, and a good group behind
                     return data[:5000] + b"\xff" * 4000 + data[9000:]
             return data
 
-    monkeypatch.setattr(tools, "OsFiles", Changing)
-    tools.copy(tmp_path / "log", tmp_path / "copy")
+    monkeypatch.setattr(backup, "OsFiles", Changing)
+    backup.copy(tmp_path / "log", tmp_path / "copy")
     assert Changing.reads == 2
     assert segment_path(tmp_path / "copy", 1).read_bytes() == whole
 
@@ -185,7 +185,7 @@ def test_more_segments_than_descriptors_raise_the_limit(tmp_path: Path) -> None:
     others = [os.open("/dev/null", os.O_RDONLY) for _ in range(90)]
     resource.setrlimit(resource.RLIMIT_NOFILE, (len(list(Path("/dev/fd").iterdir())) + 10, hard))
     try:
-        assert tools.copy(tmp_path / "log", tmp_path / "copy").segments == 150
+        assert backup.copy(tmp_path / "log", tmp_path / "copy").segments == 150
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
         for each in others:
@@ -199,7 +199,7 @@ def test_a_segment_that_is_just_being_made_is_left_out(tmp_path: Path, size: int
     owner.wait(owner.journal.append(1, b"meta", b"x" * 1000))
     begun = new_header(2, owner.journal.stats().groups + 1).encode() + b"g" * 30
     segment_path(tmp_path / "log", 2).write_bytes(begun[:size])
-    done = tools.copy(tmp_path / "log", tmp_path / "copy")
+    done = backup.copy(tmp_path / "log", tmp_path / "copy")
     owner.journal.close()
     assert (done.segments, done.records) == (1, 2)
     assert not segment_path(tmp_path / "copy", 2).exists()

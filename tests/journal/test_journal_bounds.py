@@ -23,7 +23,7 @@ from journal_harness import (
 
 from ciphermq.errors import JournalDamaged, JournalFailed, PayloadDamaged
 from ciphermq.limits import KIB
-from ciphermq.server.journal import Journal, removal, tools
+from ciphermq.server.journal import Journal, backup, removal
 from ciphermq.server.journal.bounds import Bounds, BoundsFile
 from ciphermq.server.journal.format import BLOCK_SIZE
 from ciphermq.server.journal.repair import repair
@@ -249,12 +249,12 @@ def written(directory: Path) -> Threaded:
 @pytest.mark.parametrize("index", [0, -1])
 def test_neither_a_log_with_a_loss_nor_a_copy_with_one_passes(tmp_path: Path, index: int) -> None:
     written(tmp_path / "log").journal.close()
-    tools.copy(tmp_path / "log", tmp_path / "copy")
+    backup.copy(tmp_path / "log", tmp_path / "copy")
     for name in ("log", "copy"):
         path = sorted((tmp_path / name).glob("segment-*"))[index]
         path.unlink()
         with pytest.raises(JournalDamaged, match=str(path)):
-            tools.copy(tmp_path / name, tmp_path / f"copy of {name}")
+            backup.copy(tmp_path / name, tmp_path / f"copy of {name}")
 
 
 @pytest.mark.parametrize("index", [0, -1])

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from ciphermq.server.journal import writer as module
-from ciphermq.server.journal.writer import WriterPriority
+from ciphermq.server.journal import priority as module
+from ciphermq.server.journal.priority import WriterPriority
 
 
 class Clock:

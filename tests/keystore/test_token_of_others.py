@@ -17,7 +17,7 @@ from pkcs11 import Attribute, exceptions
 
 from ciphermq.errors import PinError, TokenAway, TokenError, TokenKeyUnclear, WrapRefused
 from ciphermq.keystore import keys
-from ciphermq.keystore.pkcs11 import discovery, library, objects
+from ciphermq.keystore.pkcs11 import discovery, library, oaep, objects, private_key
 from ciphermq.keystore.pkcs11.objects import PUBLIC_KEY_INFO
 from ciphermq.keystore.pkcs11.opener import TokenOpener
 from ciphermq.keystore.pkcs11.pin import Pin
@@ -71,7 +71,8 @@ def test_a_key_gets_the_pin_for_each_use(hsm: SoftHsm) -> None:
 
 def test_a_key_need_not_say_that_it_wants_it(hsm: SoftHsm, monkeypatch: pytest.MonkeyPatch) -> None:
     make_demanding(hsm)
-    monkeypatch.setattr(objects, "get", lambda _key, _attribute, otherwise: otherwise)
+    for module in (objects, private_key):
+        monkeypatch.setattr(module, "get", lambda _key, _attribute, otherwise: otherwise)
     use_all(hsm.token())
 
 
@@ -279,12 +280,12 @@ def test_padding_comes_off() -> None:
     for size in (0, 1, 32, 128 - 42):
         sealed = key.public_key().encrypt(bytes(size), padding.OAEP(padding.MGF1(sha1), sha1, None))
         block = pow(int.from_bytes(sealed), numbers.d, numbers.public_numbers.n).to_bytes(128)
-        assert objects.unpadded(block) == bytes(size)
+        assert oaep.unpadded(block) == bytes(size)
         for place in (0, 1, 21, 127):
             damaged = bytearray(block)
             damaged[place] ^= 1
             with pytest.raises(ValueError, match="not padded"):
-                objects.unpadded(bytes(damaged))
+                oaep.unpadded(bytes(damaged))
 
 
 def test_a_token_that_is_away_stays_so(hsm: SoftHsm, faults: Faults) -> None:

@@ -23,8 +23,9 @@ from ciphermq.net.zmq import socket_io
 from ciphermq.net.zmq.connection import ZmqTlsConnection
 from ciphermq.net.zmq.listener import ZmqListener
 from ciphermq.net.zmq.socket_io import ZmqReader
+from ciphermq.wire.cmq2.codec import encode
 from ciphermq.wire.cmq2.frames import Hello, Ping
-from ciphermq.wire.cmq2.machine import Role, encode
+from ciphermq.wire.cmq2.rules import Role
 from ciphermq.wire.tls import TlsPump
 from ciphermq.wire.tlszmq.packet import Buffer, PacketHeader, PacketKind, parse
 from support.certificates import Certificates

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ciphermq.net.frame_connection import coalesce
+from ciphermq.net.coalescing import coalesce
 from ciphermq.wire.tls import CHUNK
 
 pieces = st.lists(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from ciphermq.errors import ConnectionLost, TransportError, WaitTimeout
-from ciphermq.net.frame_connection import Keepalive
+from ciphermq.net.heartbeats import Keepalive
 from ciphermq.net.options import LinkOptions
 
 OPTIONS = LinkOptions(handshake_timeout=8, frame_timeout=16, heartbeat=4, write_stall_timeout=20)

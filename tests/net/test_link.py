@@ -22,6 +22,7 @@ from ciphermq.errors import (
     WaitTimeout,
 )
 from ciphermq.net.options import LinkOptions
+from ciphermq.wire.cmq2.codec import HEAD, encode
 from ciphermq.wire.cmq2.frames import (
     Close,
     ConfirmFrame,
@@ -35,7 +36,6 @@ from ciphermq.wire.cmq2.frames import (
     PublishFrame,
     Reconnect,
 )
-from ciphermq.wire.cmq2.machine import HEAD, encode
 from support.certificates import Certificates
 
 QUICK = LinkOptions(frame_timeout=0.4, heartbeat=0.4, write_stall_timeout=0.4, linger=0.2)

@@ -24,8 +24,8 @@ from ciphermq.errors import (
 )
 from ciphermq.net import tls
 from ciphermq.net.options import LinkOptions
+from ciphermq.wire.cmq2.codec import encode
 from ciphermq.wire.cmq2.frames import Hello
-from ciphermq.wire.cmq2.machine import encode
 from support.certificates import DAY_MS, Certificates
 
 Refusals = Callable[[], list[str]]

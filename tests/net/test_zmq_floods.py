@@ -18,7 +18,7 @@ from ciphermq import limits
 from ciphermq.net.listener import ConnectionAcceptor
 from ciphermq.net.zmq.connection import ZmqTlsConnection
 from ciphermq.net.zmq.listener import ZmqListener
-from ciphermq.wire.cmq2.machine import Role
+from ciphermq.wire.cmq2.rules import Role
 from ciphermq.wire.tls import TlsPump
 from ciphermq.wire.tlszmq.blocks import ALPN
 from ciphermq.wire.tlszmq.packet import Buffer, PacketHeader, PacketKind

@@ -18,7 +18,7 @@ from ciphermq.server.access.policy import Access, Action, Resource
 from ciphermq.v1.protocol import messages
 from ciphermq.wire.cmq2 import frames
 from ciphermq.wire.cmq2.frames import FrameType
-from ciphermq.wire.cmq2.machine import RULES
+from ciphermq.wire.cmq2.rules import RULES
 from interop.v1_clients import Place, connect
 
 OF_THE_CONNECTION = {

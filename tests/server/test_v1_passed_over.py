@@ -8,7 +8,7 @@ from collections import Counter
 import pytest
 from test_v1_session import Peer, V1Rig, begin, v1_rig
 
-from ciphermq.v1.server import consuming
+from ciphermq.v1.server import skipped
 
 __all__ = ["begin", "v1_rig"]
 
@@ -33,7 +33,7 @@ async def ack_as_1_4_0(receiver: Peer, message_id: str) -> None:
 
 
 async def test_it_gets_a_whole_backlog(v1_rig: V1Rig, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(consuming, "SILENCE", 0.2)
+    monkeypatch.setattr(skipped, "SILENCE", 0.2)
     receiver = await backlog(v1_rig, IDS)
     sender = await v1_rig.peer("alice")
     seen: list[str] = []
@@ -56,7 +56,7 @@ async def test_it_gets_a_whole_backlog(v1_rig: V1Rig, monkeypatch: pytest.Monkey
 async def test_one_that_it_can_not_read_keeps_none_back(
     v1_rig: V1Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(consuming, "SILENCE", 0.2)
+    monkeypatch.setattr(skipped, "SILENCE", 0.2)
     receiver = await backlog(v1_rig, IDS)
     seen: list[str] = []
     while len(seen) < 19:
@@ -69,8 +69,8 @@ async def test_one_that_it_can_not_read_keeps_none_back(
 async def test_a_slow_one_that_reads_all_is_soon_left_in_peace(
     v1_rig: V1Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(consuming, "SILENCE", 0.2)
-    monkeypatch.setattr(consuming, "PROMPT", 0.1)
+    monkeypatch.setattr(skipped, "SILENCE", 0.2)
+    monkeypatch.setattr(skipped, "PROMPT", 0.1)
     receiver = await backlog(v1_rig, IDS[:6])
     pushed: Counter[str] = Counter()
     acked: list[str] = []
@@ -90,7 +90,7 @@ async def test_a_slow_one_that_reads_all_is_soon_left_in_peace(
 async def test_one_that_acks_as_it_reads_gets_nothing_twice(
     v1_rig: V1Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(consuming, "SILENCE", 0.2)
+    monkeypatch.setattr(skipped, "SILENCE", 0.2)
     receiver = await backlog(v1_rig, IDS)
     lines: list[str] = []
     for each in IDS[:10]:

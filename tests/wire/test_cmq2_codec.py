@@ -8,6 +8,7 @@ from hypothesis import given
 
 from ciphermq.errors import LocalProtocolError, MalformedFrame
 from ciphermq.wire.cmq2 import frames
+from ciphermq.wire.cmq2.codec import HEAD, decode, encode
 from ciphermq.wire.cmq2.frames import (
     AckFrame,
     ConfirmFrame,
@@ -17,7 +18,7 @@ from ciphermq.wire.cmq2.frames import (
     FrameType,
     PublishFrame,
 )
-from ciphermq.wire.cmq2.machine import HEAD, RULES, decode, encode
+from ciphermq.wire.cmq2.rules import RULES
 from support.frames import any_frame, example
 
 

@@ -16,6 +16,7 @@ from ciphermq.errors import (
     RemoteProtocolError,
     UnknownFrame,
 )
+from ciphermq.wire.cmq2.codec import HEAD, encode
 from ciphermq.wire.cmq2.frames import (
     AckFrame,
     ConfirmFrame,
@@ -29,7 +30,8 @@ from ciphermq.wire.cmq2.frames import (
     PublishFrame,
     Return,
 )
-from ciphermq.wire.cmq2.machine import HEAD, Cmq2Machine, Role, encode, new_scratch
+from ciphermq.wire.cmq2.machine import Cmq2Machine, new_scratch
+from ciphermq.wire.cmq2.rules import Role
 from support.frames import greeted, to_server, transfer
 
 

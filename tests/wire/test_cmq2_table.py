@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from ciphermq.errors import FrameTooLarge, LocalProtocolError, RemoteProtocolError
+from ciphermq.wire.cmq2.codec import HEAD, encode
 from ciphermq.wire.cmq2.frames import (
     AckFrame,
     Close,
@@ -14,15 +15,8 @@ from ciphermq.wire.cmq2.frames import (
     Hello,
     PublishFrame,
 )
-from ciphermq.wire.cmq2.machine import (
-    HEAD,
-    LENGTHS,
-    RULES,
-    Cmq2Machine,
-    ConnectionState,
-    Role,
-    encode,
-)
+from ciphermq.wire.cmq2.machine import Cmq2Machine
+from ciphermq.wire.cmq2.rules import LENGTHS, RULES, ConnectionState, Role
 from support.frames import example, greeted, transfer
 
 ONLY_CLIENTS = {

@@ -17,7 +17,7 @@ from ciphermq.errors import (
     UnknownFrame,
 )
 from ciphermq.wire.cmq2.frames import FrameType, Hello, Packed
-from ciphermq.wire.cmq2.machine import LENGTHS, RULES, ConnectionState, Role
+from ciphermq.wire.cmq2.rules import LENGTHS, RULES, ConnectionState, Role
 
 PAGE = Path(__file__).parents[2].joinpath("docs/internals/cmq2.md").read_text()
 ROWS = [

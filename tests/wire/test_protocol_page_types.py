@@ -20,8 +20,9 @@ from ciphermq.errors import MalformedFrame
 from ciphermq.model.topology import QUEUE_PROPERTIES, DeadInfo, ExchangeSpec, QueueSpec
 from ciphermq.server.engine.interface import Guarantees
 from ciphermq.wire.cmq2 import frames
+from ciphermq.wire.cmq2.codec import decode
 from ciphermq.wire.cmq2.frames import FrameType, Packed
-from ciphermq.wire.cmq2.machine import RULES, decode
+from ciphermq.wire.cmq2.rules import RULES
 from support.broker import Broker, running_broker
 from support.deployment import Deployment, make_deployment
 

@@ -8,7 +8,8 @@ from hypothesis import strategies as st
 
 from ciphermq.errors import MalformedFrame
 from ciphermq.wire.cmq2.frames import DeliverFrame, Hello
-from ciphermq.wire.cmq2.machine import Cmq2Machine, Role
+from ciphermq.wire.cmq2.machine import Cmq2Machine
+from ciphermq.wire.cmq2.rules import Role
 
 SIZE = 10_000
 

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 
 import pytest
 
-from ciphermq.wire.cmq2.machine import Role
+from ciphermq.wire.cmq2.rules import Role
 from ciphermq.wire.tls import CHUNK, RECORD, TlsPump
 from ciphermq.wire.tls_errors import explain
 from support.certificates import Certificates

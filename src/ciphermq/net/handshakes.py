@@ -31,7 +31,7 @@ from ciphermq.net.client_hello import HelloReader
 from ciphermq.net.options import LinkOptions
 from ciphermq.net.tls_connection import HTTP_STARTS, ReadBuffers, TcpTlsConnection, TlsConnection
 from ciphermq.wire import tls_errors
-from ciphermq.wire.cmq2.machine import Role
+from ciphermq.wire.cmq2.rules import Role
 
 STALL: Final = 1.0
 """Seconds after which a handshake counts as stalled: three round trips to the other side of the

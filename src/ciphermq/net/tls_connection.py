@@ -24,7 +24,8 @@ from ciphermq.net import address
 from ciphermq.net.malloc import keep_freed_memory
 from ciphermq.net.options import LinkOptions
 from ciphermq.wire import tls_errors
-from ciphermq.wire.cmq2.machine import Role, new_scratch
+from ciphermq.wire.cmq2.machine import new_scratch
+from ciphermq.wire.cmq2.rules import Role
 from ciphermq.wire.tls import CHUNK, NOTHING, Buffer, TlsPump
 
 

@@ -15,10 +15,11 @@ from msgspec.structs import replace
 
 from ciphermq.errors import ListenFailed, NotFound
 from ciphermq.http import origin
+from ciphermq.http.logins import Logins
 from ciphermq.http.metrics import MEDIA_TYPE
 from ciphermq.http.origin import BROKER_HEADER
 from ciphermq.http.server import HttpServer, Request, Response, text
-from ciphermq.http.site import Logins, Site
+from ciphermq.http.site import Site
 from ciphermq.net.acceptor import ConnectionAcceptor
 from ciphermq.net.address import HostPort, format_address
 from ciphermq.server import metrics

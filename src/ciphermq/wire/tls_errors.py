@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from ciphermq.errors import TlsFailed
-from ciphermq.wire.cmq2.machine import Role
+from ciphermq.wire.cmq2.rules import Role
 
 _WRONG_AUTHORITY: Final = "was not issued by the authority this side trusts: wrong CA?"
 _SLOW: Final = (

@@ -34,6 +34,7 @@ from ciphermq.errors import StoreError, UsageError
 from ciphermq.keystore import disk
 from ciphermq.server.catalog.copying import check_catalog, copy_catalog
 from ciphermq.server.journal import OsFiles, tools
+from ciphermq.server.journal.backup import copy as copy_journal
 from ciphermq.server.storage.inspection import BrokerStorage, inspect
 from ciphermq.server.storage.marker import INNER, Marker, journal_id, write_marker
 from ciphermq.settings import load_server_settings
@@ -113,7 +114,7 @@ def back_up(config: Path, target: Path, *, progress: Progress | None = None) -> 
             copy_catalog(settings.storage.catalog_path, work / CATALOG)
         if tools.has_log(OsFiles(), settings.storage.journal_directory):
             source, copy = settings.storage.journal_directory, work / JOURNAL
-            tools.copy(source, copy, progress=progress)
+            copy_journal(source, copy, progress=progress)
             copy.chmod(_PRIVATE_DIRECTORY)
         paths = [path for path in sorted(work.rglob("*")) if path.is_file()]
         files = {str(path.relative_to(work)): _measure(path) for path in paths}

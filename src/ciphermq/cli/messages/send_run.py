@@ -17,7 +17,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from ciphermq import limits
-from ciphermq.cli.messages.input import STANDARD_INPUT, InputLines, InputPosition, read_whole
+from ciphermq.cli.messages.input import STANDARD_INPUT, InputLines, read_whole
+from ciphermq.cli.messages.input_position import InputPosition
 from ciphermq.errors import WaitTimeout
 from ciphermq.model.message import OutgoingMessage
 

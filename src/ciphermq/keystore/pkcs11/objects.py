@@ -7,28 +7,21 @@ object.
 
 from __future__ import annotations
 
-import hashlib
-import hmac
 from collections.abc import Iterable
-from typing import Any, Final, NoReturn, cast
+from typing import Any, Final, cast
 
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
-from cryptography.hazmat.primitives.asymmetric.utils import encode_dss_signature
 from cryptography.hazmat.primitives.serialization import load_der_public_key
-from pkcs11 import KDF, MGF, Attribute, KeyType, Mechanism
+from pkcs11 import Attribute, KeyType
 from pkcs11.attributes import AttributeMapper
 from pkcs11.exceptions import (
     AttributeSensitive,
     AttributeTypeInvalid,
-    FunctionNotSupported,
-    MechanismInvalid,
-    MechanismParamInvalid,
 )
 
-from ciphermq.errors import TokenError, WrapRefused
-from ciphermq.keystore.pkcs11.library import format_module
+from ciphermq.errors import TokenError
 
 PublicKey = ec.EllipticCurvePublicKey | rsa.RSAPublicKey
 
@@ -106,157 +99,6 @@ def _ec(point: bytes, curve: ec.EllipticCurve) -> ec.EllipticCurvePublicKey:
     """CKA_EC_POINT is the point in a DER OCTET STRING; some devices leave out the wrapping."""
     size = 1 + 2 * ((curve.key_size + 7) // 8)
     return ec.EllipticCurvePublicKey.from_encoded_point(curve, point[-size:])
-
-
-# Some keys need the PIN for each use (CKA_ALWAYS_AUTHENTICATE): those in a YubiKey's slot 9c, the
-# signature keys of OpenPGP cards and identity cards. The PIN is sent after the operation has begun;
-# the methods below take it as `pin`. ECDH has no such beginning, and no rule says when its PIN is
-# due: it is sent before the call, to a token that refused the call without it.
-
-
-_SECRET: Final = {Attribute.SENSITIVE: False, Attribute.EXTRACTABLE: True}
-"""Template for the result of ECDH: a session object, read and then destroyed."""
-_P256_BYTES: Final = 32
-_LACKING: Final = (MechanismInvalid, MechanismParamInvalid, FunctionNotSupported)
-"""Errors for an operation that the token does not support."""
-
-
-class PrivateKey:
-    """One private key. Its methods raise python-pkcs11's errors, or `TokenError`."""
-
-    def __init__(self, key: Any, session: Any, name: str) -> None:
-        """`name`: the key's name in errors."""
-        self._key = key
-        self._session = session
-        self._name = name
-        self.wants_pin: bool = bool(get(key, Attribute.ALWAYS_AUTHENTICATE, False))
-        """Whether the key's attributes say that it needs the PIN for each use."""
-
-    def sign(self, digest: bytes, pin: str | None) -> bytes:
-        """The ECDSA signature over `digest`, in DER; `s` may be high or low, as the device gives
-        it."""
-        self._check_right("sign", "CKA_SIGN", "--usage-sign")
-        try:
-            raw: bytes = self._key.sign(digest, mechanism=Mechanism.ECDSA, pin=pin)
-        except _LACKING as error:
-            self._lacks("sign with ECDSA (CKM_ECDSA)", error)
-        half = len(raw) // 2
-        r, s = int.from_bytes(raw[:half], "big"), int.from_bytes(raw[half:], "big")
-        return encode_dss_signature(r, s)
-
-    def ecdh(self, point: bytes, pin: str | None) -> bytes:
-        """ECDH with the P-256 key and `point`: the x-coordinate, 32 bytes."""
-        self._check_right("derive_key", "CKA_DERIVE", "--usage-derive")
-        if pin is not None:
-            self._session.reaffirm_credentials(pin)
-        try:
-            secret = self._key.derive_key(
-                KeyType.GENERIC_SECRET,
-                8 * _P256_BYTES,
-                mechanism=Mechanism.ECDH1_DERIVE,
-                mechanism_param=(KDF.NULL, None, point),
-                store=False,
-                template=_SECRET,
-            )
-        except _LACKING as error:
-            self._lacks("exchange keys (CKM_ECDH1_DERIVE)", error)
-        try:
-            shared: bytes = secret[Attribute.VALUE]
-        finally:
-            secret.destroy()
-        # Some devices drop leading zeros.
-        return shared.rjust(_P256_BYTES, b"\0")
-
-    def decrypt_oaep(self, ciphertext: bytes, pin: str | None) -> bytes:
-        """Decrypt with the RSA key and OAEP with SHA-1. Where the token lacks OAEP, its padding is
-        removed here. `WrapRefused` when the padding is wrong."""
-        self._check_right("decrypt", "CKA_DECRYPT", "--usage-decrypt")
-        try:
-            plaintext: bytes = self._key.decrypt(
-                ciphertext,
-                mechanism=Mechanism.RSA_PKCS_OAEP,
-                mechanism_param=(Mechanism.SHA_1, MGF.SHA1, None),
-                pin=pin,
-            )
-        except _LACKING:
-            return self._decrypt_plain(ciphertext, pin)
-        return plaintext
-
-    def decrypt_pkcs1(self, ciphertext: bytes, pin: str | None) -> bytes:
-        """Decrypt with the RSA key and PKCS#1 v1.5."""
-        self._check_right("decrypt", "CKA_DECRYPT", "--usage-decrypt")
-        try:
-            plaintext: bytes = self._key.decrypt(ciphertext, mechanism=Mechanism.RSA_PKCS, pin=pin)
-        except _LACKING as error:
-            self._lacks("decrypt with PKCS#1 v1.5 (CKM_RSA_PKCS)", error)
-        return plaintext
-
-    def _decrypt_plain(self, ciphertext: bytes, pin: str | None) -> bytes:
-        try:
-            block: bytes = self._key.decrypt(ciphertext, mechanism=Mechanism.RSA_X_509, pin=pin)
-        except _LACKING as error:
-            raise TokenError(
-                f"{self._name} can't decrypt with OAEP, nor without any padding: OpenSC has OAEP "
-                "for smart cards from 0.23 on, so upgrade it; or wrap with --pkcs1, for PKCS#1 v1.5"
-            ) from error
-        try:
-            return unpadded(block.rjust(len(ciphertext), b"\0"))
-        except ValueError as error:
-            raise WrapRefused(f"{self._name} does not decrypt it: {error}") from None
-
-    def _check_right(self, method: str, attribute: str, option: str) -> None:
-        """python-pkcs11 gives a key only the methods that its attributes allow."""
-        if not hasattr(self._key, method):
-            raise TokenError(
-                f"{self._name} may not be used for this: it lacks the right {attribute}, which a "
-                f"key gets when it is made or imported. pkcs11-tool does so with {option}; "
-                "softhsm2-util --import gives no right to derive; `ciphermq hsm make-key` makes a "
-                "key that has what it needs"
-            )
-
-    def _lacks(self, what: str, error: Exception) -> NoReturn:
-        raise TokenError(
-            f"{self._name} can't {what}: the token refuses that ({format_module(error)})"
-        ) from error
-
-
-# A token that lacks CKM_RSA_PKCS_OAEP may still offer the plain RSA operation (CKM_RSA_X_509), as
-# OpenSC before 0.23 does for smart cards. Its result is the padded message of RFC 8017, section
-# 7.1.2, with SHA-1 and an empty label::
-#
-#     00 | masked seed, 20 bytes | masked block: SHA-1 of the label | 00 … 00 | 01 | message
-
-
-_HASH_SIZE: Final = 20
-_LABEL_HASH: Final = hashlib.sha1(b"", usedforsecurity=False).digest()
-
-
-def unpadded(block: bytes) -> bytes:
-    """The message in `block`, which is as long as the modulus. `ValueError` when the padding is
-    wrong."""
-    seed_at, data_at = 1, 1 + _HASH_SIZE
-    masked = block[data_at:]
-    seed = _xor(block[seed_at:data_at], _mask(masked, _HASH_SIZE))
-    data = _xor(masked, _mask(seed, len(masked)))
-    rest = data[_HASH_SIZE:].lstrip(b"\0")
-    # One error for all faults: an attacker who can tell them apart can decrypt (Manger, 2001).
-    good = hmac.compare_digest(data[:_HASH_SIZE], _LABEL_HASH)
-    if not (good & (block[:1] == b"\0") & (rest[:1] == b"\1")):
-        raise ValueError("this is not padded with OAEP")
-    return rest[1:]
-
-
-def _mask(seed: bytes, size: int) -> bytes:
-    """MGF1 with SHA-1 (RFC 8017, appendix B.2.1)."""
-    blocks = (
-        hashlib.sha1(seed + number.to_bytes(4, "big"), usedforsecurity=False).digest()
-        for number in range(-(-size // _HASH_SIZE))
-    )
-    return b"".join(blocks)[:size]
-
-
-def _xor(left: bytes, right: bytes) -> bytes:
-    return bytes(a ^ b for a, b in zip(left, right, strict=True))
 
 
 PUBLIC_KEY_INFO: Final = cast("Attribute", 0x129)

@@ -29,8 +29,9 @@ from ciphermq.keystore.guarded import Guarded
 from ciphermq.keystore.pkcs11 import library, objects
 from ciphermq.keystore.pkcs11.address import TokenAddress
 from ciphermq.keystore.pkcs11.library import Stale, explained
-from ciphermq.keystore.pkcs11.objects import PrivateKey, PublicKey, get
+from ciphermq.keystore.pkcs11.objects import PublicKey, get
 from ciphermq.keystore.pkcs11.pin import Pin
+from ciphermq.keystore.pkcs11.private_key import PrivateKey
 
 if TYPE_CHECKING:
     from ciphermq.keystore.pkcs11.address import TokenAddress

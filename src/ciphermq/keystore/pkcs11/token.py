@@ -19,8 +19,9 @@ from ciphermq.keystore.guarded import Guarded
 from ciphermq.keystore.pkcs11 import library
 from ciphermq.keystore.pkcs11.address import TokenAddress
 from ciphermq.keystore.pkcs11.library import Stale
-from ciphermq.keystore.pkcs11.objects import PrivateKey, PublicKey
+from ciphermq.keystore.pkcs11.objects import PublicKey
 from ciphermq.keystore.pkcs11.pin import Pin
+from ciphermq.keystore.pkcs11.private_key import PrivateKey
 from ciphermq.keystore.pkcs11.session import (
     KeyInfo,
     ModuleThread,

@@ -27,7 +27,7 @@ from ciphermq.net.address import HostPort
 from ciphermq.net.options import LinkOptions
 from ciphermq.net.tls_connection import ReadBuffers, TlsConnection
 from ciphermq.net.zmq.socket_io import ZmqReader, configure, new_socket, new_token, size_buffer
-from ciphermq.wire.cmq2.machine import Role
+from ciphermq.wire.cmq2.rules import Role
 from ciphermq.wire.tls import CHUNK, TlsPump
 from ciphermq.wire.tlszmq import limits
 from ciphermq.wire.tlszmq.packet import DELIMITER, Buffer, Envelope, PacketHeader, PacketKind, parse

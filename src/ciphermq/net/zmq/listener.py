@@ -19,7 +19,7 @@ from ciphermq.net.tls_connection import ReadBuffers, TlsConnection
 from ciphermq.net.zmq.connection import ZmqTlsConnection
 from ciphermq.net.zmq.socket_io import ZmqReader, configure, size_buffer
 from ciphermq.telemetry.logger import get_logger
-from ciphermq.wire.cmq2.machine import Role
+from ciphermq.wire.cmq2.rules import Role
 from ciphermq.wire.tls import TlsPump
 from ciphermq.wire.tlszmq import limits as zmq_limits
 from ciphermq.wire.tlszmq.packet import (

@@ -3,18 +3,14 @@
 from __future__ import annotations
 
 import contextlib
-import resource
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
-from typing import Final
 
 import msgspec
 
-from ciphermq import limits
-from ciphermq.errors import JournalDamaged, JournalError
+from ciphermq.errors import JournalError
 from ciphermq.server.journal.bounds import BoundsFile
-from ciphermq.server.journal.disk import Files, OsFiles, write_all
-from ciphermq.server.journal.recovery import damaged
+from ciphermq.server.journal.disk import Files, OsFiles
 from ciphermq.server.journal.scan import Gap, ScannedGroup, walk
 from ciphermq.server.journal.segments import list_segments, segment_path
 
@@ -166,161 +162,3 @@ def extent(files: Files, directory: Path) -> tuple[int, int]:
             total += files.size(fd)
             files.close(fd)
     return total, len(segments)
-
-
-# Copies a log while a broker writes to it.
-#
-# The beginning of a log is a valid log too, so the copy need not show a single instant. All
-# segments are opened first, since one that is dropped afterwards can still be read, and then
-# copied, oldest first. The copy holds what the broker adds meanwhile up to some point. A group that
-# was only half written is cut off, and a segment that was just being made is left out.
-
-
-_CHUNK: Final = 4 * limits.MIB
-_TRIES: Final = 10
-"""How often a segment may vanish between being listed and being opened."""
-_SPARE_DESCRIPTORS: Final = 64
-
-
-class BackedUp(msgspec.Struct, frozen=True):
-    """What a copy holds."""
-
-    segments: int
-    groups: int
-    records: int
-    size: int
-    last_lsn: int
-
-
-def copy(directory: Path, target: Path, *, progress: Progress | None = None) -> BackedUp:
-    """Copy the log in `directory` to `target` (created if missing), durably, and check the copy.
-
-    Payloads are not checked: `verify` does that. Raises `JournalError` if there is no log, if
-    `target` has one already, or if it can't be written; `JournalDamaged` if the log is damaged.
-    """
-    files = OsFiles()
-    total, _ = extent(files, directory)
-    try:
-        files.make_directory(target)
-        if list_segments(files, target):
-            raise JournalError(f"{target} holds a journal already: give an empty directory")
-        before = BoundsFile(files, directory)
-        with _opened(files, directory) as sources:
-            done = 0
-            for segment, fd in sources.items():
-                for size in _copy_file(files, fd, segment_path(target, segment)):
-                    done += size
-                    if progress is not None:
-                        progress(min(done, total), total)
-            files.sync_directory(target)
-            copied, end = _check(files, directory, target, sources)
-        after, segments = BoundsFile(files, directory), list(sources)
-        if gaps := after.missing_at_start(segments, end) + before.missing_at_end(segments, end):
-            raise damaged(directory, gaps[0])
-        if after.bounds is not None:
-            BoundsFile(files, target).write_as_found(end, journal=after.bounds.journal)
-    except OSError as error:
-        where = error.filename or target
-        raise JournalError(f"{where}: the copy failed ({error.strerror or error})") from error
-    return copied
-
-
-@contextlib.contextmanager
-def _opened(files: OsFiles, directory: Path) -> Iterator[dict[int, int]]:
-    """Open all segments at the same time, oldest first."""
-    for _ in range(_TRIES):
-        with contextlib.ExitStack() as stack:
-            segments = list_segments(files, directory)
-            _allow_descriptors(len(segments))
-            sources: dict[int, int] = {}
-            try:
-                for segment in segments:
-                    fd = files.open(segment_path(directory, segment), write=False)
-                    stack.callback(files.close, fd)
-                    sources[segment] = fd
-            except FileNotFoundError:
-                continue  # the segment was just dropped; a newer one holds its live records
-            yield sources
-            return
-    raise JournalError(f"{directory}: segments are dropped faster than they can be opened")
-
-
-def _allow_descriptors(count: int) -> None:
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    need = count + len(list(Path("/dev/fd").iterdir())) + _SPARE_DESCRIPTORS
-    if soft != resource.RLIM_INFINITY and soft < need:
-        most = need if hard == resource.RLIM_INFINITY else min(need, hard)
-        # macOS has a lower limit than it reports. Opening a segment then fails, and says why.
-        with contextlib.suppress(ValueError, OSError):
-            resource.setrlimit(resource.RLIMIT_NOFILE, (most, hard))
-
-
-def _copy_file(files: OsFiles, source: int, path: Path) -> Iterator[int]:
-    target = files.open(path, create=True)
-    try:
-        at = 0
-        while data := files.pread(source, _CHUNK, at):
-            write_all(files, target, [data], at)
-            at += len(data)
-            yield len(data)
-        files.sync(target)
-    finally:
-        files.close(target)
-
-
-def _check(
-    files: OsFiles, directory: Path, target: Path, sources: dict[int, int]
-) -> tuple[BackedUp, ScannedGroup | None]:
-    """Read the copy as a start of the broker would, and cut off a half-written group.
-
-    Returns what it holds, and its last group.
-    """
-    try:
-        copied, end, torn = _walk(files, directory, target)
-    except JournalDamaged:
-        # On a full disk the broker removes a half-written group and writes another in its place, so
-        # a copy of the last segment may hold parts of both. A second copy is consistent.
-        last = max(sources)
-        files.unlink(segment_path(target, last))
-        for _ in _copy_file(files, sources[last], segment_path(target, last)):
-            pass
-        files.sync_directory(target)
-        copied, end, torn = _walk(files, directory, target)
-    last = end.segment if end else 0
-    for segment in sources:
-        if segment > last:  # the broker was just making it: it holds no group
-            files.unlink(segment_path(target, segment))
-            files.sync_directory(target)
-    if torn is not None and torn.path == segment_path(target, last):
-        fd = files.open(torn.path)
-        try:
-            files.truncate(fd, torn.start)
-            files.sync(fd)
-        finally:
-            files.close(fd)
-    size, segments = extent(files, target) if copied.groups else (0, 0)
-    return msgspec.structs.replace(copied, size=size, segments=segments), end
-
-
-def _walk(
-    files: OsFiles, directory: Path, target: Path
-) -> tuple[BackedUp, ScannedGroup | None, Gap | None]:
-    torn: Gap | None = None
-
-    def on_gap(gap: Gap) -> None:
-        nonlocal torn
-        if gap.followed:  # the copy is as damaged as its source, so name the source
-            raise damaged(directory, gap._replace(path=directory / gap.path.name))
-        torn = gap
-
-    end: ScannedGroup | None = None
-    groups = records = 0
-    for _, end in walk(files, target, on_gap):
-        groups += 1
-        records += len(end.records)
-    last_lsn = end.records[-1][0] if end else 0
-    return (
-        BackedUp(segments=0, groups=groups, records=records, size=0, last_lsn=last_lsn),
-        end,
-        torn,
-    )

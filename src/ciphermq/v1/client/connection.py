@@ -15,7 +15,7 @@ from ciphermq.v1.protocol.codec import encode_command
 from ciphermq.v1.protocol.machine import V1ClientMachine
 from ciphermq.v1.protocol.messages import Command, Reply
 from ciphermq.wire import tls_errors
-from ciphermq.wire.cmq2.machine import Role
+from ciphermq.wire.cmq2.rules import Role
 
 _READ: Final = 65_536
 _ENDED: Final = (ssl.SSLEOFError, ssl.SSLZeroReturnError)

@@ -23,7 +23,8 @@ from typing import Generic, TypeVar
 from ciphermq.errors import RemoteProtocolError
 from ciphermq.v1.protocol import codec
 from ciphermq.v1.protocol.messages import Command, InvalidCommand, Reply
-from ciphermq.wire.cmq2.machine import Buffer, new_scratch
+from ciphermq.wire.cmq2.codec import Buffer
+from ciphermq.wire.cmq2.machine import new_scratch
 
 Heard = TypeVar("Heard")
 

@@ -26,7 +26,7 @@ from ciphermq.errors import (
     WaitTimeout,
 )
 from ciphermq.quantities import Seconds, to_seconds
-from ciphermq.wire.cmq2.machine import Role
+from ciphermq.wire.cmq2.rules import Role
 from ciphermq.wire.tls import TlsPump
 from ciphermq.wire.tlszmq import limits as zmq_limits
 from ciphermq.wire.tlszmq.blocks import ALPN, Parts

@@ -8,7 +8,7 @@ from typing import Final
 
 from ciphermq.errors import ConnectionLost, RemoteProtocolError, TransportError, UsageError
 from ciphermq.limits import KIB, MIB
-from ciphermq.wire.cmq2.machine import Role
+from ciphermq.wire.cmq2.rules import Role
 from ciphermq.wire.tlszmq import blocks, limits
 from ciphermq.wire.tlszmq.blocks import Parts, PartsReader, Replaced
 from ciphermq.wire.tlszmq.packet import Buffer, PacketHeader, PacketKind

@@ -27,7 +27,7 @@ from ciphermq.errors import (
     UsageError,
     WaitTimeout,
 )
-from ciphermq.wire.cmq2.machine import Role
+from ciphermq.wire.cmq2.rules import Role
 from ciphermq.wire.tls import TlsPump
 from ciphermq.wire.tlszmq import limits as zmq_limits
 from ciphermq.wire.tlszmq.blocks import ALPN, Parts, Replaced

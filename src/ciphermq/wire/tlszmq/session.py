@@ -24,7 +24,7 @@ from typing import Final
 from ciphermq.errors import ConnectionLost, TransportError, UsageError
 from ciphermq.limits import KIB, MIB
 from ciphermq.wire import tls_errors
-from ciphermq.wire.cmq2.machine import Role
+from ciphermq.wire.cmq2.rules import Role
 from ciphermq.wire.tls import TlsPump
 from ciphermq.wire.tlszmq import limits
 from ciphermq.wire.tlszmq.packet import BARE, DELIMITER, Buffer, Envelope, PacketHeader, PacketKind

@@ -9,10 +9,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Final
 
 import msgspec
 
@@ -27,6 +26,8 @@ from ciphermq.server.broker.records import RecordKind, decode_copy
 from ciphermq.server.engine.dispatch import Event
 from ciphermq.server.engine.embedded.checkpoints import Checkpoint, CheckpointFile
 from ciphermq.server.engine.embedded.compaction import Segments
+from ciphermq.server.engine.embedded.disk_space_log import DiskSpaceLog
+from ciphermq.server.engine.embedded.durability import DurabilityWaiters
 from ciphermq.server.engine.embedded.page_files import PageFiles
 from ciphermq.server.engine.embedded.payload_cache import (
     PayloadCache,
@@ -44,6 +45,8 @@ _CARRIED: Final = frozenset({RecordKind.COPY, RecordKind.DEDUP})
 """The records that compaction writes."""
 _PROBE_EVERY: Final = 1.0
 """Seconds between two looks at the disk: space is freed and taken without any record, too."""
+
+_log = get_logger("engine")
 
 
 class SpaceLender:
@@ -384,141 +387,3 @@ class JournalStore:
             now = self._clock()
             for callback in self.events:
                 callback(event, batch_id, messages, now)
-
-
-# Records become durable in order, a group at a time. So one deque holds all waiters, and a group is
-# confirmed by taking waiters from its front: no look-ups, no tasks.
-
-
-class Waiter(NamedTuple):
-    """A future that is completed once a record is durable."""
-
-    lsn: int
-    """The record."""
-    seq: int
-    """The batch whose refusal also refuses this waiter; 0: none."""
-    future: asyncio.Future[Any]
-    result: Any
-
-
-class DurabilityWaiters:
-    """All futures that wait for records to become durable, in the order of the records."""
-
-    def __init__(self) -> None:
-        self._waiting: deque[Waiter] = deque()
-        self.durable = 0
-        """All records up to this lsn are durable or were refused."""
-        self._refused: set[int] = set()
-
-    def __len__(self) -> int:
-        return len(self._waiting)
-
-    def wait(
-        self,
-        loop: asyncio.AbstractEventLoop,
-        lsn: int,
-        *,
-        seq: int = 0,
-        result: Any = None,
-    ) -> asyncio.Future[Any]:
-        """Return a future that gets `result` once `lsn` is durable."""
-        future = loop.create_future()
-        if lsn <= self.durable:
-            future.set_result(result)
-        else:
-            waiting = self._waiting
-            # Records are numbered in the order of the calls, but a duplicate waits for an older
-            # record.
-            if waiting and waiting[-1].lsn > lsn:
-                lsn = waiting[-1].lsn
-            waiting.append(Waiter(lsn, seq, future, result))
-        return future
-
-    def group_durable(self, last: int) -> int:
-        """Complete the futures of all records up to `last`: they are on disk, except refused ones.
-
-        Returns `durable`.
-        """
-        self.durable = max(self.durable, last)
-        if self._refused:
-            # Count refused records as durable, so that later waiters don't wait for them for ever.
-            while self.durable + 1 in self._refused:
-                self.durable += 1
-            self._refused = {lsn for lsn in self._refused if lsn > self.durable}
-        waiting, durable = self._waiting, self.durable
-        while waiting and waiting[0].lsn <= durable:
-            _, _, future, result = waiting.popleft()
-            if not future.done():
-                future.set_result(result)
-        return durable
-
-    def group_refused(self, lsns: Collection[int], error: Callable[[], Exception]) -> int:
-        """Fail the futures of these records, all of batches, which were not written.
-
-        Returns `durable`.
-        """
-        refused = frozenset(lsns)
-        self._refused |= refused
-        for waiter in self._waiting:
-            if waiter.seq in refused and not waiter.future.done():
-                waiter.future.set_exception(error())
-        return self.group_durable(self.durable)
-
-    def fail(self, error: Callable[[], Exception]) -> None:
-        """Fail all futures, because nothing will become durable any more."""
-        waiting, self._waiting = self._waiting, deque()
-        for waiter in waiting:
-            if not waiter.future.done():
-                waiter.future.set_exception(error())
-
-
-_STEADY: Final = 10.0
-"""Seconds without a refusal after which the disk counts as free again. On a disk that is nearly
-full, some writes succeed and others don't."""
-
-_log = get_logger("engine")
-
-
-class DiskSpaceLog:
-    """Logs when the disk is full and when it has room again, rather than each refused batch."""
-
-    def __init__(self, directory: Path) -> None:
-        self.short = False
-        """Whether batches were refused because the disk is full, and it has not recovered yet."""
-        self._directory = directory
-        self._refused = 0
-        self._timer: asyncio.TimerHandle | None = None
-
-    def refused(self, batches: int, why: Exception) -> None:
-        """Note that `batches` could not be stored."""
-        self._refused += batches
-        self.stop()
-        if not self.short:
-            self.short = True
-            _log.error(
-                "the disk is full: nothing new is stored",
-                directory=str(self._directory),
-                reason=str(why),
-            )
-
-    def stored(self) -> None:
-        """Note that a batch was stored, or would fit, while the disk was `short` of space."""
-        if self._timer is None:
-            loop = asyncio.get_running_loop()
-            self._timer = loop.call_later(_STEADY, self._over)
-
-    def _over(self) -> None:
-        self._timer = None
-        self.short = False
-        _log.warning(
-            "the disk has room again: new messages are stored",
-            directory=str(self._directory),
-            refused_batches=self._refused,
-        )
-        self._refused = 0
-
-    def stop(self) -> None:
-        """Cancel the message that the disk has room again."""
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None

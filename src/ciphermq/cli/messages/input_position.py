@@ -1,0 +1,109 @@
+"""Remembers in an Outbox how much of an input was read, so that a killed ``send`` resumes there.
+
+The lines of one read and the new position are committed in one transaction. So after a run that
+was killed, the next one goes on at the byte where it stopped: no line is left out or added twice.
+
+This requires the same input. So the position is stored with digests of the first bytes and of
+those just before it, and an input with other bytes there is refused. An input that has grown
+since is accepted: its new part is sent.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from hashlib import sha256
+from typing import TYPE_CHECKING, Final
+
+from ciphermq import limits
+from ciphermq.cli.messages.input import Input
+from ciphermq.errors import StoreError
+
+if TYPE_CHECKING:
+    from ciphermq.client import Outbox
+
+_WINDOW: Final = 64 * limits.KIB
+"""The length of each of the two compared parts, in bytes."""
+
+_CREATE: Final = """
+    CREATE TABLE IF NOT EXISTS ciphermq_inputs (
+        source TEXT PRIMARY KEY,
+        offset INTEGER NOT NULL,
+        messages INTEGER NOT NULL,
+        head BLOB NOT NULL,
+        tail BLOB NOT NULL
+    )
+"""
+
+
+class InputPosition:
+    """The position of a run in its input, stored so that a later run can find it again."""
+
+    def __init__(self, outbox: Outbox, source: str) -> None:
+        """`source` identifies this input and its destination in the Outbox."""
+        self.offset = 0
+        self.messages = 0
+        self._source = source
+        self._head = b""
+        self._tail = b""
+        with outbox.transaction() as database:
+            database.execute(_CREATE)
+            self._stored = database.execute(
+                "SELECT offset, messages, head, tail FROM ciphermq_inputs WHERE source = ?",
+                (source,),
+            ).fetchone()
+
+    @property
+    def begun(self) -> bool:
+        """Whether this run or an earlier one has added anything of the input."""
+        return self._stored is not None or self.messages > 0
+
+    def find(self, source: Input) -> None:
+        """Move `source` to where the last run stopped, if there was one.
+
+        `StoreError` when it is not the same input.
+        """
+        if self._stored is None:
+            return
+        offset, self.messages, head, tail = self._stored
+        self._read(source, min(offset, _WINDOW), offset)
+        if source.regular and offset - _WINDOW > self.offset:
+            self.offset = offset - _WINDOW
+            source.seek(self.offset)
+        self._read(source, offset, offset)
+        if sha256(self._head).digest() != head or sha256(self._tail).digest() != tail:
+            raise self.other(source, f"its first {offset} bytes are different")
+
+    def advance(self, database: sqlite3.Connection, messages: list[bytes]) -> None:
+        """Store the new position, in the transaction that adds `messages` to the Outbox."""
+        self._pass(b"".join(messages))
+        self.messages += len(messages)
+        database.execute(
+            "INSERT OR REPLACE INTO ciphermq_inputs VALUES (?, ?, ?, ?, ?)",
+            (
+                self._source,
+                self.offset,
+                self.messages,
+                sha256(self._head).digest(),
+                sha256(self._tail).digest(),
+            ),
+        )
+
+    def _read(self, source: Input, end: int, offset: int) -> None:
+        while self.offset < end:
+            data = source.read1(min(end - self.offset, limits.MIB))
+            if not data:
+                raise self.other(source, f"it ends before byte {offset}, where that run stopped")
+            self._pass(data)
+
+    def _pass(self, data: bytes) -> None:
+        self.offset += len(data)
+        self._head += data[: _WINDOW - len(self._head)]
+        self._tail = data[-_WINDOW:] if len(data) >= _WINDOW else (self._tail + data)[-_WINDOW:]
+
+    def other(self, source: Input, why: str) -> StoreError:
+        """The error for an input that differs from the one that an earlier run read."""
+        name = source.name if source.regular else "standard input"
+        return StoreError(
+            f"{name} has changed since an earlier run with this --outbox: {why}. To send another "
+            "input, or this one again, use another --outbox"
+        )

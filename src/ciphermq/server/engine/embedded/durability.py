@@ -1,0 +1,94 @@
+"""Callers that wait until their records are on disk.
+
+Records become durable in order, a group at a time. So one deque holds all waiters, and a group is
+confirmed by taking waiters from its front: no look-ups, no tasks.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Collection
+from typing import Any, NamedTuple
+
+
+class Waiter(NamedTuple):
+    """A future that is completed once a record is durable."""
+
+    lsn: int
+    """The record."""
+    seq: int
+    """The batch whose refusal also refuses this waiter; 0: none."""
+    future: asyncio.Future[Any]
+    result: Any
+
+
+class DurabilityWaiters:
+    """All futures that wait for records to become durable, in the order of the records."""
+
+    def __init__(self) -> None:
+        self._waiting: deque[Waiter] = deque()
+        self.durable = 0
+        """All records up to this lsn are durable or were refused."""
+        self._refused: set[int] = set()
+
+    def __len__(self) -> int:
+        return len(self._waiting)
+
+    def wait(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        lsn: int,
+        *,
+        seq: int = 0,
+        result: Any = None,
+    ) -> asyncio.Future[Any]:
+        """Return a future that gets `result` once `lsn` is durable."""
+        future = loop.create_future()
+        if lsn <= self.durable:
+            future.set_result(result)
+        else:
+            waiting = self._waiting
+            # Records are numbered in the order of the calls, but a duplicate waits for an older
+            # record.
+            if waiting and waiting[-1].lsn > lsn:
+                lsn = waiting[-1].lsn
+            waiting.append(Waiter(lsn, seq, future, result))
+        return future
+
+    def group_durable(self, last: int) -> int:
+        """Complete the futures of all records up to `last`: they are on disk, except refused ones.
+
+        Returns `durable`.
+        """
+        self.durable = max(self.durable, last)
+        if self._refused:
+            # Count refused records as durable, so that later waiters don't wait for them for ever.
+            while self.durable + 1 in self._refused:
+                self.durable += 1
+            self._refused = {lsn for lsn in self._refused if lsn > self.durable}
+        waiting, durable = self._waiting, self.durable
+        while waiting and waiting[0].lsn <= durable:
+            _, _, future, result = waiting.popleft()
+            if not future.done():
+                future.set_result(result)
+        return durable
+
+    def group_refused(self, lsns: Collection[int], error: Callable[[], Exception]) -> int:
+        """Fail the futures of these records, all of batches, which were not written.
+
+        Returns `durable`.
+        """
+        refused = frozenset(lsns)
+        self._refused |= refused
+        for waiter in self._waiting:
+            if waiter.seq in refused and not waiter.future.done():
+                waiter.future.set_exception(error())
+        return self.group_durable(self.durable)
+
+    def fail(self, error: Callable[[], Exception]) -> None:
+        """Fail all futures, because nothing will become durable any more."""
+        waiting, self._waiting = self._waiting, deque()
+        for waiter in waiting:
+            if not waiter.future.done():
+                waiter.future.set_exception(error())

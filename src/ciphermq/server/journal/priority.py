@@ -1,0 +1,77 @@
+"""Lets the writer thread have the GIL while the event loop is busy.
+
+In CPython only the thread that holds the GIL runs Python code. The writer thread releases the GIL
+for each write and sync, and needs it again to confirm. A busy owner thread releases it only for
+the microseconds of its own system calls (each poll of its sockets), and takes it back before the
+writer has woken up. Each time, the writer's wait for the GIL (`sys.setswitchinterval`) starts
+again. Measured with an event loop that never slept, nothing was confirmed for seconds.
+
+So the owner releases the GIL on purpose. When the writer has been in a system call for longer
+than a write usually takes, the owner blocks for a moment to let it run. If the writer was still
+busy with the disk, the owner doesn't try again for a while.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from typing import Final
+
+_YIELD_AFTER: Final = 0.000_5
+"""Seconds that the writer may spend in a system call before the owner yields to it."""
+_MOMENT: Final = 0.000_1
+"""Seconds that the owner waits for it: a sleeping thread wakes up in half that time."""
+_FIRST_PAUSE: Final = 0.001
+_LONGEST_PAUSE: Final = 0.016
+"""Seconds until the owner yields again, doubled after each attempt in vain. So a slow disk costs
+the owner a few per cent of its time at most."""
+
+
+class WriterPriority:
+    """Lets the writer thread get the GIL: the writer reports its state, the owner yields to it."""
+
+    def __init__(self) -> None:
+        self.idle = True
+        """Whether the writer has nothing to do, so that the owner can skip `yield_to_writer`."""
+        self._left = math.inf
+        self._moved = threading.Lock()
+        self._moved.acquire()
+        self._next = 0.0
+        self._pause = _FIRST_PAUSE
+
+    # --- called by the writer -----------------------------------------------------------------
+
+    def waiting(self) -> None:
+        """Note that the writer is about to wait for an item."""
+        self.idle = True
+        self._left = math.inf
+        if self._moved.locked():
+            self._moved.release()
+
+    def in_system_call(self) -> None:
+        """Note that the writer is about to make a system call."""
+        self._left = time.monotonic()
+        if self._moved.locked():
+            self._moved.release()
+
+    def running(self) -> None:
+        """Note that the writer is running Python code again."""
+        self.idle = False
+        self._left = 0.0
+        if self._moved.locked():
+            self._moved.release()
+
+    # --- called by the owner ------------------------------------------------------------------
+
+    def yield_to_writer(self) -> None:
+        """Block for a moment if the writer seems to be waiting for the GIL."""
+        now = time.monotonic()
+        if now - self._left < _YIELD_AFTER or now < self._next:
+            return
+        self._moved.acquire(blocking=False)  # clear an old signal
+        if self._moved.acquire(timeout=_MOMENT):
+            self._pause = _FIRST_PAUSE
+        else:
+            self._next = time.monotonic() + self._pause
+            self._pause = min(2 * self._pause, _LONGEST_PAUSE)
