@@ -9,7 +9,8 @@ PYTHON ?= python3
 VENV   := .venv
 BIN    := $(VENV)/bin
 PIP    := $(BIN)/python -m pip --disable-pip-version-check --quiet
-COMPILED := $(shell find src -name '*.c')
+# An editable installation doesn't follow changes of these: they are compiled or copied.
+COMPILED := $(shell find src -name '*.c') src/ciphermq/proxy/ctl.py
 LOCK   := $(VENV)/lock/bin/pip-compile --quiet --strip-extras --generate-hashes --no-emit-index-url \
           --no-emit-trusted-host --no-emit-find-links --no-emit-options --no-header
 

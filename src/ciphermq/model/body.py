@@ -13,7 +13,7 @@ and found again in a few steps over arrays, and a payload is only copied when it
 Integers are big-endian, `sent` is in milliseconds since 1970 (to the end of the year 9999). The
 lengths must add up to the whole, so each batch has exactly one encoding.
 
-Layout 2 is that of a message which announces a large payload. Programs up to commit 4deef4c know no
+Layout 2 is that of a message which announces a large payload. Programs of 2.0.0a1 know no
 such messages: they refuse this layout, and make the batch a dead letter.
 
 The first message may have two more headers: `LIST_HEADER` with a CRL of the sender's CA, and

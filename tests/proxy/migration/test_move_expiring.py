@@ -18,7 +18,7 @@ from support.traffic import Consumer, idle_consumers
 
 pytestmark = pytest.mark.long
 
-SHORT = 1500
+SHORT = 3000
 """Milliseconds after which the queues expire."""
 COUNT = 100
 BACKLOG = 3000

@@ -14,7 +14,7 @@ The file never claims more than a crash at any moment leaves:
 - A change overwrites the older slot, in place. So a torn write leaves the newer one, and a full
   disk needs no room for it.
 
-Brokers of commit 79108110 and older ignore the file, and go on appending and compacting. A log that
+Brokers of 2.0.0b1 and older ignore the file, and go on appending and compacting. A log that
 has outgrown its bounds was used by one of them, and its bounds are made anew.
 """
 
