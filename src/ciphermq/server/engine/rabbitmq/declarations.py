@@ -113,6 +113,8 @@ class Declarations:
         self._asked: set[str] = set()
         self._wake = asyncio.Event()
         self._counter: asyncio.Task[None] | None = None
+        self.on_count: Callable[[str, int], None] = lambda _name, _batches: None
+        """Is called with a queue's name and its waiting batches whenever it is counted."""
 
     @asynccontextmanager
     async def _channel(self, what: str) -> AsyncIterator[Channel]:
@@ -247,6 +249,7 @@ class Declarations:
                             found.message_count or 0,
                             max(0, (found.consumer_count or 0) - here(name)),
                         )
+                        self.on_count(name, found.message_count or 0)
 
     async def stop(self) -> None:
         """Stop counting."""

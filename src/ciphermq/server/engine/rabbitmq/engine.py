@@ -23,6 +23,7 @@ from functools import partial
 from typing import Any, Final
 
 import msgspec
+from aiormq.abc import DeliveredMessage
 
 from ciphermq.errors import (
     ClusterError,
@@ -56,6 +57,7 @@ from ciphermq.server.engine.interface import (
     Sealed,
 )
 from ciphermq.server.engine.queue_state import peeked, states_of, sum_of
+from ciphermq.server.engine.rabbitmq.backlog import Backlog
 from ciphermq.server.engine.rabbitmq.browser import QueueBrowser
 from ciphermq.server.engine.rabbitmq.connections import (
     FAILURES,
@@ -136,6 +138,8 @@ class RabbitEngine:
         self._on_group_change: list[Callable[[str], None]] = []
         self.arrivals = Arrivals()
         """What is to come from another engine."""
+        self.backlog = Backlog(self.clock.time_of_day)
+        """What waits in RabbitMQ, for monitoring."""
 
     # --- starting and stopping ----------------------------------------------------------------
 
@@ -166,6 +170,7 @@ class RabbitEngine:
             on_delete=self._on_delete,
             on_update=lambda: self._dispatch.wake(),  # noqa: PLW0108  (it is made below)
         )
+        self._declarations.on_count = self.backlog.counted
         self.incoming = IncomingQueues(
             self._topology,
             self._declarations,
@@ -249,6 +254,7 @@ class RabbitEngine:
             raise
         self._tasks.running = True
         self._declarations.start_counting(self.queue_names, self._consumers_here)
+        self._tasks.start(self.backlog.share(self.queue_names, self._notices.send))
         self._tasks.start(self._keep_fresh())
         self._tasks.start(self._silent.watch())
         self._tasks.start(self._payloads.watch())
@@ -326,6 +332,7 @@ class RabbitEngine:
         """Learn what another server has changed."""
         if not self._tasks.running:
             return
+        self.backlog.on_notice(notice)
         if (learn := self._topology.follows(notice)) is not None:
             self._tasks.start(self._tasks.until_done(learn))
         if notice.startswith(RESEND):
@@ -373,6 +380,7 @@ class RabbitEngine:
     def _on_delete(self, name: str) -> None:
         """End the consumers of a queue that is deleted, and forget what was read from it."""
         self._end_readers(name, f"queue {name!r} was deleted")
+        self.backlog.emptied(name)
         for entry in self._broker.state.queues[name].entries():
             # It is on its way there, and comes again from the queue where it was.
             self._store.disown(entry.batch.seq)
@@ -407,7 +415,8 @@ class RabbitEngine:
         name = queue.spec.name
         here = [reader.queue.info for reader in self._readers.of(name)]
         waiting, consumers = self._declarations.recent_counts(name)
-        return sum_of(queue.spec, here, waiting, self.arrivals.left(name), consumers)
+        arriving, since_ms = self.arrivals.left(name), self.backlog.since_ms(name)
+        return sum_of(queue.spec, here, waiting, arriving, consumers, since_ms)
 
     def _consumers_here(self, name: str) -> int:
         """Return how many of RabbitMQ's consumers of a queue are this server's."""
@@ -491,7 +500,7 @@ class RabbitEngine:
             queue,
             key,
             self._pool.take(),
-            on_message=self._intake.take,
+            on_message=self._take,
             on_lost=self._intake.drop,
             on_forgotten=self._returns.publish_forgotten,
             on_gone=lambda name: self._tasks.start(self._gone(name)),
@@ -501,6 +510,10 @@ class RabbitEngine:
         )
         self._readers.add(reader)
         return reader
+
+    def _take(self, reader: QueueReader, message: DeliveredMessage) -> None:
+        self.backlog.taken(reader.name, message)
+        self._intake.take(reader, message)
 
     def _remove_reader(self, reader: QueueReader) -> None:
         if reader.closed:
@@ -717,8 +730,11 @@ class RabbitEngine:
         self.arrivals.require(queue)
         here = sum(self._broker.purge(reader.key) for reader in self._readers.of(queue))
         if await self._payloads.announces(queue):
-            return here + await self._browser.purge(queue, self._payloads.purged)
-        return here + await self._declarations.purge(queue)
+            there = await self._browser.purge(queue, self._payloads.purged)
+        else:
+            there = await self._declarations.purge(queue)
+        self.backlog.emptied(queue)
+        return here + there
 
     def peek_in_memory(self, queue: str, *, batches: int) -> list[Peeked]:
         """Return nothing: the batches are in RabbitMQ."""
