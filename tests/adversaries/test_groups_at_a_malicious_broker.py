@@ -32,6 +32,7 @@ from ciphermq.model import grouprecord
 from ciphermq.model.grouprecord import GroupMember
 from support.broker import Broker
 from support.groups import altered
+from support.retries import without_retries
 
 GROUP = "bob/jobs"
 DAY_MS = 86_400_000
@@ -81,6 +82,7 @@ async def test_cant_undo_a_removal(
         return False
 
     with monkeypatch.context() as patch:
+        without_retries(patch)
         patch.setattr(broker.server.context.keys, "put_group", drop)
         remove = ("groups", "remove", GROUP, "mallory", "--identity", bob.identity.path)
         status, _ = await command(*remove, "--url", broker.url)
@@ -114,6 +116,7 @@ async def test_cant_keep_the_present_key_for_a_removed_member(
         patch.setattr(keys, "get", hide_mallory)
         assert (await bob.groups.remove(GROUP, "alice")).member("mallory").secret is None
     with monkeypatch.context() as patch, pytest.raises(Unavailable):
+        without_retries(patch)
         patch.setattr(keys, "put_group", withhold)
         await bob.groups.renew(GROUP)
     kept = group_keys(mallory, *withheld)

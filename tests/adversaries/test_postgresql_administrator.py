@@ -21,6 +21,7 @@ from ciphermq.errors import (
     Refused,
 )
 from support.rabbitmq import blue, rabbitmq, rabbitmq_shared
+from support.retries import without_retries
 from support.sealing import MemoryAuthority
 
 __all__ = ["blue", "rabbitmq", "rabbitmq_shared"]
@@ -83,7 +84,10 @@ async def test_cant_forge_a_key_record(cluster: Cluster, bob: Client) -> None:
         await assert_refused(cluster, bob, key_record("bob", signer), KeyRecordForged)
 
 
-async def test_cant_swap_a_key_record(cluster: Cluster, bob: Client) -> None:
+async def test_cant_swap_a_key_record(
+    cluster: Cluster, bob: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    without_retries(monkeypatch)
     async with cluster.client("mallory") as mallory:
         record = await mallory.register_key()
     # Without the at-rest key, the server already notices a row that was moved.

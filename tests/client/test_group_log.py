@@ -28,6 +28,7 @@ from ciphermq.sealing.groups import open_keys
 from ciphermq.server.key_directory import KeyDirectory
 from support.broker import Broker
 from support.deployment import Deployment
+from support.retries import without_retries
 
 Join = Callable[..., Awaitable[Client]]
 GROUP = "alice/jobs"
@@ -56,6 +57,7 @@ def refusing(
         raise error("says the broker")
 
     with pytest.MonkeyPatch.context() as patch, pytest.raises(error):
+        without_retries(patch)
         patch.setattr(keys, "put_group", put_group)
         yield kept
 
@@ -165,6 +167,7 @@ async def test_an_owner_that_dies_before_the_answer_publishes_at_its_next_start(
         raise Unavailable("says the broker")
 
     with pytest.MonkeyPatch.context() as patch, pytest.raises(Unavailable):
+        without_retries(patch)
         patch.setattr(broker.server.context.keys, "put_group", put_group)
         await alice.groups.remove(GROUP, "bob")
     async with connect(broker.url, identity=tmp_path / "after the kill"):

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from ciphermq import limits
 from ciphermq.client.connection import revocation_lists
@@ -18,6 +18,7 @@ from ciphermq.client.connection.audit_witness import AuditWitness
 from ciphermq.client.connection.broker_connection import BrokerConnection, open_connection
 from ciphermq.client.connection.crl_updates import CrlUpdates
 from ciphermq.client.connection.reconnect import ReconnectingConnection
+from ciphermq.client.connection.retry import while_unavailable
 from ciphermq.client.identity.files import AUDIT_HEADS
 from ciphermq.client.identity.identity import Identity
 from ciphermq.clock import now_ms
@@ -38,6 +39,8 @@ from ciphermq.net.threads import in_thread
 from ciphermq.telemetry import get_logger
 from ciphermq.wire.cmq2 import frames
 from ciphermq.wire.cmq2.frames import Request
+
+T = TypeVar("T")
 
 _ROUNDS_A_DAY: Final = round(limits.DAY / limits.CLIENT_ROUND)
 _REGISTRATIONS: Final = 8
@@ -128,26 +131,37 @@ class ClientContext:
         kind: type[Request],
         *,
         again: bool = False,
+        retry: bool = True,
         limit: float | None = None,
         **members: Any,
     ) -> Any:
         """The result of a request, sent once there is a connection.
 
-        `again`: the request may be sent twice, so when a connection ends it is repeated on the
-        next, all within `limit` seconds (by default the time-out for requests). Raises the broker's
-        refusal, `WaitTimeout`, or (not `again`) `ConnectionLost`: then the request may have been
-        carried out.
+        `again`: the request may be sent twice, so it is repeated when a connection ends and, with
+        `retry`, while the broker answers `Unavailable`; all within `limit` seconds (by default the
+        time-out for requests). Raises the broker's refusal, `WaitTimeout`, or (not `again`)
+        `ConnectionLost`: then the request may have been carried out.
         """
         limit = self.timeouts.request if limit is None else limit
-        deadline = asyncio.get_running_loop().time() + limit
-        while True:
-            left = deadline - asyncio.get_running_loop().time()
-            connection = await self.connection.wait_connected(max(0.0, left))
-            try:
-                return await connection.request(kind, **members)
-            except ConnectionLost:
-                if not again:
-                    raise
+        if not again:
+            connection = await self.connection.wait_connected(limit)
+            return await connection.request(kind, **members)
+        return await self._repeat(lambda each: each.request(kind, **members), limit, retry=retry)
+
+    async def _repeat(
+        self, work: Callable[[BrokerConnection], Awaitable[T]], limit: float, *, retry: bool = True
+    ) -> T:
+        """The result of `work`, which is repeated as `request` repeats a request."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + limit
+
+        async def attempt() -> T:
+            while True:
+                connection = await self.connection.wait_connected(max(0.0, deadline - loop.time()))
+                with suppress(ConnectionLost):
+                    return await work(connection)
+
+        return await while_unavailable(attempt, limit if retry else 0.0)
 
     # --- connecting -----------------------------------------------------------------------------
 
@@ -219,21 +233,21 @@ class ClientContext:
                 self._registered = connection
 
     async def be_registered(self) -> None:
-        """`register` on the current connection, or on the next one if it ends, within the time-out
-        for requests."""
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + self.timeouts.request
-        while True:
-            connection = await self.connection.wait_connected(max(0.0, deadline - loop.time()))
-            try:
-                await self.register(connection)
-            except ConnectionLost:
-                continue
-            return
+        """`register`, repeated as a request is, within the time-out for requests."""
+        await self._repeat(self.register, self.timeouts.request)
 
     async def register_key(self, connection: BrokerConnection | None = None) -> bytes:
-        """Register this client's key record, renewed if needed, and return it."""
-        connection = connection or await self.connection.wait_connected(self.timeouts.request)
+        """Register this client's key record, renewed if needed, and return it.
+
+        Without a `connection` it is repeated while the broker answers `Unavailable`.
+        """
+        if connection is None:
+            limit = self.timeouts.request
+
+            async def attempt() -> bytes:
+                return await self.register_key(await self.connection.wait_connected(limit))
+
+            return await while_unavailable(attempt, limit)
         for _ in range(_REGISTRATIONS):
             # It fails when another process of this identity has just registered a newer one.
             with suppress(PreconditionFailed):

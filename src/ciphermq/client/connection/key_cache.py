@@ -13,6 +13,7 @@ from typing import Any, Generic, NamedTuple, TypeVar
 
 from ciphermq import group_records, key_records, limits
 from ciphermq.client.connection.records import client_record, group_record
+from ciphermq.client.connection.retry import while_unavailable
 from ciphermq.client.context import ClientContext
 from ciphermq.clock import now_ms
 from ciphermq.errors import KeyRecordRevoked
@@ -106,10 +107,13 @@ class KeyCache:
         self._warned: dict[str, int] = {}
         """Record versions for which the warning about their expiry was logged, by client."""
 
-    async def keys(self, clients: Sequence[str]) -> list[ReceiverKey]:
+    async def keys(self, clients: Sequence[str], retry: float = 0.0) -> list[ReceiverKey]:
         """The keys to seal to for these clients and groups.
 
-        Raises `UnknownReceiver` or another `KeyRecordError`; `WaitTimeout` without a connection.
+        `retry`: seconds for which to ask again while the broker answers `Unavailable`.
+
+        Raises `UnknownReceiver` or another `KeyRecordError`; `Unavailable`; `WaitTimeout` without a
+        connection.
         """
         if (crls := self._context.identity.verifier.revocation_lists) is not self._crls:
             # A newer CRL may have revoked the certificate behind a cached key.
@@ -120,7 +124,8 @@ class KeyCache:
         for client in clients:
             cached = self._cache.get(client)
             if cached is None or now > cached.expires_ms or cached.exposed:
-                return list(await asyncio.gather(*map(self._key, clients)))
+                fetched = while_unavailable(lambda: asyncio.gather(*map(self._key, clients)), retry)
+                return list(await fetched)
             keys.append(cached.key)
         return keys
 
@@ -138,13 +143,13 @@ class KeyCache:
 
     async def _fetch(self, client: str) -> _VerifiedKey:
         if ids.group_owner(client) is not None:
-            group = await group_record(self._context, client)
+            group = await group_record(self._context, client, retry=False)
             self._warn(client, group.version, group_records.warning(group, now_ms()))
             crls = self._context.identity.verifier.revocation_lists
             exposed = any(not crl.serials.isdisjoint(group.certificates) for crl in crls)
             key = ReceiverKey(client, group.key_id, group.suite, group.public_key)
             return _VerifiedKey(key, group.not_after_ms, group.clients, exposed)
-        record = await self.record(client)
+        record = await client_record(self._context, client, retry=False)
         self._warn(client, record.version, key_records.warning(record, now_ms()))
         key = ReceiverKey(client, record.key_id, record.suite, record.public_key)
         return _VerifiedKey(key, record.not_after_ms)
@@ -171,4 +176,5 @@ class KeyCache:
         cached = self._cache.get(name)
         if cached is not None and client in cached.members:
             return True
-        return client in (await self._cache.fetch(name)).members
+        fetch = partial(self._cache.fetch, name)
+        return client in (await while_unavailable(fetch, self._context.timeouts.send)).members

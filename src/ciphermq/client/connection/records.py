@@ -21,35 +21,45 @@ from ciphermq.wire.cmq2 import frames
 T = TypeVar("T")
 
 
-async def client_record(context: ClientContext, client: str) -> VerifiedRecord:
+async def client_record(
+    context: ClientContext, client: str, *, retry: bool = True
+) -> VerifiedRecord:
     """The newest key record of `client`, verified, and remembered as seen.
 
-    Raises `UnknownReceiver` or another `KeyRecordError`; `WaitTimeout` without a connection.
+    `retry`: whether to ask again, within the timeout for sending, while the broker answers
+    `Unavailable`. Raises that, `UnknownReceiver` or another `KeyRecordError`; `WaitTimeout` without
+    a connection.
     """
     unknown = (
         f"no client {client!r} has registered a key: a client does so when it first receives "
         "(`ciphermq receive` there, or `ciphermq keys renew`)"
     )
     accept = context.identity.accept
-    return await _fetch(context, client, unknown, lambda record: accept(record, client, now_ms()))
+    return await _fetch(
+        context, client, unknown, lambda record: accept(record, client, now_ms()), retry=retry
+    )
 
 
-async def group_record(context: ClientContext, group: str, *, ended: bool = False) -> VerifiedGroup:
+async def group_record(
+    context: ClientContext, group: str, *, ended: bool = False, retry: bool = True
+) -> VerifiedGroup:
     """The newest record of `group`, as `client_record`; `ended`: see `group_records.verify`."""
     owner = group.partition("/")[0]
     unknown = (
         f"there is no group {group!r}: {owner!r} can make it with `ciphermq groups create {group}`"
     )
     accept = partial(context.identity.accept_group, ended=ended)
-    return await _fetch(context, group, unknown, lambda record: accept(record, group, now_ms()))
+    return await _fetch(
+        context, group, unknown, lambda record: accept(record, group, now_ms()), retry=retry
+    )
 
 
 async def _fetch(
-    context: ClientContext, name: str, unknown: str, accept: Callable[[bytes], T]
+    context: ClientContext, name: str, unknown: str, accept: Callable[[bytes], T], *, retry: bool
 ) -> T:
     try:
         record = await context.request(
-            frames.KeyGet, again=True, limit=context.timeouts.send, client=name
+            frames.KeyGet, again=True, retry=retry, limit=context.timeouts.send, client=name
         )
     except NotFound as error:
         raise UnknownReceiver(unknown) from error

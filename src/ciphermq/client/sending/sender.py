@@ -20,6 +20,7 @@ from typing import Final, Self
 
 from ciphermq import limits
 from ciphermq.client.affinity import Affinity
+from ciphermq.client.connection.reconnect import Backoff
 from ciphermq.client.payloads.content import FileContent, StreamContent
 from ciphermq.client.payloads.posting import PayloadPoster
 from ciphermq.client.payloads.reader import Readable, SourceReader
@@ -35,12 +36,13 @@ from ciphermq.client.sending.batching import (
 from ciphermq.client.sending.bulk import BulkSend, Chunk, Messages, Progress, chunks_of
 from ciphermq.client.sending.publisher import InFlightBatch, OrderedPublisher, PublishStream
 from ciphermq.client.sending.sealing import Route, Sealer
-from ciphermq.errors import BatchTooLarge, Refused, UsageError
+from ciphermq.errors import BatchTooLarge, CipherMQError, Refused, Unavailable, UsageError
 from ciphermq.model import ids
 from ciphermq.model.body import HEAD_SIZE, MESSAGE_OVERHEAD, Body, encoded_size
 from ciphermq.model.message import OutgoingMessage, Payload
 from ciphermq.net.threads import in_thread
 from ciphermq.quantities import Seconds, to_seconds
+from ciphermq.sealing.seal import ReceiverKey
 
 _SURELY_LARGE: Final = limits.MAX_PLAINTEXT - HEAD_SIZE - MESSAGE_OVERHEAD
 """A larger payload doesn't fit a batch, even without headers."""
@@ -139,6 +141,8 @@ class Sender:
         self._unanswered = 0
         self._poster = PayloadPoster(payloads, self._stream)
         self._closed = False
+        self._key_refusal: Unavailable | None = None
+        """Why the broker can't look up the receivers' keys, while messages wait for them."""
 
     # --- one by one -------------------------------------------------------------------------
 
@@ -218,12 +222,14 @@ class Sender:
     async def _send_batch(self) -> bool:
         """Seal and send one batch; False when none may go now."""
         try:
-            keys = await self._sealer.keys(self.route.to)
+            keys = await self._keys()
         except Exception as error:  # noqa: BLE001 - whatever it is, the callers must get it
             group = self._take()
             if group is not None:
                 _fail(group, error)
             return group is not None
+        if keys is None:
+            return True
         group = self._take()
         if group is None:
             return False
@@ -243,6 +249,26 @@ class Sender:
                 due_ms=group.due_ms,
             )
         return True
+
+    async def _keys(self) -> list[ReceiverKey] | None:
+        """The receivers' keys. While the broker can't look them up, they are asked for again, until
+        every message has reached its own timeout; None then."""
+        backoff = Backoff()
+        try:
+            while self._batcher.count:
+                try:
+                    return await self._sealer.keys(self.route.to)
+                except Unavailable as error:
+                    self._key_refusal = error
+                await asyncio.sleep(backoff.next())
+            return None
+        finally:
+            self._key_refusal = None
+
+    def _timeout_error(self, reason: str, *, uncertain: bool = False) -> CipherMQError:
+        if self._key_refusal is not None and not uncertain:
+            return Unavailable(f"{reason}: no key of a receiver can be had: {self._key_refusal}")
+        return self._publisher.timeout_error(reason, self._stream, uncertain=uncertain)
 
     def _batch_done(
         self, batch: _BatchInWork, batch_id: bytes, error: BaseException | None
@@ -386,7 +412,7 @@ class Sender:
     def refusal(self) -> Refused | None:
         """Why the broker refuses this sender's messages for now; None when it doesn't, or there is
         no connection."""
-        return self._publisher.refusal(self._stream)
+        return self._publisher.refusal(self._stream) or self._key_refusal
 
     # --- end --------------------------------------------------------------------------------
 
@@ -430,10 +456,9 @@ class Sender:
                     await self._message_left.wait()
                     self._check_open()
         except TimeoutError:
-            raise self._publisher.timeout_error(
+            raise self._timeout_error(
                 f"no room for another message within {self._timeout:g} s, while "
-                f"{self._batcher.count} wait",
-                self._stream,
+                f"{self._batcher.count} wait"
             ) from None
 
     def _full(self, size: int) -> bool:
@@ -449,11 +474,12 @@ class Sender:
         in_flight = batch.in_flight if batch is not None else None
         shared = batch is not None and batch.waits(self._loop.time() + _TOGETHER)
         sent = in_flight is not None and in_flight.maybe_stored
-        state = "sent" if sent else "not sent" if self.refusal is None else "not taken"
+        refused = self._publisher.refusal(self._stream) is not None
+        state = "sent" if sent else "not taken" if refused else "not sent"
         if shared and not sent:
             state += ", but it may still arrive"  # its batch is still sent, for the others
         reason = f"the message ({state}) was not confirmed within {self._timeout:g} s"
-        error = self._publisher.timeout_error(reason, self._stream, uncertain=sent or shared)
+        error = self._timeout_error(reason, uncertain=sent or shared)
         # What is not shared is withdrawn at once, so that the error stays true.
         if batch is None:
             self._batcher.discard(item)

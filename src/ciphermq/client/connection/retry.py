@@ -1,0 +1,41 @@
+"""Repeats a request while the broker answers `Unavailable`, as it does without its database."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Final, TypeVar
+
+from ciphermq.client.connection.reconnect import Backoff
+from ciphermq.errors import Unavailable
+
+T = TypeVar("T")
+
+_LAST_ANSWER: Final = 1.0
+"""Seconds beyond the timeout for the answer to the last attempt, which is made at its end."""
+
+
+async def while_unavailable(attempt: Callable[[], Awaitable[T]], timeout: float) -> T:  # noqa: ASYNC109  (it raises the refusal, which a caller's timeout can't)
+    """Return the result of `attempt`, which must be safe to repeat.
+
+    The first attempt is only limited by its own timeouts.
+
+    Raises:
+        Unavailable: The broker's last refusal, after `timeout` seconds.
+    """
+    loop, backoff = asyncio.get_running_loop(), Backoff()
+    deadline = loop.time() + timeout
+    try:
+        return await attempt()
+    except Unavailable as error:
+        refusal = error
+    while (left := deadline - loop.time()) > 0:
+        await asyncio.sleep(min(backoff.next(), left))
+        try:
+            async with asyncio.timeout_at(deadline + _LAST_ANSWER):
+                return await attempt()
+        except Unavailable as error:
+            refusal = error
+        except TimeoutError:
+            break
+    raise refusal
