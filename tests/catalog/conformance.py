@@ -98,6 +98,43 @@ class CatalogConformance:
             await asyncio.gather(*puts, return_exceptions=True)
             assert await catalog.get_key("a") == b"9"
 
+    async def test_a_record_is_replaced_only_if_it_is_the_expected_one(
+        self, open_catalog: Opener
+    ) -> None:
+        async with open_catalog() as catalog:
+            assert not await catalog.replace_key("a", 1, b"first", expected=b"none such")
+            assert not await catalog.replace_key("a", 1, b"first", expected=b"")
+            assert await catalog.get_key("a") is None
+            assert await catalog.replace_key("a", 1, b"first", expected=None)
+            assert await catalog.replace_key("a", 1, b"first", expected=None)  # sent again
+            assert not await catalog.replace_key("a", 2, b"second", expected=None)
+            assert not await catalog.replace_key("a", 2, b"second", expected=b"other")
+            with pytest.raises(KeyRecordRolledBack):
+                await catalog.replace_key("a", 1, b"second", expected=b"first")
+            assert await catalog.get_key("a") == b"first"
+            assert await catalog.replace_key("a", 2, b"", expected=b"first")
+            assert not await catalog.replace_key("a", 3, b"third", expected=None)
+            assert await catalog.replace_key("a", 3, b"third", expected=b"")
+            assert await catalog.get_key("a", cached=True) == b"third"
+            assert await catalog.get_key("b", cached=True) is None
+
+    async def test_of_replacements_at_once_exactly_one_is_stored(
+        self, open_catalog: Opener
+    ) -> None:
+        async with open_catalog() as one, open_catalog() as other:
+            expected = None
+            for base in range(10, 100, 10):
+                versions = range(base, base + 4)
+                stored = await asyncio.gather(
+                    *(
+                        each.replace_key("a", version, b"%d" % version, expected=expected)
+                        for each, version in zip((one, other) * 2, versions, strict=True)
+                    )
+                )
+                assert sum(stored) == 1
+                expected = b"%d" % versions[stored.index(True)]
+                assert await one.get_key("a") == await other.get_key("a") == expected
+
     async def test_a_batch_is_traced_from_end_to_end(self, open_catalog: Opener) -> None:
         batch_id = new_batch_id(NOW_MS)
         async with open_catalog() as catalog:

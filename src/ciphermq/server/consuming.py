@@ -15,7 +15,7 @@ from typing import NamedTuple
 import msgspec
 
 from ciphermq import limits
-from ciphermq.errors import AccessRefused, BadRequest, NotFound, ResourceLimit
+from ciphermq.errors import AccessRefused, BadRequest, NotFound, ResourceLimit, Unavailable
 from ciphermq.model import bitmap
 from ciphermq.model.bitmap import Bitmap
 from ciphermq.net.frame_connection import FrameConnection
@@ -159,7 +159,7 @@ class ConsumerHandler:
     async def consume(self, frame: Consume) -> int:
         """Start a consumer; return its number. Its deliveries wait until `announced`."""
         context = self._context
-        context.access.require(self._client, Action.CONSUME, context.queue(frame.queue))
+        self._require_consume(frame.queue)
         if len(self.consumers) + self._starting >= limits.MAX_CONSUMERS_PER_CONNECTION:
             raise ResourceLimit(
                 f"this connection has {limits.MAX_CONSUMERS_PER_CONNECTION} consumers already"
@@ -189,8 +189,17 @@ class ConsumerHandler:
             await context.engine.cancel(number, release=True)
             self._starting -= 1
             self._early.pop(number, None)
-            context.access.require(self._client, Action.CONSUME, context.queue(frame.queue))
+            self._require_consume(frame.queue)
         return number
+
+    def _require_consume(self, queue: str) -> None:
+        if self._is_undecided(queue):
+            raise _members_unknown(queue)
+        self._context.access.require(self._client, Action.CONSUME, self._context.queue(queue))
+
+    def _is_undecided(self, queue: str) -> bool:
+        """Whether the client may not consume a queue only until its group's record is read."""
+        return self._context.keys.members_unknown(queue) and not self._may_consume(queue)
 
     def _may_consume(self, queue: str) -> bool:
         return self._context.access.decide(self._client, Action.CONSUME, self._context.queue(queue))
@@ -198,6 +207,13 @@ class ConsumerHandler:
     async def end_forbidden(self) -> None:
         """End the consumers of queues that the client may not consume any more, and take back the
         messages that it has fetched from them."""
+        for consumer in self.consumers.values():
+            if self._is_undecided(consumer.queue):
+                # A cancelled consumer ends its receiver for good. After a closed connection, a
+                # client consumes again as soon as it can, perhaps at another server.
+                self.end()
+                self._connection.close(str(_members_unknown(consumer.queue)), Unavailable.code)
+                return
         for number, consumer in list(self.consumers.items()):
             if number in self.consumers and not self._may_consume(consumer.queue):
                 await self.cancel(Cancel(request=0, consumer=number, release=True))
@@ -257,7 +273,7 @@ class ConsumerHandler:
         read.
         """
         context = self._context
-        context.access.require(self._client, Action.CONSUME, context.queue(frame.queue))
+        self._require_consume(frame.queue)
         if not 1 <= frame.messages <= limits.MAX_CREDIT:
             raise BadRequest(f"can't fetch {frame.messages} messages; at least one")
         fetched = 0
@@ -364,10 +380,14 @@ def _bits(data: bytes) -> Bitmap | None:
 def _instance(frame: Consume) -> str:
     """Return the id of the receiver that consumes.
 
-    Clients of commit 4deef4c or older don't send it, but the names that they generate are unique.
+    Clients of 2.0.0a1 or older don't send it, but the names that they generate are unique.
     """
     made_up = frame.name if frame.name.startswith("receiver-") else ""
     return (frame.instance or made_up)[: limits.MAX_NAME]
+
+
+def _members_unknown(group: str) -> Unavailable:
+    return Unavailable(f"the broker can't read at the moment who the members of {group!r} are")
 
 
 def _checked_credit(messages: int) -> int:

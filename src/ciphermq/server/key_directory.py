@@ -4,13 +4,17 @@ The broker verifies a record when it is registered, so that its owner learns of 
 lets the members of a group consume its queue. Nothing else depends on the broker's opinion: clients
 verify each record that they fetch, and the owner's signature decides who can open a group's
 messages.
+
+While the database is unavailable, records come from the catalog's cache, unless this server has
+reason to think them outdated (`key_changes`). It never answers that there is no record because it
+could not look.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
 from typing import Final, NamedTuple
 
 from ciphermq import group_records, key_records, limits
@@ -36,11 +40,22 @@ from ciphermq.pki.verify import ChainVerifier
 from ciphermq.server.access.policy import Resource, ResourceKind
 from ciphermq.server.catalog.interface import Catalog
 from ciphermq.server.engine.interface import Engine
+from ciphermq.server.key_changes import EVERYTHING, UnreadChanges
 from ciphermq.telemetry import get_logger
 
 _DELETED: Final = b""
 """Stored in the place of a deleted group's record. Its version remains: no earlier record of that
 name is accepted again, and nobody else can declare its queue."""
+
+# Notices to other servers that are no group's name. Older servers find no such group, and ignore
+# them.
+_KEY_NOTICE: Final = "key "
+"""Followed by the name of a client that has registered a record."""
+_CRL_NOTICE: Final = "crl "
+"""Followed by the number of the CRL that a server has begun to use."""
+
+_RETRY: Final = 1.0
+"""Seconds between attempts to read a changed record."""
 
 _log = get_logger("server")
 
@@ -64,6 +79,9 @@ class KeyDirectory:
         self._verifier = verifier
         self._groups: dict[str, _Registered] = {}
         self._registering = asyncio.Lock()
+        self._unread = UnreadChanges()
+        self._missing_crl = 0
+        """The number of a CRL that another server has and this one lacks; otherwise 0."""
 
     @property
     def crl_number(self) -> int:
@@ -102,6 +120,7 @@ class KeyDirectory:
         await self._make_inbox(client, client, "your inbox")
         with _refusing("the key record"):
             await self._catalog.put_key(client, verified.version, record)
+        self._engine.tell_servers(_KEY_NOTICE + client)
         _log.info("key registered", client=client, version=verified.version)
 
     async def registered(self, client: str) -> bool:
@@ -110,15 +129,20 @@ class KeyDirectory:
         return await self._record(client) is not None
 
     async def get(self, client: str) -> bytes:
-        """Return the newest record of a client or group; raise `NotFound` if there is none."""
-        record = await self._record(client)
+        """Return the newest record of a client or group.
+
+        Raises `NotFound` if there is none, `CatalogError` if that can't be known now.
+        """
+        # Without the newest CRL, senders could seal to the key of a revoked client.
+        cached = client not in self._unread and not self._missing_crl
+        record = await self._record(client, cached=cached)
         if not record:
             what = "group" if "/" in client else "client"
             raise NotFound(f"no {what} {client[: limits.MAX_NAME]!r} has registered a key")
         return record
 
-    async def _record(self, client: str) -> bytes | None:
-        return await self._catalog.get_key(client) if is_receiver(client) else None
+    async def _record(self, client: str, *, cached: bool = False) -> bytes | None:
+        return await self._catalog.get_key(client, cached=cached) if is_receiver(client) else None
 
     async def _make_inbox(self, name: str, owner: str, whose: str) -> None:
         """Create the queue of a client or group if there is none."""
@@ -131,30 +155,100 @@ class KeyDirectory:
                 f"the name of {whose}: have its owner or an administrator delete it"
             )
 
+    # --- what other servers change --------------------------------------------------------------
+
+    def note_change(self, notice: str) -> None:
+        """Take a server's notice; `watch` reads what it names. Empty: anything may have changed."""
+        if not notice.startswith(_CRL_NOTICE):
+            self._unread.add(notice.removeprefix(_KEY_NOTICE))
+            return
+        with suppress(ValueError):
+            if (number := int(notice.removeprefix(_CRL_NOTICE))) > self.crl_number:
+                self._missing_crl = max(self._missing_crl, number)
+
+    def announce_crl(self) -> None:
+        """Tell the other servers of the CRL in use. Called whenever that may have changed."""
+        if self.crl_number >= self._missing_crl:
+            self._missing_crl = 0
+        self._engine.tell_servers(f"{_CRL_NOTICE}{self.crl_number}")
+
+    async def watch(self, on_members: Callable[[], Awaitable[None]]) -> None:
+        """Read the records that have changed, until cancelled.
+
+        `on_members` is called when a group may have lost members.
+        """
+        self.announce_crl()
+        task = asyncio.current_task()
+        # If a connection breaks while it is cancelled, the catalog raises that error instead.
+        while task is not None and not task.cancelling():
+            changes = await self._unread.wait()
+            members_changed, retry = False, False
+            for name, number in changes.items():
+                try:
+                    await self._read(name)
+                except CatalogError as error:
+                    news, retry = self._unreadable(name, error), True
+                else:
+                    news = True
+                    self._unread.done(name, number)
+                members_changed |= news and (name == EVERYTHING or group_owner(name) is not None)
+            if members_changed:
+                try:
+                    await on_members()
+                except Exception:  # noqa: BLE001  (later changes must still be read)
+                    _log.error("former members' consumers were not all ended", exc_info=True)
+            if retry:
+                await asyncio.sleep(_RETRY)
+
+    async def _read(self, name: str) -> None:
+        if name == EVERYTHING:
+            await self.load_groups()
+        elif group_owner(name) is not None:
+            await self._load_group(name)
+        else:
+            await self._record(name)  # the catalog caches it
+
+    def _unreadable(self, name: str, error: CatalogError) -> bool:
+        """Note that a record can't be read; return whether that is news."""
+        if news := self._unread.failed(name):
+            _log.error(
+                "a record may have changed and can't be read: it is not used for now",
+                record=name or "(all)",
+                reason=str(error),
+            )
+        return news
+
+    async def reload_groups(self, group: str) -> None:
+        """Read a group's record again, because another server has stored it; empty: of all."""
+        with suppress(CatalogError):
+            await self._read(group)
+
     # --- groups -------------------------------------------------------------------------------
 
     async def load_groups(self) -> None:
         """Read who the members of all groups are."""
-        for entry in await self._catalog.keys():
-            if group_owner(entry.client) is not None:
-                await self._load_group(entry.client)
+        stored = {entry.client for entry in await self._catalog.keys()}
+        for group in sorted(stored | self._groups.keys()):
+            if group_owner(group) is not None:
+                try:
+                    await self._load_group(group)
+                except CatalogError as error:
+                    self._unreadable(group, error)
 
-    async def _load_group(self, group: str) -> None:
-        try:
-            record = await self._catalog.get_key(group)
-            if record:
+    async def _load_group(self, group: str) -> bytes | None:
+        """Read who a group's members are; return what the catalog has in the place of a record."""
+        record = await self._catalog.get_key(group)
+        self._groups.pop(group, None)
+        if record:
+            try:
                 self._remember(grouprecord.parse(record).record)
-            else:
-                self._groups.pop(group, None)
-        except (CatalogError, KeyRecordMalformed) as error:
-            _log.error("a group's members are not known for now", group=group, reason=str(error))
+            except KeyRecordMalformed as error:
+                _log.error("a group's stored record is malformed", group=group, reason=str(error))
+        return record
 
-    async def reload_groups(self, group: str) -> None:
-        """Read a group's record again, because another server has stored it; empty: of all."""
-        try:
-            await (self._load_group(group) if group else self.load_groups())
-        except CatalogError as error:
-            _log.error("groups can't be read for now", reason=str(error))
+    def members_unknown(self, queue: str) -> bool:
+        """Whether this is a group's queue, and the group's newest record can't be read now."""
+        return self._unread.is_unreadable(queue) and group_owner(queue) is not None
 
     def has_group(self, name: str) -> bool:
         """Whether there is such a group, and it was not deleted."""
@@ -164,6 +258,8 @@ class KeyDirectory:
         """Return the queue of a group, as a resource for `access`."""
         registered = self._groups.get(spec.name)
         members = registered.members if registered is not None else frozenset[str]()
+        if self.members_unknown(spec.name):
+            members &= {spec.owner}  # any other may have been removed
         return Resource(ResourceKind.GROUP, spec.name, spec.owner, members)
 
     async def put_group(self, group: str, record: bytes, replaces: int, now_ms: int) -> bool:
@@ -179,17 +275,20 @@ class KeyDirectory:
             verified = group_records.verify(
                 record, expected_group=group, verifier=self._verifier(), now_ms=now_ms
             )
-        # One at a time: two records that are made from the same one can't both be stored.
         async with self._registering:
             before = self._groups.get(group)
             # Another server may have stored a removal that this one has not been told of yet.
-            await self._load_group(group)
+            expected = await self._load_group(group)
             stored = self._groups.get(group)
             if verified.version != (stored.version if stored else 0):
                 self._check_place(group, replaces)
             await self._make_inbox(group, verified.owner, "the group")
-            with _refusing("the group's record"):
-                await self._catalog.put_key(group, verified.version, record)
+            # Of two records that are made from the same one, only one is stored, by any server.
+            if not await self._replace(group, verified.version, record, expected):
+                raise PreconditionFailed(
+                    f"the group {group!r} has changed meanwhile: another server has just "
+                    "registered a record"
+                )
             self._remember(verified)
         self._engine.tell_servers(group)
         _log.info("group registered", group=group, version=verified.version)
@@ -197,15 +296,30 @@ class KeyDirectory:
 
     async def delete_group(self, group: str) -> None:
         """Delete the record of a group whose queue is deleted. No error if there is none."""
+        if group not in self._groups and not self.members_unknown(group):
+            return
         async with self._registering:
-            before = self._groups.get(group)
-            if before is None:
-                return
-            with _refusing("the group's deletion"):
-                await self._catalog.put_key(group, before.version + 1, _DELETED)
-            del self._groups[group]
+            while True:
+                expected = await self._load_group(group)
+                if (stored := self._groups.get(group)) is None:
+                    break
+                if await self._replace(group, stored.version + 1, _DELETED, expected):
+                    break
+            self._groups.pop(group, None)
         self._engine.tell_servers(group)
         _log.info("group deleted", group=group)
+
+    async def _replace(
+        self, group: str, version: int, record: bytes, expected: bytes | None
+    ) -> bool:
+        try:
+            with _refusing("the group's record"):
+                return await self._catalog.replace_key(group, version, record, expected=expected)
+        except CatalogError:
+            # It may be stored all the same, so no server may go on with the former record unread.
+            self._unread.add(group)
+            self._engine.tell_servers(group)
+            raise
 
     def _check_place(self, group: str, replaces: int) -> None:
         before = self._groups.get(group)

@@ -250,7 +250,7 @@ def _elsewhere(settings: ServerSettings) -> str:
     database = settings.database
     if database is None:
         return ""
-    found = f"the PostgreSQL database {database.dbname!r} at {database.host}:{database.port}"
+    found = f"the PostgreSQL database {database.dbname!r} at {database.where}"
     if settings.engine.kind == "rabbitmq":
         found += f", and the queues in RabbitMQ's virtual host {settings.engine.vhost!r}"
     return found

@@ -19,6 +19,7 @@ from ciphermq.server.catalog import payloads, v1_published
 from ciphermq.server.catalog import postgres_schema as schema
 from ciphermq.server.catalog.payloads import PostgresPayloads
 from ciphermq.server.catalog.postgres_pool import PostgresPool
+from ciphermq.server.catalog.topology_locks import TopologyLocks
 from ciphermq.server.catalog.v1_published import PostgresV1Published
 
 Spec = TypeVar("Spec", QueueSpec, ExchangeSpec)
@@ -111,6 +112,7 @@ class PostgresTopology:
     def __init__(self, pool: PostgresPool) -> None:
         """`pool` is the catalog's; the catalog starts and stops it."""
         self._pool = pool
+        self.locks = TopologyLocks(pool, _decode)
         self.payloads = PostgresPayloads(pool)
         self.v1_published = PostgresV1Published(pool)
 
