@@ -723,7 +723,7 @@ async def test_a_delayed_batch_comes_once_though_its_channel_is_lost(
         assert due is not None
 
         async def send_and_lose_the_channel(*what: Any) -> None:
-            monkeypatch.undo()
+            monkeypatch.setattr(found._delayed, "send", send)
             await send(*what)
             assert due.channel is not None
             await due.channel.close()

@@ -14,7 +14,7 @@ from ciphermq.cli.demo.rabbitmq import USER, RabbitNode
 from ciphermq.model.topology import QueueSpec
 from ciphermq.server.catalog.topology import PostgresTopology
 from ciphermq.server.engine.rabbitmq import ClusterOptions, RabbitEngine, connections
-from support.rabbitmq import require_rabbitmq
+from support.rabbitmq import be_patient, require_rabbitmq
 
 pytestmark = [pytest.mark.long, pytest.mark.crash, pytest.mark.timeout(240)]
 
@@ -44,6 +44,7 @@ async def engine(
     where = tuple(("127.0.0.1", node.port) for node in nodes)
     found = RabbitEngine(ClusterOptions(where, user=USER, password=nodes[0].password), topology)
     monkeypatch.setattr(connections.random, "randrange", lambda _: 0)
+    be_patient(monkeypatch)
     await found.start()
     for connection in found._pool._users:
         connection._next = 1

@@ -41,6 +41,7 @@ __all__ = [
     "Node",
     "RabbitMQ",
     "Vhost",
+    "be_patient",
     "blue",
     "green",
     "newer",
@@ -52,6 +53,7 @@ __all__ = [
 ]
 
 _ANSWER_TIMEOUT = 400.0
+_SILENCE = 600.0
 _names = itertools.count(1)
 
 
@@ -91,6 +93,7 @@ class Node:
             f"{self.management_url}/api/{path}",
             auth=(self.user, self.password),
             json=body,
+            verify=False,  # plain HTTP; loading the system's CAs costs more than the call
             timeout=60,
         )
         if answer.status_code == httpx.codes.NOT_FOUND:
@@ -170,6 +173,34 @@ class Vhost:
         )
         pairs = (word.rsplit("/", 1) for word in text.strip('[]"').split())
         return {base64.b64decode(name).decode(): int(count) for name, count in pairs}
+
+    def stored(self, queue: str) -> int:
+        """Messages in a quorum queue, exactly, and with those that are unacknowledged."""
+        return int(
+            self.node.evaluate(
+                f'Name = rabbit_misc:r(<<"{self.name}">>, queue, <<"{queue}">>),'
+                " {ok, Q} = rabbit_amqqueue:lookup(Name),"
+                " {ok, {_, Count}, _} ="
+                "  ra:local_query(amqqueue:get_pid(Q), fun rabbit_fifo:query_messages_total/1),"
+                " Count"
+            )
+        )
+
+    def time_out_deliveries(self) -> None:
+        """Let `consumer_timeout` pass now, for all unacknowledged deliveries of this virtual host.
+
+        The setting holds for a whole node, and a channel looks at it once a minute. So each channel
+        gets another value in its state for one look.
+        """
+        self.node.evaluate(
+            "{ok, Usual} = application:get_env(rabbit, consumer_timeout),"
+            " Swap = fun(P, Old, New) -> sys:replace_state(P, fun"
+            "  In(X) when is_tuple(X) -> list_to_tuple(lists:map(In, tuple_to_list(X)));"
+            "  In(X) when X =:= Old -> New; In(X) -> X end) end,"
+            " [catch begin Swap(P, Usual, -77), P ! tick, rabbit_channel:flush(P),"
+            "  Swap(P, -77, Usual) end || P <- rabbit_channel:list_local(),"
+            f'  (catch rabbit_channel:info(P, [vhost])) =:= [{{vhost, <<"{self.name}">>}}]], done'
+        )
 
 
 def wait_until(holds: Any, *, seconds: float = 60.0) -> None:
@@ -277,6 +308,17 @@ def require_rabbitmq() -> None:
         pytest.skip(why)
 
 
+def be_patient(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep a stalled machine from repeating batches, in this process and in servers that it starts.
+
+    A publisher that gets no confirm for 2 seconds publishes again at another node. A test of that
+    sets ``publisher._SILENCE`` itself. The fixtures of all nodes call this.
+    """
+    monkeypatch.setattr("ciphermq.server.engine.rabbitmq.publisher._SILENCE", _SILENCE)
+    monkeypatch.setenv("PUBLISHER_SILENCE", str(_SILENCE))
+    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).with_name("patient")), prepend=os.pathsep)
+
+
 @pytest.fixture(scope="session")
 def rabbitmq(tmp_path_factory: pytest.TempPathFactory) -> RabbitMQ:
     """The nodes of this run."""
@@ -288,15 +330,17 @@ def rabbitmq(tmp_path_factory: pytest.TempPathFactory) -> RabbitMQ:
 
 
 @pytest.fixture
-def rabbitmq_alone(rabbitmq: RabbitMQ) -> Iterator[RabbitMQ]:
+def rabbitmq_alone(rabbitmq: RabbitMQ, monkeypatch: pytest.MonkeyPatch) -> Iterator[RabbitMQ]:
     """The nodes, for this test only. It asks for them itself: ``rabbitmq_alone.start("blue")``."""
+    be_patient(monkeypatch)
     with rabbitmq.alone():
         yield rabbitmq
 
 
 @pytest.fixture
-def rabbitmq_shared(rabbitmq: RabbitMQ) -> Iterator[RabbitMQ]:
+def rabbitmq_shared(rabbitmq: RabbitMQ, monkeypatch: pytest.MonkeyPatch) -> Iterator[RabbitMQ]:
     """The nodes, beside other tests."""
+    be_patient(monkeypatch)
     with rabbitmq.shared():
         yield rabbitmq
 

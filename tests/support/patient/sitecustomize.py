@@ -1,0 +1,11 @@
+"""Makes a server's process as patient as `support.rabbitmq.be_patient` makes an engine."""
+
+import os
+import sys
+from contextlib import suppress
+
+if "server" in sys.orig_argv and (silence := os.environ.get("PUBLISHER_SILENCE")):
+    with suppress(ImportError):  # an older release
+        from ciphermq.server.engine.rabbitmq import publisher
+
+        publisher._SILENCE = float(silence)
