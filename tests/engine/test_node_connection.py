@@ -20,6 +20,7 @@ from pamqp.commands import Basic, Connection
 from pamqp.header import ContentHeader
 from rabbitmq_kit import blue, options, rabbitmq, rabbitmq_shared, vhost
 
+from ciphermq.errors import ResourceLimit
 from ciphermq.server.engine.rabbitmq.connections import ClusterConnection
 from ciphermq.server.engine.rabbitmq.messages import foreign_properties
 from ciphermq.server.engine.rabbitmq.node_connection import NodeConnection, NodeSocket
@@ -70,6 +71,9 @@ async def send_and_receive(connection: ClusterConnection) -> None:
 
     with pytest.raises(TypeError):  # it must not count for the confirms of others
         through.publish(channel, b"", Basic.Properties(message_id="x", headers={"a": {1}}), "", "q")
+    large = {"a": "x" * through.connection_tune.frame_max}
+    with pytest.raises(ResourceLimit):  # RabbitMQ would close the connection
+        through.publish(channel, b"", Basic.Properties(message_id="x", headers=large), "", "q")
     with pytest.raises(PublishError):
         await through.publish(channel, b"", identified(8), "", "no such queue")
     channel.max_content_size = -8  # as without a limit of RabbitMQ's

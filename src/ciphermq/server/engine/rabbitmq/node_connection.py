@@ -27,6 +27,7 @@ from pamqp.constants import FRAME_BODY, FRAME_END, FRAME_END_CHAR, FRAME_HEADER,
 from pamqp.exceptions import PAMQPException
 from pamqp.header import ContentHeader
 
+from ciphermq.errors import ResourceLimit
 from ciphermq.server.engine.interface import Sealed
 
 HEARTBEAT: Final = 5
@@ -232,15 +233,21 @@ class NodeConnection(Connection):
 
         Return a future that ends as `Channel.basic_publish` does: with the confirm, `PublishError`
         if no queue gets the message, `DeliveryError` if RabbitMQ refuses it, or why the channel was
-        closed.
+        closed. Raises `ResourceLimit` for properties that don't fit into a frame.
         """
         if channel.is_closed or self._streams is None:
             raise ChannelInvalidStateError(f"{channel!r} closed")
         # First: a message that can't be encoded must not be counted, since RabbitMQ won't count it.
         method = Basic.Publish(exchange=exchange, routing_key=key, mandatory=True)
         header = ContentHeader(body_size=len(body), properties=properties)
-        begin = b"".join(pamqp.frame.marshal(each, channel.number) for each in (method, header))
-        frames = [begin, *_body_frames(channel, body)]
+        begin, head = (pamqp.frame.marshal(each, channel.number) for each in (method, header))
+        # RabbitMQ would close the connection, which all clients share.
+        if 0 < (most := self.connection_tune.frame_max) < len(head):
+            raise ResourceLimit(
+                f"the batch's header has {len(head)} bytes; RabbitMQ takes {most} at most "
+                "(frame_max in its rabbitmq.conf)"
+            )
+        frames = [begin + head, *_body_frames(channel, body)]
         confirmed = channel.create_future()
         if confirmed.done():  # the channel is about to close
             return confirmed

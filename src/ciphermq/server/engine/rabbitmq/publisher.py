@@ -18,7 +18,9 @@ from ciphermq.server.engine.rabbitmq.node_connection import NodeConnection
 from ciphermq.server.engine.rabbitmq.order import SendingOrder
 from ciphermq.telemetry import get_logger
 
-_TOO_LARGE: Final = re.compile(r"message size \d+ is larger than configured max size (\d+)")
+_TOO_LARGE: Final = re.compile(
+    r"PRECONDITION_FAILED - message size \d+ is larger than (?:configured )?max size (\d+)"
+)
 _PAUSE: Final = 0.02
 _SILENCE: Final = 2.0
 """Seconds without a confirm after which another node is tried. An election takes less."""
@@ -32,7 +34,7 @@ _ALARM_PAUSE: Final = 0.1
 _MOST_ACCEPTED: Final = 10_000
 _MOST_FAILURES: Final = 3
 """How often a message may be on a channel that RabbitMQ closes for a fault of some message."""
-_NO_EXCHANGE: Final = "no exchange '{}'"
+_NO_EXCHANGE: Final = "NOT_FOUND - no exchange '{}'"
 
 _log = get_logger("engine")
 
@@ -177,7 +179,7 @@ class ConfirmedPublisher:
                 # The channel is closed, with all that waits on it. One of them may be the reason;
                 # the others are published again.
                 self._blame(str(error), exchange)
-                failures += "PRECONDITION_FAILED" in str(error)
+                failures += str(error).startswith("PRECONDITION_FAILED")
                 if failures >= _MOST_FAILURES:
                     raise Unavailable(f"RabbitMQ refuses to publish: {error}") from error
                 await asyncio.sleep(_PAUSE)
@@ -225,11 +227,12 @@ class ConfirmedPublisher:
 
     def _blame(self, reason: str, exchange: str) -> None:
         """Raise the error if this message is why RabbitMQ closed the channel."""
-        if found := _TOO_LARGE.search(reason):
+        # Only the beginning is RabbitMQ's own: the rest has names that clients have chosen.
+        if found := _TOO_LARGE.match(reason):
             self._largest = int(found[1])
-        elif exchange and _NO_EXCHANGE.format(exchange) in reason:
+        elif exchange and reason.startswith(_NO_EXCHANGE.format(exchange)):
             raise NotFound(f"there is no exchange {exchange!r} in RabbitMQ; declare it again")
-        elif "ACCESS_REFUSED" in reason:
+        elif reason.startswith("ACCESS_REFUSED"):
             raise Unavailable(f"RabbitMQ does not let this server publish: {reason}")
 
     def _check_size(self, body: Sealed) -> None:
