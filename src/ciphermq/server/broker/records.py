@@ -81,7 +81,7 @@ class BatchRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class DelayedBatchRecord(BatchRecord, frozen=True, array_like=True, gc=False):
     """A batch that is not delivered before a certain time.
 
-    It is of kind BATCH: a version that doesn't know `due_ms`, such as commit 4deef4c, delivers the
+    It is of kind BATCH: a version that doesn't know `due_ms`, such as 2.0.0a1, delivers the
     batch at once.
     """
 
@@ -108,7 +108,7 @@ class TryRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class LossRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """How often consumers were lost while they had these messages unacked.
 
-    It is of kind TRY: a version that doesn't know `losses`, such as commit 4deef4c, counts a try.
+    It is of kind TRY: a version that doesn't know `losses`, such as 2.0.0a1, counts a try.
     """
 
     queue: int

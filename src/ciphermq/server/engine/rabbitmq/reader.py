@@ -1,7 +1,8 @@
 """Reads one queue for one client: an AMQP channel, its consumer, and what they have delivered.
 
 Each client has a channel of its own, because RabbitMQ closes a channel when one of its deliveries
-waits too long (30 minutes, by default). Then only that client's messages are delivered again.
+waits too long (30 minutes, by default). Then only that client's messages are delivered again, see
+`deliveries.timeouts`.
 
 What the channel delivers goes into a `Queue` of the broker's, by which consumers of the client
 share it. RabbitMQ gives no more than the consumers could take, so that other clients and other
@@ -12,6 +13,7 @@ client may be about to come back, or to fetch again.
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from typing import Any, Final
@@ -53,6 +55,12 @@ _LOOK: Final = 0.005
 _LOOKS: Final = 20
 """How often to look whether they are back: another consumer may have them at once."""
 _UNKNOWN: Final = "", ""
+_TIMED_OUT: Final = re.compile(
+    r"PRECONDITION_FAILED - delivery acknowledgement on channel \d+ timed"
+)
+_NO_TIMEOUT: Final = {"x-consumer-timeout": 2**31 - 1}
+"""24 days. After its timeout, RabbitMQ 4.3 cancels a consumer as if the queue was deleted, but it
+lets a consumer choose the time. Older versions ignore this, and close the channel."""
 
 _log = get_logger("engine")
 
@@ -143,6 +151,12 @@ class QueueReader:
         self.closed = False
         self.order: ArrivalOrder[tuple[DeliveredMessage, BatchState]] | None = None
         """Holds back what comes too early; None while that can't happen."""
+        self.timed_out = False
+        """Whether RabbitMQ's `consumer_timeout` is why the last channel was lost."""
+        self.parked = 0
+        """Deliveries of batches that another reader keeps after such a timeout."""
+        self.checking: asyncio.Event | None = None
+        """Is set when it is known whether the last deliveries are such; None: it is known."""
 
     @property
     def consumers(self) -> int:
@@ -239,12 +253,19 @@ class QueueReader:
         self._unacked.clear()
         self._acks.clear()
         if not self.closed:
+            refusal = _refusal(channel)
+            self.timed_out = refusal is not None and bool(_TIMED_OUT.match(str(refusal)))
             unread |= self._on_lost(self)
             self._before = {each: before[each] for each in before.keys() - unread}
-            if forgotten and not _was_closed_alone(channel):
+            if forgotten and refusal is None:
                 self._on_forgotten(self, forgotten)
             self._start(close_channel(channel))
             self.adjust()
+
+    async def _failed(self, channel: Channel) -> None:
+        """Give up a channel on which a call has failed. aiormq tells why a moment later."""
+        await asyncio.wait([channel.closing], timeout=_PAUSE)
+        self._lost(channel)
 
     def is_wary(self) -> bool:
         """Whether the reader has just lost a channel, before which it had the queue for itself."""
@@ -297,7 +318,8 @@ class QueueReader:
             # What waits for another try must not keep the others away.
             credit += 1 << (waiting - 1).bit_length()
         fit = max(_PREFETCHED_BYTES // self._largest, _LEAST_PREFETCHED)
-        return min(max(credit, self._least), fit, most)
+        wanted = min(max(credit, self._least), fit, most)
+        return wanted and wanted + self.parked
 
     def _is_right(self, wanted: int) -> bool:
         """Whether RabbitMQ delivers enough, or nothing if nothing is wanted."""
@@ -324,7 +346,7 @@ class QueueReader:
         # RabbitMQ applies the number to consumers that start after it.
         await channel.basic_qos(prefetch_count=more)
         self._has_consumed = True  # even if this fails: a queue without a leader does it later
-        started = await channel.basic_consume(self.name, self._deliver)
+        started = await channel.basic_consume(self.name, self._deliver, arguments=dict(_NO_TIMEOUT))
         self._consumers.append(str(started.consumer_tag))
         self._prefetch += more
 
@@ -387,6 +409,11 @@ class QueueReader:
                     await channel.basic_qos(prefetch_count=self._prefetch)
             except FAILURES as error:
                 raise Unavailable(f"queue {self.name!r} can't be read: {error}") from error
+        if self.checking is not None:
+            await self.checking.wait()
+            self._used = asyncio.get_running_loop().time()
+        if self.closed:
+            raise Unavailable(f"queue {self.name!r} is not read any more; try again")
         return self._taken > before
 
     # --- for `SilentNodes` --------------------------------------------------------------------
@@ -439,6 +466,10 @@ class QueueReader:
         """The channel to which the tags belong."""
         return self._channel
 
+    def oldest(self) -> tuple[int, int] | None:
+        """Return what tells the oldest unacknowledged delivery from all others, if there is one."""
+        return (self._taken_before, next(iter(self._unacked))) if self._unacked else None
+
     def has(self, message: DeliveredMessage) -> bool:
         """Whether a message is still to be acknowledged; if its channel is lost, it comes again."""
         return message.channel is self._channel and message.delivery_tag in self._unacked
@@ -477,7 +508,7 @@ class QueueReader:
                 if tag > together:
                     await channel.basic_ack(tag, wait=False)
         except FAILURES:
-            self._lost(channel)
+            await self._failed(channel)
 
     async def requeue(self, tags: list[int], channel: Channel | None) -> None:
         """Return deliveries of a channel to the queue, in this order, unless it is lost."""
@@ -499,7 +530,7 @@ class QueueReader:
                     looks += 1
                     await asyncio.sleep(_LOOK)
         except FAILURES:
-            self._lost(channel)
+            await self._failed(channel)
         await self.flush()
         if channel is self._channel:
             for tag in tags:
@@ -520,7 +551,7 @@ class QueueReader:
                 # The answer to anything later means that it has.
                 await channel.basic_qos(prefetch_count=self._prefetch)
             except FAILURES:
-                self._lost(channel)
+                await self._failed(channel)
 
     # --- the end ------------------------------------------------------------------------------
 
@@ -536,7 +567,7 @@ class QueueReader:
             await asyncio.sleep(max(_PAUSE, self._used + _LINGER - loop.time()))
             if len(self.queue.consumers):
                 break
-            if self._used + _LINGER > loop.time():
+            if self._used + _LINGER > loop.time() or self.checking is not None:
                 continue
             try:
                 if await self._give_back(self):
@@ -564,11 +595,11 @@ class QueueReader:
             task.cancel()
 
 
-def _was_closed_alone(channel: Channel) -> bool:
-    """Whether RabbitMQ has closed the channel and not its connection, so that its node is there."""
+def _refusal(channel: Channel) -> ChannelClosed | None:
+    """Return why RabbitMQ has closed the channel and not its connection; its node is there then."""
     closing = channel.closing
-    ended = closing.done() and not closing.cancelled()
-    return ended and isinstance(closing.exception(), ChannelClosed)
+    error = closing.exception() if closing.done() and not closing.cancelled() else None
+    return error if isinstance(error, ChannelClosed) else None
 
 
 class QueueReaders:

@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
+from collections import deque
 from collections.abc import Callable
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol
+
+import msgspec
 
 from ciphermq.model.payload import may_announce
 from ciphermq.server.broker.payloads import UnfinishedPayload
@@ -14,6 +18,9 @@ from ciphermq.server.engine.dispatch import Callback, Event
 from ciphermq.server.engine.interface import Sealed
 from ciphermq.server.engine.queue_state import log_abandoned
 from ciphermq.server.engine.rabbitmq.messages import BatchState
+
+_LATELY: Final = 4096
+"""How many of the last settled batches are remembered, since their acks may be on their way."""
 
 
 class Acknowledger(Protocol):
@@ -39,6 +46,42 @@ class Origin(NamedTuple):
     queue: str
     at_ms: int
     """When it came."""
+    message_id: str | None
+
+    @property
+    def key(self) -> str:
+        """See `delivery_key`."""
+        return delivery_key(self.queue, self.message_id, self.state)
+
+
+def delivery_key(queue: str, message_id: str | None, state: BatchState) -> str:
+    """Return what is the same, at all servers, each time that RabbitMQ delivers a message.
+
+    A batch's id is not enough: its sender chooses it, and the rest of a batch has it, too.
+    """
+    return hashlib.sha256(msgspec.json.encode((queue, message_id, state))).hexdigest()[:32]
+
+
+class KeptBatch:
+    """The `Acknowledger` of a batch whose channel has timed out, see `timeouts`."""
+
+    def __init__(self, seq: int, origin: Origin, on_ack: Callable[[KeptBatch], None]) -> None:
+        self.seq = seq
+        self.reader = origin.reader
+        self.key = origin.key
+        self._on_ack = on_ack
+
+    @property
+    def channel(self) -> object:
+        """None, which never changes."""
+        return None
+
+    def ack(self, tag: int) -> None:
+        """Have the batch acknowledged wherever RabbitMQ delivers it again."""
+        self._on_ack(self)
+
+    async def flush(self) -> None:
+        """Do nothing: no channel has the batch."""
 
 
 class V1Acks:
@@ -93,6 +136,7 @@ class DeliveredBatches:
         self._bodies: dict[int, Sealed] = {}
         self._origins: dict[int, Origin] = {}
         self._by_reader: dict[Acknowledger, dict[int, None]] = {}
+        self._settled: deque[Origin] = deque(maxlen=_LATELY)
         self.last_lsn = 0
         self.events: list[Event] = []
         self.acked = self.dead = 0
@@ -142,6 +186,31 @@ class DeliveredBatches:
             self.disown(seq)
         return seqs
 
+    # --- after a timeout of RabbitMQ ----------------------------------------------------------
+
+    def keep(self, reader: Acknowledger, on_ack: Callable[[KeptBatch], None]) -> list[KeptBatch]:
+        """Detach the batches of a reader from its channel."""
+        kept = []
+        for seq in self._by_reader.pop(reader, ()):
+            kept.append(batch := KeptBatch(seq, self._origins[seq], on_ack))
+            self._origins[seq] = self._origins[seq]._replace(reader=batch)
+            self._by_reader[batch] = {seq: None}
+        return kept
+
+    def holds(self, kept: KeptBatch) -> bool:
+        """Whether a batch is still here, and without a channel."""
+        return kept in self._by_reader
+
+    def resume(self, kept: KeptBatch, tag: int) -> None:
+        """Attach a batch to the delivery by which its reader has got it again."""
+        del self._by_reader[kept]
+        self._origins[kept.seq] = self._origins[kept.seq]._replace(reader=kept.reader, tag=tag)
+        self._by_reader.setdefault(kept.reader, {})[kept.seq] = None
+
+    def lately_settled(self, reader: Acknowledger) -> list[str]:
+        """Return the keys of a reader's last settled batches."""
+        return [each.key for each in self._settled if each.reader is reader]
+
     # --- for the broker -----------------------------------------------------------------------
 
     def append(self, kind: int, meta: bytes, payload: Sealed | None = None) -> int:
@@ -157,11 +226,14 @@ class DeliveredBatches:
         origin = self.disown(batch.seq)
         if origin is None:
             return
+        self._settled.append(origin)
         if batch.count == 1 and batch.v1:
             self.v1_acks.add(origin.reader)
         elif batch.count == 1 and may_announce(batch.id):
             self.on_announcement(batch, origin)
-            return
+            # A kept batch can't wait for the database: another server would give it out meanwhile.
+            if not isinstance(origin.reader, KeptBatch):
+                return
         origin.reader.ack(origin.tag)
 
     def count(self, event: str, batch: StoredBatch, messages: int) -> None:

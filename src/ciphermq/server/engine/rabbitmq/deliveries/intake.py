@@ -18,6 +18,7 @@ from ciphermq.server.engine.rabbitmq.connections import FAILURES
 from ciphermq.server.engine.rabbitmq.declarations import DUE, EXPIRED, ForeignMessages
 from ciphermq.server.engine.rabbitmq.delays import DelayedBatches
 from ciphermq.server.engine.rabbitmq.deliveries.delivered import DeliveredBatches, Origin
+from ciphermq.server.engine.rabbitmq.deliveries.timeouts import ConsumerTimeouts
 from ciphermq.server.engine.rabbitmq.messages import BatchState
 from ciphermq.server.engine.rabbitmq.order import ArrivalOrder
 from ciphermq.server.engine.rabbitmq.reader import QueueReader
@@ -61,6 +62,7 @@ class DeliveryIntake:
         self._tasks = tasks
         self._is_repeat = is_repeat
         self._wake = wake
+        self.timeouts = ConsumerTimeouts(store, tasks, self._give_out_later)
 
     def take(self, reader: QueueReader, message: DeliveredMessage) -> None:
         """Take a message from the queue that the reader reads."""
@@ -146,18 +148,30 @@ class DeliveryIntake:
 
     def _give_out(self, reader: QueueReader, delivered: list[_Delivered]) -> None:
         for message, state in delivered:
-            entry = self._place(reader, message, state, reader.queue)
-            if entry.batch.count == 1 and self._is_repeat(entry):
-                self.remove(entry)
+            if self.timeouts.admit(reader, message, state, reader.name):
+                self._enqueue(reader, message, state)
+
+    def _give_out_later(
+        self, reader: QueueReader, message: DeliveredMessage, state: BatchState
+    ) -> None:
+        if reader.key == EXPIRED:
+            self._on_expired(reader, message, admitted=True)
+        else:
+            self._enqueue(reader, message, state)
+
+    def _enqueue(self, reader: QueueReader, message: DeliveredMessage, state: BatchState) -> None:
+        entry = self._place(reader, message, state, reader.queue)
+        if entry.batch.count == 1 and self._is_repeat(entry):
+            self.remove(entry)
         self._broker.durable(self._store.last_lsn)
         self._wake()
 
     def _place(
         self, reader: QueueReader, message: DeliveredMessage, state: BatchState, queue: Queue
     ) -> QueueEntry:
-        tag = message.delivery_tag or 0
+        tag, message_id = message.delivery_tag or 0, message.header.properties.message_id
         seq = self._store.add(
-            message.body, Origin(reader, tag, state, queue.spec.name, self._clock())
+            message.body, Origin(reader, tag, state, queue.spec.name, self._clock(), message_id)
         )
         batch = self._broker.state.add_batch(seq, *messages.facts_of(state, len(message.body)))
         history = messages.history_of(state, redelivered=messages.was_delivered(message))
@@ -170,13 +184,22 @@ class DeliveryIntake:
         await self._tasks.until_done(lambda: self._foreign.keep(message))
         reader.ack_message(message)
 
-    def drop(self, reader: QueueReader) -> set[str]:
-        """Forget what a lost channel has delivered; RabbitMQ delivers it again.
+    def lose_channel(self, reader: QueueReader) -> set[str]:
+        """Forget what a lost channel has delivered, or keep it if the channel has timed out.
 
-        Return the ids of the batches that no client had.
+        RabbitMQ delivers it again. Return the ids of the forgotten batches that no client had.
         """
-        unread = set()
-        for seq in self._store.disown_all(reader):
+        if reader.timed_out and reader.key not in (EXPIRED, DUE):
+            self.timeouts.keep(reader)
+        return self._drop(reader, self._store.disown_all(reader))
+
+    def drop(self, reader: QueueReader) -> set[str]:
+        """Forget all batches of a reader that ends; return the ids of those that no client had."""
+        return self._drop(reader, self._store.disown_all(reader) + self.timeouts.let_go(reader))
+
+    def _drop(self, reader: QueueReader, seqs: list[int]) -> set[str]:
+        unread = self.timeouts.forget_arrivals(reader)
+        for seq in seqs:
             for entry in self._broker.state.batches[seq].all_entries():
                 if not entry.queue.unacked_in(entry):
                     unread.add(entry.batch.batch_id.hex())
@@ -193,13 +216,17 @@ class DeliveryIntake:
 
     # --- the servers' own queues --------------------------------------------------------------
 
-    def _on_expired(self, reader: QueueReader, message: DeliveredMessage) -> None:
+    def _on_expired(
+        self, reader: QueueReader, message: DeliveredMessage, *, admitted: bool = False
+    ) -> None:
         """Make a dead letter of a message that RabbitMQ has taken out of its queue in time."""
         found = message.header.properties
         state, name = messages.read(found), messages.expired_in(found)
         source = self._broker.state.queues.get(name)
         if state is None or source is None:
             self._tasks.start(self._expired_elsewhere(reader, message, name))
+            return
+        if not (admitted or self.timeouts.admit(reader, message, state, name)):
             return
         entry = self._place(reader, message, state, source)
         self._broker.dead_letters.dead_letter(entry, entry.live, "expired", "", self._clock())

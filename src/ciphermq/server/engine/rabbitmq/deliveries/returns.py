@@ -10,6 +10,7 @@ settled, and then go as one message. That risks nothing: until then RabbitMQ has
 from __future__ import annotations
 
 import asyncio
+import secrets
 from collections.abc import Awaitable
 from dataclasses import dataclass, field
 from functools import partial
@@ -80,6 +81,8 @@ class Returns:
         self._clock = clock
         self._tasks = tasks
         self._copies = 0
+        self._server = secrets.token_hex(4)
+        """In the ids of copies, so that none is taken for the message that it replaces."""
         self._moved = False
         """Whether the broker has moved messages that are not published yet."""
         self._partly_dead: dict[int, _PartlyDead] = {}
@@ -188,7 +191,7 @@ class Returns:
         expires = state.expires_ms and state.dead is None
         properties = messages.properties(
             state,
-            f"{state.id}.{self._copies}",
+            f"{state.id}.{self._server}.{self._copies}",
             expires_in_ms=self._clock.left_until(state.expires_ms) if expires else None,
             copies=[],
             moved=again,
@@ -209,13 +212,16 @@ class Returns:
             await asyncio.gather(*map(asyncio.shield, self.publish_waiting(reader.queue)))
         unchanged, channel = [], reader.channel
         for entry in ready_entries(reader.queue):
+            if reader.channel is not channel:  # the tags of kept batches are the new one's
+                break
             if sealed and entry.batch.v1:
                 continue
             origin = self._store.origin(entry.batch)
             if origin is None:
                 continue
             if messages.is_unchanged(entry, origin.state, self._clock.time_of_day()):
-                unchanged.append(origin.tag)
+                if origin.reader is reader:  # otherwise it is kept, and RabbitMQ has it back
+                    unchanged.append(origin.tag)
                 self._store.disown(entry.batch.seq)
                 self._intake.remove(entry)
                 continue
