@@ -15,8 +15,8 @@ from ciphermq.proxy.changes import AddBackend, Map, SetLimit
 from ciphermq.proxy.ipc import MessagePipe, socket_pair
 from ciphermq.proxy.messages import Closed, Held, MayOpen, ToSupervisor, ToWorker
 from ciphermq.proxy.model import Backend, Configuration, Target
-from ciphermq.proxy.selectors import Router
-from ciphermq.proxy.worker import SessionTotals
+from ciphermq.proxy.routing import Router
+from ciphermq.proxy.stats.sessions import SessionTotals
 from support.sessions import HEADER, OPEN, START_OK, TUNE_OK, Peer, Rig
 
 ALL = HEADER + START_OK + TUNE_OK + OPEN

@@ -14,7 +14,7 @@ from proxy_running import command, route, said
 
 from ciphermq.cli.demo.processes import free_port
 from ciphermq.cli.main import run
-from ciphermq.proxy.amqp.handshake import user_name
+from ciphermq.proxy.amqp.properties import user_name
 from support.amqp import Broker, Closed, connect
 from support.proxy import Proxy
 

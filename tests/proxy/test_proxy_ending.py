@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from ciphermq.proxy import limits, worker
-from ciphermq.proxy.admission.controller import PROXY_NAMES_AT_ONCE, Hostnames
+from ciphermq.proxy import draining, limits
+from ciphermq.proxy.admission.hostnames import PROXY_NAMES_AT_ONCE, Hostnames
+from ciphermq.proxy.draining import PROXY_DRAIN_STEP, drain_sessions
 from ciphermq.proxy.messages import Drain
-from ciphermq.proxy.worker import PROXY_DRAIN_STEP, drain_sessions
 
 
 class Guests:
@@ -24,8 +24,8 @@ class Guests:
         self.left += [Guest(self, answers=False) for _ in range(stubborn)]
         self.told: list[tuple[int, str]] = []
 
-    async def drain(self, patience: float = 0, spread: float = 0, close: float = 0) -> int:
-        drain = Drain(patience, spread, close, "the reason")
+    async def drain(self, grace: float = 0, spread: float = 0, close: float = 0) -> int:
+        drain = Drain(grace, spread, close, "the reason")
         return await drain_sessions(lambda: list(self.left), self.emptied, drain)
 
 
@@ -61,19 +61,19 @@ async def test_who_goes_in_time_is_told_nothing() -> None:
     guests = Guests(answering=2, stubborn=0)
     for guest in list(guests.left):
         asyncio.get_running_loop().call_later(0.01, guest.leave)
-    assert await guests.drain(patience=60) == 0
+    assert await guests.drain(grace=60) == 0
     assert guests.told == []
 
 
 async def test_closes_are_spread(monkeypatch: pytest.MonkeyPatch) -> None:
     guests = Guests(answering=10, stubborn=0)
-    pauses, within = [], worker._within
+    pauses, within = [], draining._within
 
     async def record(emptied: asyncio.Event, seconds: float) -> bool:
         pauses.append((len(guests.told), seconds))
         return await within(emptied, seconds)
 
-    monkeypatch.setattr(worker, "_within", record)
+    monkeypatch.setattr(draining, "_within", record)
     assert await guests.drain(spread=5 * PROXY_DRAIN_STEP, close=60) == 0
     step = pytest.approx(PROXY_DRAIN_STEP)
     assert pauses[1:6] == [(told, step) for told in (2, 4, 6, 8, 10)]
@@ -82,7 +82,7 @@ async def test_closes_are_spread(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_nobody_there_is_done_at_once() -> None:
     guests = Guests(answering=0, stubborn=0)
     guests.emptied.set()
-    assert await guests.drain(patience=600, spread=600, close=600) == 0
+    assert await guests.drain(grace=600, spread=600, close=600) == 0
 
 
 # --- names ---------------------------------------------------------------------------------------

@@ -6,9 +6,9 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from ciphermq.proxy.selectors import PROXY_PROBE, PROXY_REST_FIRST, PROXY_REST_LONGEST, Health
+from ciphermq.proxy.health import PROXY_COOLDOWN_FIRST, PROXY_COOLDOWN_MAX, PROXY_PROBE, Health
 
-FIRST, LONGEST, TRIAL = PROXY_REST_FIRST, PROXY_REST_LONGEST, PROXY_PROBE
+FIRST, LONGEST, TRIAL = PROXY_COOLDOWN_FIRST, PROXY_COOLDOWN_MAX, PROXY_PROBE
 
 
 class HealthAgainstModel(RuleBasedStateMachine):
@@ -36,7 +36,7 @@ class HealthAgainstModel(RuleBasedStateMachine):
 
     @rule()
     def is_tried(self) -> None:
-        self.health.trial("a", self.now)
+        self.health.begin_probe("a", self.now)
         self.story.append((self.now, "trial"))
 
     @rule()

@@ -26,7 +26,7 @@ from ciphermq.proxy.messages import (
     Apply,
     Closed,
     DoSession,
-    Estate,
+    HandoverState,
     ListSessions,
     Log,
     MayOpen,
@@ -136,14 +136,14 @@ async def test_descriptors_travel_with_a_question() -> None:
 
 async def test_descriptors_travel_with_an_answer() -> None:
     reading, writing = os.pipe()
-    estate = Estate(configuration=Configuration(), listeners=(), next_id=7)
+    state = HandoverState(configuration=Configuration(), listeners=(), next_id=7)
 
     async def handle(_: Any, __: list[int]) -> WithDescriptors:
-        return WithDescriptors(estate, [writing])
+        return WithDescriptors(state, [writing])
 
     with talking(handle, ToPredecessor) as (asking, _):
         answer, (descriptor,) = await asking.ask(TakeOver(1))
-        assert answer == estate
+        assert answer == state
         os.write(descriptor, b"!")
         assert os.read(reading, 9) == b"!"
     for one in (reading, writing, descriptor):

@@ -12,8 +12,9 @@ import pytest
 
 from ciphermq.cli.demo.processes import free_port
 from ciphermq.errors import ListenFailed
+from ciphermq.proxy.acceptor import Acceptor
 from ciphermq.proxy.model import Listener
-from ciphermq.proxy.supervisor.listeners import Acceptor, ListeningSockets, open_sockets, shares
+from ciphermq.proxy.supervisor.listeners import ListeningSockets, open_sockets, shares
 
 
 def ports(sockets: list[socket.socket]) -> set[int]:
@@ -121,7 +122,7 @@ class Door:
 
 
 async def test_no_more_than_there_is_room_for(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("ciphermq.proxy.supervisor.listeners.PROXY_ACCEPT_PAUSE", 0.02)
+    monkeypatch.setattr("ciphermq.proxy.acceptor.PROXY_ACCEPT_PAUSE", 0.02)
     door = Door(most=3)
     clients = [await door.knock() for _ in range(5)]
     await door.has(3)
@@ -158,7 +159,7 @@ class Exhausted:
 async def test_without_descriptors_it_waits_and_goes_on(
     error: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ciphermq.proxy.supervisor.listeners.PROXY_ACCEPT_PAUSE", 0.02)
+    monkeypatch.setattr("ciphermq.proxy.acceptor.PROXY_ACCEPT_PAUSE", 0.02)
     door = Door()
     door.acceptor.remove([door.listener])
     (sock,) = open_sockets(door.listener, 1)

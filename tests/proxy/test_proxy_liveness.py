@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import socket
 
-from ciphermq.proxy.session.endpoint import Endpoint, PeerWatch, prepare, watch_peer
+from ciphermq.proxy.session.endpoint import Endpoint, prepare
+from ciphermq.proxy.session.liveness import PeerWatch, watch_peer
 
 
 async def connected() -> tuple[Endpoint, socket.socket]:

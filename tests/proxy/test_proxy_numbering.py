@@ -7,7 +7,7 @@ import subprocess
 import sys
 from itertools import pairwise
 
-from ciphermq.proxy.supervisor.process import SessionNumbers
+from ciphermq.proxy.supervisor.numbering import SessionNumbers
 from support.amqp import Broker, connect
 from support.proxy import Proxy
 

@@ -240,7 +240,7 @@ async def test_a_successor_that_fails_changes_nothing() -> None:
             port = route(proxy, broker)
             client = await connect(port)
             succession = await Takeover.begin(proxy.socket)
-            assert [one.port for one in succession.estate.listeners] == [port] * 4
+            assert [one.port for one in succession.state.listeners] == [port] * 4
             # Nothing is changed from here on, until it is clear who goes on.
             waiting = asyncio.ensure_future(said(proxy.socket, "DATACENTER SET there"))
             second = await said(proxy.socket, "CONN")
@@ -276,7 +276,7 @@ async def test_a_successor_that_is_refused_or_never_asks_changes_nothing() -> No
             assert await said(proxy.socket, f"DATACENTER SET number-{number}") == ""
         assert "RuntimeError" not in proxy.output
         succession = await Takeover.begin(proxy.socket)
-        assert succession.estate.configuration.datacenter == "number-2"
+        assert succession.state.configuration.datacenter == "number-2"
         succession.abandon()
 
 

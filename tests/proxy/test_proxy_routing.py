@@ -25,7 +25,8 @@ from ciphermq.proxy.changes import (
     SetDefault,
 )
 from ciphermq.proxy.model import Backend, Configuration, Farm, Target
-from ciphermq.proxy.selectors import PARTITIONS, SELECTORS, Asking, Router
+from ciphermq.proxy.routing import Router
+from ciphermq.proxy.selectors import PARTITIONS, SELECTORS, Asking
 
 _CLIENT = "192.0.2.1"
 
@@ -254,7 +255,7 @@ def test_every_backend_that_may_be_used_is_in_the_route_once(
         elif state != "healthy":
             router.health.failed(name, 99.9 if state == "resting" else 0.0)
             if state == "on trial":
-                router.health.trial(name, 99.0)
+                router.health.begin_probe(name, 99.0)
     router.update(now)
     usable = [name for name, state in zip(names, states, strict=True) if state != "drained"]
     if usable:

@@ -28,10 +28,10 @@ from ciphermq.proxy.statistics import (
     Snapshot,
     StatKeys,
     StatTotals,
-    show,
 )
+from ciphermq.proxy.stats.formats import show
 from ciphermq.proxy.stats.metrics import FAMILIES, PREFIX, MetricsPage, page
-from ciphermq.proxy.stats.sampling import ProxyFacts, Sample, Sampler
+from ciphermq.proxy.stats.sampling import ProxyStatus, Sample, Sampler
 from ciphermq.proxy.stats.statsd import StatsdSender, datagrams
 
 COUNTS = st.builds(Counts, *(st.integers(0, 2**40) for _ in FIELDS))
@@ -168,16 +168,16 @@ def test_a_name_can_not_break_a_statsd_line(name: str) -> None:
         assert "\n" not in text
 
 
-def facts(tally: StatTotals, reports: Sequence[Report | None] = ()) -> ProxyFacts:
+def status(tally: StatTotals, reports: Sequence[Report | None] = ()) -> ProxyStatus:
     sample = Sample(0.0, tally, ProcessUsage(1.0, 2.0, 100, 7), 0, {}, reports)
-    return ProxyFacts(sample, {"rmq1": False}, 1, 2, 3)
+    return ProxyStatus(sample, {"rmq1": False}, 1, 2, 3)
 
 
 @given(st.lists(st.tuples(COUNTS, LINES), max_size=5))
 def test_the_page_is_read_as_it_was_meant(counted: list[tuple[Counts, StatKeys]]) -> None:
     tally = snapshot(*counted).tally
     families = {
-        one.name: one for one in text_string_to_metric_families(page(facts(tally)).decode())
+        one.name: one for one in text_string_to_metric_families(page(status(tally)).decode())
     }
     assert set(families) == {PREFIX + family.name for family in FAMILIES}
     for family in FAMILIES:
@@ -305,8 +305,8 @@ async def test_a_scraper_that_stops_reading_is_left(monkeypatch: pytest.MonkeyPa
     for number in range(8000):
         tally.vhosts[f"vhost {number}"] = Counts()
 
-    async def ask() -> ProxyFacts:
-        return facts(tally)
+    async def ask() -> ProxyStatus:
+        return status(tally)
 
     own = asyncio.all_tasks()
     metrics = MetricsPage(Destination("127.0.0.1", 0), ask)

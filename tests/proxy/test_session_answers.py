@@ -11,9 +11,10 @@ import pytest
 
 from ciphermq.proxy import compiled
 from ciphermq.proxy.amqp import methods
-from ciphermq.proxy.amqp.handshake import Tune, read_close, read_start_ok, read_tune, with_tune
+from ciphermq.proxy.amqp.properties import read_close, read_start_ok
+from ciphermq.proxy.amqp.tuning import Tune, read_tune, with_tune
 from ciphermq.proxy.model import Configuration, ProxyTimeouts, Target
-from ciphermq.proxy.session.endpoint import Timer
+from ciphermq.proxy.session.deadline import Timer
 from support.languages import LANGUAGES, language
 from support.sessions import Peer, Rig, frame, method, open_, start_ok, text, tune_ok
 

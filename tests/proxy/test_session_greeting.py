@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from ciphermq.proxy.amqp import handshake, methods
-from ciphermq.proxy.amqp.handshake import Tune
+from ciphermq.proxy.amqp import methods, properties, tuning
+from ciphermq.proxy.amqp.tuning import Tune
 from ciphermq.proxy.model import Backend, Configuration, Farm, Target
 from ciphermq.proxy.session.greeting import Greeting
 from ciphermq.proxy.session.proxy_header import ClientAddress, write
@@ -33,7 +33,7 @@ def start_of(version: str, product: str = "RabbitMQ") -> bytes:
 
 
 def tune_of(channel_max: int, frame_max: int) -> bytes:
-    return handshake.with_tune(methods.TUNE, Tune(channel_max, frame_max, 60))
+    return tuning.with_tune(methods.TUNE, Tune(channel_max, frame_max, 60))
 
 
 def knowing(rig: Rig, *, farm: bool = True) -> None:
@@ -49,8 +49,8 @@ def knowing(rig: Rig, *, farm: bool = True) -> None:
 
 
 async def told(client: Peer) -> tuple[str, str]:
-    fields = handshake.read_start_fields((await client.method(10)).payload)
-    return handshake.text_field(fields, b"product"), handshake.text_field(fields, b"version")
+    fields = properties.read_start_fields((await client.method(10)).payload)
+    return properties.text_field(fields, b"product"), properties.text_field(fields, b"version")
 
 
 async def answer(broker: Broker, start: bytes, tune: bytes = methods.TUNE) -> BrokerPeer:
@@ -140,7 +140,7 @@ def test_of_several_brokers_the_least_is_said() -> None:
         greeting.tuned(name, Tune(100 if name == "new" else 0, 8192 if name == "unused" else 0, 5))
     assert greeting.start(None) == start_of("3.9.29")
     tune, frame = greeting.tune
-    assert tune == handshake.read_tune(frame[7:-1]) == Tune(100, 131_072, 60)
+    assert tune == tuning.read_tune(frame[7:-1]) == Tune(100, 131_072, 60)
     moved = Backend(name="old", datacenter="", host="elsewhere", port=1)
     greeting.update(
         Configuration(backends={**backends, "old": moved}, farms=now.farms, maps=now.maps)
@@ -188,7 +188,7 @@ async def test_a_broker_that_allows_less_gets_what_it_allows() -> None:
         client = await rig.client()
         client.send(HEADER, START_OK, TUNE_OK, OPEN)
         peer = await answer(broker, start_of("3.10.8"), tune_of(128, 32_768))
-        assert handshake.read_tune((await peer.method(31)).payload) == Tune(128, 32_768, 60)
+        assert tuning.read_tune((await peer.method(31)).payload) == Tune(128, 32_768, 60)
         await peer.method(40)
         peer.send(OPEN_OK)
         for number in (10, 30, 41):
@@ -205,7 +205,7 @@ async def test_a_broker_that_allows_less_gets_what_it_allows() -> None:
         second = await rig.client()
         second.send(HEADER, START_OK)
         await second.method(10)
-        assert handshake.read_tune((await second.method(30)).payload) == Tune(128, 32_768, 60)
+        assert tuning.read_tune((await second.method(30)).payload) == Tune(128, 32_768, 60)
         assert rig.admission.failures == []
 
 
@@ -218,7 +218,7 @@ async def test_a_broker_whose_limits_were_lowered_is_asked_again() -> None:
         client.send(HEADER, START_OK, TUNE_OK, OPEN)
         await answer(broker, start_of("3.10.8"), tune_of(128, 131_072))
         peer = await answer(broker, start_of("3.10.8"), tune_of(128, 131_072))
-        assert handshake.read_tune((await peer.method(31)).payload) == Tune(128, 131_072, 60)
+        assert tuning.read_tune((await peer.method(31)).payload) == Tune(128, 131_072, 60)
         await peer.method(40)
         peer.send(OPEN_OK)
         for number in (10, 30, 41):
@@ -239,7 +239,7 @@ async def test_a_login_that_just_fits_still_does(first_frame: int) -> None:
             client.send(HEADER, said, TUNE_OK, OPEN)
             got = (await (await broker.accept()).open()).raw
             assert len(got) <= first_frame
-            assert len(handshake.read_start_ok(got[7:-1]).fields) == 1 + added
+            assert len(properties.read_start_ok(got[7:-1]).fields) == 1 + added
 
 
 async def test_a_full_node_is_passed_over() -> None:
@@ -285,7 +285,7 @@ async def test_a_login_that_brokers_cut_off_says_nothing_about_them() -> None:
             peer.close()
         await client.method(10)
         await client.method(30)
-        reply, sentence = handshake.read_close((await client.method(50)).payload)
+        reply, sentence = properties.read_close((await client.method(50)).payload)
         assert (reply, sentence) == (
             320,
             "CONNECTION_FORCED - no broker for vhost '/' took the login, 2 tried",

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from ciphermq.cli.demo.processes import free_port
 from ciphermq.errors import ConnectFailed, ConnectionLost, HostUnknown, WaitTimeout
 from ciphermq.proxy.admission.requests import Admission, Credentials, Refusal
-from ciphermq.proxy.amqp import handshake, methods
+from ciphermq.proxy.amqp import methods, properties
 from ciphermq.proxy.amqp.frames import Frame
 from ciphermq.proxy.model import Backend, ProxyTimeouts
 from ciphermq.proxy.session.client_handshake import HandshakeBytes
@@ -45,7 +45,7 @@ Script = Callable[[Rig], Coroutine[None, None, None]]
 
 def reply(close: Frame) -> tuple[int, str]:
     assert close.method == (10, 50), close
-    return handshake.read_close(close.payload)
+    return properties.read_close(close.payload)
 
 
 async def closed_with(rig: Rig, *said: bytes) -> tuple[int, str]:
@@ -91,7 +91,7 @@ def test_any_cut_of_the_clients_handshake_gives_the_same(sizes: list[int]) -> No
             assert (await peer.frame()).raw == behind
             for number in (10, 30, 41):
                 await client.method(number)
-            assert handshake.read_start_ok(got.payload).response.startswith(b"\0user")
+            assert properties.read_start_ok(got.payload).response.startswith(b"\0user")
 
     asyncio.run(run())
 
@@ -106,7 +106,7 @@ async def test_no_client_speaks_in_the_proxys_name() -> None:
         name = text(b"connection_name", b"n" * 5000)
         client.send(HEADER, start_ok(name + table), TUNE_OK, OPEN)
         peer = await broker.accept()
-        got = handshake.read_start_ok((await peer.open()).payload)
+        got = properties.read_start_ok((await peer.open()).payload)
         assert list(got.fields) == [b"connection_name", b"amqpprox_client", b"amqpprox_host"]
         assert b"a lie" not in got.properties
         assert got.properties.startswith(name)
@@ -117,7 +117,7 @@ async def test_no_client_speaks_in_the_proxys_name() -> None:
 async def test_long_handshakes_have_only_so_much_room_together(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("ciphermq.proxy.session.client_handshake.PROXY_BEGUN", 50_000)
+    monkeypatch.setattr("ciphermq.proxy.session.client_handshake.PROXY_HANDSHAKES_TOTAL", 50_000)
     unfinished = HEADER + start_ok(text(b"long", bytes(60_000)))[:30_000]
     async with Rig() as rig:
         broker = await rig.broker()
@@ -130,7 +130,7 @@ async def test_long_handshakes_have_only_so_much_room_together(
         if answer.method == (10, 10):
             answer = await second.frame()
         assert answer.method == (10, 50)
-        assert handshake.read_close(answer.payload)[0] == 506
+        assert properties.read_close(answer.payload)[0] == 506
         second.close()
         client = await rig.client()  # an ordinary one is let in nevertheless
         client.send(HEADER, START_OK, TUNE_OK, OPEN)
@@ -151,8 +151,8 @@ async def test_what_the_client_said_goes_on_as_it_was() -> None:
         peer = await broker.accept()
         assert await peer.exactly(8) == HEADER
         peer.send(methods.start("PLAIN", "AMQPLAIN"))
-        got = handshake.read_start_ok((await peer.method(11)).payload)
-        sent = handshake.read_start_ok(START_OK[7:-1])
+        got = properties.read_start_ok((await peer.method(11)).payload)
+        sent = properties.read_start_ok(START_OK[7:-1])
         own, port = client.writer.get_extra_info("sockname")
         egress = peer.writer.get_extra_info("peername")[1]
         added = text(b"amqpprox_client", f"{own}:{port}".encode()) + text(
@@ -190,10 +190,10 @@ async def test_the_gate_may_replace_credentials_and_name() -> None:
         )
         client = await rig.client()
         client.send(ALL)
-        got = handshake.read_start_ok((await (await broker.accept()).open()).payload)
+        got = properties.read_start_ok((await (await broker.accept()).open()).payload)
         assert (got.mechanism, got.response) == ("AMQPLAIN", b"other")
-        assert handshake.text_field(got.fields, b"amqpprox_auth") == "because"
-        name = handshake.text_field(got.fields, b"amqpprox_client")
+        assert properties.text_field(got.fields, b"amqpprox_auth") == "because"
+        name = properties.text_field(got.fields, b"amqpprox_client")
         assert name.startswith("host.example:")
 
 
@@ -443,7 +443,7 @@ async def test_a_broker_that_fails_is_passed_over(failing: Script) -> None:
         await script
         peer = await good.accept()
         got = await peer.open()
-        assert handshake.read_start_ok(got.payload).mechanism == "PLAIN"
+        assert properties.read_start_ok(got.payload).mechanism == "PLAIN"
         for number in (10, 30, 41):
             await client.method(number)
         # One that says Start lives: what comes then may be the client's doing.

@@ -11,7 +11,7 @@ import pytest
 
 from ciphermq.proxy import limits
 from ciphermq.proxy.admission.requests import Admission
-from ciphermq.proxy.amqp import handshake, methods
+from ciphermq.proxy.amqp import methods, properties
 from ciphermq.proxy.amqp.frames import Frame
 from ciphermq.proxy.model import ProxyTimeouts
 from ciphermq.proxy.session.endpoint import PACED, UnsentBytes
@@ -35,7 +35,7 @@ PUBLISH = method(40, b"\0\0\0\5queue\0", channel=1, of=60) + frame(2, 1, bytes(1
 
 def reply(close: Frame) -> tuple[int, str]:
     assert close.method == (10, 50), close
-    return handshake.read_close(close.payload)
+    return properties.read_close(close.payload)
 
 
 def only(rig: Rig) -> ProxySession:
@@ -299,7 +299,7 @@ async def test_a_slow_reader_costs_one_buffer(slow: str) -> None:
 
 async def test_many_slow_readers_get_less_each(monkeypatch: pytest.MonkeyPatch) -> None:
     """Beyond a worker's budget each keeps a small read at most."""
-    monkeypatch.setattr("ciphermq.proxy.session.endpoint.PROXY_KEPT", 0)
+    monkeypatch.setattr("ciphermq.proxy.session.endpoint.PROXY_UNSENT_TOTAL", 0)
     async with Rig() as rig:
         client, broker = await rig.opened()
         client.reader._transport.pause_reading()  # type: ignore[attr-defined]

@@ -6,7 +6,7 @@ import asyncio
 
 import aiormq
 
-from ciphermq.proxy.amqp import handshake, methods
+from ciphermq.proxy.amqp import methods, properties
 from ciphermq.proxy.model import Backend
 from support.rabbitmq import Node
 from support.sessions import CAPABLE, HEADER, TUNE_OK, Peer, Rig, open_, start_ok
@@ -46,7 +46,7 @@ async def refused(port: int, node: Node, *, password: str, vhost: bytes) -> tupl
     peer.send(methods.CLOSE_OK)
     await peer.end()
     peer.close()
-    return handshake.read_close(got.payload)
+    return properties.read_close(got.payload)
 
 
 async def test_a_refusal_is_the_brokers_own(blue: Node) -> None:

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from ciphermq.errors import ConfigError, TlsFailed
 from ciphermq.proxy import limits
-from ciphermq.proxy.amqp import handshake, methods
+from ciphermq.proxy.amqp import methods, properties
 from ciphermq.proxy.model import (
     Backend,
     Certificate,
@@ -101,7 +101,9 @@ async def test_tls_on_both_sides_carries_everything(certificates: Certificates) 
         client.send(ALL)
         peer = await broker.accept()
         got = await peer.open()
-        name = handshake.text_field(handshake.read_start_ok(got.payload).fields, b"amqpprox_client")
+        name = properties.text_field(
+            properties.read_start_ok(got.payload).fields, b"amqpprox_client"
+        )
         assert name.endswith(" TLS")
         await client_opened(rig, client, peer)
         (session,) = rig.sessions.values()
@@ -154,8 +156,8 @@ async def test_a_clients_certificate_is_passed_on_by_name(certificates: Certific
         client.send(ALL)
         peer = await broker.accept()
         got = await peer.open()
-        table = handshake.read_start_ok(got.payload).fields
-        assert handshake.text_field(table, b"amqpprox_certificate") == "app"
+        table = properties.read_start_ok(got.payload).fields
+        assert properties.text_field(table, b"amqpprox_certificate") == "app"
         assert rig.admission.requests[0].certificate_name == "app"
         start = await client.method(10)
         assert start.raw == methods.start("PLAIN")  # the name stands for no user
@@ -381,8 +383,8 @@ async def test_a_proxy_header_says_who_the_client_is(version: int) -> None:
         own = client.writer.get_extra_info("peername")
         told = write(version, ClientAddress("192.0.2.7", 50_000, own[0], own[1]))
         assert await peer.exactly(len(told)) == told
-        table = handshake.read_start_ok((await peer.open()).payload).fields
-        assert handshake.text_field(table, b"amqpprox_client") == "192.0.2.7:50000"
+        table = properties.read_start_ok((await peer.open()).payload).fields
+        assert properties.text_field(table, b"amqpprox_client") == "192.0.2.7:50000"
         (opening,) = rig.admission.requests
         assert (opening.client, opening.client_port) == ("192.0.2.7", 50_000)
 
@@ -400,8 +402,8 @@ async def test_a_proxy_header_in_pieces_and_then_tls(certificates: Certificates)
         await writer.start_tls(client_context(certificates), server_hostname="localhost")
         client = Peer(reader, writer)
         client.send(ALL)
-        table = handshake.read_start_ok((await (await broker.accept()).open()).payload).fields
-        assert handshake.text_field(table, b"amqpprox_client") == "2001:db8::7:1234 TLS"
+        table = properties.read_start_ok((await (await broker.accept()).open()).payload).fields
+        assert properties.text_field(table, b"amqpprox_client") == "2001:db8::7:1234 TLS"
         await client_opened(rig, client, client)
         writer.transport.abort()
 

@@ -15,7 +15,7 @@ from ciphermq import limits
 from ciphermq.amqp import property_list
 from ciphermq.amqp.property_values import MOST_DEPTH
 from ciphermq.errors import BodyRefused, RuleNotTaken, UsageError
-from ciphermq.proxy.amqp.handshake import FIXED_FIELDS
+from ciphermq.proxy.amqp.properties import FIXED_FIELDS
 from support.sealed_amqp import Company
 from support.sealed_session import Session, body_of, deliver, properties_of, publish, reason, text
 

@@ -10,10 +10,10 @@ from typing import Any
 import aiormq
 
 from ciphermq.proxy.migration.amqp_client import AmqpAddress, AmqpClient
+from ciphermq.proxy.migration.aside import open_temporary
 from ciphermq.proxy.migration.broker import MoveEnd, trust
-from ciphermq.proxy.migration.moved_queue import ASIDE, DrainHelp
-from ciphermq.proxy.migration.queue_drain import open_beside
-from ciphermq.proxy.migration.queue_keeper import QueueKeeper
+from ciphermq.proxy.migration.keep_alive import KeepAliveConsumers
+from ciphermq.proxy.migration.moved_queue import ASIDE, DrainHelpers
 from ciphermq.proxy.migration.record import Side
 from support.rabbitmq import Node, Vhost
 
@@ -75,12 +75,12 @@ def broker(vhost: Vhost) -> MoveEnd:
     return MoveEnd(side, node.password, trust(None))
 
 
-def ways(source: Vhost, target: Vhost, guard: QueueKeeper | None = None) -> DrainHelp:
+def ways(source: Vhost, target: Vhost, guard: KeepAliveConsumers | None = None) -> DrainHelpers:
     """What a drain may need besides."""
     frm, to = broker(source), broker(target)
-    return DrainHelp(
-        aside=lambda queue: open_beside(frm, ASIDE, source.name, queue),
+    return DrainHelpers(
+        aside=lambda queue: open_temporary(frm, ASIDE, source.name, queue),
         holder=lambda: to.link(target.name),
         cut=to.cut,
-        release=(guard or QueueKeeper()).release,
+        release=(guard or KeepAliveConsumers()).release,
     )

@@ -17,8 +17,8 @@ from typing import Any, Self
 from urllib.parse import quote
 
 from ciphermq.cli.demo.processes import free_port
-from ciphermq.proxy.control.parser import JSON, STATUS
-from ciphermq.proxy.control.parser import quote as word
+from ciphermq.proxy.ctl import JSON, STATUS
+from ciphermq.proxy.ctl import quote as word
 from support.rabbitmq import Node, wait_until
 
 # prctl(PR_SET_PDEATHSIG, SIGKILL), then become the proxy; its workers end with it.

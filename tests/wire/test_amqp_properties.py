@@ -9,9 +9,9 @@ from pamqp import commands
 from pamqp.frame import unmarshal
 
 from ciphermq.errors import AmqpFault
-from ciphermq.proxy.amqp import handshake, methods
+from ciphermq.proxy.amqp import methods, properties
 from ciphermq.proxy.amqp.frames import FrameReader
-from ciphermq.proxy.amqp.handshake import AMQP_FIELDS
+from ciphermq.proxy.amqp.properties import AMQP_FIELDS
 from support.languages import LANGUAGES, language
 from support.sessions import CAPABLE, long, open_, short, start_ok, text
 
@@ -49,22 +49,22 @@ def payload(frame: bytes) -> bytes:
     return found.payload
 
 
-def by_name(table: bytes) -> dict[bytes, handshake.Field]:
-    return {field.name: field for field in handshake.fields(table)}
+def by_name(table: bytes) -> dict[bytes, properties.Field]:
+    return {field.name: field for field in properties.fields(table)}
 
 
 def test_every_field_type_is_kept_byte_by_byte() -> None:
-    read = handshake.read_start_ok(payload(start_ok(EVERY_TYPE)))
-    written = handshake.write_start_ok(read, {"amqpprox_client": "10.0.0.1:5 TLS"})
-    again = handshake.read_start_ok(payload(written))
+    read = properties.read_start_ok(payload(start_ok(EVERY_TYPE)))
+    written = properties.write_start_ok(read, {"amqpprox_client": "10.0.0.1:5 TLS"})
+    again = properties.read_start_ok(payload(written))
     assert again.properties == EVERY_TYPE + text(b"amqpprox_client", b"10.0.0.1:5 TLS")
     assert again[1:4] == read[1:4]
 
 
 def test_what_is_written_is_what_pamqp_reads() -> None:
     table = text(b"product", b"test") + CAPABLE
-    read = handshake.read_start_ok(payload(start_ok(table)))
-    written = handshake.write_start_ok(read, {"amqpprox_host": "(:5672) here:40000"})
+    read = properties.read_start_ok(payload(start_ok(table)))
+    written = properties.write_start_ok(read, {"amqpprox_host": "(:5672) here:40000"})
     _, channel, made = unmarshal(written)
     assert channel == 0
     assert isinstance(made, commands.Connection.StartOk)
@@ -79,18 +79,18 @@ def test_what_is_written_is_what_pamqp_reads() -> None:
 
 def test_fields_are_left_out_by_name_and_the_others_stay_byte_by_byte() -> None:
     table = text(b"mine", b"1") + EVERY_TYPE + text(b"mine", b"2") + CAPABLE
-    assert handshake.without(table, {b"mine"}) == EVERY_TYPE + CAPABLE
-    assert handshake.without(table, {b"other"}) == table
+    assert properties.without(table, {b"mine"}) == EVERY_TYPE + CAPABLE
+    assert properties.without(table, {b"other"}) == table
     for name in by_name(EVERY_TYPE):
-        left = handshake.without(EVERY_TYPE, {name})
+        left = properties.without(EVERY_TYPE, {name})
         assert by_name(left).keys() == by_name(EVERY_TYPE).keys() - {name}
 
 
 def test_so_many_properties_are_refused_that_they_cost_more_than_their_bytes() -> None:
     most = b"".join(short(number.to_bytes(2, "big")) + b"V" for number in range(AMQP_FIELDS))
-    assert len(handshake.read_start_ok(payload(start_ok(most))).fields) == AMQP_FIELDS
+    assert len(properties.read_start_ok(payload(start_ok(most))).fields) == AMQP_FIELDS
     with pytest.raises(AmqpFault, match="more than 1024 client properties") as caught:
-        handshake.read_start_ok(payload(start_ok(most + short(b"one") + b"V")))
+        properties.read_start_ok(payload(start_ok(most + short(b"one") + b"V")))
     assert caught.value.reply == methods.SYNTAX_ERROR
 
 
@@ -112,7 +112,7 @@ def test_both_languages_read_the_same(said: bytes) -> None:
     for name in LANGUAGES:
         with language(name):
             try:
-                read = handshake.read_start_ok(said)
+                read = properties.read_start_ok(said)
                 found.append((tuple(read), list(read.fields)))
             except AmqpFault as fault:
                 found.append((fault.reply, str(fault)))
@@ -121,56 +121,56 @@ def test_both_languages_read_the_same(said: bytes) -> None:
 
 def test_without_additions_nothing_changes() -> None:
     frame = start_ok(EVERY_TYPE, response=bytes(range(256)))
-    assert handshake.write_start_ok(handshake.read_start_ok(payload(frame)), {}) == frame
+    assert properties.write_start_ok(properties.read_start_ok(payload(frame)), {}) == frame
 
 
 @given(data=st.binary(max_size=80))
 def test_a_damaged_table_is_refused_and_nothing_else_is_raised(data: bytes) -> None:
     frame = start_ok(data)
     try:
-        read = handshake.read_start_ok(payload(frame))
+        read = properties.read_start_ok(payload(frame))
     except AmqpFault as fault:
         assert fault.reply == methods.SYNTAX_ERROR  # noqa: PT017
     else:
-        assert handshake.write_start_ok(read, {}) == frame
+        assert properties.write_start_ok(read, {}) == frame
 
 
 @given(cut=st.integers(0, len(payload(start_ok(EVERY_TYPE))) - 1))
 def test_a_start_ok_that_is_cut_short_is_refused(cut: int) -> None:
     with pytest.raises(AmqpFault) as caught:
-        handshake.read_start_ok(payload(start_ok(EVERY_TYPE))[:cut])
+        properties.read_start_ok(payload(start_ok(EVERY_TYPE))[:cut])
     assert caught.value.reply == methods.SYNTAX_ERROR
 
 
 def test_bytes_behind_a_start_ok_are_refused() -> None:
     with pytest.raises(AmqpFault, match="behind its end"):
-        handshake.read_start_ok(payload(start_ok()) + b"x")
+        properties.read_start_ok(payload(start_ok()) + b"x")
 
 
 def test_text_fields_and_capabilities() -> None:
     table = text(b"connection_name", "Büro".encode()) + CAPABLE
     found = by_name(table)
-    assert handshake.text_field(found, b"connection_name") == "Büro"
-    assert handshake.text_field(found, b"product") == ""
-    assert handshake.capability(found, b"authentication_failure_close")
-    assert not handshake.capability(found, b"basic.nack")
-    assert not handshake.capability({}, b"basic.nack")
+    assert properties.text_field(found, b"connection_name") == "Büro"
+    assert properties.text_field(found, b"product") == ""
+    assert properties.capability(found, b"authentication_failure_close")
+    assert not properties.capability(found, b"basic.nack")
+    assert not properties.capability({}, b"basic.nack")
     said_no = short(b"capabilities") + b"F" + long(short(b"basic.nack") + b"t\0")
-    assert not handshake.capability(by_name(said_no), b"basic.nack")
-    assert not handshake.capability(by_name(text(b"capabilities", b"all")), b"basic.nack")
+    assert not properties.capability(by_name(said_no), b"basic.nack")
+    assert not properties.capability(by_name(text(b"capabilities", b"all")), b"basic.nack")
 
 
 def test_no_representation_shows_a_password() -> None:
-    read = handshake.read_start_ok(payload(start_ok()))
+    read = properties.read_start_ok(payload(start_ok()))
     assert "secret" not in repr(read)
     assert "secret" not in f"{read} {[read]}"
 
 
 def test_open_and_tune_ok_and_close() -> None:
-    assert handshake.read_open(payload(open_("Büro".encode()))) == "Büro"
+    assert properties.read_open(payload(open_("Büro".encode()))) == "Büro"
     with pytest.raises(AmqpFault, match="not UTF-8"):
-        handshake.read_open(payload(open_(b"\xff\xfe")))
-    assert handshake.read_close(payload(methods.close(320, "why"))) == (320, "why")
+        properties.read_open(payload(open_(b"\xff\xfe")))
+    assert properties.read_close(payload(methods.close(320, "why"))) == (320, "why")
 
 
 def test_the_proxys_own_methods() -> None:

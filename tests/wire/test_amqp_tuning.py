@@ -7,21 +7,21 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ciphermq.errors import AmqpFault
-from ciphermq.proxy.amqp import handshake, methods
+from ciphermq.proxy.amqp import methods, tuning
 from ciphermq.proxy.amqp.frames import Fragmenter, FrameReader
-from ciphermq.proxy.amqp.handshake import Tune
+from ciphermq.proxy.amqp.tuning import Tune
 from support.sessions import frame, method, tune_ok
 
 OFFERED = Tune(2047, 131_072, 60)
 
 
 def test_the_numbers_are_read_and_replaced() -> None:
-    assert handshake.read_tune(tune_ok(580)[7:-1]) == Tune(2047, 131_072, 580)
+    assert tuning.read_tune(tune_ok(580)[7:-1]) == Tune(2047, 131_072, 580)
     with pytest.raises(AmqpFault, match="12 bytes"):
-        handshake.read_tune(method(31, b"\0\0")[7:-1])
-    assert handshake.with_tune(methods.TUNE, OFFERED) == methods.TUNE
-    other = handshake.with_tune(methods.TUNE, Tune(128, 4096, 0))
-    assert handshake.read_tune(other[7:-1]) == Tune(128, 4096, 0)
+        tuning.read_tune(method(31, b"\0\0")[7:-1])
+    assert tuning.with_tune(methods.TUNE, OFFERED) == methods.TUNE
+    other = tuning.with_tune(methods.TUNE, Tune(128, 4096, 0))
+    assert tuning.read_tune(other[7:-1]) == Tune(128, 4096, 0)
 
 
 @pytest.mark.parametrize(
@@ -37,7 +37,7 @@ def test_the_numbers_are_read_and_replaced() -> None:
 def test_what_a_broker_allows_less_of(
     agreed: tuple[int, int, int], allowed: tuple[int, int, int], fitted: tuple[int, int, int]
 ) -> None:
-    assert handshake.fit(Tune(*agreed), OFFERED, Tune(*allowed)) == fitted
+    assert tuning.fit(Tune(*agreed), OFFERED, Tune(*allowed)) == fitted
 
 
 frames = st.builds(frame, st.sampled_from([1, 2, 3, 8]), st.integers(0, 3), st.binary(max_size=70))

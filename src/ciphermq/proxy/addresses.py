@@ -13,7 +13,8 @@ OUT_OF_RESOURCES: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, 
 
 
 def name_of(ask: Callable[[], tuple[str, int]]) -> Address:
-    """The result of `getsockname` or `getpeername`; `NOWHERE` if the connection has just ended."""
+    """Return the result of `getsockname` or `getpeername`, or `NOWHERE` if the connection has just
+    ended."""
     try:
         return ask()[:2]
     except OSError:

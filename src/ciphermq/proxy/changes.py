@@ -7,7 +7,7 @@ first, so workers get only valid changes.
 Adding what exists with the same values is no error, since set-up scripts also run on proxies that
 have kept their configuration.
 
-The class names are sent between an old proxy and the one that replaces it: they can't change.
+Never rename these classes: their names are sent between an old proxy and the one that replaces it.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ from ciphermq.proxy.model import (
     VerifyMode,
     in_order,
 )
-from ciphermq.proxy.sealing_checks import hides, hides_queues
+from ciphermq.proxy.sealing_checks import shadows, shadows_queues
 
 Value = TypeVar("Value")
 TlsFile = Literal["key_file", "chain_file", "dh_file", "ca_file"]
@@ -52,8 +52,8 @@ LogSink = Literal["console", "file"]
 
 
 MAX_PROXY_ENTRIES: Final = 100_000
-"""Backends, farms, maps, or limits of one kind. Every worker has all of them, about 200 bytes
-each."""
+"""Maximum number of backends, farms, maps, or limits of one kind. Every worker holds all of them,
+about 200 bytes each."""
 
 
 def check_names(names: Collection[str]) -> None:
@@ -75,7 +75,7 @@ def check_limit(kind: LimitKind, value: int) -> None:
 
 
 def with_member(members: Mapping[str, Value], name: str, value: Value) -> dict[str, Value]:
-    """A copy with this member, in its old place if it was there."""
+    """Return a copy with this member. An existing member keeps its position."""
     if name not in members:
         check_names([name])
         if len(members) >= MAX_PROXY_ENTRIES:
@@ -89,14 +89,14 @@ def without(members: Mapping[str, Value], name: str) -> dict[str, Value]:
 
 
 class OneChange(msgspec.Struct, frozen=True, tag=True):
-    """A change; its class's name is its tag."""
+    """Base class of changes. The class name is the tag on the wire."""
 
     rereads: ClassVar[bool] = False
     """Whether to read files again even if the configuration stays the same, since their content may
     have changed (a renewed certificate)."""
 
     def apply(self, now: Configuration) -> Configuration:
-        """The next configuration; each kind of change makes its own."""
+        """Return the configuration that results from this change."""
         return now
 
 
@@ -141,7 +141,7 @@ class DeleteBackend(OneChange, frozen=True):
 
 
 class DrainBackend(OneChange, frozen=True):
-    """Send a backend no new sessions, or send them again."""
+    """Stop or resume sending new sessions to a backend."""
 
     name: str
     drained: bool
@@ -177,7 +177,7 @@ class AddFarm(OneChange, frozen=True):
 
 
 class PartitionFarm(OneChange, frozen=True):
-    """Add a partition policy, which divides the tiers of the earlier ones."""
+    """Add a partition policy, which subdivides the tiers made by the farm's earlier policies."""
 
     name: str
     policy: str
@@ -252,7 +252,7 @@ class SetPaused(OneChange, frozen=True):
 
 
 MAX_PROXY_LISTENERS: Final = 256
-"""Each is a socket in every worker."""
+"""Maximum number of listeners. Each is a socket in every worker."""
 
 
 class StartListening(OneChange, frozen=True):
@@ -339,8 +339,8 @@ class SetCiphers(OneChange, frozen=True):
 
 
 MAX_PROXY_CERTIFICATES: Final = 1024
-"""Server names with a certificate of their own. Each has a TLS context of some 50 kB in every
-worker."""
+"""Maximum number of server names (SNI) with their own certificate. Each needs a TLS context of some
+50 kB in every worker."""
 
 
 class AddCertificate(OneChange, frozen=True):
@@ -373,7 +373,7 @@ class DeleteCertificate(OneChange, frozen=True):
         return replace(now, ingress=replace(now.ingress, certificates=kept))
 
 
-# --- who may connect, and how much ------------------------------------------------------------
+# --- authentication and limits -------------------------------------------------------------------
 
 
 class SetLimit(OneChange, frozen=True):
@@ -437,8 +437,8 @@ class SetSealingIdentity(OneChange, frozen=True):
 
 
 class SetPublishRule(OneChange, frozen=True):
-    """Add a publish rule behind the others or `before` another, or replace the one of that name in
-    its place."""
+    """Append a publish rule, or insert it `before` another. A rule with the same name is replaced
+    in place."""
 
     rule: PublishRule
     before: str = ""
@@ -457,7 +457,7 @@ class SetPublishRule(OneChange, frozen=True):
         else:
             rules = (*old, new)
         for one in rules[: rules.index(new)]:
-            if hides(one, new):
+            if shadows(one, new):
                 raise ProxyError(
                     f"The rule '{one.name}' comes first, and matches all that '{new.name}' would: "
                     f"put the new one in front, with BEFORE {one.name}."
@@ -466,8 +466,8 @@ class SetPublishRule(OneChange, frozen=True):
 
 
 class SetConsumeRule(OneChange, frozen=True):
-    """Add a consume rule, or replace the one for the same queues in its place. A new one goes
-    behind the others, but in front of one that matches all of its queues."""
+    """Add a consume rule, or replace the rule for the same queues in place. A new rule is appended,
+    unless an existing rule would shadow it; then it goes before that rule."""
 
     rule: ConsumeRule
 
@@ -475,7 +475,7 @@ class SetConsumeRule(OneChange, frozen=True):
         old, new = _sealing(now).consume, self.rule
         key = new.vhost, new.queue
         if all((one.vhost, one.queue) != key for one in old):
-            at = next((at for at, one in enumerate(old) if hides_queues(one, new)), len(old))
+            at = next((at for at, one in enumerate(old) if shadows_queues(one, new)), len(old))
             rules = (*old[:at], new, *old[at:])
         else:
             rules = tuple(new if (one.vhost, one.queue) == key else one for one in old)
@@ -510,7 +510,7 @@ class DeleteConsumeRule(OneChange, frozen=True):
 
 
 class StopSealing(OneChange, frozen=True):
-    """Delete a virtual host's rules, and pass its messages on as they are."""
+    """Delete a virtual host's rules, and forward its messages unchanged."""
 
     vhost: str
 
@@ -527,7 +527,7 @@ class StopSealing(OneChange, frozen=True):
 
 
 class RequireRules(OneChange, frozen=True):
-    """Send nothing in a virtual host without a rule, although it has none yet."""
+    """Require a rule for every publish in a virtual host, even while it has no rules."""
 
     vhost: str
 
@@ -545,7 +545,7 @@ class SetSealingStrict(OneChange, frozen=True):
 
 
 class SetSealingClient(OneChange, frozen=True):
-    """Allow clients with this certificate to use a virtual host from other machines, or not."""
+    """Allow or forbid remote clients with this certificate to use a virtual host."""
 
     vhost: str
     certificate: str
@@ -578,8 +578,8 @@ def _sealing(now: Configuration) -> SealingSettings:
 
 
 def _with_sealing(now: Configuration, vhost: str = "", **members: object) -> Configuration:
-    """The next configuration. `vhost` is one that gets a rule: from then on nothing is sent there
-    without one, also after its last rule was deleted."""
+    """Return the configuration with these sealing settings. If `vhost` is given, every publish
+    there needs a rule from now on, even after its last rule is deleted."""
     new = replace(_sealing(now), **members)
     if vhost and vhost not in new.only:
         new = replace(new, only=(*new.only, vhost))
@@ -603,7 +603,7 @@ def check_sealing(settings: SealingSettings) -> None:
 
 
 class SetTimeout(OneChange, frozen=True):
-    """Set the time-out of a phase in seconds; None: the default."""
+    """Set the timeout of a phase in seconds; None restores the default."""
 
     name: str
     seconds: float | None
@@ -615,11 +615,11 @@ class SetTimeout(OneChange, frozen=True):
 
 
 MAX_PROXY_STATSD: Final = 16
-"""Hosts that statistics are sent to. Each gets all of them every second."""
+"""Maximum number of statsd destinations. Each gets all statistics every second."""
 
 
 class SetStatsd(OneChange, frozen=True):
-    """Add a place that statistics are sent to; None removes all places."""
+    """Add a statsd destination; None removes all destinations."""
 
     destination: Destination | None
 
@@ -660,7 +660,7 @@ class SetHostnames(OneChange, frozen=True):
 
 
 class SetLog(OneChange, frozen=True):
-    """Set how much is logged to one place: 0 fatal … 5 trace."""
+    """Set the verbosity of one log output: 0 fatal … 5 trace."""
 
     sink: LogSink
     level: Verbosity

@@ -1,7 +1,7 @@
-"""What the proxy has in C, if that was compiled when it was installed (`hatch_build.py`).
+"""The proxy's optional C accelerators, which `hatch_build.py` compiles at installation.
 
-Each function here stands for Python code that does the same, and that runs where the function is
-None. ``CIPHERMQ_PURE_PYTHON=1`` in the environment makes all of them None.
+Each has a Python equivalent, which runs when the accelerator is None. ``CIPHERMQ_PURE_PYTHON=1`` in
+the environment makes all of them None.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ def _function(module: str, name: str) -> Any:
         return None
     try:
         return getattr(import_module(module), name)
-    except (ImportError, AttributeError):  # there was no compiler, or it is of older sources
+    except (ImportError, AttributeError):  # not compiled, or compiled from older sources
         return None
 
 
@@ -42,12 +42,12 @@ read_start_ok: ReadStartOk | None = _function("ciphermq.proxy.amqp._handshake", 
 
 
 class Relay(Protocol):
-    """Forwards in one direction (`_relay.c`). To be called when there is something to read."""
+    """Forwards one direction of a session (`_relay.c`). Call it when the socket is readable."""
 
     def __call__(self) -> None: ...
 
     def counts(self) -> tuple[int, int, int, int]:
-        """Bytes, frames and reads, and the last Close or CloseOk, 0 without one."""
+        """Return bytes, frames, reads, and the last Close or CloseOk method (0 if none)."""
 
 
 MakeRelay = Callable[
@@ -58,18 +58,18 @@ relay: MakeRelay | None = _function("ciphermq.proxy.session._relay", "Relay")
 
 
 class Answers(Protocol):
-    """Answers what is expected while a connection is opened (`_answers.c`). To be called when there
-    is something to read."""
+    """Answers the expected steps of a handshake (`_answers.c`). Call it when the socket is
+    readable."""
 
     def __call__(self) -> None: ...
 
     def progress(self) -> tuple[int, float, int, int, int, bytes | None]:
-        """How many steps are done, the time of the last one, reads, bytes read and written, and a
-        StartOk."""
+        """Return the steps done, the time of the last step, reads, bytes read, bytes written, and
+        the StartOk frame if one has arrived."""
 
 
 Steps = tuple[tuple[bytes | None, bytes], ...]
-"""What is expected, None for any StartOk, and the answer."""
+"""Pairs of expected bytes (None matches any StartOk) and the answer to them."""
 
 MakeAnswers = Callable[[int, bytearray, int, Steps, Callable[[int, int, bytes], None]], Answers]
 
@@ -78,4 +78,4 @@ answers: MakeAnswers | None = _function("ciphermq.proxy.session._answers", "Answ
 held: Callable[[], int] | None = _function("ciphermq.proxy.session._answers", "held")
 
 LANGUAGE: Final = "Python only" if step_over is None else "Python and C"
-"""What ``ciphermq-proxy --version`` says of it."""
+"""The implementation, as ``ciphermq-proxy --version`` prints it."""

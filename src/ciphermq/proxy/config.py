@@ -19,8 +19,8 @@
     port = 5672
 
 Missing keys have their defaults. An unknown key or invalid value makes the whole file invalid: the
-`ConfigError` names the file, the key and what is allowed. The file has no looked-up addresses of
-backends, since each start looks them up again.
+`ConfigError` names the file, the key and what is allowed. The file stores no resolved addresses of
+backends, because the proxy resolves them at each start.
 """
 
 from __future__ import annotations
@@ -103,7 +103,7 @@ def from_tables(tables: Mapping[str, Any]) -> Configuration:
     if "default" in tables:
         tables["default"] = _target("default", tables["default"])
     configuration = msgspec.convert(_with_numbers(tables), Configuration)
-    # An empty table or list says the same as none, and is saved so.
+    # An empty table or list is equivalent to a missing one, and is saved as missing.
     sealing = None if configuration.sealing == SealingSettings() else configuration.sealing
     configuration = replace(configuration, sealing=sealing, statsd=configuration.statsd or None)
     check(configuration)
@@ -118,7 +118,7 @@ _QUANTITIES: Final[Mapping[str, Callable[[str], float]]] = {
 
 
 def _with_numbers(value: Any, key: str = "") -> Any:
-    """Tables with numbers in the place of durations and sizes such as "5m" and "10MB"."""
+    """Convert durations and sizes such as "5m" and "10MB" to numbers, recursively."""
     if isinstance(value, dict):
         return {
             name: _with_numbers(one, f"{key}.{name}" if key else name)
@@ -288,7 +288,7 @@ def save(path: Path, configuration: Configuration) -> None:
     """
     text = HEAD + dumps(configuration)
     try:
-        target = path.resolve()  # the target of a link is written, and the link kept
+        target = path.resolve()  # write through a symbolic link, and keep the link
         disk.make_private_directory(target.parent)
         disk.write_file(target, text.encode(), replace=True)
     except OSError as error:

@@ -27,11 +27,11 @@ import sys
 
 DONE, USAGE, UNREACHABLE, FAILED = 0, 1, 2, 3
 OLD_NAME = "amqpprox_ctl"
-_PIECE = 64 * 1024
+_CHUNK = 64 * 1024
 
 JSON = "--json"
 STATUS = "--status"
-"""The flags that a line may begin with: see `control/parser.py`."""
+"""Flags that may begin a command line; see `control/lines.py`."""
 
 
 def quote(name: str) -> str:
@@ -67,19 +67,19 @@ def run(program: str, arguments: list[str]) -> int:
     if not old and [word.lower() for word in words[:2]] == ["vhost", "move"]:
         return _move(path, [*words[2:], *flags])
     if not old and len(words) == 4 and [word.lower() for word in words[:2]] == ["seal", "identity"]:
-        words[2:] = _found_here(words[2:])
+        words[2:] = _absolute_paths(words[2:])
     # A single argument may be a whole command.
     line = " ".join(words if old or len(words) == 1 else map(quote, words))
     if "\n" in line:
         sys.stderr.write("A command is one line.\n")
         return USAGE
     marks = "" if old else f"{STATUS} " + (f"{JSON} " if JSON in flags else "")
-    return _say(path, f"{marks}{line}\n".encode(errors="surrogateescape"), old=old)
+    return _send(path, f"{marks}{line}\n".encode(errors="surrogateescape"), old=old)
 
 
-def _found_here(places: list[str]) -> list[str]:
-    """Absolute paths, if all folders among `places` are found from here. Otherwise the proxy looks
-    for them from where it was started."""
+def _absolute_paths(places: list[str]) -> list[str]:
+    """Make the folders among `places` absolute if all of them exist relative to this process.
+    Otherwise the proxy resolves them against its own working directory."""
     import os.path  # pathlib takes several milliseconds
 
     if not all("://" in place or os.path.isdir(place) for place in places):  # noqa: PTH112
@@ -88,7 +88,7 @@ def _found_here(places: list[str]) -> list[str]:
 
 
 def _move(path: str, words: list[str]) -> int:
-    """Replace this process by the program for moves, which needs the installed packages."""
+    """Replace this process with the migration program, which needs the installed packages."""
     import os
 
     sys.stdout.flush()
@@ -109,7 +109,7 @@ def _usage(program: str, *, asked: bool) -> int:
     return DONE if asked else USAGE
 
 
-def _say(path: str, line: bytes, *, old: bool) -> int:
+def _send(path: str, line: bytes, *, old: bool) -> int:
     proxy = _socket.socket(_socket.AF_UNIX, _socket.SOCK_STREAM)
     try:
         proxy.connect(path)
@@ -135,19 +135,19 @@ def _show(proxy: _socket.socket, *, old: bool) -> bytes:
     ended = False
     while True:
         try:
-            piece = proxy.recv(_PIECE)
+            chunk = proxy.recv(_CHUNK)
         except OSError:
             return status
-        if not piece:
+        if not chunk:
             return status
         if ended:
-            status += piece
+            status += chunk
             continue
         if not old:
-            piece, nul, status = piece.partition(b"\0")
+            chunk, nul, status = chunk.partition(b"\0")
             ended = bool(nul)
-        if piece:
-            out.write(piece)
+        if chunk:
+            out.write(chunk)
             out.flush()
 
 

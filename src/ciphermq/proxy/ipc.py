@@ -1,10 +1,10 @@
 """Messages between two processes of the proxy, with file descriptors.
 
-Both sides send questions and answers, several at a time, over a SOCK_SEQPACKET Unix socket. It
-keeps packets separate, so descriptors arrive with the packet that they were sent with. A packet is
-one byte (1: the message continues; 0: it is complete) and a piece of msgpack:
+Both sides send requests and responses, several at a time, over a SOCK_SEQPACKET Unix socket. It
+preserves packet boundaries, so descriptors arrive with the packet that they were sent with. A
+packet is one byte (1: the message continues; 0: it is complete) and a chunk of msgpack:
 
-    [number, kind, body]   kind: 0 told, 1 asked, 2 answered, 3 refused (body: a sentence)
+    [number, kind, body]   kind: 0 notification, 1 request, 2 response, 3 error (body: its text)
 
 Sending never blocks: what the other side doesn't accept at once is queued.
 """
@@ -26,17 +26,17 @@ from ciphermq.errors import ChannelLost, CipherMQError, ProxyError
 from ciphermq.proxy.messages import ANSWERS
 from ciphermq.telemetry import get_logger
 
-_TOLD, _ASKED, _ANSWERED, _REFUSED = range(4)
+_NOTIFICATION, _REQUEST, _RESPONSE, _ERROR = range(4)
 _LAST, _MORE = b"\0", b"\1"
 
 PROXY_DESCRIPTORS: Final = 250
-"""Descriptors in one packet. Linux allows 253."""
+"""Maximum descriptors in one packet. Linux allows 253."""
 
 _ANCILLARY: Final = socket.CMSG_SPACE(PROXY_DESCRIPTORS * array.array("i").itemsize)
 
 Handler = Callable[[Any, list[int]], Awaitable[Any]]
-"""Handles one message, and owns its descriptors. If it raises a `CipherMQError`, the other side's
-question raises a `ProxyError`."""
+"""Handles one message, and owns its descriptors. If it raises a `CipherMQError`, the sender's
+request raises a `ProxyError`."""
 
 _log = get_logger("proxy.ipc")
 
@@ -49,11 +49,11 @@ class _Envelope(msgspec.Struct, array_like=True):
 
 _encoder: Final = msgspec.msgpack.Encoder()
 _envelopes: Final = msgspec.msgpack.Decoder(_Envelope)
-_sentences: Final = msgspec.msgpack.Decoder(str)
+_error_texts: Final = msgspec.msgpack.Decoder(str)
 
 
 def socket_pair() -> tuple[socket.socket, socket.socket]:
-    """A socket for each side."""
+    """Return a connected pair of non-blocking sockets."""
     near, far = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     near.setblocking(False)
     far.setblocking(False)
@@ -61,14 +61,14 @@ def socket_pair() -> tuple[socket.socket, socket.socket]:
 
 
 PROXY_PACKET: Final = 64 * limits.KIB
-"""Bytes of one packet between the proxy's processes. Linux allows 208 KiB by default."""
+"""Maximum size of a packet between the proxy's processes. Linux allows 208 KiB by default."""
 
 PROXY_PACKETS_AT_ONCE: Final = 16
-"""Packets that are read at a time, so that a long answer doesn't delay the sessions."""
+"""Packets read per event loop iteration, so that a long response doesn't delay the sessions."""
 
 
 class MessagePipe:
-    """One end of the connection. Only for the event loop's thread."""
+    """One end of the connection. Use it only from the event loop's thread."""
 
     def __init__(
         self,
@@ -90,7 +90,7 @@ class MessagePipe:
         self._waiting: dict[int, tuple[type, asyncio.Future[Any]]] = {}
         self._number = 0
         self._outgoing: deque[tuple[bytes, Sequence[int]]] = deque()
-        self._pieces: list[bytes] = []
+        self._chunks: list[bytes] = []
         self._descriptors: list[int] = []
         self._tasks: set[asyncio.Task[None]] = set()
         self._emptied = asyncio.Event()
@@ -100,10 +100,10 @@ class MessagePipe:
         self._loop.add_reader(sock.fileno(), self._readable)
 
     def ask(self, question: Any, descriptors: Sequence[int] = ()) -> asyncio.Future[Any]:
-        """Send or queue a question before this returns; the future is its answer.
+        """Send or queue a request before returning; the future resolves to the response.
 
-        The caller keeps `descriptors` open until the answer has arrived. The future raises
-        `ProxyError` if the question was refused, `ChannelLost` if the other process has ended.
+        The caller keeps `descriptors` open until the response has arrived. The future raises
+        `ProxyError` if the request was refused, and `ChannelLost` if the other process has ended.
         """
         future: asyncio.Future[Any] = self._loop.create_future()
         if self.closed:
@@ -111,13 +111,13 @@ class MessagePipe:
             return future
         self._number += 1
         self._waiting[self._number] = (type(question), future)
-        self._send(self._number, _ASKED, question, descriptors)
+        self._send(self._number, _REQUEST, question, descriptors)
         return future
 
     def tell(self, message: Any) -> None:
-        """Send a message without an answer. Does nothing if the other side is gone."""
+        """Send a notification, which gets no response. Does nothing if the other side is gone."""
         if not self.closed:
-            self._send(0, _TOLD, message)
+            self._send(0, _NOTIFICATION, message)
 
     async def flush(self) -> None:
         """Wait until everything was sent, or the other side is gone."""
@@ -125,7 +125,7 @@ class MessagePipe:
             await self._emptied.wait()
 
     def close(self) -> None:
-        """Close the connection; open questions raise `ChannelLost`. May be repeated."""
+        """Close the connection; pending requests raise `ChannelLost`. Idempotent."""
         if self.closed:
             return
         self.closed = True
@@ -147,16 +147,16 @@ class MessagePipe:
     def _send(self, number: int, kind: int, body: Any, descriptors: Sequence[int] = ()) -> None:
         whole = memoryview(_encoder.encode((number, kind, body)))
         size = PROXY_PACKET
-        pieces = [whole[at : at + size] for at in range(0, len(whole), size)]
+        chunks = [whole[at : at + size] for at in range(0, len(whole), size)]
         # If there are more descriptors than one packet may have, empty packets carry them first.
         most = PROXY_DESCRIPTORS
         carried = [descriptors[at : at + most] for at in range(0, len(descriptors), most)]
         # The kernel duplicates descriptors at sendmsg, so they must be open until then.
         for batch in carried:
             self._outgoing.append((_MORE, batch))
-        for piece in pieces[:-1]:
-            self._outgoing.append((_MORE + piece, ()))
-        self._outgoing.append((_LAST + pieces[-1], ()))
+        for chunk in chunks[:-1]:
+            self._outgoing.append((_MORE + chunk, ()))
+        self._outgoing.append((_LAST + chunks[-1], ()))
         self._emptied.clear()
         self.queued += len(whole)
         self._flush()
@@ -203,9 +203,9 @@ class MessagePipe:
             if not packet or flags & socket.MSG_CTRUNC:
                 self._lose()
                 return
-            self._pieces.append(packet[1:])
+            self._chunks.append(packet[1:])
             if packet[:1] == _LAST:
-                message, self._pieces = b"".join(self._pieces), []
+                message, self._chunks = b"".join(self._chunks), []
                 descriptors, self._descriptors = self._descriptors, []
                 self._take(message, descriptors)
                 if self.closed:
@@ -219,7 +219,7 @@ class MessagePipe:
             close_all(descriptors)
             self._lose()
             return
-        if envelope.kind in (_TOLD, _ASKED):
+        if envelope.kind in (_NOTIFICATION, _REQUEST):
             try:
                 question = self._questions.decode(envelope.body)
             except msgspec.DecodeError as error:
@@ -234,8 +234,8 @@ class MessagePipe:
         asked, future = self._waiting.pop(envelope.number, (type(None), None))
         if future is None or future.done():
             close_all(descriptors)  # the caller has stopped waiting
-        elif envelope.kind == _REFUSED:
-            future.set_exception(ProxyError(_sentences.decode(envelope.body)))
+        elif envelope.kind == _ERROR:
+            future.set_exception(ProxyError(_error_texts.decode(envelope.body)))
         else:
             try:
                 answer = msgspec.msgpack.decode(envelope.body, type=ANSWERS[asked])
@@ -246,30 +246,30 @@ class MessagePipe:
             future.set_result((answer, descriptors) if descriptors else answer)
 
     def _unreadable(self, envelope: _Envelope, error: msgspec.DecodeError) -> None:
-        """Refuse a question that this version doesn't know; another version may send it."""
+        """Refuse a message that this version doesn't know, which another version may have sent."""
         _log.error("a message could not be read", reason=str(error))
-        if envelope.kind == _ASKED:
-            self._send(envelope.number, _REFUSED, f"This version can't read that: {error}")
+        if envelope.kind == _REQUEST:
+            self._send(envelope.number, _ERROR, f"This version can't read that: {error}")
 
     async def _answer(self, envelope: _Envelope, question: Any, descriptors: list[int]) -> None:
-        asked = envelope.kind == _ASKED
+        asked = envelope.kind == _REQUEST
         try:
             answer = await self._handler(question, descriptors)
         except CipherMQError as error:
             if asked and not self.closed:
-                self._send(envelope.number, _REFUSED, str(error))
+                self._send(envelope.number, _ERROR, str(error))
             return
         except Exception as error:  # noqa: BLE001  (the other side must get an answer)
             _log.exception("a message could not be handled", message=type(question).__name__)
             if asked and not self.closed:
                 name = type(question).__name__
-                self._send(envelope.number, _REFUSED, f"{name} failed: {error!r}; see the log")
+                self._send(envelope.number, _ERROR, f"{name} failed: {error!r}; see the log")
             return
         if asked and not self.closed:
             if isinstance(answer, WithDescriptors):
-                self._send(envelope.number, _ANSWERED, answer.answer, answer.descriptors)
+                self._send(envelope.number, _RESPONSE, answer.answer, answer.descriptors)
             else:
-                self._send(envelope.number, _ANSWERED, answer)
+                self._send(envelope.number, _RESPONSE, answer)
 
     def _lose(self) -> None:
         if not self.closed:

@@ -10,69 +10,69 @@ AMQP_FRAME: Final = 128 * KIB
 """The largest frame-max that the proxy offers and accepts. It is RabbitMQ's default."""
 
 AMQP_FIRST_FRAME: Final = 4 * KIB
-"""What every broker accepts in a frame before the login (specification section 4.2.3)."""
+"""The frame size that every broker accepts before the login (specification section 4.2.3)."""
 
 PROXY_BUFFER: Final = 256 * KIB
-"""Bytes of one read. A worker has one such buffer for all sessions."""
+"""Size of the read buffer, which all sessions of a worker share."""
 
 PROXY_SMALL_BUFFER: Final = 16 * KIB
-"""Bytes of one read while slow sessions hold more than `PROXY_KEPT`."""
+"""Size of a read while slow sessions have more than `PROXY_UNSENT_TOTAL` bytes unsent."""
 
 PROXY_BROKER_TIMEOUT: Final = 5.0
-"""For a broker's Start. After it the proxy tries the next broker."""
+"""Timeout for a broker's TLS handshake, Start and Tune. The proxy then tries the next broker."""
 
 PROXY_STALL_TIMEOUT: Final = 60.0
-"""For a peer that reads nothing. AMQP's heartbeats find a dead peer sooner."""
+"""Timeout for a peer whose machine has stopped answering. AMQP heartbeats detect a dead peer
+sooner."""
 
 MAX_PROXY_FARM: Final = 1024
-"""Backends of one farm. All of them are sorted for each session."""
+"""Maximum backends in a farm. They are all sorted for each session."""
 
 MAX_PROXY_LIMIT: Final = 2**53 - 1
-"""The largest number that all JSON readers keep exactly."""
+"""Maximum value of a limit: the largest integer that all JSON parsers represent exactly."""
 
 PROXY_BACKLOG: Final = 4096
-"""Connections that wait to be accepted, for each socket. It is Linux's default maximum
-(net.core.somaxconn)."""
+"""Listen backlog of each socket. This is Linux's default maximum (net.core.somaxconn)."""
 
 PROXY_SOURCES: Final = 10_000
-"""Client machines with statistics of their own in each worker, some 500 bytes each."""
+"""Client machines for which a worker keeps separate statistics, some 500 bytes each."""
 
 PROXY_VHOSTS: Final = 10_000
-"""Virtual hosts with statistics of their own in each worker. Sessions of others count only in the
-sums. A worker also remembers for so many where they lead and what their clients may do."""
+"""Virtual hosts for which a worker keeps separate statistics; others count only in the totals. It
+also bounds a worker's caches of routes and admission rules."""
 
 PROXY_STATISTICS_PERIOD: Final = 1.0
-"""Statistics are for one second, as amqpprox's are."""
+"""Statistics cover one second, as in amqpprox."""
 
 PROXY_WORKER_KILL: Final = 5.0
 """The supervisor kills a worker that has not ended this long after the drain time."""
 
 PROXY_HANDOVER_DRAIN: Final = 600.0
-"""How long the sessions of a replaced proxy can go on before they get Close 320. Consumers rarely
-end by themselves, and all of them would reconnect at once."""
+"""How long the sessions of a replaced proxy may continue before they get Close 320. Consumers
+rarely disconnect by themselves, and closing them all at once would cause a reconnect storm."""
 
 PROXY_CONTROL_LINE: Final = 64 * KIB
-"""One command. A farm of a thousand backends fits."""
+"""Maximum length of a control command. A farm of a thousand backends fits."""
 
 PROXY_CONTROL_TIMEOUT: Final = 10.0
-"""For a control client to send its command, or to read a part of the answer."""
+"""Timeout for a control client to send its command, or to read a part of the answer."""
 
 PROXY_CONTROL_CLIENTS: Final = 256
-"""Connections to the control socket at a time. Further ones wait."""
+"""Maximum concurrent connections to the control socket. Further connections wait."""
 
 PROXY_AUTH_TIMEOUT: Final = 8.0
-"""For the authentication service's answer: less than `PROXY_ADMISSION_TIMEOUT`, so that the client
-gets the reason."""
+"""Timeout for the authentication service. It is below `PROXY_ADMISSION_TIMEOUT`, so that the client
+learns the reason."""
 
 PROXY_NAME_TIMEOUT: Final = 1.0
-"""How long a session waits for its client's host name. It has the address otherwise."""
+"""Timeout for the reverse DNS lookup of a client. The session then uses the IP address."""
 
 PROXY_NAME_LIFETIME: Final = 300.0
 """How long a host name is cached."""
 
 PROXY_ANSWER_TIMEOUT: Final = 30.0
-"""For a worker's answer to the supervisor. Milliseconds are usual."""
+"""Timeout for a worker's response to the supervisor, which usually takes milliseconds."""
 
 MAX_PROXY_NAME: Final = 255
-"""Bytes of the name of a virtual host, backend, farm and so on. AMQP's short strings have the same
-limit."""
+"""Maximum bytes in the name of a virtual host, backend, farm and so on, as in AMQP's short
+strings."""

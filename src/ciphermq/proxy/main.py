@@ -1,8 +1,8 @@
 """``ciphermq-proxy``, and ``amqpprox``: the same proxy with the older program's flags and output.
 
-The exit status is 0 when the proxy was told to stop, and 1 when it could not start or continue,
-with one sentence on standard error. ``amqpprox`` keeps that program's own statuses: 1 for
-``--help`` and unknown flags, 2 and 3 for invalid values.
+The exit status is 0 when the proxy was stopped, and 1 when it could not start or continue, with a
+one-line reason on standard error. ``amqpprox`` keeps that program's own statuses: 1 for ``--help``
+and unknown flags, 2 and 3 for invalid values.
 """
 
 from __future__ import annotations
@@ -43,10 +43,10 @@ _AMQPPROX_CONTROL = Path("/tmp") / "amqpprox"  # noqa: S108  (its scripts look f
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """``ciphermq-proxy``."""
+    """Entry point of ``ciphermq-proxy``."""
     words = sys.argv[1:] if arguments is None else list(arguments)
     if words[:1] == ["demo"]:
-        # Another program, which uses all of the package: the proxy itself stays small.
+        # The demo runs as a separate program, so that the proxy needn't import the whole package.
         command = [sys.executable, "-m", "ciphermq.cli.demo.sealed", *words[1:]]
         os.execv(sys.executable, command)  # noqa: S606 - our own command
     flags = parser()
@@ -54,7 +54,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
 
 def amqpprox(arguments: Sequence[str] | None = None) -> None:
-    """``amqpprox``: its flags, its first and last line on standard output, its exit codes."""
+    """Entry point of ``amqpprox``, with that program's flags, first and last output line, and exit
+    statuses."""
     flags = _Amqpprox("amqpprox", description=DESCRIPTION, add_help=False)
     _add_flags(flags, log_directory=Path("logs"))
     flags.add_argument("--help", action="store_true", help="this help")
@@ -93,11 +94,11 @@ def default_audit() -> Path | None:
 
 
 PROXY_WORKERS_DEFAULT: Final = 4
-"""See `PROXY_WORKERS`."""
+"""Maximum number of workers unless ``--workers`` is given. Brokers need cores as well."""
 
 
 def default_workers() -> int:
-    """One for each core that this process may use, at most four."""
+    """Return one worker for each core that this process may use, but at most four."""
     return min(len(os.sched_getaffinity(0)), PROXY_WORKERS_DEFAULT)
 
 
@@ -119,12 +120,11 @@ def parser() -> argparse.ArgumentParser:
 
 
 PROXY_WORKERS: Final = 64
-"""The most workers. The default is one for each core, up to four, since brokers need cores as
-well."""
+"""Maximum value of ``--workers``. The default is one worker for each core, up to four."""
 
 
 def _add_flags(parser: argparse.ArgumentParser, log_directory: Path | None) -> None:
-    """Add every flag; those of amqpprox in both spellings."""
+    """Add all flags. Those inherited from amqpprox get both spellings."""
     add = parser.add_argument
     add(
         "--config",
@@ -316,7 +316,7 @@ def _run(
 ) -> None:
     _check_simple(parser, namespace)
     try:
-        with needing("the proxy"):  # only a start needs the other modules
+        with needing("the proxy"):  # --help doesn't need these modules
             import uvloop
 
             from ciphermq.proxy.supervisor.logs import OFF, LogWriter

@@ -1,6 +1,7 @@
 """The messages between a supervisor and its workers, and between the two supervisors of a restart.
 
-Each class is one message; `ANSWERS` has the type of its answer, None for an answer without content.
+Each class is one message; `ANSWERS` maps it to the type of its response, None for an empty one.
+Class names of messages and all field names are on the wire between versions, so they can't change.
 Descriptors are sent beside a message, in the order of its fields.
 """
 
@@ -25,11 +26,11 @@ class _Message(msgspec.Struct, frozen=True, tag=True):
 
 
 class Begin(_Message, frozen=True, kw_only=True):
-    """The first message: what to serve. Its descriptors are those of `listeners` in order, and then
-    that of the session `numbering` if `numbered`."""
+    """The first message, which tells a worker what to serve. Its descriptors are those of
+    `listeners` in order, followed by that of the session counter if `numbered`."""
 
     worker: int
-    """From 0."""
+    """The worker's index, from 0."""
     workers: int
     first_id: int
     """The id of the worker's first session if not `numbered`; each further one is `workers` higher.
@@ -42,7 +43,7 @@ class Begin(_Message, frozen=True, kw_only=True):
     listeners: tuple[Listener, ...]
     numbered: bool = False
     audited: bool = False
-    """Whether there is an audit trail, so that the worker has to send `Recorded`."""
+    """Whether an audit trail is kept, so that the worker has to send `Recorded`."""
 
 
 class Apply(_Message, frozen=True):
@@ -53,9 +54,10 @@ class Apply(_Message, frozen=True):
 
 
 class ListSessions(_Message, frozen=True):
-    """Every session's description, by id; or the first `most` of those whose names contain `part`.
+    """Ask for the descriptions of all sessions, ordered by id, or of the first `most` whose names
+    contain `part`.
 
-    An older process knows no fields, and sends all.
+    An older process ignores both fields and sends all sessions.
     """
 
     part: str = ""
@@ -87,24 +89,24 @@ class AskHealth(_Message, frozen=True):
 
 
 class AskSealing(_Message, frozen=True):
-    """Ask what became of the messages that were opened."""
+    """Ask for the counts of opened and refused messages."""
 
 
 class StopAccepting(_Message, frozen=True):
-    """Close the listening sockets, because another process accepts from them, or none does."""
+    """Close the listening sockets, because the proxy is being replaced or is stopping."""
 
     drain_backlog: bool
     """First accept the waiting connections; false if another process will accept them."""
 
 
 class Drain(_Message, frozen=True):
-    """End every session in order; the answer is how many had to be disconnected by force.
+    """Close all sessions gracefully; the response is how many had to be disconnected by force.
 
-    Sessions may continue for `patience` seconds. Those left get Close 320 with `reason`, one after
-    another over `spread` seconds, and are disconnected `close_seconds` after the last Close.
+    Sessions may continue for `grace` seconds. Those left get Close 320 with `reason`, spread
+    over `spread` seconds, and are disconnected `close_seconds` after the last Close.
     """
 
-    patience: float
+    grace: float = msgspec.field(name="patience")  # the name on the wire
     spread: float
     close_seconds: float
     reason: str
@@ -158,14 +160,15 @@ class Held(_Message, frozen=True):
 
 
 class TakeOver(_Message, frozen=True):
-    """The new process asks for the estate. Until `Taken`, the old process makes no changes."""
+    """The new process asks for the `HandoverState`. The old process makes no changes until
+    `Taken`."""
 
     version: int
 
 
 class Taken(_Message, frozen=True):
-    """The new process serves: the old one stops accepting and drains its sessions. From now on the
-    new process forwards messages that concern all sessions, as to a worker."""
+    """The new process is serving: the old one stops accepting and drains its sessions. From now on
+    the new process forwards messages that concern all sessions to it, as it does to its workers."""
 
 
 # --- answers -----------------------------------------------------------------------------------
@@ -182,7 +185,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     accepting: bool
 
 
-class Estate(msgspec.Struct, frozen=True, kw_only=True):
+class HandoverState(msgspec.Struct, frozen=True, kw_only=True):
     """What the old process hands over. The descriptors are the control socket, then one for each of
     `listeners` in order."""
 
@@ -205,7 +208,7 @@ ToWorker = (
 )
 ToSupervisor = Log | Recorded | MayOpen | Closed | Held
 Steering = Apply | ListSessions | DoSession | DoVhost | Drain
-"""Messages for workers that a replaced process gets, too, while it has sessions."""
+"""Worker messages that a replaced process also receives while it still has sessions."""
 ToPredecessor = TakeOver | Taken | Steering
 
 ANSWERS: Final[Mapping[type, Any]] = {
@@ -220,6 +223,6 @@ ANSWERS: Final[Mapping[type, Any]] = {
     StopAccepting: None,
     Drain: int,
     MayOpen: LimitDecision,
-    TakeOver: Estate,
+    TakeOver: HandoverState,
     Taken: None,
 }

@@ -1,11 +1,11 @@
 """The proxy's configuration: one immutable value, the same in every process.
 
-A `changes.Change` makes the next `Configuration` out of one (`change.apply`). So a refused change
-has no effect, a worker can get either the whole or the change, and a session keeps the
+`Change.apply` derives a new `Configuration` from the current one. So a refused change has no
+effect, a worker can get either the whole configuration or the change, and a session keeps the
 configuration that it started with.
 
 A map may name a farm or backend that doesn't exist yet, since commands come from many scripts in
-any order. The proxy refuses such a session with the missing name.
+any order. The proxy refuses sessions that use such a map, and names what is missing.
 """
 
 from __future__ import annotations
@@ -67,7 +67,8 @@ class Backend(_Setting, frozen=True, kw_only=True):
 
 
 class Farm(_Setting, frozen=True, kw_only=True):
-    """Several backends, by name: `partitions` divide them into tiers, `selector` orders a tier."""
+    """A group of backends, by name. `partitions` divide them into tiers, and `selector` orders each
+    tier."""
 
     name: str
     selector: str = DEFAULT_SELECTOR
@@ -112,7 +113,7 @@ class Certificate(_Setting, frozen=True, kw_only=True):
 
 
 class TlsSettings(_Setting, frozen=True, kw_only=True):
-    """One side's TLS. An empty path is not set.
+    """TLS settings towards clients (ingress) or brokers (egress). An empty path means unset.
 
     KEY_FILE and RSA_KEY_FILE both set `key_file`. `certificates` (ingress only) are chosen by the
     server name that the client asks for.
@@ -128,7 +129,7 @@ class TlsSettings(_Setting, frozen=True, kw_only=True):
 
 
 class Limit(_Setting, frozen=True, kw_only=True):
-    """One kind of limit: the default for vhosts, and those of single vhosts, which override it."""
+    """One kind of limit: a default for all vhosts, and overrides for single vhosts."""
 
     default: int | None = None
     vhosts: Mapping[str, int] = {}
@@ -158,7 +159,7 @@ class ExternalUser(_Setting, frozen=True):
 
 
 class Destination(_Setting, frozen=True):
-    """A host and port of something that is not a backend: statsd, the metrics page."""
+    """The host and port of a statsd server or of the metrics page."""
 
     host: str
     port: Port
@@ -169,8 +170,9 @@ class PublishRule(_Setting, frozen=True, kw_only=True):
 
     `exchange` may have ``*`` for any characters, and is empty for the default exchange.
     `routing_key` is a topic exchange's pattern. Without `receivers`, messages are sent as they are.
-    `plain` says that this is meant, which `strict` requires. `signed`: each message has a signature
-    of its own."""
+    `plain` confirms that this is intended, and `strict` requires that confirmation. With `signed`,
+    each message has its own signature.
+    """
 
     name: str
     vhost: str
@@ -182,14 +184,15 @@ class PublishRule(_Setting, frozen=True, kw_only=True):
 
 
 class ConsumeRule(_Setting, frozen=True, kw_only=True):
-    """What the consumers of a queue take: messages of these publish `rules`, from these `senders`.
+    """What the consumers of a queue accept: messages sealed under these publish `rules` by these
+    `senders`.
 
-    `queue` may have ``*`` for any characters. `required` refuses messages that are not sealed,
-    `signed` sealed ones without a signature of their own, `unchanged` those that come by another
-    route or were sent directly to another queue, `max_age` those that are older, in seconds; 0:
-    none. Refused messages go to the queue `refused`, or to one with the queue's name and
-    ``.refused``. `other_vhosts`: further virtual hosts whose messages are taken, because a shovel
-    or federation brings them here.
+    `queue` may have ``*`` for any characters. `required` refuses messages that are not sealed.
+    `signed` refuses sealed messages without their own signature. `unchanged` refuses messages that
+    came by another route or were sent directly to another queue. `max_age` refuses messages older
+    than that many seconds; 0 means no limit. Refused messages go to the queue `refused`, by default
+    the queue's name plus ``.refused``. `other_vhosts` lists further virtual hosts whose messages
+    are accepted, because a shovel or federation brings them here.
     """
 
     vhost: str
@@ -205,19 +208,20 @@ class ConsumeRule(_Setting, frozen=True, kw_only=True):
 
 
 class SealingSettings(_Setting, frozen=True, kw_only=True):
-    """Seals and opens messages. `identity` is the directory of the proxy's identity; `keys` is
-    where key records come from: a folder, a web address or a broker's URL. Relative paths begin
-    where the proxy is started.
+    """Settings for sealing and opening messages. `identity` is the directory of the proxy's
+    identity; `keys` is where key records come from: a folder, a web address or a broker's URL.
+    Relative paths start at the proxy's working directory.
 
     `strict` refuses sessions in virtual hosts without rules, and consumers of queues without one.
-    `only` names virtual hosts in which nothing is sent without a rule, also while they have none.
+    `only` names virtual hosts in which nothing is sent without a rule, even while they have none.
     `clients` names, by virtual host, the certificates that may connect from other machines.
-    `open_headers` stay readable, for exchanges that route by them."""
+    `open_headers` stay readable, for exchanges that route by them.
+    """
 
     identity: str = ""
     keys: str = ""
     publish: tuple[PublishRule, ...] = ()
-    """The first that matches counts."""
+    """The first matching rule applies."""
     consume: tuple[ConsumeRule, ...] = ()
     only: tuple[str, ...] = ()
     clients: Mapping[str, tuple[str, ...]] = {}
@@ -225,7 +229,7 @@ class SealingSettings(_Setting, frozen=True, kw_only=True):
     strict: bool = False
 
     def of(self, vhost: str) -> SealingSettings:
-        """What concerns one virtual host."""
+        """Return the settings that concern one virtual host."""
         return replace(
             self,
             publish=tuple(rule for rule in self.publish if rule.vhost == vhost),
@@ -241,8 +245,9 @@ class SealingSettings(_Setting, frozen=True, kw_only=True):
         return frozenset(published.union(rule.vhost for rule in self.consume))
 
     def outdates(self, before: SealingSettings, vhosts: Iterable[str]) -> set[str]:
-        """Those of `vhosts` whose sessions must connect again when these settings replace `before`.
-        A session keeps its rules, and one from before the first rule would go on in the clear."""
+        """Return those `vhosts` whose sessions must reconnect when these settings replace `before`.
+        A session keeps the rules that it started with, so one that predates the first rule would
+        continue in plaintext."""
         sealed, tightened = before.vhosts | self.vhosts, self.strict and not before.strict
         return {
             vhost
@@ -263,15 +268,16 @@ class Configuration(_Setting, frozen=True, kw_only=True):
     ingress: TlsSettings = TlsSettings()
     egress: TlsSettings = TlsSettings()
     vhosts: Mapping[str, bool] = {}
-    """Every vhost that was ever paused: whether it is paused now."""
+    """Every vhost that was ever paused, and whether it is paused now."""
     limits: Mapping[LimitKind, Limit] = {}
     auth: AuthService | None = None
     external: Mapping[str, ExternalUser] = {}
-    """By the certificate's common name."""
+    """Broker users, by the common name of the client's certificate."""
     timeouts: Mapping[str, float] = {}
-    """In seconds. Unset ones have the defaults of `ProxyTimeouts`."""
+    """Timeouts in seconds. Unset ones have the defaults of `ProxyTimeouts`."""
     statsd: Destination | tuple[Destination, ...] | None = None
-    """Where statistics are sent. A single place is no tuple, since older proxies know only that."""
+    """Where statistics are sent. A single destination is not wrapped in a tuple, because older
+    proxies know only that form."""
     per_source: bool = False
     metrics: Destination | None = None
     hostnames: bool = False
@@ -301,31 +307,32 @@ class Configuration(_Setting, frozen=True, kw_only=True):
 
 
 PROXY_CLIENT_TIMEOUT: Final = 10.0
-"""For each step of the client's handshake. RabbitMQ has the same."""
+"""Timeout for each step of the client's handshake, as in RabbitMQ."""
 
 PROXY_ADMISSION_TIMEOUT: Final = 10.0
-"""For the decision about a session. Clients give up after 10 to 60 seconds."""
+"""Timeout for admitting or refusing a session. Clients time out after 10 to 60 seconds."""
 
 PROXY_PAUSED_HOLD: Final = 600.0
-"""How long a client waits for a paused virtual host: long enough to move it."""
+"""How long a client waits for a paused virtual host: long enough to migrate it."""
 
 PROXY_CONNECT_TIMEOUT: Final = 3.0
-"""For a connection to a broker. One lost SYN, which is sent again after a second, doesn't exceed
-it."""
+"""Timeout for connecting to a broker. It allows for one lost SYN, which is retransmitted after a
+second."""
 
 PROXY_OPEN_OK_TIMEOUT: Final = 30.0
-"""For a broker's OpenOk. The broker may ask its authentication backends before."""
+"""Timeout for a broker's OpenOk. The broker may have to ask its authentication backends first."""
 
 PROXY_CLOSE_OK_TIMEOUT: Final = 5.0
-"""For the answer to a Close."""
+"""Timeout for the CloseOk that answers a Close."""
 
 PROXY_DRAIN: Final = 30.0
-"""How long an exit waits for clients after their Close."""
+"""How long a stopping proxy waits for clients after sending them Close."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProxyTimeouts:
-    """In seconds from the beginning of each phase. `Configuration.timeouts` sets them."""
+    """Timeouts in seconds from the beginning of each phase. `Configuration.timeouts` overrides
+    them."""
 
     ingress_tls: float = PROXY_CLIENT_TIMEOUT
     """The client's PROXY header, if one is expected, and its TLS handshake."""
@@ -347,8 +354,9 @@ class ProxyTimeouts:
     close_ok: float = PROXY_CLOSE_OK_TIMEOUT
     """The answer to the proxy's Close, and writing the remaining bytes at the end."""
     stall: float = proxy_limits.PROXY_STALL_TIMEOUT
-    """A peer's machine that owes an answer for this long is gone (`endpoint`); a silent one gets a
-    keepalive after as long. There is no limit for a machine that answers and accepts no data."""
+    """A peer whose machine acknowledges nothing for this long is disconnected (`session.liveness`).
+    An idle peer gets a TCP keepalive after the same time. A machine that acknowledges but accepts
+    no data never times out."""
     drain: float = PROXY_DRAIN
     """How long clients may take to answer the proxy's Close at exit and restart."""
 

@@ -62,7 +62,8 @@ def record(trail: AuditTrail, events: Iterable[SessionEvent]) -> None:
 
 
 def trail_in(directory: Path | None) -> AuditTrail:
-    """The supervisor's trail, not started yet; without a directory one that records nothing."""
+    """Return the supervisor's audit trail, not yet started. Without a directory it records
+    nothing."""
     from ciphermq.audit.trail import NoTrail, Trail
 
     return NoTrail() if directory is None else Trail(directory)

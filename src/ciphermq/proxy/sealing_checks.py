@@ -1,8 +1,9 @@
-"""Finds mistakes in sealing rules. A rule that matches nothing leaves its messages to a more
-lenient rule, or to none, so such a rule is refused.
+"""Finds mistakes in sealing rules. A rule that matches nothing would leave its messages to a more
+lenient rule or to none, so it is refused.
 
-Only commands and files are checked so. A configuration that a running proxy has handed over stays
-usable, and its faulty rules can be deleted one by one."""
+Only commands and files are checked. A configuration that a running proxy has handed over stays
+usable, and its faulty rules can be deleted one by one.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +19,8 @@ from ciphermq.patterns import matches, matches_topic
 from ciphermq.proxy.model import ConsumeRule, PublishRule, SealingSettings
 
 _OPTIONS: Final = frozenset({"REQUIRED", "SIGNED", "UNCHANGED", "AGE", "REFUSED", "FROM"})
-"""Those of SEAL CONSUME. One that stands in the place of a forgotten name would have no effect."""
+"""The options of SEAL CONSUME. If a name is omitted, an option would be taken for that name and
+have no effect."""
 _DEFAULT_EXCHANGE: Final = frozenset({"amq.default", "(AMQP default)"})
 """What RabbitMQ's permissions and its management page call the default exchange."""
 _QUOTED: Final = re.compile("[\"'\u2018\u201c].*[\"'\u2019\u201d]")
@@ -39,7 +41,7 @@ def check_settings(settings: SealingSettings, mapped: Collection[str]) -> None:
     for queues in settings.consume:
         check_consume_rule(queues)
         first = earlier[queues.vhost].get(queues.queue) or next(
-            (one for one in patterns[queues.vhost] if hides_queues(one, queues)), None
+            (one for one in patterns[queues.vhost] if shadows_queues(one, queues)), None
         )
         if first is not None and not _as_strict(first, queues):
             raise ProxyError(
@@ -52,8 +54,8 @@ def check_settings(settings: SealingSettings, mapped: Collection[str]) -> None:
 
 
 def check_vhost(vhost: str, mapped: Collection[str]) -> None:
-    """Raise `ProxyError` for a name that is hardly the one that clients send. A name in `mapped`,
-    which has a MAP of its own, is taken as it is."""
+    """Raise `ProxyError` for a name that clients are unlikely to send. A name in `mapped`, which
+    has its own MAP, is always accepted."""
     if vhost in mapped:
         return
     if not vhost:
@@ -62,7 +64,7 @@ def check_vhost(vhost: str, mapped: Collection[str]) -> None:
         problem = "looks like a pattern, but a rule names one virtual host"
     elif (decoded := unquote(vhost)) != vhost:
         problem = f"is written as in a URL: write {decoded!r}"
-    elif _has_slip(vhost):
+    elif _has_stray_characters(vhost):
         problem = "has quotes, spaces or invisible characters"
     else:
         return
@@ -72,7 +74,7 @@ def check_vhost(vhost: str, mapped: Collection[str]) -> None:
 
 
 def check_publish_rule(rule: PublishRule, *, strict: bool) -> None:
-    """Raise `ProxyError` for a rule that would not seal what its author means."""
+    """Raise `ProxyError` for a rule that would not seal what its author intends."""
     where = f"The publish rule '{rule.name}'"
     if not rule.receivers:
         if rule.signed:
@@ -88,7 +90,7 @@ def check_publish_rule(rule: PublishRule, *, strict: bool) -> None:
     if rule.exchange in _DEFAULT_EXCHANGE:
         raise ProxyError(f'{where} names {rule.exchange!r}: the default exchange is "".')
     _check_name_pattern(where, "exchange", rule.exchange)
-    if _has_slip(rule.routing_key):
+    if _has_stray_characters(rule.routing_key):
         raise ProxyError(f"{where} has quotes or spaces around {rule.routing_key!r}.")
     for word in rule.routing_key.split("."):
         if len(word) > 1 and ("*" in word or word.endswith("#")):
@@ -99,7 +101,7 @@ def check_publish_rule(rule: PublishRule, *, strict: bool) -> None:
 
 
 def check_consume_rule(rule: ConsumeRule) -> None:
-    """Raise `ProxyError` for a rule that would not check what its author means."""
+    """Raise `ProxyError` for a rule that would not check what its author intends."""
     where = f"The consume rule for '{rule.queue}'"
     _check_name_pattern(where, "queue", rule.queue)
     for name in (*rule.senders, rule.refused, *rule.other_vhosts):
@@ -110,13 +112,13 @@ def check_consume_rule(rule: ConsumeRule) -> None:
 
 
 def check_order(rules: Sequence[PublishRule]) -> None:
-    """Raise `ProxyError` if a rule that seals can never count, because one before it matches all
-    that it would and protects less. `rules`: those of one virtual host."""
+    """Raise `ProxyError` if a sealing rule is shadowed by an earlier rule that protects less.
+    `rules` are those of one virtual host."""
     earlier: dict[tuple[str, str], PublishRule] = {}
     patterns: list[PublishRule] = []
     for rule in rules:
         route = rule.exchange, rule.routing_key
-        first = earlier.get(route) or next((one for one in patterns if hides(one, rule)), None)
+        first = earlier.get(route) or next((one for one in patterns if shadows(one, rule)), None)
         if first is not None and rule.receivers and not _as_private(first, rule):
             raise ProxyError(
                 f"The rule '{first.name}' comes first, and matches all that '{rule.name}' would: "
@@ -127,27 +129,29 @@ def check_order(rules: Sequence[PublishRule]) -> None:
             patterns.append(rule)
 
 
-def hides(first: PublishRule, second: PublishRule) -> bool:
-    """Whether the first rule matches everything that the second one does, as far as that is easy to
-    see."""
+def shadows(first: PublishRule, second: PublishRule) -> bool:
+    """Whether the first rule shadows the second by matching everything that it matches. The check
+    is conservative: it may miss complex cases."""
     if first.vhost != second.vhost or not matches(first.exchange, second.exchange):
         return False
     # Only a "#" of the first rule can match a "#" of the second, which is any number of words.
     words = len(first.routing_key.split(".")) + 1
     keys = (
-        ".".join(part for word in second.routing_key.split(".") for part in _stand_in(word, count))
+        ".".join(
+            part for word in second.routing_key.split(".") for part in _placeholders(word, count)
+        )
         for count in ((0, words) if "#" in second.routing_key else (0,))
     )
     return all(matches_topic(first.routing_key, key) for key in keys)
 
 
-def hides_queues(first: ConsumeRule, second: ConsumeRule) -> bool:
+def shadows_queues(first: ConsumeRule, second: ConsumeRule) -> bool:
     """Whether the first rule matches every queue that the second one does."""
     return first.vhost == second.vhost and matches(first.queue, second.queue)
 
 
 def _as_private(first: PublishRule, second: PublishRule) -> bool:
-    """Whether the first rule seals, and for nobody but the second one's receivers."""
+    """Whether the first rule seals, and only for receivers that the second rule also has."""
     return bool(first.receivers) and set(first.receivers) <= set(second.receivers)
 
 
@@ -164,18 +168,19 @@ def _as_strict(first: ConsumeRule, second: ConsumeRule) -> bool:
     )
 
 
-def _stand_in(word: str, count: int) -> list[str]:
-    """What only a wildcard matches in the place of a pattern's word; `count` words for "#"."""
+def _placeholders(word: str, count: int) -> list[str]:
+    """Return placeholder words that only a wildcard matches: one for "*", `count` for "#". Other
+    words are returned unchanged."""
     return ["\0"] * count if word == "#" else ["\0" if word == "*" else word]
 
 
 def _check_name_pattern(where: str, what: str, pattern: str) -> None:
     if "#" in pattern.split("."):
         raise ProxyError(f"{where} has # in its {what}: there, any characters are written *.")
-    if _has_slip(pattern):
+    if _has_stray_characters(pattern):
         raise ProxyError(f"{where} has quotes or spaces around its {what} {pattern!r}.")
 
 
-def _has_slip(name: str) -> bool:
+def _has_stray_characters(name: str) -> bool:
     """Whether pasting has left spaces or quotes around a name, or invisible characters in it."""
     return name != name.strip() or not name.isprintable() or _QUOTED.fullmatch(name) is not None

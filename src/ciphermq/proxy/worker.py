@@ -3,7 +3,7 @@
 The supervisor starts it as ``python -m ciphermq.proxy.worker FD``, where FD is the worker's end of
 their socket pair. The worker only follows the supervisor's messages; it has no configuration file
 and no control socket. If the supervisor dies, the worker accepts no more clients, lets its sessions
-continue for the drain time, closes them in order, and ends.
+continue for the drain time, closes them gracefully, and ends.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import resource
 import signal
 import socket
 import sys
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Mapping
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
@@ -25,10 +25,12 @@ from ciphermq import limits
 from ciphermq.errors import TableError
 from ciphermq.proxy import limits as proxy_limits
 from ciphermq.proxy import messages
+from ciphermq.proxy.acceptor import Acceptor
 from ciphermq.proxy.addresses import Address
-from ciphermq.proxy.admission.controller import AdmissionController, Hostnames
+from ciphermq.proxy.admission.controller import AdmissionController
 from ciphermq.proxy.admission.shared import SharedRouter
 from ciphermq.proxy.amqp import methods
+from ciphermq.proxy.draining import drain_sessions
 from ciphermq.proxy.ipc import MessagePipe
 from ciphermq.proxy.model import (
     Configuration,
@@ -39,15 +41,17 @@ from ciphermq.proxy.model import (
     VhostAct,
 )
 from ciphermq.proxy.recording import Recorder
-from ciphermq.proxy.selectors import Router
-from ciphermq.proxy.session.endpoint import prepare, watch_peer
+from ciphermq.proxy.routing import Router
+from ciphermq.proxy.session.endpoint import prepare
 from ciphermq.proxy.session.greeting import Greeting
+from ciphermq.proxy.session.liveness import watch_peer
 from ciphermq.proxy.session.session import ProxySession, SessionContext
 from ciphermq.proxy.session.tls import TlsContexts
-from ciphermq.proxy.statistics import Counts, Ending, StatKeys, StatTotals
-from ciphermq.proxy.supervisor.listeners import Acceptor
+from ciphermq.proxy.statistics import Ending
+from ciphermq.proxy.stats.sessions import SessionTotals
 from ciphermq.proxy.supervisor.logs import LogLines
-from ciphermq.proxy.supervisor.process import SessionNumbers, process_now
+from ciphermq.proxy.supervisor.numbering import SessionNumbers
+from ciphermq.proxy.supervisor.process import process_now
 from ciphermq.telemetry import get_logger
 
 if TYPE_CHECKING:
@@ -57,10 +61,10 @@ _log = get_logger("proxy.worker")
 
 
 PROXY_DESCRIPTOR_RESERVE: Final = 64
-"""Descriptors of a worker that are not for sessions: listening sockets, DNS and logs."""
+"""Descriptors that a worker reserves for listening sockets, DNS and logs."""
 
 PROXY_LOG_BACKLOG: Final = 4 * limits.MIB
-"""Bytes of log lines that a worker keeps while the supervisor doesn't read them."""
+"""Bytes of log lines that a worker buffers while the supervisor doesn't read them."""
 
 
 class Worker:
@@ -80,7 +84,7 @@ class Worker:
         self._emptied.set()
         self._dropped = 0
         self._lines = LogLines(
-            self._say,
+            self._send_log,
             console=begin.console_level,
             file=begin.file_level,
             as_json=begin.log_as_json,
@@ -101,9 +105,9 @@ class Worker:
         # These objects live as long as the process, so the garbage collector can skip them.
         gc.collect()
         gc.freeze()
-        # Sessions and messages make many objects and few cycles. With the default, looking for some
-        # takes a twentieth of the time of a worker that only opens and closes connections, and a
-        # sixth of one that seals.
+        # Sessions and messages allocate many objects but few cycles. At the default threshold,
+        # garbage collection takes a twentieth of the time of a worker that only opens and closes
+        # connections, and a sixth of one that seals.
         gc.set_threshold(50_000)
         self._listen(begin.listeners, descriptors)
         self._watching = self._loop.create_task(
@@ -179,16 +183,16 @@ class Worker:
             )
         self._context = self._make_context(contexts)
         if configuration.sealing != before.sealing:
-            self._seal_anew(before.sealing or SealingSettings())
+            self._reconnect_for_new_rules(before.sealing or SealingSettings())
         self._set_levels()
-        turned = {
+        toggled = {
             vhost
             for vhost in configuration.vhosts
             if before.paused(vhost) != configuration.paused(vhost)
         }
-        if turned:
+        if toggled:
             for session in list(self._sessions.values()):
-                if session.vhost in turned and not session.waits:
+                if session.vhost in toggled and not session.waits:
                     self._pause_or_disconnect(session)
         self._router.update(configuration)
         self._greeting.update(configuration)
@@ -204,10 +208,10 @@ class Worker:
                 try:
                     await self._admission.sealing.refresh()
                 except Exception as error:  # noqa: BLE001  (the next look may find a revocation)
-                    _log.error("the look for revocation lists failed", exc_info=error)
+                    _log.error("the CRL refresh failed", exc_info=error)
 
-    def _seal_anew(self, before: SealingSettings) -> None:
-        """Have the clients of virtual hosts whose rules have changed connect again."""
+    def _reconnect_for_new_rules(self, before: SealingSettings) -> None:
+        """Make clients reconnect if the sealing rules of their virtual host have changed."""
         now = self._configuration.sealing or SealingSettings()
         changed = now.outdates(before, (session.vhost for session in self._sessions.values()))
         for session in list(self._sessions.values()):
@@ -218,14 +222,14 @@ class Worker:
         """Handle an open session whose virtual host was paused or unpaused."""
         if self._configuration.paused(session.vhost):
             session.pause_client()
-        elif self._leads_to(session):
+        elif self._is_still_mapped(session):
             session.disconnect_graceful()
         else:
             # The virtual host has moved to another broker, so what the client has sent meanwhile
             # must not reach this one. The client publishes unconfirmed messages again.
             session.disconnect_backend()
 
-    def _leads_to(self, session: ProxySession) -> bool:
+    def _is_still_mapped(self, session: ProxySession) -> bool:
         """Whether the session's virtual host is still mapped to its broker."""
         now, backend = self._configuration, session.backend
         target = now.target(session.vhost)
@@ -323,7 +327,7 @@ class Worker:
             found[name] = asdict(status) | {"rest": round(status.rest, 3)}
         return found
 
-    def _say(self, file: bytes, console: bytes) -> None:
+    def _send_log(self, file: bytes, console: bytes) -> None:
         """Send log lines to the supervisor. If it is slow, drop lines instead of using memory."""
         if self._channel.queued > PROXY_LOG_BACKLOG:
             self._dropped += file.count(b"\n") or console.count(b"\n")
@@ -335,7 +339,7 @@ class Worker:
 
     # --- stopping ---
 
-    async def end_alone(self) -> None:
+    async def drain_without_supervisor(self) -> None:
         """Accept no more clients after the supervisor has died, and let the sessions finish."""
         self._acceptor.close(drain_backlog=False)
         seconds = self._context.timeouts.drain
@@ -361,7 +365,7 @@ def _sealing_service(
 ) -> SealingService | None:
     if settings is None or not (settings.vhosts or settings.identity or settings.strict):
         return None
-    # Imported here: a proxy without rules needs nothing of what seals.
+    # Imported here, because a proxy without rules doesn't need the sealing code.
     from ciphermq.proxy.sealing.service import SealingService
 
     return SealingService(settings, former)
@@ -381,7 +385,7 @@ async def _serve(descriptor: int) -> None:
     channel = MessagePipe(socket.socket(fileno=descriptor), messages.ToWorker, handle, lost.set)
     await lost.wait()
     if worker is not None:
-        await worker.end_alone()
+        await worker.drain_without_supervisor()
 
 
 def main() -> None:
@@ -391,146 +395,6 @@ def main() -> None:
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR2):
         signal.signal(number, signal.SIG_IGN)
     uvloop.run(_serve(int(sys.argv[1])))
-
-
-async def drain_sessions(
-    sessions: Callable[[], Iterable[ProxySession]], emptied: asyncio.Event, drain: messages.Drain
-) -> int:
-    """End all sessions as `drain` says; return how many had to be disconnected by force.
-
-    `sessions` returns the current sessions, and `emptied` is set while there are none.
-    """
-    if await _within(emptied, drain.patience):
-        return 0
-    text = f"CONNECTION_FORCED - {drain.reason}"
-    for batch, pause in _spread(list(sessions()), drain.spread):
-        for session in batch:
-            # Clients reconnect after Close 320. Without it, many report the end of the stream as an
-            # error.
-            session.disconnect_graceful(methods.CONNECTION_FORCED, text)
-        if await _within(emptied, pause):
-            return 0
-    if await _within(emptied, drain.close_seconds):
-        return 0
-    left = list(sessions())
-    for session in left:
-        session.force_disconnect()
-    return len(left)
-
-
-PROXY_DRAIN_STEP: Final = 0.1
-"""Sessions that are closed over some time are closed this often, several at a time."""
-
-
-def _spread(
-    sessions: Sequence[ProxySession], seconds: float
-) -> Iterable[tuple[Sequence[ProxySession], float]]:
-    """Batches of sessions, and the pause after each."""
-    steps = max(1, round(seconds / PROXY_DRAIN_STEP))
-    size = -(-len(sessions) // steps) or 1
-    for at in range(0, len(sessions), size):
-        yield sessions[at : at + size], seconds / steps
-
-
-async def _within(emptied: asyncio.Event, seconds: float) -> bool:
-    """Whether all sessions have ended within this time."""
-    if emptied.is_set() or seconds <= 0:
-        return emptied.is_set()
-    try:
-        async with asyncio.timeout(seconds):
-            await emptied.wait()
-    except TimeoutError:
-        return False
-    return True
-
-
-class SessionTotals:
-    """The statistics of one worker. For the event loop's thread."""
-
-    def __init__(self, configuration: Configuration, hostnames: Hostnames) -> None:
-        self.configuration = configuration
-        """To be kept up to date."""
-        self._hostnames = hostnames
-        self._ended = StatTotals()
-        self._recent: dict[StatKeys, Counts] = {}
-        """Sessions that have ended, by what they are counted under, until `_settle`."""
-
-    def ended(self, session: ProxySession, how: Ending) -> None:
-        """Count a session that has ended."""
-        keys = self._keys(session)
-        counts = self._recent.get(keys)
-        if counts is None:
-            if len(self._recent) >= proxy_limits.PROXY_SOURCES:
-                self._settle()
-            counts = self._recent[keys] = Counts()
-        _add_totals(counts, session)
-        setattr(counts, how, getattr(counts, how) + 1)
-
-    def sum(self, sessions: Iterable[ProxySession]) -> StatTotals:
-        """The totals so far: of sessions that have ended, and of these, which are there."""
-        self._settle()
-        totals = StatTotals()
-        totals.add(self._ended)
-        together: dict[StatKeys, Counts] = {}
-        for session in sessions:
-            keys = self._keys(session)
-            # Before a session is admitted, only its gauges count: its keys will change, and a total
-            # that falls is taken for a restart.
-            counts = Counts(paused=int(session.paused), active=1)
-            if session.counted is not None:
-                counts = _counts(session)
-            if keys in together:
-                together[keys].add(counts)
-            else:
-                together[keys] = counts
-        for keys, counts in together.items():
-            totals.count(counts, keys)
-        return totals
-
-    def _settle(self) -> None:
-        """Add recent sessions to the totals. Most of them share their keys, so adding them up first
-        saves five sums for each."""
-        for keys, counts in self._recent.items():
-            self._ended.count(counts, keys)
-        self._recent.clear()
-
-    def _keys(self, session: ProxySession) -> StatKeys:
-        """What a session is counted under.
-
-        A virtual host that leads nowhere is a name that a client made up, and is not counted.
-        """
-        backend = session.backend
-        if session.counted is not None:
-            vhost, source = session.counted
-        else:
-            known = self.configuration.target(session.vhost) is not None
-            vhost, source = session.vhost if known else "", self._hostnames.known(session.client)
-        return StatKeys(
-            vhost,
-            backend.name if backend is not None else "",
-            f"{session.broker_address[0]}_{backend.port}" if backend is not None else "",
-            source,
-        )
-
-
-def _counts(session: ProxySession) -> Counts:
-    """A session's numbers, as of now."""
-    counts = Counts(paused=int(session.paused), active=1)
-    _add_totals(counts, session)
-    return counts
-
-
-def _add_totals(counts: Counts, session: ProxySession) -> None:
-    received, sent = session.counts()
-    counts.packets_received += received.reads
-    counts.frames_received += received.frames
-    counts.bytes_received += received.bytes
-    counts.packets_sent += sent.reads
-    counts.frames_sent += sent.frames
-    counts.bytes_sent += sent.bytes
-    if received.waited or sent.waited:
-        counts.waited_received += round(received.waited * 1000)
-        counts.waited_sent += round(sent.waited * 1000)
 
 
 if __name__ == "__main__":

@@ -14,7 +14,7 @@ from ciphermq.errors import CipherMQError, ConfigError
 from ciphermq.proxy import limits
 from ciphermq.proxy.changes import AddBackend
 from ciphermq.proxy.control.commands import execute, failure, help_text
-from ciphermq.proxy.control.parser import parse_line
+from ciphermq.proxy.control.lines import parse_line
 from ciphermq.proxy.control.rules import with_addresses
 from ciphermq.proxy.model import Backend, Configuration
 from support.certificates import Certificates

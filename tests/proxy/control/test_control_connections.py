@@ -22,10 +22,10 @@ PATIENCE = 60.0
 
 @contextlib.asynccontextmanager
 async def _served(
-    proxy: RecordingProxy, path: Path, patience: float = PATIENCE
+    proxy: RecordingProxy, path: Path, max_wait: float = PATIENCE
 ) -> AsyncIterator[Callable[[bytes], object]]:
     """A control socket; what comes back for some bytes, until the end."""
-    connection = ControlConnection(proxy, patience)
+    connection = ControlConnection(proxy, max_wait)
     server = await asyncio.start_unix_server(
         connection.serve,
         path / "control",
@@ -106,7 +106,7 @@ async def test_a_line_that_is_too_long_is_refused(tmp_path: Path) -> None:
 async def test_one_that_never_finishes_its_line_is_left_and_disturbs_nobody(
     tmp_path: Path,
 ) -> None:
-    async with _served(RecordingProxy(), tmp_path, patience=0.2) as said:
+    async with _served(RecordingProxy(), tmp_path, max_wait=0.2) as said:
         reader, writer = await asyncio.open_unix_connection(tmp_path / "control")
         writer.write(b"DATACENTER")
         assert await said(b"DATACENTER PRINT\n") == b"\n"
@@ -120,7 +120,7 @@ async def test_one_that_does_not_read_is_left(tmp_path: Path) -> None:
         async def sessions(self) -> list[Mapping[str, object]]:
             return [{"id": 1, "vhost": "v" * 16_000_000}]
 
-    async with _served(Wordy(), tmp_path, patience=0.2):
+    async with _served(Wordy(), tmp_path, max_wait=0.2):
         reader, writer = await asyncio.open_unix_connection(tmp_path / "control")
         writer.write(b"CONN\n")
         await asyncio.sleep(0)

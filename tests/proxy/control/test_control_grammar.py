@@ -10,7 +10,9 @@ from hypothesis import strategies as st
 
 from ciphermq.errors import ProxyError
 from ciphermq.proxy.control.commands import RULES, help_text, understand
-from ciphermq.proxy.control.parser import KINDS, CommandLine, check_line, parse_line, quote
+from ciphermq.proxy.control.lines import CommandLine, check_line, parse_line
+from ciphermq.proxy.control.parser import KINDS
+from ciphermq.proxy.ctl import quote
 
 _SAMPLES = {
     "port": "5672",

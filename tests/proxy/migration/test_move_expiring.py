@@ -10,7 +10,7 @@ import pamqp.commands as spec
 import pytest
 from yarl import URL
 
-from ciphermq.proxy.migration import amqp_client, arguments, limits, main
+from ciphermq.proxy.migration import arguments, limits, main, methods
 from ciphermq.proxy.migration.amqp_client import AmqpAddress, AmqpClient
 from support.moving import Site
 from support.rabbitmq import wait_until
@@ -52,7 +52,7 @@ async def deaf_client(site: Site, queues: list[str]) -> AmqpClient:
     client.on_message = lambda _: None
     await client.call(spec.Basic.Qos(prefetch_count=10), spec.Basic.QosOk)
     for name in queues:
-        consume = amqp_client.AmqpConsume(queue=name, exclusive=name == "classic")
+        consume = methods.AmqpConsume(queue=name, exclusive=name == "classic")
         await client.call(consume, spec.Basic.ConsumeOk)
     client.pause()
     return client

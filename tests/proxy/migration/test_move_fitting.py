@@ -6,23 +6,24 @@ from typing import Any
 
 import pytest
 
-from ciphermq.proxy.migration import amqp_client
-from ciphermq.proxy.migration.definitions import (
+from ciphermq.proxy.migration import field_tables
+from ciphermq.proxy.migration.compatibility import (
     Changes,
-    Definitions,
     equal_policy,
     equal_queue,
     fit,
-    length_limit,
     mirrored,
     quorum_queue,
 )
-from ciphermq.proxy.migration.vhost_drain import _room
+from ciphermq.proxy.migration.definitions import Definitions, length_limit
+from ciphermq.proxy.migration.vhost_drain import _capacity
 
 
 def queue(name: str, **arguments: object) -> dict[str, Any]:
-    spelt = {f"x-{each.replace('_', '-')}": value for each, value in arguments.items()}
-    return {"name": name, "durable": True, "auto_delete": False, "arguments": spelt}
+    canonical_arguments = {
+        f"x-{each.replace('_', '-')}": value for each, value in arguments.items()
+    }
+    return {"name": name, "durable": True, "auto_delete": False, "arguments": canonical_arguments}
 
 
 def test_what_was_changed_is_changed_back() -> None:
@@ -48,7 +49,7 @@ def test_what_was_changed_is_changed_back() -> None:
     new = fit(old, changes)
     assert new.queues == {"mirrored": queue("mirrored", queue_type="quorum")}
     assert (new.policies, new.bindings) == ({}, {})
-    back = fit(new, changes.turned())
+    back = fit(new, changes.inverted())
     assert (back.queues, back.policies) == (old.queues, old.policies)
 
 
@@ -89,9 +90,9 @@ def test_how_much_a_queue_takes(
 
 def test_a_queue_that_gives_up_what_comes_back_is_not_made_room_in() -> None:
     bounded = queue("q", queue_type="quorum", max_length=5, overflow="reject-publish")
-    assert _room(bounded) == 5
+    assert _capacity(bounded) == 5
     strict = queue("q", delivery_limit=0)["arguments"]
-    assert _room(bounded | {"arguments": bounded["arguments"] | strict}) is None
+    assert _capacity(bounded | {"arguments": bounded["arguments"] | strict}) is None
 
 
 @pytest.mark.parametrize(
@@ -107,10 +108,10 @@ def test_a_queue_that_gives_up_what_comes_back_is_not_made_room_in() -> None:
         ([1, "x"], ("array", [("signedint", 1), ("longstr", b"x")])),
     ],
 )
-def test_types_that_the_api_does_not_tell(value: object, typed: amqp_client.Typed) -> None:
-    assert not amqp_client.is_plain({"key": value})
-    assert [("key", typed)] in list(amqp_client.possible({"key": value}))
+def test_types_that_the_api_does_not_tell(value: object, typed: field_tables.Typed) -> None:
+    assert not field_tables.is_plain({"key": value})
+    assert [("key", typed)] in list(field_tables.possible({"key": value}))
 
 
 def test_texts_and_flags_are_plain() -> None:
-    assert amqp_client.is_plain({"x-match": "all", "urgent": True})
+    assert field_tables.is_plain({"x-match": "all", "urgent": True})

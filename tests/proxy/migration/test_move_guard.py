@@ -9,10 +9,10 @@ from typing import Any
 import aiormq
 import pytest
 
-from ciphermq.proxy.migration import amqp_client
+from ciphermq.proxy.migration import methods
 from ciphermq.proxy.migration.broker import MoveEnd, trust
+from ciphermq.proxy.migration.keep_alive import KeepAliveConsumers
 from ciphermq.proxy.migration.queue_drain import Drained, MovedQueue, QueueDrain
-from ciphermq.proxy.migration.queue_keeper import QueueKeeper
 from ciphermq.proxy.migration.record import Side
 from support.draining import broker, links, read, ways
 from support.rabbitmq import Node, wait_until
@@ -29,7 +29,7 @@ async def test_a_guard_that_is_refused_leaves_nothing_unsaid(blue: Node) -> None
         blue.api("PUT", f"permissions/{vhost.quoted}/{user}", rights)
         addresses = (("127.0.0.1", blue.port, False),)
         side = Side(kind="farm", name="blue", management="", user=user, addresses=addresses)
-        guard = QueueKeeper()
+        guard = KeepAliveConsumers()
         try:
             await guard.watch(MoveEnd(side, "pw", trust(None)), vhost.name, ["brief"])
             await guard.close()
@@ -44,7 +44,7 @@ async def test_a_message_that_a_guard_was_given_is_moved_in_its_place(
     blue: Node, green: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """RabbitMQ 4.3 knows no consumer of nothing, and here is no room for one more queue."""
-    monkeypatch.setattr(amqp_client, "AmqpConsumeWithoutCredit", amqp_client.AmqpConsume)
+    monkeypatch.setattr(methods, "AmqpConsumeWithoutCredit", methods.AmqpConsume)
     with blue.vhost() as vhost, green.vhost() as there:
         for each in (vhost, there):
             body = {"durable": True, "auto_delete": True}
@@ -54,7 +54,7 @@ async def test_a_message_that_a_guard_was_given_is_moved_in_its_place(
         channel = await connection.channel(publisher_confirms=True)
         for number in range(20):
             await channel.basic_publish(b"%d" % number, routing_key="brief")
-        guard = QueueKeeper()
+        guard = KeepAliveConsumers()
         assert await guard.watch(broker(vhost), vhost.name, ["brief"]) == []
         await connection.close()
         while not guard.holding:
@@ -74,7 +74,7 @@ async def test_a_queue_whose_consumer_wants_to_be_the_only_one_is_named(blue: No
         channel = await connection.channel()
         await channel.queue_declare("alone", auto_delete=True)
         await channel.basic_consume("alone", lambda _: asyncio.sleep(0), exclusive=True)
-        guard = QueueKeeper()
+        guard = KeepAliveConsumers()
         assert await guard.watch(broker(vhost), vhost.name, ["alone", "missing"]) == ["alone"]
         await guard.close()
         await connection.close()

@@ -66,7 +66,7 @@ async def test_a_failure_before_the_first_message_lets_clients_go_on(site: Site)
         store, proxy = MoveRecordStore(site.state, site.vhost), ProxyControl(site.proxy.socket)
         work = mover.Mover(record, store, proxy, brokers, MoveOptions(), Told())
         with pytest.raises(MoveRefused, match="was not moved, and its clients go on at farm blue"):
-            await work.go_on()
+            await work.proceed()
     assert (site.farm, site.paused) == ("blue", False)
     await site.move("--to", "green")
     assert site.green.counts() == {"kept": 10}
@@ -92,7 +92,7 @@ async def test_a_client_that_came_past_the_proxy_is_named_once_and_waited_for(
         )
         store, proxy = MoveRecordStore(site.state, site.vhost), ProxyControl(site.proxy.socket)
         work = mover.Mover(record, store, proxy, brokers, MoveOptions(), told)
-        moving = asyncio.create_task(work.go_on())
+        moving = asyncio.create_task(work.proceed())
         waits = asyncio.create_task(told.waits.wait())
         await asyncio.wait([moving, waits], return_when=asyncio.FIRST_COMPLETED)
         assert not moving.done(), told.steps

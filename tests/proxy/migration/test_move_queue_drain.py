@@ -14,14 +14,15 @@ import pytest
 from ciphermq import limits
 from ciphermq.errors import CipherMQError, MoveError
 from ciphermq.proxy.migration import limits as migration_limits
-from ciphermq.proxy.migration.amqp_client import MOVE_FRAME_MAX, MovedMessage
+from ciphermq.proxy.migration.amqp_client import MOVE_FRAME_MAX
+from ciphermq.proxy.migration.message import MovedMessage
 from ciphermq.proxy.migration.moved_queue import (
     ASIDE,
     Drained,
     MovedQueue,
-    beside,
     exchange_for,
     is_ours,
+    temporary_name,
 )
 from ciphermq.proxy.migration.queue_drain import MOVE_IN_FLIGHT, QueueDrain
 from support.draining import channel_to, links, read, ways
@@ -45,9 +46,11 @@ def new(green: Node) -> Iterator[Vhost]:
 
 
 def declare(name: str, *vhosts: Vhost, durable: bool = True, **arguments: object) -> None:
-    spelt = {f"x-{each.replace('_', '-')}": value for each, value in arguments.items()}
+    canonical_arguments = {
+        f"x-{each.replace('_', '-')}": value for each, value in arguments.items()
+    }
     for vhost in vhosts:
-        body = {"durable": durable, "arguments": spelt}
+        body = {"durable": durable, "arguments": canonical_arguments}
         vhost.node.api("PUT", f"queues/{vhost.quoted}/{name}", body)
 
 
@@ -224,7 +227,9 @@ async def test_a_full_target_stops_and_loses_nothing(old: Vhost, new: Vhost) -> 
     wait_until(lambda: old.counts()["full"] + new.counts()["full"] >= 100)
 
 
-@pytest.mark.parametrize("bound", [{"room": 20}, {"room_bytes": 2000}], ids=["count", "bytes"])
+@pytest.mark.parametrize(
+    "bound", [{"capacity": 20}, {"capacity_bytes": 2000}], ids=["count", "bytes"]
+)
 @pytest.mark.parametrize("kind", ["classic", "auto-delete", "quorum"])
 async def test_a_queue_with_more_than_it_takes_is_moved_whole(
     old: Vhost, new: Vhost, kind: str, bound: dict[str, int]
@@ -232,7 +237,7 @@ async def test_a_queue_with_more_than_it_takes_is_moved_whole(
     """What its consumers had when they went came back to it, beyond its bound."""
     arguments = {"x-overflow": "reject-publish"}
     arguments |= {"x-queue-type": "quorum" if kind == "quorum" else "classic"}
-    names = {"room": "x-max-length", "room_bytes": "x-max-length-bytes"}
+    names = {"capacity": "x-max-length", "capacity_bytes": "x-max-length-bytes"}
     arguments |= {names[each]: value for each, value in bound.items()}
     body = {"durable": True, "auto_delete": kind == "auto-delete", "arguments": arguments}
     new.node.api("PUT", f"queues/{new.quoted}/bounded", body)
@@ -262,15 +267,15 @@ async def test_what_a_quorum_queue_gave_is_not_given_back_to_it(old: Vhost, new:
                 await work.run(queue, Drained())
         assert new.counts() == {"strict": 30}
         assert old.counts() == {"strict": 0}
-        own = Vhost(old.node, beside(ASIDE, old.name))
+        own = Vhost(old.node, temporary_name(ASIDE, old.name))
         assert own.counts() == {"strict": 70}
-        await drain(own, new, MovedQueue("strict", cover="off"))
+        await drain(own, new, MovedQueue("strict", wrap="off"))
         got = await read(new, "strict")
         assert [int(each.body) for each in got] == list(range(100))
         assert {each.delivery.exchange for each in got} == {""}
         assert got[30].header.properties.user_id == old.node.user
     finally:
-        old.node.api("DELETE", f"vhosts/{quote(beside(ASIDE, old.name))}")
+        old.node.api("DELETE", f"vhosts/{quote(temporary_name(ASIDE, old.name))}")
 
 
 async def test_a_large_message_that_is_refused_repeats_none_before_it(
@@ -313,7 +318,7 @@ async def test_another_consumer_is_waited_for_and_not_raced_with(old: Vhost, new
         await channel.basic_qos(prefetch_count=1)
         await channel.basic_consume("busy", lambda message: asyncio.sleep(0))
         async with links(old, new) as (frm, to):
-            work = QueueDrain(frm, to, patience=0.2)
+            work = QueueDrain(frm, to, max_wait=0.2)
             await work.prepare()
             with pytest.raises(MoveError, match="'busy' has a consumer that does not end"):
                 await work.run(MovedQueue("busy"), Drained())

@@ -52,8 +52,8 @@ def test_which_steps_are_the_last() -> None:
     assert not record.finished
     record.step = "done"
     assert record.finished
-    turned = record.turned()
-    assert (turned.source, turned.target, turned.step) == (GREEN, BLUE, "prepared")
+    inverted = record.inverted()
+    assert (inverted.source, inverted.target, inverted.step) == (GREEN, BLUE, "prepared")
 
 
 @pytest.mark.parametrize("content", ["", "{", '{"vhost": 3}', "[]"])

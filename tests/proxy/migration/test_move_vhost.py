@@ -350,8 +350,8 @@ async def with_full_login(url: str) -> aiormq.abc.AbstractConnection:
         mechanism="PLAIN",
         response=f"\0{login.user}\0{login.password}",
     )
-    room = proxy_limits.AMQP_FIRST_FRAME - len(pamqp.frame.marshal(said, 0))
-    return await aiormq.connect(url, client_properties={"note": "x" * room})
+    capacity = proxy_limits.AMQP_FIRST_FRAME - len(pamqp.frame.marshal(said, 0))
+    return await aiormq.connect(url, client_properties={"note": "x" * capacity})
 
 
 async def test_a_queue_that_is_otherwise_at_the_target_is_in_the_way(site: Site) -> None:

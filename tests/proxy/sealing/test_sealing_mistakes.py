@@ -19,7 +19,7 @@ from recording_proxy import RecordingProxy
 from ciphermq.errors import ConfigError, NotSealed, ProxyError
 from ciphermq.proxy import config, ctl
 from ciphermq.proxy.control.commands import execute
-from ciphermq.proxy.control.parser import parse_line
+from ciphermq.proxy.control.lines import parse_line
 from ciphermq.proxy.model import Configuration, SealingSettings
 from ciphermq.proxy.sealing import frames
 from support.amqp import Broker, Closed, connect

@@ -1,1 +1,1 @@
-"""Whether a client may come in, and what the workers know of the brokers for it."""
+"""Admission of clients (authentication and limits), and the backend state that workers share."""

@@ -1,14 +1,15 @@
-"""The authentication service: a question about each new session, over HTTP, in protobuf.
+"""The client for the authentication service, which is asked about each new session in protobuf over
+HTTP.
 
-The grammar is amqpprox's (proto3; what is empty or zero is left out)::
+The messages are amqpprox's (proto3; empty and zero fields are omitted)::
 
     request   1: vhost string · 2: sasl · 3: client host string · 4: connection name string
     answer    1: result (0 allow, 1 deny) · 2: reason string · 3: sasl, instead of the client's
     sasl      1: mechanism string · 2: credentials bytes
 
-A service that can't be asked, is late, or answers nonsense has denied: its answer may be what keeps
-a stranger out. So has one with another status than 200, whatever its body would mean (an empty body
-means "allow").
+It fails closed: a service that is unreachable, times out or sends a malformed answer has denied,
+because it may be all that keeps unauthenticated peers out. A status other than 200 also denies,
+whatever the body says (an empty body would mean "allow").
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ _log = get_logger("proxy.auth")
 
 
 class AuthReply(NamedTuple):
-    """What the service said."""
+    """The service's answer."""
 
     allowed: bool
     reason: str = ""
@@ -48,7 +49,7 @@ class AuthReply(NamedTuple):
 
 
 def encode_request(request: ConnectionRequest, credentials: bytes | None = None) -> bytes:
-    """The question. `credentials` instead of the client's own, where those are empty."""
+    """Encode the request. `credentials`, if given, replace the client's own."""
     own = request.credentials if credentials is None else credentials
     sasl = _field(1, request.mechanism.encode()) + _field(2, own)
     return (
@@ -60,7 +61,8 @@ def encode_request(request: ConnectionRequest, credentials: bytes | None = None)
 
 
 def decode_answer(data: bytes) -> AuthReply:
-    """The service's answer; unknown fields are passed over. `ProxyError` for what is no answer."""
+    """Decode the service's answer, skipping unknown fields. Raises `ProxyError` if it is
+    malformed."""
     result, sasl = _last(data, 1, int) or 0, _last(data, 3, bytes)
     reason = (_last(data, 2, bytes) or b"").decode("utf-8", "replace")
     if result not in (0, 1):
@@ -72,7 +74,7 @@ def decode_answer(data: bytes) -> AuthReply:
 
 
 def _last(data: bytes, number: int, kind: type[_Value]) -> _Value | None:
-    """The value of this field: the last one counts."""
+    """Return a field's value. If it occurs several times, the last one counts."""
     found = [value for at, value in _fields(data) if at == number and isinstance(value, kind)]
     return found[-1] if found else None
 
@@ -126,18 +128,18 @@ def _read_varint(data: bytes, at: int) -> tuple[int, int]:
     raise ProxyError("a number of more than 64 bits")
 
 
-# --- asking ------------------------------------------------------------------------------------
+# --- the HTTP client -----------------------------------------------------------------------------
 
 
 PROXY_AUTH_ANSWER: Final = 64 * KIB
-"""The authentication service's answer. Credentials in it may be a long token."""
+"""Maximum size of the authentication service's answer, which may contain a long token."""
 
 PROXY_AUTH_CONNECTIONS: Final = 32
-"""Requests to the authentication service at a time, for each worker. Others wait."""
+"""Concurrent requests to the authentication service per worker. Further requests wait."""
 
 
 class Authenticator:
-    """Asks one service, over connections that are kept."""
+    """Asks one authentication service, over keep-alive connections."""
 
     def __init__(self, service: AuthService) -> None:
         self.service = service
@@ -149,7 +151,8 @@ class Authenticator:
     async def admit(
         self, request: ConnectionRequest, credentials: bytes | None = None
     ) -> Admission:
-        """The service's leave, with what it replaces. `Refusal` (403) with the reason."""
+        """Return the admission, with any credentials that the service substitutes. Raises `Refusal`
+        (403) with the reason."""
         try:
             answer = await self._ask(encode_request(request, credentials))
         except ProxyError as error:
@@ -166,13 +169,13 @@ class Authenticator:
         )
 
     async def close(self, after: float) -> None:
-        """End its connections, after so many seconds."""
+        """Close the connections in `after` seconds."""
         await asyncio.sleep(after)
         if self._client is not None:
             await self._client.aclose()
 
     async def _ask(self, question: bytes) -> AuthReply:
-        # Only who uses it pays for it: a fifth of a second at a worker's start, and 15 MB.
+        # Imported here, because it adds a fifth of a second and 15 MB to a worker's start.
         import httpx
 
         if self._client is None:
@@ -180,7 +183,7 @@ class Authenticator:
                 max_connections=PROXY_AUTH_CONNECTIONS,
                 max_keepalive_connections=PROXY_AUTH_CONNECTIONS,
             )
-            # An http_proxy in the environment isn't meant for this.
+            # Ignore http_proxy in the environment: it isn't meant for this service.
             late = limits.PROXY_AUTH_TIMEOUT
             self._client = httpx.AsyncClient(limits=bounds, trust_env=False, timeout=late)
         where = f"{self.service.host}:{self.service.port}"

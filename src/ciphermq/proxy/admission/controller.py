@@ -1,27 +1,27 @@
-"""Whether a client is admitted.
+"""Decides whether a client is admitted.
 
-In this order: is its virtual host mapped anywhere? Is it paused? What does the authentication
-service say, or which user does the client's certificate stand for? Is there room within the limits?
-What is the client's name?
+The steps, in order: check that its virtual host is mapped; wait while that is paused; ask the
+authentication service, or map the client's certificate to a user; check the connection limits; look
+up the client's host name.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import socket
-from collections import Counter, OrderedDict
+from collections import Counter
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from ciphermq import textfile
 from ciphermq.errors import ChannelLost
 from ciphermq.proxy import limits
 from ciphermq.proxy.admission.auth import Authenticator
+from ciphermq.proxy.admission.hostnames import Hostnames
 from ciphermq.proxy.admission.rates import CAPS, RATES, LimitDecision
 from ciphermq.proxy.admission.requests import Admission, ConnectionRequest, Credentials, Refusal
 from ciphermq.proxy.amqp import methods
@@ -42,13 +42,13 @@ class ClientRules(NamedTuple):
     mapped: bool
     paused: bool
     limited: bool
-    """Whether the supervisor must be asked about each client: it counts over all workers."""
+    """Whether the supervisor, which counts across all workers, must be asked about each client."""
     admission: Admission
     """What a client is granted if neither authentication nor reverse DNS adds anything."""
 
 
 class ClientRulesByVhost(dict[str, ClientRules]):
-    """One configuration's rules, worked out when the first client of a virtual host comes."""
+    """One configuration's rules, computed when the first client of a virtual host connects."""
 
     def __init__(self, configuration: Configuration) -> None:
         super().__init__()
@@ -72,7 +72,7 @@ class ClientRulesByVhost(dict[str, ClientRules]):
 
 
 class AdmissionController:
-    """Admits the clients of one worker. All of it is for the event loop's thread."""
+    """Admits the clients of one worker. Use it only from the event loop's thread."""
 
     def __init__(self, configuration: Configuration, supervisor: MessagePipe) -> None:
         self.hostnames = Hostnames()
@@ -80,23 +80,22 @@ class AdmissionController:
         self._rules = ClientRulesByVhost(configuration)
         self._supervisor = supervisor
         self._unpaused: dict[str, asyncio.Event] = {}
-        """By virtual host that is paused: set when it is no longer."""
+        """An event for each paused virtual host, set when it is unpaused."""
         self._admitted: Counter[str] = Counter()
         self._vhosts: dict[int, str] = {}
         """The virtual host of each session that counts towards its limits."""
         self._asking: dict[int, asyncio.Future[LimitDecision]] = {}
-        """By session: what was asked of the supervisor, until the answer was read."""
+        """Pending requests to the supervisor, by session."""
         self._authenticator: Authenticator | None = None
         self._closing: set[asyncio.Task[None]] = set()
         self.sealing: SealingService | None = None
-        """What seals and opens messages now; None where no virtual host has rules for that."""
+        """The current sealing service; None if sealing is not configured."""
         self._logs_clients = False
-        """Whether the log's level has a line for each client."""
+        """Whether the log level calls for a line about each client."""
         self.update(configuration)
 
     def update(self, configuration: Configuration) -> None:
-        """Use this configuration from now on; clients of virtual hosts that are no longer paused go
-        on."""
+        """Switch to this configuration, and release the clients of unpaused virtual hosts."""
         before, self._configuration = self._configuration, configuration
         self._rules = ClientRulesByVhost(configuration)
         self._logs_clients = _log.isEnabledFor(logging.INFO)
@@ -117,8 +116,8 @@ class AdmissionController:
     ) -> Admission:
         """Admit a client, whose session has this `number` until `release`. Raises `Refusal`.
 
-        While the virtual host is paused the client waits, within ``with held():``. To be cancelled
-        when the client leaves meanwhile.
+        While the virtual host is paused the client waits, within ``with held():``. Cancel the call
+        if the client disconnects.
         """
         vhost = request.vhost
         if self._logs_clients:
@@ -155,13 +154,13 @@ class AdmissionController:
         )
 
     def release(self, number: int) -> None:
-        """The session has ended, admitted or not."""
+        """Release the slot of a session that has ended, whether or not it was admitted."""
         asking = self._asking.pop(number, None)
         if asking is None:
             self._uncount_and_tell(number)
         else:
-            # The supervisor may refuse this client, and would then count one too few if it were
-            # told that the client has left.
+            # Wait for the decision. If the supervisor refuses this client, reporting its end would
+            # make the count one too low.
             asking.add_done_callback(partial(self._on_late_answer, number))
 
     async def _authenticate(self, request: ConnectionRequest) -> Admission:
@@ -178,8 +177,8 @@ class AdmissionController:
             admission = Admission()
         if not external or name is None:
             return admission
-        # The client's EXTERNAL must never reach the broker: to it, the certificate of the TLS
-        # connection is the proxy's own, and the client would be whoever the proxy is.
+        # The client's EXTERNAL must never reach the broker. The broker sees the proxy's
+        # certificate, so the client would get the proxy's identity.
         user = self._configuration.external.get(name)
         if user is None:
             raise _denial(f"certificate '{name}' stands for no user")
@@ -226,7 +225,7 @@ class AdmissionController:
         old, service = self._authenticator, self._configuration.auth
         self._authenticator = Authenticator(service) if service is not None else None
         if old is not None:
-            # Whom it is just asked about shall have its answer.
+            # Let requests in flight finish first.
             task = asyncio.get_running_loop().create_task(old.close(limits.PROXY_AUTH_TIMEOUT))
             self._closing.add(task)
             task.add_done_callback(self._closing.discard)
@@ -237,7 +236,7 @@ def _denial(sentence: str) -> Refusal:
 
 
 def _plain(user: ExternalUser) -> Credentials:
-    """What a client with this user's password would send."""
+    """Return the SASL PLAIN response for this user."""
     try:
         with textfile.open_text(Path(user.password_file)) as lines:
             password = textfile.first_line(lines)
@@ -245,54 +244,3 @@ def _plain(user: ExternalUser) -> Credentials:
         _log.error("password file", path=user.password_file, reason=str(error))
         raise _denial(f"the password of user '{user.user}' can't be read at the proxy") from error
     return Credentials(b"\0" + user.user.encode() + b"\0" + password.encode())
-
-
-PROXY_NAMES_AT_ONCE: Final = 2
-"""Host names that are looked up at a time. The resolver has four threads, and backends need it,
-too."""
-
-
-class Hostnames:
-    """The names of clients' machines, by reverse DNS.
-
-    No client waits long for its name: what isn't known in time is called by its address, and asked
-    for again later. Answers are kept for a while, and only so many.
-    """
-
-    def __init__(self) -> None:
-        self._known: OrderedDict[str, tuple[str, float]] = OrderedDict()
-        self._asking: dict[str, asyncio.Task[str]] = {}
-
-    def known(self, address: str) -> str:
-        """The address's name, if it is known already, or else the address."""
-        return self._known.get(address, (address, 0.0))[0]
-
-    async def name(self, address: str) -> str:
-        """The address's name, or the address when there is none or it takes too long."""
-        loop = asyncio.get_running_loop()
-        known = self._known.get(address)
-        if known is not None and known[1] > loop.time():
-            return known[0]
-        task = self._asking.get(address)
-        if task is None:
-            # Each one holds a thread of the resolver for as long as DNS likes.
-            if len(self._asking) >= PROXY_NAMES_AT_ONCE:
-                return self.known(address)
-            task = loop.create_task(self._ask(address))
-            self._asking[address] = task
-            task.add_done_callback(lambda _: self._asking.pop(address, None))
-        # The question goes on when this client doesn't wait for it any longer: the next one gains.
-        await asyncio.wait([task], timeout=limits.PROXY_NAME_TIMEOUT)
-        return self.known(address)
-
-    async def _ask(self, address: str) -> str:
-        loop = asyncio.get_running_loop()
-        try:
-            name, _ = await loop.getnameinfo((address, 0), socket.NI_NAMEREQD)
-        except OSError:
-            name = address
-        self._known[address] = name, loop.time() + limits.PROXY_NAME_LIFETIME
-        self._known.move_to_end(address)
-        while len(self._known) > limits.PROXY_SOURCES:
-            self._known.popitem(last=False)
-        return name

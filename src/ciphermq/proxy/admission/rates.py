@@ -1,6 +1,6 @@
-"""Limits of rates and numbers: bytes a second from a client, connections of a virtual host.
+"""Rate and connection limits: bytes a second from a client, and connections of a virtual host.
 
-All of it is pure: `now` is an argument, from any clock that does not go back, in seconds.
+Nothing here does I/O. `now` is an argument, from any monotonic clock, in seconds.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ _LEAST_READ: Final = 512
 
 
 class TokenBucket:
-    """A rate: tokens come back at `rate` a second, up to one second's worth.
+    """A token bucket that refills at `rate` a second, and holds one second's worth.
 
-    So a limit of 100 lets 100 through at once, and 100 a second from then on.
+    So a limit of 100 allows a burst of 100, and 100 a second from then on.
     """
 
     __slots__ = ("_at", "_tokens", "rate")
@@ -40,38 +40,38 @@ class TokenBucket:
         return True
 
     def delay_after(self, size: int, now: float) -> float:
-        """Take so many tokens, for bytes that have come; the seconds to wait before more may."""
+        """Take tokens for `size` received bytes; return the seconds to wait before reading more."""
         self._tokens = tokens = self._fill(now) - size
         return -tokens / self.rate if tokens < 0 else 0.0
 
     def is_full(self, now: float) -> bool:
-        """Whether a new bucket would be the same."""
+        """Whether the bucket is full, and so equal to a new one."""
         return self._fill(now) >= self.rate
 
     @property
     def read_size(self) -> int:
-        """The most bytes to be read at once, so that they flow evenly."""
+        """The maximum read size that keeps the flow smooth."""
         return max(_LEAST_READ, int(self.rate) // _READS_A_SECOND)
 
 
 class RateAlarm:
-    """Finds seconds in which more than `rate` bytes came, once for each such second."""
+    """Detects seconds in which more than `rate` bytes arrived, once for each such second."""
 
-    __slots__ = ("_count", "_since", "_told", "rate")
+    __slots__ = ("_count", "_reported", "_since", "rate")
 
     def __init__(self, rate: int, now: float) -> None:
         self.rate = rate
         self._count = 0
         self._since = now
-        self._told = False
+        self._reported = False
 
     def exceeds(self, size: int, now: float) -> bool:
-        """Count bytes that have come; whether they are the first too many of this second."""
+        """Count received bytes; return whether they are the first to exceed this second's rate."""
         if now - self._since >= 1.0:
-            self._count, self._since, self._told = 0, now, False
+            self._count, self._since, self._reported = 0, now, False
         self._count += size
-        if self._count > self.rate and not self._told:
-            self._told = True
+        if self._count > self.rate and not self._reported:
+            self._reported = True
             return True
         return False
 
@@ -81,22 +81,23 @@ CAPS: tuple[LimitKind, ...] = ("connections_alarm", "connections")
 
 
 class LimitDecision(NamedTuple):
-    """What the limits say to one new connection."""
+    """The result of checking a new connection against the limits."""
 
     refusal: str = ""
-    """A sentence for the client; empty: it may come in, and holds a place."""
+    """The reason for the client. If it is empty, the connection is admitted and holds a slot."""
     alarms: tuple[str, ...] = ()
-    """Sentences for the log."""
+    """Alarm messages for the log."""
 
 
 PROXY_RATES: Final = 10_000
-"""Virtual hosts whose rates are remembered at a time."""
+"""Token buckets for virtual hosts that may accumulate before idle ones are removed."""
 
 
 class ConnectionLimits:
-    """Rates and caps of all virtual hosts, counted in the supervisor over all workers.
+    """The connection rates and caps of all virtual hosts, which the supervisor counts across all
+    workers.
 
-    A holder is a worker. When it has died, its connections are counted no more.
+    A holder is a worker. Its connections stop counting when it dies.
     """
 
     def __init__(self) -> None:
@@ -107,16 +108,16 @@ class ConnectionLimits:
     def admit(
         self, configuration: Configuration, vhost: str, holder: Hashable, now: float
     ) -> LimitDecision:
-        """Judge a new connection. One that is let in holds a place until `release`."""
+        """Check a new connection. An admitted one holds a slot until `release`."""
         alarms: list[str] = []
         for kind in (*CAPS, *RATES):
             limit = configuration.limit(kind, vhost)
             if limit is None or self._fits(kind, vhost, limit, now):
                 continue
-            sentence = _sentence(kind, vhost, limit)
+            message = _limit_message(kind, vhost, limit)
             if not kind.endswith("_alarm"):
-                return LimitDecision(sentence, tuple(alarms))
-            alarms.append(f"AMQPPROX_CONNECTION_LIMIT {sentence}")
+                return LimitDecision(message, tuple(alarms))
+            alarms.append(f"AMQPPROX_CONNECTION_LIMIT {message}")
         self._held[holder][vhost] += 1
         return LimitDecision(alarms=tuple(alarms))
 
@@ -129,31 +130,33 @@ class ConnectionLimits:
             if len(buckets) >= self._sweep[kind]:
                 for name in [name for name, one in buckets.items() if one.is_full(now)]:
                     del buckets[name]
-                # Names are strangers' words: looking through them must not cost each its number.
+                # Unauthenticated peers choose the names, so amortise the sweep: it must not run for
+                # every new name.
                 self._sweep[kind] = max(PROXY_RATES, 2 * len(buckets))
             bucket = buckets[vhost] = TokenBucket(limit, now)
         return bucket.take(now)
 
     def held(self, vhost: str) -> int:
-        return sum(places[vhost] for places in self._held.values())
+        return sum(slots[vhost] for slots in self._held.values())
 
     def release(self, vhost: str, holder: Hashable) -> None:
-        """A connection that was let in is gone."""
-        places = self._held[holder]
-        places[vhost] -= 1
-        if places[vhost] <= 0:
-            del places[vhost]
+        """Release the slot of an admitted connection."""
+        slots = self._held[holder]
+        slots[vhost] -= 1
+        if slots[vhost] <= 0:
+            del slots[vhost]
 
     def recount(self, holder: Hashable, held: Mapping[str, int]) -> None:
-        """What a worker holds, by its own count: a limit may be younger than its connections."""
+        """Replace a worker's counts with its own report. A limit may have been set after its
+        connections were opened."""
         self._held[holder] = Counter({vhost: number for vhost, number in held.items() if number})
 
     def forget(self, holder: Hashable) -> None:
-        """A worker is gone, and its connections with it."""
+        """Drop the counts of a worker that has died."""
         self._held.pop(holder, None)
 
 
-def _sentence(kind: LimitKind, vhost: str, limit: int) -> str:
+def _limit_message(kind: LimitKind, vhost: str, limit: int) -> str:
     if kind in CAPS:
         return f"Vhost '{vhost}' has reached its limit of {limit} connections."
     return f"Vhost '{vhost}' has reached its limit of {limit} connections a second."

@@ -26,11 +26,11 @@ class Credentials(bytes):
 
 
 class ConnectionRequest(msgspec.Struct, frozen=True, kw_only=True):
-    """What is known of a client when its Open has come, before a broker is chosen."""
+    """What is known of a client after its Open, before a broker is chosen."""
 
     vhost: str
     client: str
-    """Its address: the socket's, or what a PROXY header said."""
+    """The client's address, from the socket or a PROXY header."""
     client_port: int
     connection_name: str
     """Client-property `connection_name`; empty if there is none."""
@@ -39,19 +39,19 @@ class ConnectionRequest(msgspec.Struct, frozen=True, kw_only=True):
     listen_port: int
     tls: bool
     certificate_name: str | None
-    """Common name of the certificate the client proved to have, if it did."""
+    """The common name of the client's verified certificate, if any."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Admission:
-    """The client is admitted. What is not None replaces what the client sent."""
+    """The result for an admitted client. Fields that are not None replace what the client sent."""
 
     mechanism: str | None = None
     credentials: Credentials | None = field(default=None, repr=False)
     auth_reason: str | None = None
     """Goes to the broker as client-property `amqpprox_auth`."""
     client_name: str | None = None
-    """How the client is called in `amqpprox_client` instead of by its address (reverse DNS)."""
+    """The host name (reverse DNS) that replaces the client's address in `amqpprox_client`."""
     data_rate: int | None = None
     """Bytes a second from the client; more than that is delayed."""
     data_rate_alarm: int | None = None

@@ -1,15 +1,14 @@
-"""What the workers of a proxy tell each other of its backends, in shared memory.
+"""Backend state that a proxy's workers share through shared memory.
 
 Each worker writes two small `tables` and reads those of the others::
 
     health     for each backend that has failed, what the worker knows of it
     sessions   for each backend, how many sessions the worker has there
 
-A worker that has died writes to its tables no more. The others see that, and count its sessions no
-longer.
+The others notice when a table has lost its writer, and stop counting the dead worker's sessions.
 
-Limits of connections are not here: the supervisor counts them, one after the other. Workers that
-look at each other's numbers could let in too many at the same moment.
+Connection limits are not here: the supervisor checks them serially. Workers that read each other's
+counts could admit too many clients at the same moment.
 """
 
 from __future__ import annotations
@@ -26,20 +25,21 @@ from struct import Struct
 from typing import Final
 
 from ciphermq.errors import TableError, TableFull
+from ciphermq.proxy.health import Health
 from ciphermq.proxy.model import Backend, Configuration
-from ciphermq.proxy.selectors import Health, Router
+from ciphermq.proxy.routing import Router
 from ciphermq.tables import TableReader, create_table, read_table
 from ciphermq.telemetry import get_logger
 
 _MEMORY: Final = Path("/dev/shm")  # noqa: S108  (`_directory` checks whose directory it is)
 _KEY: Final = 16
 _SLOTS: Final = 64
-"""At first: a table grows when it is full."""
+"""Initial size of a table, which grows when it is full."""
 _FORMAT: Final = 1
-"""The number of the two formats below: after an upgrade, a worker that is restarted may have other
-code than the others, and must not read what it doesn't know."""
+"""The version of the two formats below. After an upgrade, a restarted worker may run newer code
+than the others, and must not read a format that it doesn't know."""
 _HEALTH: Final = Struct("=255sQIdd64s")
-"""The backend's name, how many events led to this, and what a failure leaves."""
+"""The backend's name, its event counter, and the fields of its failure record."""
 _SESSIONS: Final = Struct("=255sI")
 """The backend's name, and how many sessions it has."""
 _WITHOUT_COUNTS: Final = frozenset({"round-robin", "client-hash"})
@@ -49,8 +49,8 @@ _log = get_logger("proxy.worker")
 
 
 PROXY_SHARED_AGE: Final = 0.1
-"""How often a worker looks which others live, and how many sessions they have. That takes some
-microseconds for each worker and backend."""
+"""How often a worker checks which other workers are alive, and reads their session counts. That
+takes a few microseconds for each worker and backend."""
 
 
 class SharedTable:
@@ -61,7 +61,7 @@ class SharedTable:
     ) -> None:
         kind = f"{kind}.{_FORMAT}"
         self.path = directory / f"{kind}-{worker}"
-        self.path.unlink(missing_ok=True)  # of a worker that has died
+        self.path.unlink(missing_ok=True)  # left by a worker that has died
         self._own = create_table(
             self.path, "cuckoo", slots=_SLOTS, key_size=_KEY, value_size=value_size
         )
@@ -72,7 +72,7 @@ class SharedTable:
         self._looked_at = float("-inf")
 
     def put(self, name: bytes, value: bytes) -> None:
-        """Tell the others of a backend."""
+        """Publish a backend's entry to the other workers."""
         key = blake2b(name, digest_size=_KEY).digest()
         try:
             self._own.put(key, value)
@@ -85,7 +85,7 @@ class SharedTable:
                 self._own.put(key, value)
 
     def others(self, now: float) -> Mapping[int, TableReader]:
-        """Return the tables of the other workers that live, by the workers' numbers."""
+        """Return the tables of the other live workers, by worker index."""
         if now - self._looked_at >= PROXY_SHARED_AGE:
             self._looked_at = now
             for number, path in self._others.items():
@@ -124,10 +124,10 @@ def _is_written(table: TableReader) -> bool:
 
 
 class SharedHealth(Health):
-    """Which backends answer, as all workers have found out.
+    """Backend health, merged from all workers.
 
-    Each worker counts a backend's events, its own and those that it was told of, and believes
-    another one that knows of more than itself.
+    Each worker keeps an event counter for each backend, and adopts another worker's state when that
+    worker's counter is higher.
     """
 
     def __init__(self, table: SharedTable) -> None:
@@ -135,61 +135,61 @@ class SharedHealth(Health):
         self._table = table
         self._events: Counter[str] = Counter()
         self._read: dict[int, tuple[TableReader, int]] = {}
-        """By worker: its table, and which change of it was read last."""
+        """Each worker's table, and its change counter at the last read."""
 
     def learn(self, configuration: Configuration, now: float) -> None:
-        """Read what the others have found out meanwhile."""
+        """Merge the other workers' updates."""
         for worker, table in self._table.others(now).items():
             try:
                 state = table, table.changes
                 if state == self._read.get(worker):
                     continue
-                told = table.items()
+                entries = table.items()
             except (FileNotFoundError, TableError):
-                continue  # it is just being changed: the next session reads it
+                continue  # it is being written; the next session retries
             self._read[worker] = state
-            for _, value in told:
-                named, events, failures, until, on_trial, error = _HEALTH.unpack(value)
+            for _, value in entries:
+                named, events, failures, until, probe_until, error = _HEALTH.unpack(value)
                 name = _decode(named)
                 if events > self._events[name] and name in configuration.backends:
                     self._events[name] = events
-                    self.ailing.pop(name, None)
+                    self.unhealthy.pop(name, None)
                     if failures:
                         super().failed(name, 0.0, _decode(error))
-                        one = self.ailing[name]
-                        one.failures, one.until, one.on_trial = failures, until, on_trial
+                        one = self.unhealthy[name]
+                        one.failures, one.until, one.probe_until = failures, until, probe_until
 
-    def _tell(self, name: str) -> None:
-        """Tell the others what has happened to a backend."""
+    def _publish(self, name: str) -> None:
+        """Publish a backend's health to the other workers."""
         self._events[name] += 1
-        one = self.ailing.get(name)
-        facts = (0, 0.0, 0.0, b"")
+        one = self.unhealthy.get(name)
+        record = (0, 0.0, 0.0, b"")
         if one is not None:
-            facts = one.failures, one.until, one.on_trial, _encode(one.error)
-        self._table.put(_encode(name), _HEALTH.pack(_encode(name), self._events[name], *facts))
+            record = one.failures, one.until, one.probe_until, _encode(one.error)
+        self._table.put(_encode(name), _HEALTH.pack(_encode(name), self._events[name], *record))
 
-    def trial(self, name: str, now: float) -> None:
+    def begin_probe(self, name: str, now: float) -> None:
         if self.state(name, now) == "due":
-            super().trial(name, now)
-            self._tell(name)
+            super().begin_probe(name, now)
+            self._publish(name)
 
     def connected(self, name: str) -> None:
-        if name in self.ailing:
+        if name in self.unhealthy:
             super().connected(name)
-            self._tell(name)
+            self._publish(name)
 
     def failed(self, name: str, now: float, error: str = "") -> None:
-        before = self.wakes(name)
+        before = self.cooldown_end(name)
         super().failed(name, now, error)
-        if self.wakes(name) != before:
-            self._tell(name)
+        if self.cooldown_end(name) != before:
+            self._publish(name)
 
     def forget(self, name: str) -> None:
         self.connected(name)
 
 
 class SharedRouter(Router):
-    """One worker's routes, which follow from what all workers know."""
+    """A router that uses the health and session counts of all workers."""
 
     health: SharedHealth
 
@@ -200,7 +200,7 @@ class SharedRouter(Router):
         workers: int,
         log_error: Callable[[str], None],
     ) -> None:
-        """Raises `OSError` or `TableError` if no shared memory is to be had."""
+        """Raises `OSError` or `TableError` if shared memory is unavailable."""
         super().__init__(configuration, start=worker, log_error=log_error)
         self._directory = _directory()
         health, sessions = (
@@ -212,7 +212,7 @@ class SharedRouter(Router):
         self._own: Counter[str] = Counter()
         """This worker's sessions, by backend. `active` has those of all workers."""
         self._others: dict[int, Counter[str]] = {}
-        """The same of each other worker, as it was at `_read_at`."""
+        """Each other worker's sessions by backend, as of `_read_at`."""
         self._read_at = float("-inf")
         self._counting = _counts(configuration)
 
@@ -237,11 +237,13 @@ class SharedRouter(Router):
             before, self._others = self._others, {}
             for worker, table in self._tables[1].others(now).items():
                 try:
-                    told = [_SESSIONS.unpack(value) for _, value in table.items()]
-                except (FileNotFoundError, TableError):  # it is just being changed
+                    entries = [_SESSIONS.unpack(value) for _, value in table.items()]
+                except (FileNotFoundError, TableError):  # it is being written
                     self._others[worker] = before.get(worker, Counter())
                 else:
-                    self._others[worker] = Counter({_decode(name): count for name, count in told})
+                    self._others[worker] = Counter(
+                        {_decode(name): count for name, count in entries}
+                    )
         self.active = sum(self._others.values(), +self._own)
 
     def opened(self, name: str) -> None:
@@ -260,7 +262,7 @@ class SharedRouter(Router):
         """Delete this worker's files, because it is about to end. It can still write to them."""
         for table in self._tables:
             table.path.unlink(missing_ok=True)
-        with contextlib.suppress(OSError):  # others are still there
+        with contextlib.suppress(OSError):  # other workers still have files there
             self._directory.rmdir()
 
 
@@ -274,22 +276,22 @@ def _encode(text: str) -> bytes:
 
 
 def _decode(padded: bytes) -> str:
-    """Return a text, which may have been cut off within a character."""
+    """Decode a padded text, which may have been truncated within a character."""
     return padded.rstrip(b"\0").decode(errors="surrogateescape")
 
 
 def _directory() -> Path:
-    """Return the directory that the workers of this proxy have in common.
+    """Return the directory that this proxy's workers share.
 
-    Only they know the process that has started them, and when that began.
+    Its name has the supervisor's process id and start time, which only they have in common.
     """
     family = f"ciphermq-proxy-{os.geteuid()}-{Path('/proc/self/ns/pid').stat().st_ino}-"
     for other in _MEMORY.glob(f"{family}*"):
         pid, _, began = other.name.removeprefix(family).partition("-")
-        if began != _began(pid):  # a proxy that was killed with all of its workers
+        if began != _start_time(pid):  # a proxy that was killed with all of its workers
             shutil.rmtree(other, ignore_errors=True)
     parent = str(os.getppid())
-    directory = _MEMORY / f"{family}{parent}-{_began(parent)}"
+    directory = _MEMORY / f"{family}{parent}-{_start_time(parent)}"
     directory.mkdir(mode=0o700, exist_ok=True)
     found = directory.lstat()
     if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.geteuid() or found.st_mode & 0o077:
@@ -297,10 +299,10 @@ def _directory() -> Path:
     return directory
 
 
-def _began(pid: str) -> str:
-    """Return when a process was started, in the kernel's units; empty: there is none."""
+def _start_time(pid: str) -> str:
+    """Return a process's start time in the kernel's units; empty if there is no such process."""
     try:
-        facts = Path("/proc", pid, "stat").read_text()
+        status = Path("/proc", pid, "stat").read_text()
     except OSError:
         return ""
-    return facts.rpartition(")")[2].split()[19]
+    return status.rpartition(")")[2].split()[19]

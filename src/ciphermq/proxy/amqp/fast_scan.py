@@ -1,18 +1,17 @@
-"""Ways over many frames at once, for `frames.Scanner`.
+"""Fast paths that skip many frames at once, for `frames.Scanner`.
 
-Each finds frame boundaries that walking frame by frame would find too, and checks what walking
-would check: type and size of every frame, its channel where that matters, its end byte. Each stops
-at the first frame it is not made for; that one is walked. None steps over a method on channel 0,
-which has to be looked at.
+Each finds the same frame boundaries as walking frame by frame, and makes the same checks: the type
+and size of every frame, its channel where that matters, and its end byte. Each stops at the first
+frame that it can't handle, which the scanner then walks. None skips a method on channel 0, because
+the scanner must inspect those.
 
-=================  ==========================================  ==========================
-                   what the stream must be like                cost of a message, measured
-=================  ==========================================  ==========================
-`FramePattern`     the same frame sizes again and again        55 ns
-`FrameShape`       method and header of one size, bodies any   200 ns; at first 400 ns
-`skip`             anything                                    600 ns
-walking            anything                                    1 µs
-=================  ==========================================  ==========================
+::
+
+    fast path      stream that it needs                        measured cost per message
+    FramePattern   a repeating sequence of frame sizes         55 ns
+    FrameShape     fixed-size method and header, any bodies    200 ns; at first 400 ns
+    skip           any                                         600 ns
+    (walking)      any                                         1 µs
 """
 
 from __future__ import annotations
@@ -33,17 +32,18 @@ HEAD: Final = Struct(">BHI")
 Data = bytearray | bytes
 
 _LONGEST: Final = 8
-"""Frames in the longest cycle that is looked for: a delivery and an acknowledgement are four."""
+"""Maximum frames in a repeating pattern. A delivery and an acknowledgement are four."""
 _REPEATS: Final = 8
-"""Fewer than this are walked."""
+"""Fewer repetitions than this are walked."""
 _MOST_REPEATS: Final = 8192
 _FILL: Final = [bytes([value]) * _MOST_REPEATS for value in range(256)]
 _KNOWN_MOST: Final = 4096
-"""Entries in a table of lengths; a table that is full begins anew."""
+"""Maximum entries in a cache of frame lengths. A full cache is cleared."""
 
 
 def heads(data: Data, at: int, size: int, limit: int, most: int) -> list[bytes]:
-    """The headers of the frames from `at` on, as far as they may be stepped over."""
+    """Return the headers of up to `most` frames from `at`, stopping at one that can't be
+    skipped."""
     found: list[bytes] = []
     while len(found) < most and size - at >= 8:
         kind, channel, length = HEAD.unpack_from(data, at)
@@ -55,8 +55,8 @@ def heads(data: Data, at: int, size: int, limit: int, most: int) -> list[bytes]:
 
 
 class FramePattern:
-    """Some frames of certain sizes, again and again: the bytes that are the same in each period,
-    each checked with one strided slice, in C, for thousands of periods."""
+    """A repeating sequence of frames with fixed sizes. Each byte that is constant in every period
+    is checked with one strided slice, which runs in C over thousands of periods."""
 
     __slots__ = ("_fixed", "_heads", "_period")
 
@@ -72,16 +72,16 @@ class FramePattern:
 
     @classmethod
     def learn(cls, found: list[bytes]) -> Self | None:
-        """The shortest that stands twice at the beginning, or None."""
+        """Return the shortest pattern that occurs twice at the start of `found`, or None."""
         for count in range(1, min(_LONGEST, len(found) // 2) + 1):
             if found[:count] == found[count : 2 * count]:
                 return cls(found[:count])
         return None
 
     def leap(self, data: Data, at: int, size: int) -> tuple[int, int]:
-        """Where the last whole period from `at` on ends, and how many frames that is."""
+        """Skip whole periods from `at`; return the new offset and the number of frames."""
         head = bytes(data[at : at + 7])
-        if head != self._heads[0]:  # a chunk begins where the last one ended
+        if head != self._heads[0]:  # a chunk can begin in the middle of a period
             if head not in self._heads:
                 return at, 0
             first = self._heads.index(head)
@@ -97,11 +97,11 @@ class FramePattern:
 
 
 class FrameShape:
-    """Messages whose method and header frames have one size each, and bodies any.
+    """Messages with fixed-size method and header frames, and bodies of any size.
 
-    Step by step, three frames are unpacked and compared as three numbers, each an end byte and the
-    header behind it. Once that has gone on for a while, the sizes of the bodies are known, and a
-    regular expression with all of them steps over many messages in C.
+    At first each message is checked as three integers, each made of an end byte and the frame
+    header that follows it. Once the body sizes have been learnt, a regular expression for those
+    sizes skips many messages at a time in C.
     """
 
     __slots__ = (
@@ -118,22 +118,23 @@ class FrameShape:
         self._limit = limit
         self._heads = method, header
         self._sizes: set[int] = set()
-        """Ends and headers of bodies, as numbers, that were met step by step."""
+        """The body frames seen so far, each as the integer of an end byte and a frame header."""
         self._stepped = 0
-        """Messages that were stepped over since the last expression."""
+        """Messages skipped one by one since the regular expression was last compiled."""
         self._pays = _PAYS
         self._many: re.Pattern[bytes] | None = None
 
     @classmethod
     def learn(cls, found: list[bytes], limit: int) -> Self | None:
-        """The shape of the first message, if the second has it too."""
+        """Return the shape of the first message if the second has the same shape, otherwise
+        None."""
         kinds = [head[0] for head in found[:6]]
         if kinds != [METHOD, HEADER, BODY] * 2 or found[:2] != found[3:5]:
             return None
         return cls(found[0], found[1], limit)
 
     def leap(self, data: Data, at: int, size: int) -> tuple[int, int]:
-        """Where the last whole message from `at` on ends, and how many frames that is."""
+        """Skip whole messages from `at`; return the new offset and the number of frames."""
         frames = 0
         if self._many is not None:
             while (found := self._many.match(data, at, size)) is not None:
@@ -147,11 +148,11 @@ class FrameShape:
         elif self._stepped > self._pays * len(self._sizes):
             self._many = _messages(*self._heads, frozenset(self._sizes))
             self._stepped = 0
-            self._pays *= 2  # some sizes were missing in the last one, if there was one
+            self._pays *= 2  # back off, in case new sizes keep appearing
         return at, frames + 3 * messages
 
     def _step(self, data: Data, at: int, size: int) -> tuple[int, int]:
-        """Message by message; where the last one ends, and how many there are."""
+        """Skip messages one by one; return the new offset and the number of messages."""
         if not at:  # the end byte before it was in another chunk
             return at, 0
         unpack, bodies, first, second = self._unpack, _BODIES, self._first, self._second
@@ -173,22 +174,24 @@ class FrameShape:
             met(three)
             messages += 1
         if messages and (end >= size or data[end] != END):
-            end, messages = before, messages - 1  # not whole, or wrong: to be walked
+            end, messages = before, messages - 1  # incomplete or malformed: the scanner walks it
         return end + 1, messages
 
 
 _AT_ONCE: Final = 32
 """Messages in one match of the expression."""
 _MOST_SIZES: Final = 128
-"""Each size is tried in turn, so more of them make the expression slower than steps. And it takes
-up to 8 ms to compile, for which all sessions of the worker wait."""
+"""Maximum body sizes in the regular expression. They are tried one after another, so more would be
+slower than `_step`. Compiling also takes up to 8 ms, during which all sessions of the worker
+wait."""
 _PAYS: Final = 300
-"""An expression pays when so many messages have come for each size in it."""
+"""Compiling a regular expression pays off after this many messages per body size."""
 
 
 @lru_cache(64)
 def _messages(method: bytes, header: bytes, bodies: frozenset[int]) -> re.Pattern[bytes]:
-    """Messages that begin with these two frames' headers, and have one of these bodies."""
+    """Compile a regular expression for messages with these method and header frames and one of
+    these bodies."""
     end = re.escape(bytes([END]))
     one = b"".join(re.escape(head) + _payload(head) + end for head in (method, header))
     by_beginning: dict[bytes, list[bytes]] = {}
@@ -203,17 +206,20 @@ def _messages(method: bytes, header: bytes, bodies: frozenset[int]) -> re.Patter
 
 
 def _payload(head: bytes) -> bytes:
-    """As many bytes as a frame's header says; possessive, so that nothing is kept for a retreat."""
+    """Return a pattern for a frame's payload. It is possessive, so that no backtracking state is
+    kept."""
     return b".{%d}+" % int.from_bytes(head[3:7], "big")
 
 
 _BODIES: Final[dict[int, int]] = {}
-"""An end byte and the header of a body behind it, as a number: the length of that frame. One table
-for all sessions, as the next one, for they have one limit, and sizes repeat, if nothing else."""
+"""Frame lengths, by the integer of an end byte and the body frame header that follows it. All
+sessions share this cache and `_LENGTHS`, because they have the same size limit and sizes tend to
+repeat."""
 
 
 def _body(number: int, limit: int) -> int:
-    """Put a body's header into the table; its frame's length, 0 if it is none."""
+    """Cache a body frame's length and return it; return 0 if `number` is no valid body frame
+    header."""
     size = number & 0xFFFF_FFFF
     if number >> 48 != END << 8 | BODY or size > limit:
         return 0
@@ -224,11 +230,11 @@ def _body(number: int, limit: int) -> int:
 
 
 _LENGTHS: Final[dict[bytes, int]] = {}
-"""An end byte and any header behind it: the length of that frame."""
+"""Frame lengths, by an end byte and the frame header that follows it."""
 
 
 def skip(data: Data, at: int, size: int, limit: int) -> tuple[int, int]:
-    """Over any frames from `at` on; where the last whole one ends, and how many there are."""
+    """Skip whole frames of any kind from `at`; return the new offset and the number of frames."""
     known, frames = _LENGTHS, 0
     chunk = b"".join((b"\xce", memoryview(data)[at:size]))
     end = before = 0
@@ -248,7 +254,7 @@ def skip(data: Data, at: int, size: int, limit: int) -> tuple[int, int]:
 
 
 def _length(key: bytes, limit: int) -> int:
-    """Put a header's length into the table; 0 if it isn't one to be skipped."""
+    """Cache a frame's length and return it; return 0 if the frame can't be skipped."""
     if len(key) < 8 or key[0] != END or key[1] not in TYPES:
         return 0
     length = int.from_bytes(key[4:8], "big") + 8

@@ -1,10 +1,9 @@
-"""Frames: one at a time with their bytes (`FrameReader`), only counted as they pass (`Scanner`), or
-cut to what their reader takes (`Fragmenter`).
+"""AMQP framing: parsing (`FrameReader`), counting without copying (`Scanner`), and splitting to a
+smaller frame-max (`Fragmenter`).
 
-How the scanner keeps up with millions of tiny frames a second: a function in C (`_frames.c`) steps
-over them. Where that was not compiled, `fast_scan` checks many frames at once, because streams of
-messages have patterns. What is accepted in either way is exactly what walking frame by frame would
-have accepted; the scanner walks over the rest.
+The scanner handles millions of tiny frames a second by skipping them in C (`_frames.c`). If that is
+not compiled, `fast_scan` exploits the patterns in message streams to check many frames at once.
+Both accept exactly what a frame-by-frame walk would accept, and the scanner walks the rest.
 """
 
 from __future__ import annotations
@@ -34,22 +33,22 @@ CLOSE: Final = 50
 CLOSE_OK: Final = 51
 
 FRAME_ERROR: Final = 501
-"""Reply code: the peer does not send frames."""
+"""Reply code for a malformed frame."""
 
 _CLOSING: Final = {
     bytes((0, CLASS_CONNECTION, 0, CLOSE)): CLOSE,
     bytes((0, CLASS_CONNECTION, 0, CLOSE_OK)): CLOSE_OK,
 }
-_WORTH_IT: Final = 1024
+_MIN_FAST_CHUNK: Final = 1024
 """Chunks smaller than this are walked."""
-_GAIN: Final = 24
-"""Fewer frames are not worth leaping over;"""
-_PATIENCE: Final = 64
-"""then it is tried again after one chunk, then two, four… up to this many."""
+_MIN_SKIPPED: Final = 24
+"""A fast path that skips fewer frames than this isn't worth trying on the next chunk."""
+_MAX_BACKOFF: Final = 64
+"""Maximum backoff of the fast paths, in chunks. The backoff doubles from 1."""
 
 
-_AROUND: Final = 8
-"""Bytes of a frame around its payload, which frame-max counts too."""
+_FRAME_OVERHEAD: Final = 8
+"""Bytes of a frame's header and end byte, which count towards frame-max."""
 
 
 class Frame(msgspec.Struct, frozen=True):
@@ -68,7 +67,7 @@ class Frame(msgspec.Struct, frozen=True):
 
     @property
     def payload(self) -> bytes:
-        """What stands between header and end byte."""
+        """The bytes between the frame header and the end byte."""
         return self.raw[7:-1]
 
 
@@ -76,9 +75,9 @@ class FrameReader:
     """Bytes in, whole frames out."""
 
     def __init__(self, limit: int = limits.AMQP_FRAME) -> None:
-        """`limit`: the greatest payload of a frame."""
+        """`limit` is the maximum payload of a frame."""
         self.held = bytearray()
-        """What was not taken yet: less than one frame, if all are taken."""
+        """Buffered bytes that `next` has not returned yet."""
         self._limit = limit
 
     def feed(self, data: bytes | bytearray | memoryview) -> None:
@@ -109,30 +108,30 @@ class FrameReader:
         return frame
 
     def rest(self) -> bytes:
-        """Takes out what is not yet a frame, or was not asked for."""
+        """Remove and return all buffered bytes."""
         rest = bytes(self.held)
         self.held.clear()
         return rest
 
 
 class Fragmenter:
-    """Cuts the bodies of a stream of frames to what its reader takes. Bytes in, bytes out.
+    """Splits body frames in a byte stream so that they fit the reader's frame-max.
 
-    Only bodies can be cut: any number of frames may carry one (section 4.2.6.2). Methods and
-    headers that are too large go on as they are, and the reader says what it thinks of them.
+    Only a body may span several frames (section 4.2.6.2). Oversized method and header frames pass
+    unchanged, and the reader decides whether to accept them.
     """
 
-    __slots__ = ("_cut", "_head", "_most", "_piece", "_plain")
+    __slots__ = ("_cut", "_fragment", "_head", "_most", "_plain")
 
     def __init__(self, frame_max: int) -> None:
-        self._most = frame_max - _AROUND
-        self._head = b""  # the beginning of a frame's header
-        self._plain = 0  # bytes to come that go on as they are, an end byte included
-        self._piece = 0  # the same of a body's piece, after which an end byte is ours to write
-        self._cut: tuple[int, int] = 0, 0  # the channel of a body that is cut, and what is left
+        self._most = frame_max - _FRAME_OVERHEAD
+        self._head = b""  # an incomplete frame header
+        self._plain = 0  # bytes still to copy unchanged, including an end byte
+        self._fragment = 0  # bytes still to copy of a fragment whose end byte we write
+        self._cut: tuple[int, int] = 0, 0  # channel and remaining size of the split body
 
     def feed(self, data: bytes | bytearray | memoryview) -> bytearray:
-        """What is to be written for `data`."""
+        """Return the bytes to write in place of `data`."""
         out, at, size = bytearray(), 0, len(data)
         while at < size:
             if self._plain:
@@ -140,14 +139,14 @@ class Fragmenter:
                 self._plain -= taken
                 out += data[at : at + taken]
                 at += taken
-            elif self._piece:
-                taken = min(self._piece, size - at)
-                self._piece -= taken
+            elif self._fragment:
+                taken = min(self._fragment, size - at)
+                self._fragment -= taken
                 out += data[at : at + taken]
                 at += taken
-                if not self._piece:
+                if not self._fragment:
                     out.append(END)
-                    self._next_piece(out)
+                    self._next_fragment(out)
             else:
                 taken = min(HEAD.size - len(self._head), size - at)
                 self._head += bytes(data[at : at + taken])
@@ -160,64 +159,63 @@ class Fragmenter:
         kind, channel, length = HEAD.unpack(self._head)
         if kind == BODY and length > self._most:
             self._cut = channel, length
-            self._next_piece(out)
+            self._next_fragment(out)
         else:
             out += self._head
             self._plain = length + 1
         self._head = b""
 
-    def _next_piece(self, out: bytearray) -> None:
+    def _next_fragment(self, out: bytearray) -> None:
         channel, left = self._cut
         length = min(left, self._most)
         out += HEAD.pack(BODY, channel, length)
         self._cut = channel, left - length
-        # The last piece ends with the end byte that comes.
-        self._piece, self._plain = (length, 0) if left > length else (0, length + 1)
+        # The last fragment ends with the original frame's end byte.
+        self._fragment, self._plain = (length, 0) if left > length else (0, length + 1)
 
 
 class Scanner:
-    """Follows one direction of an open connection; the bytes themselves go by.
+    """Tracks frame boundaries in one direction of an open connection, without copying the bytes.
 
-    `frames` counts whole frames. `tail` is how many bytes at the end of what was last scanned
-    belong to a frame that is not whole yet: 0 when the stream stands between two frames.
-    `closing` is the last of Close and CloseOk that went by on channel 0 (their method numbers),
-    0 before.
+    `frames` counts whole frames. `tail` is how many of the last scanned bytes belong to an
+    incomplete frame; it is 0 between frames. `closing` is the method number of the last Close or
+    CloseOk on channel 0, or 0 if there was none.
     """
 
     __slots__ = (
+        "_backoff",
+        "_fast_path_delay",
         "_head",
         "_header_limit",
         "_limit",
         "_need",
-        "_patience",
+        "_pattern",
         "_rest",
-        "_rest_leaps",
-        "_rest_search",
-        "_way",
+        "_search_delay",
         "closing",
         "frames",
         "good",
     )  # fmt: skip
 
     def __init__(self, limit: int = limits.AMQP_FRAME, header_limit: int = 0) -> None:
-        """`limit`: the greatest payload of a frame; `header_limit`: that of a message's header,
-        where it is greater."""
+        """`limit` is the maximum payload of a frame. `header_limit`, if greater, applies to content
+        headers."""
         self.frames = 0
         self.closing = 0
         self.good = 0
         self._limit = limit
         self._header_limit = max(limit, header_limit)
-        self._need = 0  # bytes of the current frame, its end byte included, that are to come
-        self._rest = 0  # bytes of the current frame that have come
-        self._head = b""  # the current frame's beginning, if less came than says what it is
-        self._way: FramePattern | FrameShape | None = None
-        self._rest_leaps = 0  # chunks that are walked before leaping is tried again
-        self._rest_search = 0  # the same for looking for a pattern
-        self._patience = 1
+        self._need = 0  # bytes missing from the current frame, with its end byte
+        self._rest = 0  # bytes of the current frame received so far
+        self._head = b""  # the current frame's start, if too short to identify it
+        self._pattern: FramePattern | FrameShape | None = None
+        self._fast_path_delay = 0  # chunks to walk before trying a fast path again
+        self._search_delay = 0  # chunks before the next search for a pattern
+        self._backoff = 1
 
     @property
     def between(self) -> bool:
-        """Whether the stream stands between two frames."""
+        """Whether the stream is at a frame boundary."""
         return not self._need and not self._head
 
     @property
@@ -226,19 +224,19 @@ class Scanner:
 
     @property
     def missing(self) -> int:
-        """Bytes that are still to come of the current frame; 0 when that isn't known or none is."""
+        """Bytes missing from the current frame; 0 between frames or while its size is unknown."""
         return self._need
 
     @property
     def begun(self) -> bytes:
-        """The beginning of a frame of which nothing is known yet: ten bytes at most."""
+        """The start of a frame that is too short to identify: ten bytes at most."""
         return self._head
 
     def scan(self, data: bytearray | bytes, size: int) -> None:
-        """Go over the first `size` bytes of `data`.
+        """Scan the first `size` bytes of `data`.
 
-        Raises `AmqpFault` (501), after which the stream can't be followed any more. `good` then
-        says where in `data` the frame at fault begins, -1 if that was before.
+        Raises `AmqpFault` (501), after which scanning can't continue. `good` is then the offset of
+        the bad frame in `data`, or -1 if it began in an earlier chunk.
         """
         at = self._need
         if at > size:  # the middle of a large frame
@@ -260,13 +258,13 @@ class Scanner:
             )
             self.frames += frames
             self.closing = closing or self.closing
-        elif size - at > _WORTH_IT:
+        elif size - at > _MIN_FAST_CHUNK:
             at = self._leap(data, at, size)
         if at < size:
             self._walk(data, at, size)
 
     def _walk(self, data: bytearray | bytes, at: int, size: int) -> None:
-        """Frame by frame from `at`, which is a frame's beginning."""
+        """Check frames one by one from `at`, which is a frame boundary."""
         unpack, limit = HEAD.unpack_from, self._limit
         frames = 0
         try:
@@ -297,9 +295,10 @@ class Scanner:
             self._head = bytes(data[at:size])
 
     def _join(self, data: bytearray | bytes, size: int) -> int:
-        """Go on with a frame of which less has come than says what it is; where it ends in `data`.
+        """Continue a frame whose start was too short to identify, and return its end offset in
+        `data`.
 
-        More than `size` when it does not end there.
+        The offset exceeds `size` if the frame doesn't end in this chunk.
         """
         had = len(self._head)
         head = self._head + bytes(data[: min(11 - had, size)])
@@ -327,54 +326,57 @@ class Scanner:
         self.good = place
         return fault
 
-    # --- many at once -------------------------------------------------------------------------
+    # --- fast paths ------------------------------------------------------------------------------
 
     def _leap(self, data: bytearray | bytes, at: int, size: int) -> int:
-        """Over as many whole frames from `at` as a quicker way than walking goes."""
-        if self._rest_leaps:
-            self._rest_leaps -= 1
+        """Skip as many whole frames from `at` as the fast paths can."""
+        if self._fast_path_delay:
+            self._fast_path_delay -= 1
             return at
         before = self.frames
-        if not isinstance(self._way, FramePattern):
+        if not isinstance(self._pattern, FramePattern):
             at = self._to_method(data, at, size)
-        at = self._go(data, at, size)
-        if self._way is None:
-            at = self._go_without_pattern(data, at, size)
-        if self.frames - before >= _GAIN:
-            self._patience = 1
+        at = self._skip_with_pattern(data, at, size)
+        if self._pattern is None:
+            at = self._skip_without_pattern(data, at, size)
+        if self.frames - before >= _MIN_SKIPPED:
+            self._backoff = 1
         else:
-            self._rest_leaps, self._patience = self._patience, min(2 * self._patience, _PATIENCE)
+            self._fast_path_delay, self._backoff = (
+                self._backoff,
+                min(2 * self._backoff, _MAX_BACKOFF),
+            )
         return at
 
-    def _go(self, data: bytearray | bytes, at: int, size: int) -> int:
-        """The pattern's way, which is forgotten when it leads nowhere."""
-        if self._way is not None:
+    def _skip_with_pattern(self, data: bytearray | bytes, at: int, size: int) -> int:
+        """Skip with the current pattern, and drop the pattern if it makes no progress."""
+        if self._pattern is not None:
             start = at
-            at, frames = self._way.leap(data, at, size)
+            at, frames = self._pattern.leap(data, at, size)
             self.frames += frames
             if at == start:
-                self._way = None
+                self._pattern = None
         return at
 
-    def _go_without_pattern(self, data: bytearray | bytes, at: int, size: int) -> int:
-        """Look for one, now and then; else skip from length to length."""
-        if self._rest_search:
-            self._rest_search -= 1
+    def _skip_without_pattern(self, data: bytearray | bytes, at: int, size: int) -> int:
+        """Occasionally search for a pattern; otherwise skip frames by their lengths."""
+        if self._search_delay:
+            self._search_delay -= 1
         else:
             found = heads(data, at, size, self._limit, 16)
-            self._way = FramePattern.learn(found) or FrameShape.learn(found, self._limit)
-            self._rest_search = _PATIENCE
-            at = self._go(data, at, size)
-            if self._way is not None:
-                self._rest_search = 0
+            self._pattern = FramePattern.learn(found) or FrameShape.learn(found, self._limit)
+            self._search_delay = _MAX_BACKOFF
+            at = self._skip_with_pattern(data, at, size)
+            if self._pattern is not None:
+                self._search_delay = 0
                 return at
         at, frames = skip(data, at, size, self._limit)
         self.frames += frames
         return at
 
     def _to_method(self, data: bytearray | bytes, at: int, size: int) -> int:
-        """Over the rest of a message that a chunk may begin with; at a chunk's very beginning over
-        a whole message, since the end byte before it is out of sight."""
+        """Walk to the next method frame. At the very start of a chunk, walk a whole message,
+        because `FrameShape` needs the preceding end byte."""
         for _ in range(4):
             if size - at < 8 or (at and data[at] == METHOD):
                 break

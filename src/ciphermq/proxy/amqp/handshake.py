@@ -1,22 +1,15 @@
-"""The handshake of both sides: the methods of class connection, what they hold, and their order.
+"""The AMQP connection handshake, as a state machine for both roles.
 
-Towards clients the proxy speaks as a broker (`AmqpRole.BROKER`), towards brokers as a client
-(`AmqpRole.CLIENT`). The order is one table: state × method → what follows. What is not in the table
-is refused with the reply code that says why. The table ends where the connection is open: from
-there on bytes go by (`frames.Scanner`).
-
-Methods are read without decoding more than is asked for, and written back byte by byte. A client's
-properties may hold field types that a decoder turns into something else on the way back (AMQP has
-eight integers, and two opinions about their letters). So what the proxy adds is spliced in at the
-table's end, and nothing else changes.
+The proxy acts as a broker towards clients (`AmqpRole.BROKER`) and as a client towards brokers
+(`AmqpRole.CLIENT`). One table maps each state and method to the next state. Anything else is
+refused with the matching reply code. The table ends when the connection is open; from then on bytes
+are only scanned (`frames.Scanner`).
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Mapping
 from enum import Enum, StrEnum
-from functools import lru_cache
-from struct import Struct
 from typing import Final, NamedTuple
 
 import msgspec
@@ -24,22 +17,22 @@ import msgspec
 from ciphermq.errors import AmqpFault, NotAmqp
 from ciphermq.proxy import compiled, limits
 from ciphermq.proxy.amqp import methods
-from ciphermq.proxy.amqp.fast_scan import BODY, HEAD, HEADER, HEARTBEAT, METHOD
+from ciphermq.proxy.amqp.fast_scan import BODY, HEADER, HEARTBEAT, METHOD
 from ciphermq.proxy.amqp.frames import CLASS_CONNECTION, Frame, FrameReader
-from ciphermq.proxy.amqp.methods import SYNTAX_ERROR
+from ciphermq.proxy.amqp.properties import FIXED_FIELDS, LONG_FIELDS, Field, fields
 
-# --- the order of methods -------------------------------------------------------------------------
+__all__ = ["FIXED_FIELDS", "LONG_FIELDS", "Field", "fields"]
 
 
 class AmqpRole(Enum):
-    """Whose part the proxy plays."""
+    """The role that the proxy plays on a connection."""
 
     BROKER = "broker"
     CLIENT = "client"
 
 
 class HandshakeState(StrEnum):
-    """What is waited for, in words."""
+    """A handshake state. Its value names what is awaited, for messages."""
 
     HEADER = "the protocol header"
     START_OK = "StartOk"
@@ -59,7 +52,8 @@ class HandshakeState(StrEnum):
 
 
 class ConnectionMethod(Enum):
-    """Methods of class connection, by number; the header is no method, but moves the state too."""
+    """Methods of the connection class, by number. The protocol header is included because it also
+    changes the state."""
 
     PROTOCOL_HEADER = 0
     START = 10
@@ -81,7 +75,7 @@ class ConnectionMethod(Enum):
 
 
 class HandshakeRule(NamedTuple):
-    """What follows: the next state, what the proxy answers at once, and what else it does."""
+    """A transition: the next state, the proxy's immediate answer, and what else it does."""
 
     next: HandshakeState
     answer: str
@@ -146,7 +140,7 @@ TABLE: Final[Mapping[tuple[HandshakeState, ConnectionMethod], HandshakeRule]] = 
 }
 
 _OVER: Final = frozenset({HandshakeState.DONE, HandshakeState.CLOSED})
-# Python 3.11 takes as long to look up an enum's member as to call a function.
+# In Python 3.11 an enum member lookup costs as much as a function call.
 _AT_HEADER: Final = HandshakeState.HEADER
 _HELD: Final = HandshakeState.HELD
 _CLOSING: Final = HandshakeState.CLOSING
@@ -155,7 +149,7 @@ _METHODS: Final = {
     for method in ConnectionMethod
     if method.value
 }
-"""By what stands at the beginning of their payload."""
+"""The methods, by the first four bytes of their payload."""
 _ALLOWED: Final = {
     state: {
         payload: (method, TABLE[state, method].next)
@@ -164,7 +158,7 @@ _ALLOWED: Final = {
     }
     for state in HandshakeState
 }
-"""`TABLE` by state and by the same beginning, for a quick look."""
+"""`TABLE` indexed by state and by the first four payload bytes, for fast lookup."""
 
 
 class Step(msgspec.Struct, frozen=True):
@@ -172,11 +166,11 @@ class Step(msgspec.Struct, frozen=True):
 
     method: ConnectionMethod
     frame: bytes
-    """All of it, from type to end byte."""
+    """The whole frame, from type to end byte."""
 
     @property
     def payload(self) -> bytes:
-        """What stands between header and end byte."""
+        """The bytes between the frame header and the end byte."""
         return self.frame[7:-1]
 
 
@@ -185,14 +179,15 @@ _HEADER_STEP: Final = Step(ConnectionMethod.PROTOCOL_HEADER, methods.PROTOCOL_HE
 
 
 AMQP_HANDSHAKE_FRAME: Final = limits.AMQP_FRAME
-"""A frame of the handshake. A token among the client's credentials can make StartOk long."""
+"""Maximum size of a handshake frame. A token in the client's credentials can make StartOk long."""
 
 
 class Handshake(FrameReader):
-    """One side of one connection until it is open. Bytes in, allowed methods out.
+    """One side of a connection until it is open: bytes in, allowed methods out.
 
-    `feed` it what comes, then take `next_step` until it is None. Heartbeats are dropped. Any cut of
-    the stream gives the same steps. `rest` is what came behind the last step.
+    `feed` it received bytes, then call `next_step` until it returns None. Heartbeats are dropped.
+    The steps don't depend on how the stream is split into reads. `rest` returns the bytes after the
+    last step.
     """
 
     def __init__(self, role: AmqpRole) -> None:
@@ -200,7 +195,7 @@ class Handshake(FrameReader):
         self.state = FIRST[role]
 
     def close(self) -> None:
-        """The proxy sends Close: from now on only the answer counts."""
+        """Note that the proxy has sent Close. Everything but the answer is ignored from now on."""
         self.state = HandshakeState.CLOSING
 
     def next_step(self) -> Step | None:
@@ -222,7 +217,7 @@ class Handshake(FrameReader):
             if on_connection and (found := _ALLOWED[self.state].get(frame.raw[7:11])):
                 method, self.state = found
                 return Step(method, frame.raw)
-            # What was sent before our Close was seen does not matter (section 4.2.3).
+            # Frames that the peer sent before it saw our Close are discarded (section 4.2.3).
             heartbeat = frame.type == HEARTBEAT and not frame.channel
             if not heartbeat and self.state is not _CLOSING:
                 raise self._refusal(frame, _METHODS.get(frame.raw[7:11]) if on_connection else None)
@@ -261,7 +256,8 @@ class Handshake(FrameReader):
 
 
 def _is_for_broker(held: bytearray) -> bool:
-    """Whether the next frame belongs to a channel: clients may send on before OpenOk."""
+    """Whether the next frame belongs to a channel. Clients may pipeline such frames before
+    OpenOk."""
     return len(held) > 2 and held[0] in (METHOD, HEADER, BODY) and held[1:3] != b"\0\0"
 
 
@@ -271,250 +267,3 @@ def _what_it_is(data: bytes) -> str:
     if data[:4] == b"AMQP":
         return f"AMQP {'.'.join(str(part) for part in data[4:8])}, not 0.9.1"
     return "something that is not AMQP"
-
-
-# --- StartOk, Start, Open, Close ------------------------------------------------------------------
-
-
-_START_OK: Final = b"\x00\x0a\x00\x0b"
-_SIZE: Final = Struct(">I")
-FIXED_FIELDS: Final = {
-    **dict.fromkeys(map(ord, "tbB"), 1),
-    **dict.fromkeys(map(ord, "sUu"), 2),
-    **dict.fromkeys(map(ord, "Iif"), 4),
-    **dict.fromkeys(map(ord, "lLdT"), 8),
-    ord("D"): 5,
-    ord("V"): 0,
-}
-"""Field types of one length (RabbitMQ's letters, https://www.rabbitmq.com/amqp-0-9-1-errata)."""
-LONG_FIELDS: Final = frozenset(map(ord, "SxFA"))
-
-
-class Field(msgspec.Struct, frozen=True):
-    """A field of a table; `value` is its bytes without type and without a length in front."""
-
-    name: bytes
-    type: str
-    value: bytes
-
-
-class StartOk(NamedTuple):
-    """A client's StartOk. `response` holds its password: its repr hides it."""
-
-    properties: bytes
-    """The table without its length."""
-    mechanism: str
-    response: bytes
-    locale: bytes
-    fields: Mapping[bytes, Field]
-    """Of `properties`, by name; nested tables undivided."""
-
-    def __repr__(self) -> str:
-        return f"StartOk(mechanism={self.mechanism!r})"
-
-
-AMQP_FIELDS: Final = 1024
-"""Client properties in a StartOk. Each costs much more memory than bytes, and the client has not
-logged in yet. Real clients send about ten."""
-
-
-def read_start_ok(payload: bytes) -> StartOk:
-    """The parts of a StartOk method. Raises `AmqpFault` (502)."""
-    if compiled.read_start_ok is not None:
-        parts = compiled.read_start_ok(payload, Field, AMQP_FIELDS)
-        if parts is not None:
-            properties, mechanism, response, locale, known = parts
-            name = mechanism.decode("ascii", "replace")
-            return StartOk(properties, name, response, locale, known)
-    properties, at = _long(payload, 4)
-    mechanism, at = _short(payload, at)
-    response, at = _long(payload, at)
-    locale, at = _short(payload, at)
-    if at != len(payload):
-        raise AmqpFault(SYNTAX_ERROR, "SYNTAX_ERROR - StartOk has bytes behind its end")
-    found: dict[bytes, Field] = {}
-    for number, field in enumerate(fields(properties)):  # so it is well formed
-        if number >= AMQP_FIELDS:
-            raise AmqpFault(
-                SYNTAX_ERROR,
-                f"SYNTAX_ERROR - more than {AMQP_FIELDS} client properties",
-            )
-        found[field.name] = field
-    return StartOk(properties, mechanism.decode("ascii", "replace"), response, locale, found)
-
-
-def read_start_fields(payload: bytes) -> Mapping[bytes, Field]:
-    """A broker's properties, by name, from its Start. Raises `AmqpFault` (502)."""
-    table, _ = _long(payload, 6)
-    return {field.name: field for field in fields(table)}
-
-
-def write_start_ok(start_ok: StartOk, added: Mapping[str, str]) -> bytes:
-    """A StartOk frame, with `added` string fields behind the properties that were there."""
-    table = start_ok.properties
-    for name, value in added.items():
-        text = value.encode()
-        table += b"%c%bS%b%b" % (len(name), name.encode(), _SIZE.pack(len(text)), text)
-    _, mechanism, response, locale, _ = start_ok
-    payload = b"%b%b%b%c%b%b%b%c%b" % (
-        *(_START_OK, _SIZE.pack(len(table)), table),
-        *(len(mechanism), mechanism.encode("ascii", "replace")),
-        *(_SIZE.pack(len(response)), response, len(locale), locale),
-    )
-    return HEAD.pack(METHOD, 0, len(payload)) + payload + b"\xce"
-
-
-def fields(table: bytes) -> Iterator[Field]:
-    """The fields of a table, in order, nested ones undivided. Raises `AmqpFault` (502)."""
-    at, size = 0, len(table)
-    while at < size:
-        name, at = _short(table, at)
-        if at >= size:
-            raise _cut()
-        kind, at = table[at], at + 1
-        if kind in LONG_FIELDS:
-            value, at = _long(table, at)
-        elif (length := FIXED_FIELDS.get(kind)) is not None:
-            value, at = table[at : at + length], at + length
-        else:
-            raise AmqpFault(SYNTAX_ERROR, f"SYNTAX_ERROR - {chr(kind)!r} is no field type")
-        if at > size:
-            raise _cut()
-        yield Field(name, chr(kind), value)
-
-
-def without(table: bytes, names: Collection[bytes]) -> bytes:
-    """A well-formed table without the fields of these names; the others stay byte by byte."""
-    at, kept = 0, []
-    for field in fields(table):
-        length = 4 if ord(field.type) in LONG_FIELDS else 0
-        end = at + 2 + len(field.name) + length + len(field.value)
-        if field.name not in names:
-            kept.append(table[at:end])
-        at = end
-    return b"".join(kept)
-
-
-def text_field(found: Mapping[bytes, Field], name: bytes) -> str:
-    """A string field's text; empty when there is no such field."""
-    field = found.get(name)
-    return field.value.decode("utf-8", "replace") if field and field.type == "S" else ""
-
-
-def user_name(mechanism: str, response: bytes) -> str:
-    """Whom a SASL response of PLAIN or AMQPLAIN names; empty for other mechanisms."""
-    if mechanism == "PLAIN":
-        parts = response.split(b"\0")
-        return parts[1].decode("utf-8", "replace") if len(parts) == 3 else ""
-    if mechanism == "AMQPLAIN":
-        try:
-            return text_field({field.name: field for field in fields(response)}, b"LOGIN")
-        except AmqpFault:
-            return ""
-    return ""
-
-
-def capability(found: Mapping[bytes, Field], name: bytes) -> bool:
-    """Whether the field `capabilities` says yes to this one."""
-    table = found.get(b"capabilities")
-    if table is None or table.type != "F":
-        return False
-    return any(
-        one.name == name and one.type == "t" and one.value != b"\0" for one in fields(table.value)
-    )
-
-
-def read_open(payload: bytes) -> str:
-    """The virtual host that an Open asks for. Raises `AmqpFault` (502)."""
-    vhost, _ = _short(payload, 4)
-    try:
-        return vhost.decode("utf-8")
-    except UnicodeDecodeError:
-        raise AmqpFault(
-            SYNTAX_ERROR, "SYNTAX_ERROR - the virtual host's name is not UTF-8"
-        ) from None
-
-
-def read_close(payload: bytes) -> tuple[int, str]:
-    """Reply code and text of a Close. Raises `AmqpFault` (502)."""
-    text, _ = _short(payload, 6)
-    return int.from_bytes(payload[4:6], "big"), text.decode("utf-8", "replace")
-
-
-def _short(data: bytes, at: int) -> tuple[bytes, int]:
-    if at >= len(data):
-        raise _cut()
-    end = at + 1 + data[at]
-    if end > len(data):
-        raise _cut()
-    return data[at + 1 : end], end
-
-
-def _long(data: bytes, at: int) -> tuple[bytes, int]:
-    end = at + 4 + int.from_bytes(data[at : at + 4], "big")
-    if at + 4 > len(data) or end > len(data):
-        raise _cut()
-    return data[at + 4 : end], end
-
-
-def _cut() -> AmqpFault:
-    return AmqpFault(SYNTAX_ERROR, "SYNTAX_ERROR - a field is longer than what holds it")
-
-
-# --- Tune and TuneOk: what either side allows -----------------------------------------------------
-#
-# tune = u16 channel-max | u32 frame-max | u16 heartbeat seconds      0 means no limit
-#
-# A client agrees on its limits before it names its virtual host, so before the proxy knows its
-# broker. Where that broker allows less, it hears the lesser number (`fit`), and what the client
-# sends in larger frames comes to it in several (`frames.Fragmenter`).
-
-_LIMITS: Final = Struct(">HIH")
-_METHOD: Final = 4
-"""Bytes of class and method number before them."""
-
-
-class Tune(NamedTuple):
-    """What Tune offers, or TuneOk agrees on."""
-
-    channel_max: int
-    frame_max: int
-    heartbeat: int
-    """Seconds."""
-
-
-@lru_cache(1024)  # they repeat
-def read_tune(payload: bytes) -> Tune:
-    """The numbers of a Tune or TuneOk. Raises `AmqpFault` (502)."""
-    if len(payload) != _METHOD + _LIMITS.size:
-        raise AmqpFault(SYNTAX_ERROR, "SYNTAX_ERROR - TuneOk has 12 bytes, and so has Tune")
-    return Tune(*_LIMITS.unpack_from(payload, _METHOD))
-
-
-def with_tune(frame: bytes, tune: Tune) -> bytes:
-    """A Tune's or TuneOk's whole frame with these numbers."""
-    return frame[: -1 - _LIMITS.size] + _LIMITS.pack(*tune) + frame[-1:]
-
-
-def least(one: int, other: int) -> int:
-    """The lower of two limits, of which 0 is none."""
-    return min(one, other) if one and other else one or other
-
-
-@lru_cache(1024)
-def fit(agreed: Tune, offered: Tune, allowed: Tune) -> Tune:
-    """What a client `agreed` on, as its broker allows it.
-
-    Only what we had `offered` is put right: a client that wants more hears from the broker that it
-    can't have it, as it would directly.
-    """
-    return Tune(
-        _fitted(agreed.channel_max, offered.channel_max, allowed.channel_max),
-        _fitted(agreed.frame_max, offered.frame_max, allowed.frame_max),
-        agreed.heartbeat,
-    )
-
-
-def _fitted(agreed: int, offered: int, allowed: int) -> int:
-    within = not offered or 0 < agreed <= offered
-    return least(agreed, allowed) if within else agreed

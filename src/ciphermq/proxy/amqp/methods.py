@@ -1,4 +1,4 @@
-"""Methods as bytes, the proxy's own and a broker's OpenOk; and reply codes."""
+"""Encoded methods that the proxy sends, and AMQP reply codes."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ PROTOCOL_HEADER: Final = b"AMQP\x00\x00\x09\x01"
 OK: Final = 200
 CONNECTION_FORCED: Final = 320
 COME_AGAIN: Final = "CONNECTION_FORCED - the proxy asks you to connect again"
-"""With 320, as a broker that shuts down: after 200 some clients (kombu) don't connect again."""
+"""Sent with code 320, like a broker that shuts down. After code 200 some clients (kombu) don't
+reconnect."""
 ACCESS_REFUSED: Final = 403
 SYNTAX_ERROR: Final = 502
 COMMAND_INVALID: Final = 503
@@ -42,7 +43,7 @@ CAPABILITIES: Final = (
     "per_consumer_qos",
     "direct_reply_to",
 )
-"""What the proxy says it can: RabbitMQ's own list."""
+"""The capabilities that the proxy announces, which are RabbitMQ's."""
 
 CHANNEL_MAX: Final = 2047
 FRAME_MAX: Final = 131_072
@@ -55,13 +56,13 @@ def _frame(method: Method) -> bytes:
 
 PRODUCT: Final = "RabbitMQ"
 VERSION: Final = "3.8.0"
-"""What clients are told of their broker before any has said what it is: a version with all of
-`CAPABILITIES`, and with consumers' own prefetch, by which Celery knows it."""
+"""The broker version announced until a real one is known. It has all of `CAPABILITIES`, and
+per-consumer prefetch, which Celery infers from the version."""
 
 
 @lru_cache(256)
 def start(*mechanisms: str, product: str = PRODUCT, version: str = VERSION) -> bytes:
-    """Start, with these SASL mechanisms on offer, in the name of a broker."""
+    """Return a Start frame that offers these SASL mechanisms and names this broker product."""
     properties: dict[str, FieldValue] = {
         "capabilities": dict[str, FieldValue].fromkeys(CAPABILITIES, True),
         "product": product,
@@ -77,6 +78,6 @@ CLOSE_OK: Final = _frame(commands.Connection.CloseOk())
 
 
 def close(reply: int, text: str) -> bytes:
-    """Close with this reply code and text, which is cut to what fits."""
+    """Return a Close frame with this reply code and text. The text is truncated to fit."""
     short = text.encode()[:MOST_TEXT].decode(errors="ignore")
     return _frame(commands.Connection.Close(reply, short, 0, 0))

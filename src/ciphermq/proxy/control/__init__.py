@@ -1,1 +1,1 @@
-"""The control language: words in, changes and sentences out."""
+"""The control language: parses commands, applies them to the proxy, and formats the answers."""

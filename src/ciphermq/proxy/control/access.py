@@ -38,7 +38,7 @@ from ciphermq.proxy.session import tls
 
 @rule("LISTEN START|START_SECURE port [ADDRESS address] [PROXY]")
 async def start_listening(proxy: ControlledProxy, call: ParsedCommand) -> None:
-    """Take clients at a port (with TLS); PROXY: behind a balancer that sends the PROXY header.
+    """Listen on a port (START_SECURE: with TLS); PROXY expects a load balancer's PROXY header.
 
     Without an address the proxy listens on all IPv4 and IPv6 addresses. If the port is in use, the
     command fails and nothing changes.
@@ -57,13 +57,13 @@ async def start_listening(proxy: ControlledProxy, call: ParsedCommand) -> None:
 
 @rule("LISTEN STOP [port] [ADDRESS address]")
 async def stop_listening(proxy: ControlledProxy, call: ParsedCommand) -> None:
-    """Take no more clients at a port, or at any; sessions go on."""
+    """Stop listening on a port, or on all ports; open sessions continue."""
     await proxy.change(changes.StopListening(call.get("port"), call.get("address")))
 
 
 @rule("LISTEN PRINT")
 async def print_listeners(proxy: ControlledProxy, call: ParsedCommand) -> CommandReply:
-    """Show where clients are taken."""
+    """Show the listeners."""
     listeners = sorted(proxy.configuration.listeners, key=lambda one: one.key)
     lines = [
         f"{'START_SECURE' if one.secure else 'START'} {one.port}"
@@ -91,11 +91,12 @@ _FILES: Final[dict[str, changes.TlsFile]] = {
 
 
 PROXY_PEM: Final = 4 * limits.MIB
-"""A file of certificates. All public authorities together have 250 kB."""
+"""Maximum size of a PEM file. All public CA certificates together take 250 kB."""
 
 
 def _read(path: str) -> tuple[Path, bytes]:
-    """A file's content, and its absolute path, which stays valid after a restart elsewhere."""
+    """Return a file's absolute path, which survives a restart in another directory, and its
+    content."""
     whole = Path(path).absolute()
     try:
         if not stat.S_ISREG(whole.stat().st_mode):  # opening a pipe would block
@@ -128,7 +129,7 @@ async def _pem(path: str, member: changes.TlsFile) -> str:
 
 @rule("TLS INGRESS|EGRESS KEY_FILE|RSA_KEY_FILE|CERT_CHAIN_FILE|CA_CERT_FILE|TMP_DH_FILE file")
 async def set_tls_file(proxy: ControlledProxy, call: ParsedCommand) -> None:
-    """Set a file of PEM, or have it read anew; ingress is from clients, egress to brokers.
+    """Set or reload a PEM file; ingress is from clients, egress to brokers.
 
     The file must exist, in PEM and without a passphrase. To read a renewed file, repeat the command
     or reload the configuration. A chain begins with the key's own certificate. When both files are
@@ -139,16 +140,16 @@ async def set_tls_file(proxy: ControlledProxy, call: ParsedCommand) -> None:
     if member in ("key_file", "chain_file"):
         before: TlsSettings = getattr(proxy.configuration, side)
         after = replace(before, **{member: path})
-        # A pair that fits is renewed one file after the other, and a file may be read again: only a
-        # change of a pair that doesn't fit is checked.
+        # A matching pair is renewed one file at a time, and a file may be reloaded. So check only a
+        # change to a pair that doesn't match yet.
         matters = bool(after.key_file and after.chain_file) and after != before
-        if matters and await asyncio.to_thread(_misfits, before):
+        if matters and await asyncio.to_thread(_is_mismatched, before):
             await asyncio.to_thread(tls.check_pair, after.chain_file, after.key_file)
     await proxy.change(changes.SetTlsFile(side, member, path))
 
 
-def _misfits(settings: TlsSettings) -> bool:
-    """Whether a side's chain or key is missing, or they don't fit together."""
+def _is_mismatched(settings: TlsSettings) -> bool:
+    """Whether a side's chain or key is missing, or they don't match."""
     if not (settings.key_file and settings.chain_file):
         return True
     try:
@@ -160,7 +161,7 @@ def _misfits(settings: TlsSettings) -> bool:
 
 @rule("TLS INGRESS|EGRESS VERIFY_MODE NONE|PEER|FAIL_IF_NO_PEER_CERT|CLIENT_ONCE...")
 async def set_verify(proxy: ControlledProxy, call: ParsedCommand) -> None:
-    """Say what is asked of the other side's certificate.
+    """Set how the peer's certificate is verified.
 
     NONE checks nothing. PEER checks a certificate if there is one; brokers always have one. With
     FAIL_IF_NO_PEER_CERT clients must have one. CLIENT_ONCE has no effect, since there is no
@@ -188,16 +189,16 @@ def _suites(ciphers: str) -> list[str]:
 
 @rule("TLS INGRESS|EGRESS CIPHERS PRINT")
 async def print_ciphers(proxy: ControlledProxy, call: ParsedCommand) -> CommandReply:
-    """Show which cipher suites are taken."""
+    """Show the allowed cipher suites."""
     suites = _suites(getattr(proxy.configuration, _side(call)).ciphers)
     return CommandReply("Ciphers:\n" + "".join(f"{suite}\n" for suite in suites), suites)
 
 
 @rule("TLS INGRESS|EGRESS CIPHERS SET ciphers")
 async def set_ciphers(proxy: ControlledProxy, call: ParsedCommand) -> None:
-    """Say which cipher suites of TLS 1.2 are taken.
+    """Set the allowed cipher suites for TLS 1.2.
 
-    Those of TLS 1.3 are always taken.
+    The suites of TLS 1.3 are always allowed.
     """
     _suites(call["ciphers"])
     await proxy.change(changes.SetCiphers(_side(call), call["ciphers"]))
@@ -205,9 +206,9 @@ async def set_ciphers(proxy: ControlledProxy, call: ParsedCommand) -> None:
 
 @rule("TLS INGRESS SNI ADD server_name chain_file key_file")
 async def add_certificate(proxy: ControlledProxy, call: ParsedCommand) -> None:
-    """Show clients that ask for this name a certificate of its own.
+    """Set the certificate for clients that ask for this server name.
 
-    `*.example.org` stands for any label before that.
+    In `*.example.org`, the `*` matches any one label.
     """
     certificate = Certificate(
         server_name=call["server_name"].lower(),
@@ -220,19 +221,19 @@ async def add_certificate(proxy: ControlledProxy, call: ParsedCommand) -> None:
 
 @rule("TLS INGRESS SNI DELETE server_name")
 async def delete_certificate(proxy: ControlledProxy, call: ParsedCommand) -> None:
-    """Show clients that ask for this name the usual one."""
+    """Delete a server name's certificate; its clients get the default one."""
     await proxy.change(changes.DeleteCertificate(call["server_name"].lower()))
 
 
 @rule("TLS INGRESS|EGRESS RESET")
 async def reset_tls(proxy: ControlledProxy, call: ParsedCommand) -> None:
-    """Forget all of one side's files, names, ciphers and modes."""
+    """Reset all of one side's files, server names, ciphers and modes."""
     await proxy.change(changes.ResetTls(_side(call)))
 
 
 @rule("TLS INGRESS|EGRESS PRINT")
 async def print_tls(proxy: ControlledProxy, call: ParsedCommand) -> CommandReply:
-    """Show one side's TLS."""
+    """Show one side's TLS settings."""
     settings: TlsSettings = getattr(proxy.configuration, _side(call))
     members = {
         "KEY_FILE": settings.key_file,
@@ -311,7 +312,7 @@ async def disable_limit(proxy: ControlledProxy, call: ParsedCommand) -> None:
 
 @rule("LIMIT PRINT [vhost]")
 async def print_limits(proxy: ControlledProxy, call: ParsedCommand) -> CommandReply:
-    """Show all limits, or those that hold for a vhost."""
+    """Show all limits, or those that apply to a vhost."""
     now = proxy.configuration
     vhost = call.get("vhost")
     if vhost is not None:
@@ -340,21 +341,21 @@ async def print_limits(proxy: ControlledProxy, call: ParsedCommand) -> CommandRe
 async def set_auth(proxy: ControlledProxy, call: ParsedCommand) -> None:
     """Ask an HTTP service about every new session.
 
-    The proxy sends it a protobuf over HTTP. It closes clients with 403 that the service denies, and
-    all clients while it can't reach the service.
+    The proxy sends it a protobuf message over HTTP. Clients get Close 403 if the service denies
+    them or can't be reached.
     """
     await proxy.change(changes.SetAuth(AuthService(call["host"], call["port"], call["target"])))
 
 
 @rule("AUTH ALWAYS_ALLOW")
 async def always_allow(proxy: ControlledProxy, call: ParsedCommand) -> None:
-    """Ask nobody: the broker decides alone."""
+    """Use no authentication service: the broker alone decides."""
     await proxy.change(changes.SetAuth(None))
 
 
 @rule("AUTH EXTERNAL ADD certificate user password_file")
 async def add_external(proxy: ControlledProxy, call: ParsedCommand) -> None:
-    """Log clients with this certificate's name and mechanism EXTERNAL in at the broker as a user.
+    """Map a certificate's name to a broker user, for clients that log in with EXTERNAL.
 
     The client proves the certificate's common name by TLS; the proxy logs in at the broker with
     PLAIN. The proxy reads the password's file for each login, and never shows it.
@@ -367,13 +368,13 @@ async def add_external(proxy: ControlledProxy, call: ParsedCommand) -> None:
 
 @rule("AUTH EXTERNAL DELETE certificate")
 async def delete_external(proxy: ControlledProxy, call: ParsedCommand) -> None:
-    """Log clients with this certificate's name in no more."""
+    """Delete the broker user for this certificate's name."""
     await proxy.change(changes.SetExternal(call["certificate"], None))
 
 
 @rule("AUTH PRINT")
 async def print_auth(proxy: ControlledProxy, call: ParsedCommand) -> CommandReply:
-    """Show who is asked about new sessions."""
+    """Show the authentication service and the users for certificates."""
     now = proxy.configuration
     service = now.auth
     lines = [
@@ -402,7 +403,7 @@ def _phase(call: ParsedCommand) -> str:
 
 @rule("TIMEOUT SET phase seconds")
 async def set_timeout(proxy: ControlledProxy, call: ParsedCommand) -> None:
-    """Say how long a phase of a session may take.
+    """Set the timeout of a phase of a session.
 
     TIMEOUT PRINT shows the phases.
     """
@@ -411,13 +412,13 @@ async def set_timeout(proxy: ControlledProxy, call: ParsedCommand) -> None:
 
 @rule("TIMEOUT RESET phase")
 async def reset_timeout(proxy: ControlledProxy, call: ParsedCommand) -> None:
-    """Let a phase take as long as it does by itself."""
+    """Restore a phase's default timeout."""
     await proxy.change(changes.SetTimeout(_phase(call), None))
 
 
 @rule("TIMEOUT PRINT")
 async def print_timeouts(proxy: ControlledProxy, call: ParsedCommand) -> CommandReply:
-    """Show how long phases may take, in seconds."""
+    """Show the timeouts of all phases, in seconds."""
     value = {**_PHASES, **proxy.configuration.timeouts}
     return CommandReply(
         "".join(f"{name} = {seconds:g}\n" for name, seconds in value.items()), value

@@ -11,7 +11,8 @@ from collections.abc import AsyncGenerator, Iterable
 
 from ciphermq.errors import CipherMQError, ProxyError
 from ciphermq.proxy.control import access, routes, running, sealing
-from ciphermq.proxy.control.parser import ParsedCommand, check_line
+from ciphermq.proxy.control.lines import check_line
+from ciphermq.proxy.control.parser import ParsedCommand
 from ciphermq.proxy.control.rules import RULES, CommandReply, ControlCommand, ControlledProxy, rule
 
 __all__ = [
@@ -34,7 +35,7 @@ def help_text(rules: Iterable[ControlCommand] = ()) -> str:
 
 @rule("HELP")
 async def show_help(proxy: ControlledProxy, call: ParsedCommand) -> CommandReply:
-    """Show this."""
+    """Show this help."""
     value = [{"usage": one.usage.text, "help": one.help} for one in RULES]
     return CommandReply(help_text(), sorted(value, key=lambda one: one["usage"].split()[0]))
 
@@ -66,15 +67,15 @@ def understand(words: tuple[str, ...]) -> tuple[ControlCommand, ParsedCommand]:
 async def execute(
     proxy: ControlledProxy, words: tuple[str, ...], as_json: bool
 ) -> AsyncGenerator[str, None]:
-    """Run a command, and yield its answer in pieces; nothing if it has no answer.
+    """Run a command, and yield its answer in chunks; nothing if it has no answer.
 
     Raises `CipherMQError`, usually `ProxyError`, when it fails.
     """
     found, call = understand(words)
     if found.stream is not None:
-        async with contextlib.aclosing(found.stream(proxy, call, as_json)) as pieces:
-            async for piece in pieces:
-                yield piece
+        async with contextlib.aclosing(found.stream(proxy, call, as_json)) as chunks:
+            async for chunk in chunks:
+                yield chunk
     elif found.do is not None:
         answer = await found.do(proxy, call)
         if answer is not None:

@@ -21,7 +21,6 @@ from typing import Any, Final, NamedTuple
 from ciphermq.errors import ProxyError, UsageError
 from ciphermq.limits import DAY
 from ciphermq.proxy import limits
-from ciphermq.proxy.ctl import JSON, STATUS, quote
 from ciphermq.quantities import parse_duration, parse_size
 
 
@@ -50,7 +49,7 @@ def _seconds(name: str, word: str) -> float:
 
 def _age(name: str, word: str) -> int:
     value = _quantity(name, word, parse_duration)
-    if value == int(value) <= limits.MAX_PROXY_LIMIT:  # half a second must not become any age
+    if value == int(value) <= limits.MAX_PROXY_LIMIT:  # half a second must not become 0, "no limit"
         return int(value)
     raise ProxyError(f"{name} must be 0 to {limits.MAX_PROXY_LIMIT} whole seconds, not '{word}'.")
 
@@ -134,8 +133,8 @@ KINDS: Final[Mapping[str, tuple[Callable[[str, str], Any], str]]] = {
     "keys": (_word, "a folder, a web address, or a broker's URL"),
     "ciphers": (_word, "OpenSSL's names, joined by colons"),
 }
-"""By an argument's name: its converter, and its description for the reference. All others are
-names."""
+"""The converter and the description for the reference, by an argument's name. All other arguments
+are names."""
 
 
 class _Element(NamedTuple):
@@ -239,50 +238,3 @@ def _fits(option: Sequence[_Element], words: Sequence[str]) -> bool:
     return len(option) <= len(words) and all(
         element.takes(word) for element, word in zip(option, words, strict=False)
     )
-
-
-# ::
-#
-#     line   ::= [flag *flag] word *word LF
-#     flag   ::= "--json" | "--status"
-#     word   ::= any bytes but white space | DQUOTE *(any but DQUOTE and "\\" | "\\" any) DQUOTE
-#
-# Words are UTF-8, separated by white space. Quotes are for names with white space, which amqpprox
-# can't express. A quote without an end is an ordinary character. With ``--json`` the answer is
-# JSON. With ``--status`` a NUL and a digit follow the answer, 0 for success and 3 for failure,
-# which `ctl` uses; without it only the answer is sent, as other clients of the socket expect.
-
-
-__all__ = ["JSON", "STATUS", "CommandLine", "check_line", "parse_line", "quote"]
-
-_WORD: Final = re.compile(r'"((?:[^"\\]|\\.)*)"(?=\s|$)|(\S+)', re.DOTALL)
-_ESCAPED: Final = re.compile(r"\\(.)", re.DOTALL)
-
-
-class CommandLine(NamedTuple):
-    """A client's command, and the form of the answer."""
-
-    words: tuple[str, ...]
-    json: bool = False
-    status: bool = False
-
-
-def parse_line(line: bytes) -> CommandLine:
-    """Split a line, which has no line break. Never raises: bytes that aren't UTF-8 stay in the
-    words as lone surrogates, which `check_line` refuses."""
-    words = []
-    for quoted, plain in _WORD.findall(line.decode(errors="surrogateescape")):
-        words.append(plain or _ESCAPED.sub(r"\1", quoted))
-    flags = set()
-    while words and words[0] in (JSON, STATUS):
-        flags.add(words.pop(0))
-    return CommandLine(tuple(words), JSON in flags, STATUS in flags)
-
-
-def check_line(words: tuple[str, ...]) -> None:
-    """Raise `ProxyError` for characters that no name may have: a listing would later send them to a
-    user's terminal."""
-    for word in words:
-        if not word.isprintable():
-            shown = word.encode("unicode_escape", "surrogatepass").decode()
-            raise ProxyError(f"A word must be UTF-8 without control characters: {shown}")

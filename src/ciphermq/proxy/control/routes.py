@@ -16,8 +16,8 @@ from ciphermq.proxy.model import Backend, Configuration, Farm, Target
 from ciphermq.proxy.selectors import PARTITIONS, SELECTORS
 
 PROXY_COMMANDS_APART: Final = 1.0
-"""How long a command waits for another one that makes what it needs. Commands that a script starts
-together can arrive in any order."""
+"""How long a command waits for another command to create what it refers to. Commands that a script
+starts together can arrive in any order."""
 
 
 async def _wait_until(proxy: ControlledProxy, ready: Callable[[Configuration], bool]) -> None:
@@ -63,7 +63,7 @@ async def _backend(call: ParsedCommand) -> Backend:
     "Add a broker; its name is looked up now",
 )
 async def add_backend(proxy: ControlledProxy, call: ParsedCommand) -> None:
-    """Repeating the command is no error; another broker of the same name is one.
+    """Repeating the command is no error; adding a different broker under the same name is.
 
     SEND-PROXY sends a PROXY header of version 1 first, SEND-PROXY-V2 one of version 2.
     """
@@ -72,7 +72,7 @@ async def add_backend(proxy: ControlledProxy, call: ParsedCommand) -> None:
 
 @rule("BACKEND REPLACE|REPLACE_DNS name datacenter host port [SEND-PROXY] [SEND-PROXY-V2] [TLS]")
 async def replace_backend(proxy: ControlledProxy, call: ParsedCommand) -> None:
-    """Give a broker new particulars; its farms keep it, its sessions go on.
+    """Change a broker's settings; it stays in its farms, and its sessions continue.
 
     New sessions use the new address. A drained broker stays drained.
     """
@@ -81,7 +81,7 @@ async def replace_backend(proxy: ControlledProxy, call: ParsedCommand) -> None:
 
 @rule("BACKEND DELETE name")
 async def delete_backend(proxy: ControlledProxy, call: ParsedCommand) -> None:
-    """Delete a broker that no farm has; its sessions go on.
+    """Delete a broker that no farm has; its sessions continue.
 
     The command fails while a farm has the broker, since the farm might lose its last one.
     """
@@ -90,9 +90,9 @@ async def delete_backend(proxy: ControlledProxy, call: ParsedCommand) -> None:
 
 @rule("BACKEND DRAIN|UNDRAIN name")
 async def drain_backend(proxy: ControlledProxy, call: ParsedCommand) -> None:
-    """Keep new sessions from a broker, or no longer.
+    """Stop or resume sending new sessions to a broker.
 
-    Its sessions go on. A drained broker is never tried, not even when all others fail.
+    Its open sessions continue. A drained broker is never tried, not even when all others fail.
     """
     await proxy.change(changes.DrainBackend(call["name"], call.keywords[1] == "DRAIN"))
 
@@ -101,7 +101,7 @@ async def drain_backend(proxy: ControlledProxy, call: ParsedCommand) -> None:
 async def print_backends(proxy: ControlledProxy, call: ParsedCommand) -> CommandReply:
     """Show all brokers.
 
-    A line each: name, data centre, host, address and port, and what it wants.
+    Each line has the name, data centre, host, address and port, and the options.
     """
     backends = [one for _, one in sorted(proxy.configuration.backends.items())]
     return CommandReply("".join(map(_backend_line, backends)), to_builtins(backends))
@@ -139,7 +139,7 @@ def _health_line(name: str, health: Mapping[str, Any]) -> str:
 
 @rule("FARM ADD|ADD_MANUAL name selector [backend...]")
 async def add_farm(proxy: ControlledProxy, call: ParsedCommand) -> None:
-    """Add a farm, or give it other brokers, in the order that the selector makes.
+    """Add or replace a farm, with its selector and its brokers.
 
     The selector orders the brokers for each session: `round-robin` gives each the same share,
     `least-connections` prefers the broker with the fewest, `client-hash` keeps each client at one
@@ -168,7 +168,7 @@ async def partition_farm(proxy: ControlledProxy, call: ParsedCommand) -> None:
 
 @rule("FARM DELETE name")
 async def delete_farm(proxy: ControlledProxy, call: ParsedCommand) -> None:
-    """Delete a farm; its sessions go on.
+    """Delete a farm; its sessions continue.
 
     Vhosts that are mapped to it are refused (320) until there is a farm of that name again.
     """
@@ -205,7 +205,7 @@ async def unmap_vhost(proxy: ControlledProxy, call: ParsedCommand) -> None:
 
 @rule("MAP DEFAULT farm")
 async def set_default(proxy: ControlledProxy, call: ParsedCommand) -> None:
-    """Send vhosts that are not mapped to a farm."""
+    """Set the farm for vhosts that are not mapped."""
     await proxy.change(changes.SetDefault(Target("farm", call["farm"])))
 
 
@@ -231,18 +231,18 @@ async def print_maps(proxy: ControlledProxy, call: ParsedCommand) -> CommandRepl
 
 @rule("DATACENTER SET name")
 async def set_datacenter(proxy: ControlledProxy, call: ParsedCommand) -> None:
-    """Say in which data centre this proxy is."""
+    """Set this proxy's data centre."""
     await proxy.change(changes.SetDatacenter(call["name"]))
 
 
 @rule("DATACENTER UNSET")
 async def unset_datacenter(proxy: ControlledProxy, call: ParsedCommand) -> None:
-    """Say that this proxy is nowhere in particular."""
+    """Unset this proxy's data centre."""
     await proxy.change(changes.SetDatacenter(""))
 
 
 @rule("DATACENTER PRINT")
 async def print_datacenter(proxy: ControlledProxy, call: ParsedCommand) -> CommandReply:
-    """Show in which data centre this proxy is."""
+    """Show this proxy's data centre."""
     name = proxy.configuration.datacenter
     return CommandReply(f"{name}\n", {"datacenter": name})

@@ -68,7 +68,7 @@ class ControlledProxy(Protocol):
         """Each backend's health by name, the worst that any worker knows."""
 
     async def sealed(self) -> Mapping[str, Mapping[str, Mapping[str, int]]]:
-        """What became of the messages that were opened, by virtual host and queue."""
+        """Return the counts of opened and refused messages, by virtual host and queue."""
 
     async def restart(self) -> None:
         """Start a new process with the same command line; return when it has replaced this one.
@@ -84,9 +84,9 @@ class CommandReply(NamedTuple):
     """A command's result, as text and as a value for JSON."""
 
     plain: str
-    """Complete lines."""
+    """The text, as complete lines."""
     value: object
-    """The same for ``--json``."""
+    """The value for ``--json``."""
 
     def text(self, as_json: bool) -> str:
         return json.dumps(self.value, ensure_ascii=False) + "\n" if as_json else self.plain
@@ -149,22 +149,22 @@ def stream(usage: str) -> Callable[[_Stream], _Stream]:
 
 
 PROXY_RESOLVE_TIMEOUT: Final = 5.0
-"""For the address of a name in a command."""
+"""Timeout for resolving a host name in a command."""
 
 
-async def address_of(host: str, patience: float = PROXY_RESOLVE_TIMEOUT) -> str:
-    """A host's first address. `ProxyError` if it has none, or the look-up exceeds `patience`."""
+async def address_of(host: str, max_wait: float = PROXY_RESOLVE_TIMEOUT) -> str:
+    """A host's first address. `ProxyError` if it has none, or the look-up exceeds `max_wait`."""
     try:
         return str(ipaddress.ip_address(host))
     except ValueError:
         pass
     loop = asyncio.get_running_loop()
     try:
-        async with asyncio.timeout(patience):
+        async with asyncio.timeout(max_wait):
             found = await loop.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     except TimeoutError:
         raise ProxyError(
-            f"The address of '{host}' was not found within {patience:.0f} s."
+            f"The address of '{host}' was not found within {max_wait:.0f} s."
         ) from None
     except (OSError, UnicodeError) as error:
         reason = getattr(error, "strerror", None) or error

@@ -29,14 +29,14 @@ from ciphermq.proxy.control.rules import (
 )
 from ciphermq.proxy.model import Destination, SessionAct, VhostAct
 from ciphermq.proxy.session import tls
-from ciphermq.proxy.statistics import show
+from ciphermq.proxy.stats.formats import show
 
 # --- vhosts and sessions ---------------------------------------------------------------------
 
 
 @rule("VHOST PAUSE vhost")
 async def pause_vhost(proxy: ControlledProxy, call: ParsedCommand) -> None:
-    """Hold a vhost's clients: new ones in their handshake, the others where they are.
+    """Pause a vhost: hold new clients in their handshake, and stop reading from connected ones.
 
     What connected clients send isn't forwarded any more; what brokers send still is, and heartbeats
     continue. New clients are refused (320) after `paused_hold` seconds (TIMEOUT PRINT).
@@ -68,7 +68,8 @@ async def disconnect_vhost(proxy: ControlledProxy, call: ParsedCommand) -> None:
 
 @rule("VHOST MOVING vhost progress")
 async def report_move(proxy: ControlledProxy, call: ParsedCommand) -> None:
-    """Say how far a vhost's move is, for the proxy's page; `vhost move` does that by itself."""
+    """Report the progress of a vhost's move for the proxy's page; `vhost move` sends this
+    itself."""
     proxy.moves.add(call["vhost"], call["progress"])
 
 
@@ -110,7 +111,8 @@ async def act_on_session(proxy: ControlledProxy, call: ParsedCommand) -> None:
 async def print_sessions(proxy: ControlledProxy, call: ParsedCommand) -> CommandReply:
     """Show all sessions.
 
-    A line each, of fields `name=value`; spaces and control characters in values are escaped.
+    Each session is a line of `name=value` fields; spaces and control characters in values are
+    escaped.
     """
     sessions = await proxy.sessions()
     return CommandReply("".join(map(_session_line, sessions)), [dict(one) for one in sessions])
@@ -138,7 +140,7 @@ def _field(value: object) -> str:
 async def listen(
     proxy: ControlledProxy, call: ParsedCommand, as_json: bool
 ) -> AsyncGenerator[str, None]:
-    """Show statistics once a second until the reader leaves; all of them, or what a filter says.
+    """Show statistics once a second until the client disconnects, optionally filtered.
 
     JSON has one object a line. An unknown vhost, backend or source has only zeros. A backend is
     named as in BACKEND ADD, or ADDRESS_PORT.
@@ -163,13 +165,13 @@ async def send_statistics(proxy: ControlledProxy, call: ParsedCommand) -> None:
 
 @rule("STAT STOP SEND")
 async def stop_statistics(proxy: ControlledProxy, call: ParsedCommand) -> None:
-    """Send no statistics to any."""
+    """Stop sending statistics to all statsd servers."""
     await proxy.change(changes.SetStatsd(None))
 
 
 @rule("STAT ENABLE|DISABLE PER-SOURCE")
 async def per_source(proxy: ControlledProxy, call: ParsedCommand) -> None:
-    """Send statistics of each client's machine too, or not."""
+    """Enable or disable statistics for each client machine."""
     await proxy.change(changes.SetPerSource(call.keywords[1] == "ENABLE"))
 
 
@@ -190,7 +192,7 @@ async def print_statistics(proxy: ControlledProxy, call: ParsedCommand) -> Comma
 
 @rule("METRICS START port [ADDRESS address]")
 async def start_metrics(proxy: ControlledProxy, call: ParsedCommand) -> None:
-    """Serve metrics for Prometheus; on 127.0.0.1 by itself."""
+    """Serve metrics for Prometheus, by default on 127.0.0.1."""
     await proxy.change(
         changes.SetMetrics(Destination(call.get("address") or "127.0.0.1", call["port"]))
     )
@@ -198,7 +200,7 @@ async def start_metrics(proxy: ControlledProxy, call: ParsedCommand) -> None:
 
 @rule("METRICS STOP")
 async def stop_metrics(proxy: ControlledProxy, call: ParsedCommand) -> None:
-    """Serve no metrics."""
+    """Stop serving metrics."""
     await proxy.change(changes.SetMetrics(None))
 
 
@@ -217,7 +219,7 @@ async def print_metrics(proxy: ControlledProxy, call: ParsedCommand) -> CommandR
 
 @rule("LOG CONSOLE|FILE verbosity")
 async def set_log(proxy: ControlledProxy, call: ParsedCommand) -> None:
-    """Say how much is logged, to the console or the log directory."""
+    """Set the verbosity of the console or of the log files."""
     sink = call.keywords[1]
     await proxy.change(
         changes.SetLog("console" if sink == "CONSOLE" else "file", call["verbosity"])
@@ -285,7 +287,7 @@ async def diff_config(proxy: ControlledProxy, call: ParsedCommand) -> CommandRep
 
 @rule("CONFIG RELOAD")
 async def reload_config(proxy: ControlledProxy, call: ParsedCommand) -> None:
-    """Take over the configuration from the file; sessions go on.
+    """Reload the configuration from the file; sessions continue.
 
     Settings that the file lacks get their defaults. If the file has an error, nothing changes.
     Renewed certificates are read.
@@ -314,7 +316,7 @@ async def show_audit_head(proxy: ControlledProxy, call: ParsedCommand) -> Comman
 
 @rule("RESTART")
 async def restart(proxy: ControlledProxy, call: ParsedCommand) -> None:
-    """Be succeeded by a new process of the program as it is installed now, without a gap.
+    """Hand over to a new process of the installed program, without downtime.
 
     The new process gets the listening sockets and the current configuration, saved or not. Existing
     sessions may finish in the old process, and commands still reach them. If the new process can't
@@ -325,7 +327,7 @@ async def restart(proxy: ControlledProxy, call: ParsedCommand) -> None:
 
 @rule("EXIT [WITHIN seconds]")
 async def leave(proxy: ControlledProxy, call: ParsedCommand) -> None:
-    """End: take no more clients, send all a Close, and wait for them for the drain time at most.
+    """Stop: accept no more clients, send each a Close, and wait up to the drain time for them.
 
     The drain time is that of TIMEOUT SET drain, unless it is given here. SIGTERM does the same.
     """

@@ -1,4 +1,4 @@
-"""SEAL: who can open what clients publish, and what consumers take."""
+"""The SEAL commands: who can open what clients publish, and what consumers accept."""
 
 from __future__ import annotations
 
@@ -13,8 +13,9 @@ from msgspec import to_builtins
 from ciphermq import limits
 from ciphermq.errors import CipherMQError, ProxyError
 from ciphermq.proxy import changes, sealing_checks
-from ciphermq.proxy.control.parser import ParsedCommand, quote
+from ciphermq.proxy.control.parser import ParsedCommand
 from ciphermq.proxy.control.rules import CommandReply, ControlledProxy, rule
+from ciphermq.proxy.ctl import quote
 from ciphermq.proxy.model import ConsumeRule, PublishRule, SealingSettings
 from ciphermq.telemetry import get_logger
 
@@ -36,7 +37,7 @@ async def set_identity(proxy: ControlledProxy, call: ParsedCommand) -> None:
 
 
 def _check(directory: str, keys: str) -> None:
-    # Imported here: a proxy without rules needs nothing of what seals.
+    # Imported here, because a proxy without rules doesn't need the sealing code.
     from ciphermq.amqp.directory import open_directory
 
     open_directory(directory, keys)
@@ -57,8 +58,8 @@ async def set_strict(proxy: ControlledProxy, call: ParsedCommand) -> None:
 
 @asynccontextmanager
 async def _failing_closed(proxy: ControlledProxy, vhost: str) -> AsyncIterator[None]:
-    """If a virtual host's first rule is refused, nothing is sent there without one: the next
-    commands of a pasted set-up run all the same."""
+    """Fail closed if a virtual host's first rule is refused: block publishing there, because the
+    remaining commands of a pasted set-up script still run."""
     sealing_checks.check_vhost(vhost, proxy.configuration.maps)
     try:
         yield
@@ -154,7 +155,7 @@ async def delete_publish_rule(proxy: ControlledProxy, call: ParsedCommand) -> No
 
 @rule("SEAL DELETE CONSUME vhost queue")
 async def delete_consume_rule(proxy: ControlledProxy, call: ParsedCommand) -> None:
-    """Delete the consume rule with this name of queues."""
+    """Delete the consume rule with this queue pattern."""
     await proxy.change(changes.DeleteConsumeRule(call["vhost"], call["queue"]))
 
 
@@ -188,7 +189,7 @@ async def set_header(proxy: ControlledProxy, call: ParsedCommand) -> None:
 
 
 def _check_listed(proxy: ControlledProxy, name: str, listed: tuple[str, ...]) -> None:
-    """A mistyped name would leave the meant permission in force."""
+    """Report an unknown name, because a typo would leave the intended permission in force."""
     if name in listed:
         return
     if _settings(proxy).strict:
@@ -198,7 +199,7 @@ def _check_listed(proxy: ControlledProxy, name: str, listed: tuple[str, ...]) ->
 
 @rule("SEAL PRINT")
 async def print_sealing(proxy: ControlledProxy, call: ParsedCommand) -> CommandReply:
-    """Show the rules, and what became of each queue's messages."""
+    """Show the rules, and each queue's counts of opened and refused messages."""
     settings = _settings(proxy)
     counts = await proxy.sealed()
     lines = [*_lines(settings)]

@@ -1,8 +1,8 @@
 """Serves the clients of the control socket.
 
 Whoever may open the socket may control the proxy, so clients are trusted. But many scripts may
-connect at once, and some hang. So a line has a maximum length and time, answers are written in
-pieces, and a client that stops reading is disconnected. Commands of different clients run
+connect at once, and some hang. So a line has a maximum length and a timeout, answers are written in
+chunks, and a client that stops reading is disconnected. Commands of different clients run
 concurrently; the proxy puts their changes in order.
 
 Clients of amqpprox send one command and read until the connection ends. So the server closes it
@@ -23,8 +23,9 @@ from typing import Final
 from ciphermq.errors import CipherMQError, ProxyError
 from ciphermq.proxy import limits
 from ciphermq.proxy.control.commands import execute, failure
-from ciphermq.proxy.control.parser import STATUS, CommandLine, parse_line, quote
+from ciphermq.proxy.control.lines import CommandLine, parse_line
 from ciphermq.proxy.control.rules import ControlledProxy
+from ciphermq.proxy.ctl import STATUS, quote
 from ciphermq.telemetry import get_logger
 
 _log = get_logger("proxy.control")
@@ -54,8 +55,8 @@ def _user(writer: asyncio.StreamWriter) -> str:
 
 
 PROXY_CONTROL_SCRIPT: Final = 0.25
-"""For the next line of a script that is written to the control socket, after its second line.
-Clients that send one command wait until the connection ends, so it must end soon."""
+"""Timeout for each line of a script on the control socket, from the third line on. It is short
+because a client that sends one command waits for the connection to close."""
 
 
 class ControlConnection:
@@ -65,10 +66,10 @@ class ControlConnection:
     """
 
     def __init__(
-        self, proxy: ControlledProxy, patience: float = limits.PROXY_CONTROL_TIMEOUT
+        self, proxy: ControlledProxy, max_wait: float = limits.PROXY_CONTROL_TIMEOUT
     ) -> None:
         self._proxy = proxy
-        self._patience = patience
+        self._timeout = max_wait
         self._slots = asyncio.Semaphore(limits.PROXY_CONTROL_CLIENTS)
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -81,7 +82,7 @@ class ControlConnection:
                     await self._script(reader, writer, status=line.status)
         writer.close()
         with contextlib.suppress(OSError, TimeoutError):
-            async with asyncio.timeout(self._patience):
+            async with asyncio.timeout(self._timeout):
                 await writer.wait_closed()
         writer.transport.abort()
 
@@ -90,17 +91,17 @@ class ControlConnection:
     ) -> None:
         """Run the commands that follow the first one, if any have arrived. `status`: whether the
         client asked for a status with the first."""
-        patience = 0.0
-        while begun := await self._first_byte(reader, patience):
-            patience = PROXY_CONTROL_SCRIPT  # this is a script: its next line may be late
+        max_wait = 0.0
+        while begun := await self._first_byte(reader, max_wait):
+            max_wait = PROXY_CONTROL_SCRIPT  # this is a script: its next line may be late
             line = parse_line(begun) if begun == b"\n" else await self._line(reader, writer, begun)
             if line is None:
                 return
             if line.words:
                 await self._answer(line._replace(status=status), writer)
 
-    async def _first_byte(self, reader: asyncio.StreamReader, patience: float) -> bytes:
-        async with self._time_limit(patience):
+    async def _first_byte(self, reader: asyncio.StreamReader, max_wait: float) -> bytes:
+        async with self._time_limit(max_wait):
             return await reader.read(1)
 
     async def _line(
@@ -125,19 +126,19 @@ class ControlConnection:
         most = limits.PROXY_CONTROL_LINE
         # The rest is read and dropped: a client that is still writing would not read our answer.
         async with self._time_limit():
-            begun = piece = await reader.read(most)
-            while piece and b"\n" not in piece:
-                piece = await reader.read(most)
+            begun = chunk = await reader.read(most)
+            while chunk and b"\n" not in chunk:
+                chunk = await reader.read(most)
         status = FAILED if begun.startswith(STATUS.encode()) else b""
         await self._write(writer, f"A command has at most {most} bytes.\n".encode() + status)
 
     async def _answer(self, line: CommandLine, writer: asyncio.StreamWriter) -> None:
         status, shown, reason = DONE, False, ""
-        async with contextlib.aclosing(execute(self._proxy, line.words, line.json)) as pieces:
+        async with contextlib.aclosing(execute(self._proxy, line.words, line.json)) as chunks:
             try:
-                async for piece in pieces:
+                async for chunk in chunks:
                     shown = True
-                    await self._write(writer, piece.encode(errors="surrogateescape"))
+                    await self._write(writer, chunk.encode(errors="surrogateescape"))
             except CipherMQError as error:
                 status, reason = FAILED, error.code
                 await self._write(writer, failure(error, line.json).encode(errors="replace"))
@@ -146,8 +147,8 @@ class ControlConnection:
             except Exception as error:  # noqa: BLE001 — a bug must not leave it unanswered
                 status, reason = FAILED, "fault"
                 _log.exception("A control command failed", command=" ".join(line.words[:2]))
-                told = ProxyError(f"The proxy failed, and its log has the reason: {error!r}")
-                await self._write(writer, failure(told, line.json).encode(errors="replace"))
+                reported = ProxyError(f"The proxy failed, and its log has the reason: {error!r}")
+                await self._write(writer, failure(reported, line.json).encode(errors="replace"))
             finally:
                 self._record(line.words, writer, shown=shown, reason=reason)
         if line.status:
@@ -175,9 +176,9 @@ class ControlConnection:
             await writer.drain()
 
     @contextlib.asynccontextmanager
-    async def _time_limit(self, patience: float | None = None) -> AsyncIterator[None]:
+    async def _time_limit(self, max_wait: float | None = None) -> AsyncIterator[None]:
         try:
-            async with asyncio.timeout(self._patience if patience is None else patience):
+            async with asyncio.timeout(self._timeout if max_wait is None else max_wait):
                 yield
         except (OSError, TimeoutError) as error:
             raise _Disconnected from error

@@ -12,7 +12,7 @@ The steps, and the reason for their order (`mover.py`)::
     unpause    held clients continue, at the target
 
 Clients use only the source before the remap, only the target after it, and neither in between. So
-each message is consumed at one side only, after all messages before it in its queue. Each step may
-be repeated. A file records which steps are done (`record.py`), so an interrupted move can be
+each message is consumed at one side only, after all messages before it in its queue. Each step is
+idempotent. A file records which steps are done (`record.py`), so an interrupted move can be
 continued or undone.
 """

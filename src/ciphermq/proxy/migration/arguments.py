@@ -1,4 +1,4 @@
-"""The command line of a move and its logins. Passwords are never arguments."""
+"""The command line of a move, and its logins. Passwords are never passed as arguments."""
 
 from __future__ import annotations
 

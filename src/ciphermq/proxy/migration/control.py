@@ -11,7 +11,7 @@ import msgspec
 
 from ciphermq.errors import ConnectFailed, ConnectionLost, MoveError
 from ciphermq.proxy import limits as proxy_limits
-from ciphermq.proxy.control.parser import JSON, STATUS, quote
+from ciphermq.proxy.ctl import JSON, STATUS, quote
 from ciphermq.proxy.migration import limits as migration_limits
 from ciphermq.proxy.migration.record import Side
 from ciphermq.proxy.model import Backend, Farm, Target

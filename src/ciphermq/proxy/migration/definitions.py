@@ -1,4 +1,4 @@
-"""A virtual host's definitions, and how those of two brokers differ. No I/O.
+"""A virtual host's definitions, and the differences between two brokers' definitions. No I/O.
 
 The definitions are those of ``/api/definitions/VHOST``, kept as JSON: so members that only a newer
 RabbitMQ knows are copied, too.
@@ -6,14 +6,10 @@ RabbitMQ knows are copied, too.
 
 from __future__ import annotations
 
-import copy
 import json
-import re
-from collections.abc import Callable, Container, Hashable, Iterable, Mapping
+from collections.abc import Container, Hashable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
-
-import msgspec
 
 from ciphermq.proxy.migration.moved_queue import is_ours
 
@@ -219,7 +215,7 @@ def is_stream(queue: Json) -> bool:
 
 
 def may_shrink(queue: Json) -> bool:
-    """Whether a queue may rightly hold fewer messages than were put into it."""
+    """Whether a queue may legitimately hold fewer messages than were published to it."""
     arguments = {name.removeprefix("x-") for name in queue.get("arguments") or {}}
     policy = queue.get("effective_policy_definition") or {}
     return bool(_SHRINKING & (arguments | set(policy)))
@@ -232,7 +228,7 @@ def expires_after(queue: Json) -> float | None:
     return min((each / 1000 for each in times if isinstance(each, int)), default=None)
 
 
-def takes_back(queue: Json) -> bool:
+def keeps_requeued(queue: Json) -> bool:
     """Whether a queue keeps a message that is requeued once."""
     policy = queue.get("effective_policy_definition") or {}
     arguments = queue.get("arguments") or {}
@@ -251,10 +247,10 @@ def length_limit(queue: Json, bound: str = "max-length") -> int | None:
 
 
 def too_full(queue: Json, ready: int) -> str:
-    """The problem of a queue that is above its limit and drops requeued messages, since no other
-    queue can be filled like it; empty if there is none. `ready`: its messages without the
-    unacknowledged ones."""
-    if takes_back(queue):
+    """Describe the problem if the queue exceeds its length limit and drops requeued messages,
+    because no queue at the target can be filled that far. Return an empty string otherwise. `ready`
+    excludes unacknowledged messages."""
+    if keeps_requeued(queue):
         return ""
     for bound, kind, most in (
         ("max-length", "messages", max(ready, int(queue.get("messages") or 0))),
@@ -267,148 +263,3 @@ def too_full(queue: Json, ready: int) -> str:
                 f"have, and allows {limit:,}"
             )
     return ""
-
-
-# A newer RabbitMQ refuses some definitions of an older one. Those with an equivalent are changed,
-# and the others may be left behind. The move's record keeps the changes with the original
-# definitions, so the way back restores them at the old broker.
-
-
-MIRRORING: Final = "ha-"
-_OLD_POLICY_KEYS: Final = frozenset({"queue-mode", "queue-master-locator"})
-_OLD_ARGUMENTS: Final = frozenset({"x-queue-mode", "x-queue-master-locator"})
-
-Instead = dict[str, dict[str, Json | None]]
-"""By kind and name: the definition that replaces the original, or None."""
-
-
-class Changes(msgspec.Struct, kw_only=True):
-    """How definitions change between source and target."""
-
-    there: Instead = msgspec.field(default_factory=dict)
-    """What the target gets."""
-    here: Instead = msgspec.field(default_factory=dict)
-    """What the source has."""
-
-    def note(self, kind: str, old: Json, new: Json | None) -> None:
-        """Record that `old` is replaced by `new`, or left behind if that is None."""
-        name = str(old["name"])
-        self.there.setdefault(kind, {})[name] = new
-        self.here.setdefault(kind, {})[name] = old
-
-    def add(self, other: Changes) -> None:
-        for mine, theirs in ((self.there, other.there), (self.here, other.here)):
-            for kind, things in theirs.items():
-                mine.setdefault(kind, {}).update(things)
-
-    @property
-    def behind(self) -> set[str]:
-        """Queues that the target doesn't get."""
-        return {name for name, each in self.there.get("queues", {}).items() if each is None}
-
-    def turned(self) -> Changes:
-        """The changes for the way back."""
-        return Changes(there=self.here, here=self.there)
-
-    def again(self) -> Changes:
-        """The changes for another try, without what was left behind: the user decides that anew."""
-        found = Changes()
-        for kind, things in self.there.items():
-            kept: dict[str, Json | None] = {
-                name: instead for name, instead in things.items() if instead is not None
-            }
-            found.there[kind] = kept
-            found.here[kind] = {name: self.here[kind][name] for name in kept}
-        return found
-
-
-def fit(wanted: Definitions, changes: Changes) -> Definitions:
-    """The source's definitions with these changes, for the target."""
-    fitted = copy.copy(wanted)
-    for kind in ("exchanges", "queues", "policies"):
-        known = dict(getattr(wanted, kind))
-        for name, instead in changes.there.get(kind, {}).items():
-            former = changes.here.get(kind, {}).get(name)
-            if instead is None:
-                known.pop(name, None)
-            elif former is None or (
-                # A queue that was declared anew meanwhile stays as it is.
-                name in known and not (kind == "queues" and difference(former, known[name]))
-            ):
-                known[name] = instead
-        setattr(fitted, kind, known)
-    left = changes.there.get("parameters", {})
-    fitted.parameters = {
-        key: each for key, each in wanted.parameters.items() if each["name"] not in left
-    }
-    gone = {
-        (kind[:-1], name)
-        for kind in ("exchanges", "queues")
-        for name, instead in changes.there.get(kind, {}).items()
-        if instead is None
-    }
-    fitted.bindings = {
-        key: each
-        for key, each in wanted.bindings.items()
-        if (each["destination_type"], each["destination"]) not in gone
-        and ("exchange", each["source"]) not in gone
-    }
-    return fitted
-
-
-def equal_policy(policy: Json) -> Json | None:
-    """The policy without keys that only older brokers support; None when no key is left."""
-    definition = {
-        name: value
-        for name, value in policy["definition"].items()
-        if not name.startswith(MIRRORING) and name not in _OLD_POLICY_KEYS
-    }
-    return policy | {"definition": definition} if definition else None
-
-
-def equal_queue(queue: Json) -> Json:
-    """The queue without arguments that only older brokers support, and that don't affect its
-    messages."""
-    arguments = queue.get("arguments") or {}
-    kept = {name: value for name, value in arguments.items() if name not in _OLD_ARGUMENTS}
-    return queue | {"arguments": kept}
-
-
-def quorum_queue(queue: Json) -> Json:
-    """The definition of a quorum queue that replaces a mirrored one."""
-    found = equal_queue(queue)
-    arguments = found["arguments"] | {"x-queue-type": "quorum"}
-    arguments.pop("x-queue-version", None)
-    return found | {"arguments": arguments}
-
-
-def mirrored(wanted: Definitions) -> list[str]:
-    """Queues that a policy mirrors to other nodes, and that can be quorum queues.
-
-    Policies are matched here, since the API's effective policies may be some seconds old.
-    """
-    policies = [each for each in wanted.policies.values() if each.get("apply-to") != "exchanges"]
-    found = []
-    for queue in wanted.queues.values():
-        matching = [each for each in policies if _matches(each["pattern"], queue["name"])]
-        best = max(matching, key=lambda each: int(each.get("priority") or 0), default=None)
-        classic = (queue.get("arguments") or {}).get("x-queue-type", "classic") == "classic"
-        lasting = queue["durable"] and not queue["auto_delete"]
-        if best is not None and f"{MIRRORING}mode" in best["definition"] and classic and lasting:
-            found.append(str(queue["name"]))
-    return sorted(found)
-
-
-def _matches(pattern: str, name: str) -> bool:
-    try:
-        return re.search(pattern, name) is not None
-    except re.error:  # Erlang supports a few forms that Python doesn't
-        return False
-
-
-def shapes(things: Iterable[Json], by: Callable[[Json], object]) -> dict[str, list[Json]]:
-    """Group things that differ only in their names."""
-    found: dict[str, list[Json]] = {}
-    for each in things:
-        found.setdefault(repr(by(each)), []).append(each)
-    return found

@@ -1,13 +1,15 @@
-"""Finds out before a move what the target would refuse."""
+"""Finds out before a move what the target would refuse.
+
+The plan tries definitions at the target, whatever its version and settings. So it finds an exchange
+type whose plugin is missing, a policy of a removed feature, an unreachable port and messages over
+the size limit before any client is disconnected.
+"""
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import json
 import re
 import time
-from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -17,24 +19,21 @@ import pamqp.header
 
 from ciphermq import limits
 from ciphermq.errors import MoveError
-from ciphermq.proxy.migration import amqp_client, definitions
-from ciphermq.proxy.migration.amqp_client import (
-    AmqpBindExchange,
-    AmqpBindQueue,
-    AmqpClient,
-    MovedMessage,
-    nothing,
-)
+from ciphermq.proxy.migration import compatibility, definitions
+from ciphermq.proxy.migration.amqp_client import AmqpClient, nothing
+from ciphermq.proxy.migration.bindings import canonical_arguments, find_types, odd
 from ciphermq.proxy.migration.broker import MoveEnd
-from ciphermq.proxy.migration.definitions import Changes, Definitions, Json, is_movable, label
-from ciphermq.proxy.migration.moved_queue import beside
+from ciphermq.proxy.migration.compatibility import Changes
+from ciphermq.proxy.migration.definitions import Definitions, Json, is_movable, label
+from ciphermq.proxy.migration.message import MovedMessage
+from ciphermq.proxy.migration.scratch import NO_QUEUE, scratch
 
 _LEAST = 3
-"""Connections needed to move one queue: to consume, to publish or make room, and to count."""
+"""Connections needed to move one queue: to consume, to publish or free capacity, and to count."""
 _LATE = 8.0
 _LOOK_AGAIN = 0.5
 _SMALL = 1 << 20
-"""Bytes up to which every broker accepts a message, however it is set."""
+"""Every broker accepts a message of this size, whatever its settings."""
 
 
 async def examine(
@@ -46,7 +45,7 @@ async def examine(
     """
     like = await source.api.ask("GET", "vhosts", vhost) or {}
     alarms = await target.api.alarms()
-    queues = await _with_sizes(vhost, source, counts, patience=0)
+    queues = await _with_sizes(vhost, source, counts, max_wait=0)
     large = any(size is None or size > _SMALL for size in map(_size, queues))
     found = await try_out(target, vhost, like, missing, large=large and not alarms)
     if alarms:
@@ -59,23 +58,23 @@ async def examine(
     found.odd += [
         f"binding {label(each)}: the types of its arguments can't be found out"
         for each in bindings
-        if spelt(each) not in types
+        if canonical_arguments(each) not in types
     ]
     if target.is_from(3, 13) and not source.is_from(3, 13):
         found.odd += [
             f"binding {label(each)}: {target} compares dates in milliseconds, and would not match"
             for each in bindings
-            if any(kind == "timestamp" for _, (kind, _) in types.get(spelt(each), []))
+            if any(kind == "timestamp" for _, (kind, _) in types.get(canonical_arguments(each), []))
         ]
     return found
 
 
 async def _with_sizes(
-    vhost: str, source: MoveEnd, counts: dict[str, int], *, patience: float
+    vhost: str, source: MoveEnd, counts: dict[str, int], *, max_wait: float
 ) -> list[Json]:
-    """The queues that have messages, with their sizes in bytes, which a broker reports some seconds
+    """Return the non-empty queues with their sizes in bytes. A broker reports sizes some seconds
     late, or never."""
-    deadline = time.monotonic() + patience
+    deadline = time.monotonic() + max_wait
     while True:
         listed = [each for each in await source.api.queues(vhost) if counts.get(each["name"])]
         if all(_size(each) is not None for each in listed) or time.monotonic() > deadline:
@@ -101,8 +100,8 @@ async def _compare_sizes(
         f"{target} takes messages of up to {most:,} bytes (max_message_size), {source} larger ones"
     )
     possible = False
-    patience = 0 if source.api.blind else _LATE
-    for each in await _with_sizes(vhost, source, counts, patience=patience):
+    max_wait = 0 if source.api.stats_disabled else _LATE
+    for each in await _with_sizes(vhost, source, counts, max_wait=max_wait):
         size, count = _size(each), int(each.get("messages") or 1)
         possible |= size is None or size > most
         if size is not None and size / count > most:
@@ -120,7 +119,8 @@ async def _compare_connections(
     """Check that limits on connections allow those that a move needs."""
     listed = [each for each in await source.api.queues(vhost) if is_movable(each)]
     guards = sum(1 for each in listed if each["auto_delete"])
-    # Queues that expire are kept at both sides: quorum queues by a connection each, others by one.
+    # Expiring queues are kept alive at both sides: each quorum queue needs a connection, and all
+    # others share one.
     expiring = [each["type"] for each in listed if definitions.expires_after(each) is not None]
     both = expiring.count("quorum") + (expiring.count("quorum") < len(expiring))
     here = await source.api.limit(vhost)
@@ -138,15 +138,8 @@ async def _compare_connections(
                 found.problems.append(text)
 
 
-# The plan tries definitions at the target, whatever its version and settings. So it finds an
-# exchange type whose plugin is missing, a policy of a removed feature, a port that can't be reached
-# and messages over the size limit before any client is disconnected.
-
-
-_PREFIX: Final = "ciphermq.trial."
 _USUAL: Final = 16 * limits.MIB
 """Bytes that RabbitMQ 4 accepts in a message by default; 3.8 to 3.13 accept 128 MiB."""
-_NOBODY: Final = _PREFIX.encode()
 
 
 @dataclass
@@ -164,23 +157,11 @@ class TrialResult:
     """The largest message that the target accepts, in bytes; None if unknown or not asked."""
 
 
-@contextlib.asynccontextmanager
-async def scratch(broker: MoveEnd, vhost: str, like: Json) -> AsyncIterator[str]:
-    """Make a virtual host for trials, with the settings of `like`, and delete it at the end."""
-    name = beside(_PREFIX, vhost)
-    await broker.api.ask("DELETE", "vhosts", name)  # an earlier trial may have been killed
-    await broker.api.make_vhost(name, like)
-    try:
-        await broker.let_us_in(name)
-        yield name
-    finally:
-        await broker.api.ask("DELETE", "vhosts", name)
-
-
 async def try_out(
     target: MoveEnd, vhost: str, like: Json, missing: Definitions, *, large: bool
 ) -> TrialResult:
-    """Make one of each kind that the target lacks. `large`: find out the largest message, too.
+    """Create one sample of each kind of definition that the target lacks. With `large`, also probe
+    its maximum message size.
 
     Raises TransportError when the target can't be reached over AMQP.
     """
@@ -192,11 +173,11 @@ async def try_out(
                 found.largest = await takes(link, _USUAL + 1)
         finally:
             await link.close()
-        for alike in definitions.shapes(missing.exchanges.values(), _exchange_shape).values():
+        for alike in compatibility.shapes(missing.exchanges.values(), _exchange_shape).values():
             body = _body(alike[0], "type", "durable", "auto_delete", "internal", "arguments")
             if why := await _refusal(target, "exchanges", name, alike[0]["name"], body=body):
                 found.refused += [("exchange", each, why) for each in alike]
-        for alike in definitions.shapes(missing.queues.values(), _queue_shape).values():
+        for alike in compatibility.shapes(missing.queues.values(), _queue_shape).values():
             await _try_queues(target, name, alike, found)
         for policy in missing.policies.values():
             await _try_policy(target, name, policy, found)
@@ -215,7 +196,7 @@ async def _try_queues(target: MoveEnd, vhost: str, alike: list[Json], found: Tri
     why = await _refusal(target, *where, body=_body(alike[0], *names))
     if not why:
         return
-    equal = definitions.equal_queue(alike[0])
+    equal = compatibility.equal_queue(alike[0])
     if equal != alike[0] and not await _refusal(target, *where, body=_body(equal, *names)):
         gone = ", ".join(sorted(alike[0]["arguments"].keys() - equal["arguments"].keys()))
         found.notes.append(
@@ -223,7 +204,7 @@ async def _try_queues(target: MoveEnd, vhost: str, alike: list[Json], found: Tri
             "declare it must leave that out, too"
         )
         for each in alike:
-            found.changes.note("queues", each, definitions.equal_queue(each))
+            found.changes.note("queues", each, compatibility.equal_queue(each))
         return
     found.refused += [("queue", each, why) for each in alike]
 
@@ -234,7 +215,7 @@ async def _try_policy(target: MoveEnd, vhost: str, policy: Json, found: TrialRes
     why = await _refusal(target, *where, body=_body(policy, *names))
     if not why:
         return
-    equal = definitions.equal_policy(policy)
+    equal = compatibility.equal_policy(policy)
     if equal == policy or (
         equal is not None and await _refusal(target, *where, body=_body(equal, *names))
     ):
@@ -277,7 +258,7 @@ def _few(things: list[Json]) -> str:
     return f"queue {', '.join(names)}{more}"
 
 
-# --- messages -----------------------------------------------------------------------------------
+# --- message size --------------------------------------------------------------------------------
 
 
 async def takes(link: AmqpClient, size: int) -> int | None:
@@ -287,13 +268,13 @@ async def takes(link: AmqpClient, size: int) -> int | None:
     link.on_confirm = nothing
     header = pamqp.header.ContentHeader(body_size=size, properties=spec.Basic.Properties())
     first = pamqp.frame.marshal(header, 1)
-    room = link.frame_max - 8
+    capacity = link.frame_max - 8
     frames = [first]
-    for left in range(size, 0, -room):
-        part = min(left, room)
+    for left in range(size, 0, -capacity):
+        part = min(left, capacity)
         frames.append(b"\x03\x00\x01" + part.to_bytes(4, "big") + bytes(part) + b"\xce")
     message = MovedMessage(0, b"", b"", first[7:-1], b"".join(frames))
-    link.publish(b"", _NOBODY, message, mandatory=False)
+    link.publish(b"", NO_QUEUE, message, mandatory=False)
     try:
         # The channel's answer shows that the broker has handled the message.
         await link.call(spec.Basic.Qos(prefetch_count=1), spec.Basic.QosOk)
@@ -301,84 +282,3 @@ async def takes(link: AmqpClient, size: int) -> int | None:
         said = re.search(r"max size (\d+)", str(error))
         return int(said[1]) if said else 0
     return None
-
-
-# The API reports arguments without their types, but also a hash of the typed arguments. So the move
-# makes a binding of each possible type in a virtual host for trials, and takes the type whose hash
-# matches.
-
-
-Types = dict[str, amqp_client.Table]
-"""Typed arguments, by the text that the API reports for them."""
-
-
-def spelt(binding: Json) -> str:
-    """A binding's arguments as a canonical text."""
-    return json.dumps(binding["arguments"], sort_keys=True)
-
-
-def odd(bindings: list[Json]) -> list[Json]:
-    """Bindings that the API can't reproduce exactly."""
-    return [each for each in bindings if not amqp_client.is_plain(each.get("arguments") or {})]
-
-
-async def find_types(vhost: str, source: MoveEnd, target: MoveEnd, bindings: list[Json]) -> Types:
-    """The types of these bindings' arguments, as far as they can be found out."""
-    if not bindings:
-        return {}
-    listed: list[Json] = await source.api.ask("GET", "bindings", vhost)
-    wanted = {spelt(each): _digest(each) for each in listed}
-    tried: dict[str, tuple[str, amqp_client.Table]] = {}
-    async with scratch(target, vhost, {}) as name:
-        link = await target.link(name)
-        try:
-            declare = spec.Queue.Declare(exclusive=True)
-            queue = (await link.call(declare, spec.Queue.DeclareOk)).queue or ""
-            for text, arguments in {spelt(each): each["arguments"] for each in bindings}.items():
-                for table in amqp_client.possible(arguments):
-                    key = str(len(tried))
-                    tried[key] = text, table
-                    bind = AmqpBindQueue(
-                        queue=queue, exchange="amq.direct", routing_key=key, nowait=True
-                    )
-                    bind.table = amqp_client.encode(table)
-                    link.send(bind)
-                await link.messages(queue)
-            made: list[Json] = await target.api.ask("GET", "bindings", name)
-        finally:
-            await link.close()
-    found: Types = {}
-    for each in made:
-        text, table = tried.get(each["routing_key"], ("", []))
-        if text and _digest(each) == wanted.get(text):
-            found.setdefault(text, table)
-    return found
-
-
-def _digest(binding: Json) -> str:
-    """The hash at the end of the binding's properties key."""
-    return str(binding["properties_key"]).rpartition("~")[2]
-
-
-async def bind(vhost: str, target: MoveEnd, bindings: list[Json], types: Types) -> None:
-    """Make these bindings with their arguments' types."""
-    if not bindings:
-        return
-    link = await target.link(vhost)
-    try:
-        for each in bindings:
-            source, key = each["source"], each["routing_key"]
-            if each["destination_type"] == "queue":
-                to_queue = AmqpBindQueue(
-                    queue=each["destination"], exchange=source, routing_key=key
-                )
-                to_queue.table = amqp_client.encode(types[spelt(each)])
-                await link.call(to_queue, spec.Queue.BindOk)
-            else:
-                on = AmqpBindExchange(
-                    destination=each["destination"], source=source, routing_key=key
-                )
-                on.table = amqp_client.encode(types[spelt(each)])
-                await link.call(on, spec.Exchange.BindOk)
-    finally:
-        await link.close()

@@ -5,15 +5,15 @@ from __future__ import annotations
 from typing import Final
 
 MOVE_CONNECT_TIMEOUT: Final = 30.0
-"""For a connection to a broker, which may still be starting."""
+"""Timeout for connecting to a broker, which may still be starting."""
 
 MOVE_ANSWER_TIMEOUT: Final = 60.0
-"""For one answer of a management API or of the proxy. Importing 10,000 queues takes 20 s."""
+"""Timeout for one answer from a management API or the proxy. Importing 10,000 queues takes 20 s."""
 
 MOVE_PREFETCH: Final = 1000
-"""Messages of a queue that are on their way. RabbitMQ confirms every 25 ms or sooner, so this
-allows 40,000 messages a second for each queue. It is also how many messages can be duplicated when
-the move or the target broker is killed. A killed source broker can repeat as many."""
+"""Messages in flight per queue. RabbitMQ confirms at least every 25 ms, so this allows 40,000
+messages a second for each queue. It is also the maximum number of duplicates when the move or the
+target broker is killed. A killed source broker can cause as many."""
 
 MOVE_CLOSE_TIMEOUT: Final = 15.0
 """How long clients may take to answer their Close before the proxy disconnects them."""

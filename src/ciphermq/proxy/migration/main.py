@@ -23,8 +23,8 @@ from ciphermq.errors import CipherMQError, MoveRefused, MoveStopped, TransportEr
 from ciphermq.proxy.migration import arguments, progress
 from ciphermq.proxy.migration.arguments import ManagementLogin
 from ciphermq.proxy.migration.broker import MoveEnd, trust
+from ciphermq.proxy.migration.compatibility import Changes
 from ciphermq.proxy.migration.control import ProxyControl
-from ciphermq.proxy.migration.definitions import Changes
 from ciphermq.proxy.migration.mover import Mover
 from ciphermq.proxy.migration.plan import MoveOptions, make_plan
 from ciphermq.proxy.migration.record import MoveRecord, MoveRecordStore, Side
@@ -39,7 +39,8 @@ LEFT: Final = 5
 
 
 def main(socket: str, words: Sequence[str]) -> int:
-    """Run ``vhost move`` with these arguments by the proxy at `socket`; return the exit code."""
+    """Run ``vhost move`` with these arguments against the proxy at `socket`; return the exit
+    code."""
     as_json = "--json" in words
     try:
         args = arguments.read(words)
@@ -79,7 +80,7 @@ async def _run(socket: Path, args: argparse.Namespace) -> int:
 
 
 def _hung_up(work: asyncio.Task[None]) -> None:
-    """End the move in order after the terminal has gone; write only to files from here on."""
+    """Stop the move gracefully after the terminal has closed. Only output to files continues."""
     nowhere = os.open(os.devnull, os.O_WRONLY)
     for stream in (sys.stdout, sys.stderr):
         with contextlib.suppress(OSError):
@@ -90,7 +91,7 @@ def _hung_up(work: asyncio.Task[None]) -> None:
 
 
 class _Command:
-    """One call of the command."""
+    """One invocation of the command."""
 
     def __init__(
         self, proxy: ProxyControl, records: MoveRecordStore, args: argparse.Namespace
@@ -110,7 +111,7 @@ class _Command:
             await self._begin_next(None, logins)
         elif await self._has_left(known):
             await self._take_up(known, logins, back=False)
-        elif known.under_way:
+        elif known.in_progress:
             undo = self._undoes(known)
             if undo and known.step == "remapped":  # all messages have moved: move them back
                 await self._begin_next(known, logins)
@@ -149,7 +150,7 @@ class _Command:
         if known is not None and (
             known.step == "remapped" or (self._args.back and known.step == "done")
         ):
-            return known.turned()
+            return known.inverted()
         if not self._args.back:
             return await self._new(logins, known)
         if known is None or not known.back:
@@ -162,13 +163,13 @@ class _Command:
         self._records.write(known)
 
     async def _has_left(self, known: MoveRecord) -> bool:
-        """Whether the vhost is at its target, which has refused some messages before."""
+        """Whether the vhost is already at its target, with refused messages still left behind."""
         home = known.home
         if not (known.left and known.finished and self._args.to == home.name):
             return False
         return await self._proxy.target(known.vhost) == Target(home.kind, home.name)
 
-    # --- who and where --------------------------------------------------------------------------
+    # --- logins and addresses --------------------------------------------------------------------
 
     def _logins(self, known: MoveRecord | None) -> list[ManagementLogin]:
         """The logins for source and target: from the arguments, or from the last move's record.
@@ -207,15 +208,15 @@ class _Command:
         )
 
     def _changes(self, now: Target, then: Target, known: MoveRecord | None) -> Changes:
-        """The changes of a former move between the same two: turned round for the way back, as they
-        are for the same way after that move was undone or failed."""
+        """Return the definition changes of an earlier move between the same two sides. They are
+        reversed for a move back, and unchanged for a retry after an undo or a failure."""
         if known is None:
             return Changes()
         sides = known.source.name, known.target.name
         if known.step != "done" and sides == (now.name, then.name):
             return known.changes
         back = known.step == "done" and sides == (then.name, now.name)
-        return known.changes.turned() if back else Changes()
+        return known.changes.inverted() if back else Changes()
 
     async def _side(self, target: Target, login: ManagementLogin, said: list[str]) -> Side:
         addresses = [arguments.address(each) for each in said]
@@ -236,7 +237,7 @@ class _Command:
             addresses=tuple(addresses),
         )
 
-    # --- what is done ---------------------------------------------------------------------------
+    # --- running the move ------------------------------------------------------------------------
 
     async def _begin(self, record: MoveRecord, logins: list[ManagementLogin]) -> None:
         async with contextlib.AsyncExitStack() as stack:
@@ -257,7 +258,7 @@ class _Command:
             if not self._args.dry_run:
                 self._records.write(record)
                 mover = self._mover(record, source, target)
-                await self._move(mover, mover.go_on)
+                await self._move(mover, mover.proceed)
 
     async def _take_up(
         self, record: MoveRecord, logins: list[ManagementLogin], *, back: bool
@@ -276,10 +277,10 @@ class _Command:
                 await stack.enter_async_context(each) for each in self._brokers(record, logins)
             ]
             mover = self._mover(record, source, target)
-            act = mover.undo if back else mover.bring if record.finished else mover.go_on
+            act = mover.undo if back else mover.bring if record.finished else mover.proceed
             for broker in (source, target):
                 try:
-                    await broker.greet()
+                    await broker.identify()
                 except TransportError as error:
                     if record.finished:
                         raise

@@ -8,9 +8,9 @@ A queue's first messages can't be put before the others. So an undo first sets a
 still has, then moves back what the target has, then puts back what was set aside. This works with a
 target that accepts no more messages.
 
-Queues that expire while nobody uses them are kept at both sides, from before clients are held
-until they are back. Between two tries nobody keeps them, so an interrupted move sets aside what
-they have, and its next try makes them again.
+Queues that expire when unused are kept alive at both sides, from before clients are held until they
+are back. Nothing keeps them alive between two attempts, so an interrupted move sets their messages
+aside, and the next attempt recreates them.
 """
 
 from __future__ import annotations
@@ -23,29 +23,24 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Literal
 
 from ciphermq.errors import CipherMQError, MoveError, MoveRefused, MoveStopped
-from ciphermq.proxy.control.parser import quote
+from ciphermq.proxy.ctl import quote
 from ciphermq.proxy.migration import limits
+from ciphermq.proxy.migration.aside import KEPT, LEFT, count_temporary, remove_aside
 from ciphermq.proxy.migration.broker import MoveEnd
+from ciphermq.proxy.migration.compatibility import fit
 from ciphermq.proxy.migration.control import ProxyControl
+from ciphermq.proxy.migration.copying import copy_vhost, remove_exchanges, restore, restore_queues
 from ciphermq.proxy.migration.definitions import (
-    Changes,
     Definitions,
-    compare,
     expires_after,
-    fit,
     is_movable,
-    is_quorum,
-    is_stream,
     too_full,
-    with_type,
 )
-from ciphermq.proxy.migration.examining import bind, find_types, odd, spelt
 from ciphermq.proxy.migration.expiring import QueueRenewal, unused
-from ciphermq.proxy.migration.moved_queue import ASIDE, is_ours
-from ciphermq.proxy.migration.plan import MoveOptions, missing_users
+from ciphermq.proxy.migration.keep_alive import KeepAliveConsumers
+from ciphermq.proxy.migration.moved_queue import ASIDE
+from ciphermq.proxy.migration.plan import MoveOptions
 from ciphermq.proxy.migration.progress import ProgressLines
-from ciphermq.proxy.migration.queue_drain import KEPT, LEFT, count_beside, remove_aside
-from ciphermq.proxy.migration.queue_keeper import QueueKeeper
 from ciphermq.proxy.migration.record import MoveRecord, MoveRecordStore, Step
 from ciphermq.proxy.migration.vhost_drain import drain_vhost, set_aside, take_back, take_left
 
@@ -54,12 +49,12 @@ _YOUNG = 2.0
 """Seconds after which a quorum queue survives a crash of its node: RabbitMQ records a new quorum
 queue only after half a second, and loses its messages if the node crashes earlier."""
 _SLOW = 6.0
-"""Seconds after which the user is told the reason of a wait: a broker's list of connections may be
-5 s old."""
+"""Seconds of waiting after which the user is told why. A broker's list of connections may be 5 s
+old."""
 
 
-async def _to_its_end(work: Coroutine[Any, Any, None]) -> bool:
-    """Do `work`, which is short, even when the caller is interrupted; return whether it was."""
+async def _run_to_completion(work: Coroutine[Any, Any, None]) -> bool:
+    """Finish the short `work` even if the caller is cancelled; return whether it was cancelled."""
     task = asyncio.ensure_future(work)
     interrupted = False
     while not task.done():
@@ -90,14 +85,14 @@ class Mover:
         self._options = options
         self._progress = progress
         self._held = False
-        self._guards = {broker: QueueKeeper() for broker in brokers}
+        self._guards = {broker: KeepAliveConsumers() for broker in brokers}
         self._renewals = {broker: QueueRenewal(broker, record.vhost) for broker in brokers}
         self._expiring: dict[str, float] = {}
         """Queues that expire, and after how many seconds without use."""
-        self._hurried = False
+        self._interrupted = False
         """The user has interrupted the last steps."""
-        self._unkept = False
-        """An interrupted move could not set aside what expiring queues have."""
+        self._expiry_at_risk = False
+        """An interrupted move could not set aside the messages of expiring queues."""
         self._keep_file: bool | None = None
         self._target_gone = False
         self.left: dict[str, dict[str, int]] = {}
@@ -107,7 +102,7 @@ class Mover:
     def vhost(self) -> str:
         return self.record.vhost
 
-    async def go_on(self) -> int:
+    async def proceed(self) -> int:
         """Do all remaining steps; return how many messages were moved.
 
         Raises MoveRefused when the vhost is unchanged at the source, MoveStopped when its messages
@@ -120,7 +115,7 @@ class Mover:
         return await self._guarded(self._back)
 
     async def undo_alone(self) -> int:
-        """Undo the move without the target, which is gone, and give up the messages it has."""
+        """Undo the move without the target, which is gone, and abandon the messages that it has."""
         return await self._guarded(self._back_alone)
 
     async def _guarded(self, work: Callable[[], Awaitable[int]]) -> int:
@@ -132,7 +127,7 @@ class Mover:
             if self.record.step != "prepared":
                 await asyncio.shield(self._keep_guarded())
                 raise MoveStopped(self._advice(why)) from error
-            await asyncio.shield(self._let_go())
+            await asyncio.shield(self._unpause())
             await self._guards[self._source].wait_for_others(self._source, self.vhost)
             await self._wait_for_consumers(self._source)
             raise MoveRefused(
@@ -142,7 +137,7 @@ class Mover:
         except BaseException:
             # A bug in the move: clients must not stay paused until it is fixed.
             if self.record.step == "prepared":
-                await asyncio.shield(self._let_go())
+                await asyncio.shield(self._unpause())
             raise
         finally:
             await self._end_guards()
@@ -153,7 +148,8 @@ class Mover:
             await self._renewals[broker].close()
 
     async def _keep_guarded(self) -> None:
-        """Set aside the messages of queues that are deleted when we don't keep them any more."""
+        """Set aside the messages of queues that will be deleted once the move stops keeping them
+        alive."""
         source, target = self._source, self._target
         if self.record.step == "returning":
             source, target = target, source
@@ -163,14 +159,14 @@ class Mover:
             try:
                 await self._set_guarded_aside(source, ASIDE)
             except CipherMQError:
-                self._unkept = bool(self._expiring)
+                self._expiry_at_risk = bool(self._expiring)
         if self._expiring and self.record.step != "remapped":
             try:
-                # An earlier try has perhaps not put back all that comes after these.
+                # An earlier attempt may not have put back all the messages that follow these.
                 await take_back(self.vhost, target, target, self._progress, KEPT)
                 await self._set_guarded_aside(target, KEPT)
             except CipherMQError:
-                self._unkept = True
+                self._expiry_at_risk = True
 
     async def _set_guarded_aside(self, broker: MoveEnd, place: str) -> None:
         guard = self._guards[broker]
@@ -181,7 +177,7 @@ class Mover:
             and each["name"] not in self.record.changes.behind
             and (
                 each["name"] in self._expiring
-                or (guard.stays_with(each["name"]) and place == ASIDE)
+                or (guard.has_consumer(each["name"]) and place == ASIDE)
             )
         ]
         counts = await broker.counts(self.vhost, names)
@@ -192,7 +188,7 @@ class Mover:
             await set_aside(self.vhost, broker, rest, self._progress, guard, place)
 
     def _advice(self, why: str) -> str:
-        if self._unkept:
+        if self._expiry_at_risk:
             soonest = min(self._expiring.values())
             why += (
                 f" (go on soon: {', '.join(sorted(self._expiring)[:3])} and their messages could "
@@ -206,7 +202,7 @@ class Mover:
         )
 
     def advice_without(self, broker: MoveEnd, why: str) -> str:
-        """What to do while one side can't be reached."""
+        """Return advice for the operator while one side is unreachable."""
         again = f"{why}. {self._state}: run the same command again when it is back"
         if broker is self._target:
             return (
@@ -239,7 +235,7 @@ class Mover:
             return await self._return()
         if self.record.step != "remapped":
             moved = await self._across()
-            self._hurried = await _to_its_end(self._remap())
+            self._interrupted = await _run_to_completion(self._remap())
         else:
             self._keep_file = await self._proxy.file_is_current()
         await self._finish("done")
@@ -255,15 +251,15 @@ class Mover:
         if self.record.step == "draining":
             await self._watch(self._source)
             await self._hold()
-            await self._revive()
+            await self._recreate_expired()
             await self._set_rest_aside()
         return await self._return()
 
     async def _back_alone(self) -> int:
         self._target_gone = True
         await self._hold()
-        await self._revive()
-        before = await count_beside(self._source, ASIDE, self.vhost)
+        await self._recreate_expired()
+        before = await count_temporary(self._source, ASIDE, self.vhost)
         if before and self.record.step == "draining":
             # These are the first messages of their queues: the others have to go behind them.
             here = await self._source.counts(self.vhost, list(before))
@@ -276,10 +272,10 @@ class Mover:
         return moved
 
     async def bring(self) -> int:
-        """After a move, retry the refused messages, while clients work."""
+        """Retry the refused messages after a move, while clients are running."""
         at_source = self.record.home == self.record.source
         home = self._source if at_source else self._target
-        await self._let_us_in(home)
+        await self._grant_access(home)
         self._progress.step(f"Move the refused messages to {home}")
         moved = 0
         for broker in (self._source, self._target):
@@ -293,13 +289,13 @@ class Mover:
         """All steps up to the last message, before the vhost is remapped."""
         if self.record.step != "prepared":
             await self._hold()
-            await self._revive()
+            await self._recreate_expired()
         self._progress.step(f"Copy definitions to {self.record.target}")
         await self._copy()
         if self.record.step == "prepared":
             self.record.consumed = await self._consumed()
         for broker in (self._source, self._target):
-            # A refused connection should show before the clients are paused.
+            # Detect a refused connection before the clients are paused.
             link = await broker.link(self.vhost)
             await link.close()
         lost = await self._watch(self._source)
@@ -311,30 +307,30 @@ class Mover:
         await self._hold()
         await self._copy()
         if self.record.step == "prepared" and not self._options.leave_behind:
-            await self._check_room()
+            await self._check_capacity()
         if self.record.step == "prepared":
             definitions = await self._source.definitions(self.vhost) or Definitions()
             self.record.expiring = definitions.only(self._expiring).exported()
         self._note("draining")
-        # Messages that an earlier try has left at the source come before the others.
+        # Messages that an earlier attempt has left at the source come before the others.
         moved = await take_left(self.vhost, self._source, self._target, self._progress)
         moved += await self._drain(self._source, self._target)
-        # When this move takes back an earlier one, it ends with what that one had left here.
+        # If this move reverses an earlier one, finish with the messages which that one left behind.
         moved += await take_left(self.vhost, self._target, self._target, self._progress)
         self._check_kept()
         return moved
 
-    # --- queues that expire while nobody uses them ----------------------------------------------
+    # --- queues that expire when unused ----------------------------------------------------------
 
     async def _keep_expiring(self) -> None:
-        """Keep such queues from now on, at both sides."""
+        """Keep expiring queues alive from now on, at both sides."""
         brokers = [self._source] if self._target_gone else [self._source, self._target]
         listed = {
             broker: [each for each in await broker.api.queues(self.vhost) if is_movable(each)]
             for broker in brokers
         }
         for each in itertools.chain.from_iterable(listed.values()):
-            # A broker reports a new queue's policies late, so what one side says holds for both.
+            # A broker reports a new queue's policies late, so apply either side's report to both.
             seconds = expires_after(each)
             if seconds is not None:
                 known = self._expiring.get(each["name"], seconds)
@@ -346,8 +342,9 @@ class Mover:
             await self._renewals[broker].watch(renewed)
             await self._guards[broker].watch_expiring(broker, self.vhost, quorum)
 
-    async def _revive(self) -> None:
-        """Make the queues again that have expired since the last try, with what they had."""
+    async def _recreate_expired(self) -> None:
+        """Recreate the queues that have expired since the last attempt, and restore their
+        messages."""
         if not any(self.record.expiring.values()):
             return
         wanted = Definitions.of(self.record.expiring)
@@ -360,7 +357,7 @@ class Mover:
             await take_back(self.vhost, self._target, self._target, self._progress, KEPT)
 
     def _check_kept(self) -> None:
-        """Check that no queue has expired all the same, because this process stood still."""
+        """Check that no queue has expired despite the renewal, as it can if this process stalls."""
         names = {each["name"] for each in self.record.expiring.get("queues", ())}
         for broker, renewal in self._renewals.items():
             if gone := renewal.gone & names:
@@ -369,19 +366,20 @@ class Mover:
                 )
 
     async def _consumed(self) -> set[str]:
-        """Expiring queues that have a consumer, and don't outlast its absence for long."""
+        """Return the expiring queues that have a consumer and would expire soon without it."""
         guard = self._guards[self._source]
         soon = {
-            name: int(guard.stays_with(name))
+            name: int(guard.has_consumer(name))
             for name, seconds in self._expiring.items()
             if seconds < limits.MOVE_CLOSE_TIMEOUT * 2
         }
         return soon.keys() - await unused(self._source, self.vhost, soon) if soon else set()
 
     async def _wait_for_consumers(self, broker: MoveEnd) -> None:
-        """Wait until expiring queues have consumers again, if they had, or the timeout passes."""
+        """Wait until the expiring queues that had consumers have them again, or until the
+        timeout."""
         guard = self._guards[broker]
-        queues = {name: int(guard.stays_with(name)) for name in self.record.consumed}
+        queues = {name: int(guard.has_consumer(name)) for name in self.record.consumed}
         with contextlib.suppress(CipherMQError, TimeoutError):
             async with asyncio.timeout(limits.MOVE_CLOSE_TIMEOUT):
                 while True:
@@ -391,18 +389,19 @@ class Mover:
 
     # --- parts of the steps ---------------------------------------------------------------------
 
-    async def _check_room(self) -> None:
-        """Check, once all messages are back in their queues, that the target's can be as full."""
+    async def _check_capacity(self) -> None:
+        """Check that the target's queues can hold what the source's have, now that all
+        unacknowledged messages are requeued."""
         listed = [each for each in await self._source.api.queues(self.vhost) if is_movable(each)]
         counts = await self._source.counts(self.vhost, [each["name"] for each in listed])
-        late = {"messages": 0, "message_bytes": 0}  # the API's figures are some seconds old
+        late = {"messages": 0, "message_bytes": 0}  # the API's metrics are some seconds old
         found = (too_full(each | late, counts[each["name"]]) for each in listed)
         if texts := [each for each in found if each]:
             raise MoveError("; ".join(texts))
 
     async def _return(self) -> int:
         await self._hold()
-        await self._revive()
+        await self._recreate_expired()
         self._note("returning")
         await restore_queues(self.vhost, self._target, self._source)
         await self._keep_expiring()
@@ -420,7 +419,7 @@ class Mover:
         names = [each["name"] for each in listed if is_movable(each)]
         here = await self._source.counts(self.vhost, names)
         there = await self._target.counts(self.vhost, names)
-        before = await count_beside(self._source, ASIDE, self.vhost)
+        before = await count_temporary(self._source, ASIDE, self.vhost)
         rest = {
             name: here[name] for name in names if here[name] and (there[name] or name in before)
         }
@@ -432,28 +431,28 @@ class Mover:
     async def _copy(self) -> None:
         known = self._target.side.user in await self._source.api.permissions(self.vhost)
         there = await self._target.api.ask("GET", "vhosts", self.vhost) is not None
-        await self._let_us_in(self._source, *([self._target] if there else []))
+        await self._grant_access(self._source, *([self._target] if there else []))
         prune = self._options.prune and self.record.step == "prepared"
         young = await copy_vhost(
             self.vhost, self._source, self._target, self.record.changes, prune=prune
         )
         if not there:
-            if not known:  # the broker permits the user that makes a vhost
+            if not known:  # the broker grants access to a vhost's creator
                 self.record.granted.add(self._target.api.url)
                 self._records.write(self.record)
-            await self._let_us_in(self._target)
+            await self._grant_access(self._target)
         await self._keep_expiring()
         if young:
             await asyncio.sleep(_YOUNG)
 
-    async def _let_us_in(self, *brokers: MoveEnd) -> None:
+    async def _grant_access(self, *brokers: MoveEnd) -> None:
         for broker in brokers:
-            if broker.api.url not in self.record.granted and await broker.let_us_in(self.vhost):
+            if broker.api.url not in self.record.granted and await broker.grant_access(self.vhost):
                 self.record.granted.add(broker.api.url)
                 self._records.write(self.record)
 
     async def _watch(self, broker: MoveEnd) -> list[str]:
-        """Consume from auto-delete queues, so that they stay; return those where we can't."""
+        """Add keep-alive consumers to auto-delete queues; return the queues that refuse one."""
         listed = await broker.api.queues(self.vhost)
         names = [each["name"] for each in listed if each["auto_delete"] and is_movable(each)]
         return await self._guards[broker].watch(broker, self.vhost, names)
@@ -466,17 +465,17 @@ class Mover:
 
     async def _finish(self, step: Literal["done", "undone"]) -> None:
         home = self._source if step == "undone" else self._target
-        self._hurried |= await _to_its_end(self._open(step))
-        if not self._hurried:
+        self._interrupted |= await _run_to_completion(self._open(step))
+        if not self._interrupted:
             with contextlib.suppress(asyncio.CancelledError):  # it only ends this wait
                 await self._wait_for_consumers(home)
-        await _to_its_end(self._clean_up())
+        await _run_to_completion(self._clean_up())
 
     async def _open(self, step: Literal["done", "undone"]) -> None:
-        """Let clients go on where the messages are."""
+        """Unpause the clients, at the side that has the messages."""
         await self._look_for_left()
         self._progress.step("Unpause")
-        await self._let_go()
+        await self._unpause()
         if self._keep_file is False:
             self._progress.step(
                 "The proxy's configuration file differs from what runs (CONFIG DIFF shows how): "
@@ -492,13 +491,13 @@ class Mover:
 
     async def _look_for_left(self) -> None:
         brokers = [self._source] if self._target_gone else [self._source, self._target]
-        found = {str(broker): await count_beside(broker, LEFT, self.vhost) for broker in brokers}
+        found = {str(broker): await count_temporary(broker, LEFT, self.vhost) for broker in brokers}
         self.left = {broker: counts for broker, counts in found.items() if counts}
         self.record.left = bool(self.left)
 
     async def _tidy(self) -> None:
         for broker in (self._source, self._target):
-            with contextlib.suppress(CipherMQError):  # a failure costs nothing: the vhost is moved
+            with contextlib.suppress(CipherMQError):  # harmless: the vhost has been moved
                 await remove_exchanges(self.vhost, broker)
                 await remove_aside(broker, self.vhost)
                 if broker.api.url in self.record.granted:
@@ -524,7 +523,7 @@ class Mover:
         await self._end_sessions()
         await self._until_quiet()
 
-    async def _let_go(self) -> None:
+    async def _unpause(self) -> None:
         if self.record.held or self.record.step != "prepared":
             await self._proxy.unpause(self.vhost)
             self._held = self.record.held = False
@@ -571,131 +570,3 @@ class Mover:
             if time.monotonic() > deadline + limits.MOVE_QUIET_TIMEOUT:
                 raise MoveError(f"{self._source} still has clients in this vhost: {names}")
             await asyncio.sleep(_POLL)
-
-
-_USER_PARTS = ("password_hash", "hashing_algorithm", "tags")
-
-
-async def copy_vhost(
-    vhost: str, source: MoveEnd, target: MoveEnd, changes: Changes, *, prune: bool
-) -> bool:
-    """Copy the vhost, its users' permissions and its definitions; whether quorum queues were made.
-
-    Raises MoveError when a definition conflicts with the target's, or the target refuses it.
-    """
-    wanted = await source.definitions(vhost)
-    if wanted is None:
-        raise MoveError(f"There is no vhost {vhost!r} at {source}")
-    there = await target.definitions(vhost)
-    like = await source.api.ask("GET", "vhosts", vhost) or {}
-    if there is None or await target.api.other_queue_type(vhost, like):
-        await target.api.make_vhost(vhost, like)
-    # An older RabbitMQ doesn't change a vhost's default queue type: there each queue names its own.
-    say_type = await target.api.other_queue_type(vhost, like)
-    there = there or Definitions()
-    difference = compare(fit(wanted, changes), there)
-    if difference.conflicts:
-        raise MoveError("; ".join(difference.conflicts))
-    await _copy_users(vhost, source, target)
-    if prune:
-        await _delete(vhost, target, difference.extra)
-    missing = difference.missing
-    types = await find_types(vhost, source, target, odd(list(missing.bindings.values())))
-    typed = {key: each for key, each in missing.bindings.items() if spelt(each) in types}
-    for key in typed:
-        del missing.bindings[key]
-    if say_type:
-        missing.queues = {name: with_type(each) for name, each in missing.queues.items()}
-    if len(missing):
-        await target.api.ask("POST", "definitions", vhost, body=missing.exported())
-    await bind(vhost, target, list(typed.values()), types)
-    return any(is_quorum(each) for each in missing.queues.values())
-
-
-async def restore_queues(vhost: str, source: MoveEnd, target: MoveEnd) -> None:
-    """Make the queues that `target` has lost to a restart or with their last consumer."""
-    wanted = await source.definitions(vhost)
-    if wanted is not None:
-        await restore(vhost, wanted, target)
-
-
-async def restore(vhost: str, wanted: Definitions, broker: MoveEnd) -> None:
-    """Make those of the queues in `wanted` that `broker` doesn't have, with their bindings, and
-    exchanges that were deleted with these."""
-    there = await broker.definitions(vhost)
-    if there is None:
-        return
-    missing = compare(wanted, there).missing
-    queues = {name: each for name, each in missing.queues.items() if name not in there.queues}
-    bindings = {
-        key: each for key, each in missing.bindings.items() if each["destination"] in queues
-    }
-    bound = {each["source"] for each in bindings.values()}
-    exchanges = {name: each for name, each in missing.exchanges.items() if name in bound}
-    if queues:
-        found = Definitions(exchanges=exchanges, queues=queues, bindings=bindings)
-        await broker.api.ask("POST", "definitions", vhost, body=found.exported())
-
-
-async def _copy_users(vhost: str, source: MoveEnd, target: MoveEnd) -> None:
-    for user in await missing_users(vhost, source, target):
-        known = await source.api.ask("GET", "users", user)
-        body = {name: known[name] for name in _USER_PARTS}
-        if isinstance(body["tags"], list):
-            body["tags"] = ",".join(body["tags"])  # RabbitMQ before 3.9 takes a string
-        await target.api.ask("PUT", "users", user, body=body)
-    there = await target.api.permissions(vhost)
-    for user, rights in (await source.api.permissions(vhost)).items():
-        if there.get(user) != rights and user != target.side.user:
-            await target.api.permit(vhost, user, rights)
-    topics = await target.api.topic_permissions(vhost)
-    for each in await source.api.topic_permissions(vhost):
-        if each not in topics:
-            user = each["user"]
-            await target.api.ask("PUT", "topic-permissions", vhost, user, body=each)
-
-
-async def _delete(vhost: str, target: MoveEnd, extra: Definitions) -> None:
-    """Delete what the source doesn't have; a queue only if it is empty and unused."""
-    api = target.api
-    for binding in extra.bindings.values():
-        kind = "q" if binding["destination_type"] == "queue" else "e"
-        where = ("bindings", vhost, "e", binding["source"], kind, binding["destination"])
-        for each in await api.ask("GET", *where) or []:
-            same = ("routing_key", "arguments")
-            if all(each[name] == binding[name] for name in same):
-                await api.ask("DELETE", *where, each["properties_key"])
-    for name, queue in extra.queues.items():
-        checked = is_quorum(queue) or is_stream(queue)
-        if checked:
-            await _check_unused(vhost, target, str(name), counted=not is_stream(queue))
-        await api.delete_queue(vhost, str(name), checked=checked)
-    for name in extra.exchanges:
-        await api.ask("DELETE", "exchanges", vhost, str(name))
-    for name in extra.policies:
-        await api.ask("DELETE", "policies", vhost, str(name))
-    for parameter in extra.parameters.values():
-        component, name = parameter["component"], parameter["name"]
-        await api.ask("DELETE", "parameters", component, vhost, name)
-
-
-async def _check_unused(vhost: str, target: MoveEnd, queue: str, *, counted: bool) -> None:
-    link = await target.link(vhost)
-    try:
-        messages, consumers = await link.messages(queue)
-    finally:
-        await link.close()
-    if consumers or (messages and counted):
-        raise MoveError(
-            f"queue {queue!r} at {target} has {messages:,} messages and {consumers} consumers: it "
-            "is not deleted"
-        )
-
-
-async def remove_exchanges(vhost: str, broker: MoveEnd) -> None:
-    """Delete the exchanges that the move has made."""
-    listed = await broker.api.ask("GET", "exchanges", vhost, columns="name") or []
-    for each in listed:
-        if is_ours(each["name"]):
-            with contextlib.suppress(MoveError):  # a leftover exchange is harmless
-                await broker.api.ask("DELETE", "exchanges", vhost, each["name"])

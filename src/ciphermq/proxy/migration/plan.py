@@ -1,4 +1,4 @@
-"""Plans a move: looks at both sides, and changes nothing."""
+"""Plans a move: inspects both sides, and changes nothing."""
 
 from __future__ import annotations
 
@@ -8,28 +8,28 @@ from collections.abc import Collection, Iterator, Sequence
 import msgspec
 
 from ciphermq.errors import MoveError
-from ciphermq.proxy.migration.broker import Json, MoveEnd
+from ciphermq.proxy.migration.broker import MoveEnd
+from ciphermq.proxy.migration.compatibility import Changes, fit, mirrored, quorum_queue
 from ciphermq.proxy.migration.definitions import (
-    Changes,
     DefinitionDifference,
     Definitions,
     compare,
     expires_after,
-    fit,
     is_movable,
     is_stream,
     label,
-    mirrored,
-    quorum_queue,
     too_full,
 )
 from ciphermq.proxy.migration.examining import examine
+from ciphermq.proxy.migration.management import Json
 
 _RATE = 20_000
-"""Messages a second, for the estimate: two nodes and the move on four cores reach more."""
+"""Assumed throughput in messages a second, for the estimate. Two nodes and the move on four cores
+exceed it."""
 _FEW = 5
 _BRIEF = 1.0
-"""Seconds: a queue that expires sooner might do so when this process or the network is slow."""
+"""Minimum expiry time in seconds. A queue with less might expire when this process or the network
+is slow."""
 
 
 class MoveOptions(msgspec.Struct, frozen=True, kw_only=True):
@@ -116,7 +116,7 @@ async def make_plan(
     `changes`: those of a former move between the two. `proxied`: the addresses of each of the
     vhost's clients at the proxy. Raises MoveError, TransportError when one side can't be examined.
     """
-    source_version, target_version = await source.greet(), await target.greet()
+    source_version, target_version = await source.identify(), await target.identify()
     if source.identity == target.identity:
         raise MoveError(f"{source} and {target} are the same broker, {source.identity}")
     wanted = await source.definitions(vhost)
@@ -152,9 +152,9 @@ async def make_plan(
         plan.notes.append(_of_mirrors(copied, options))
     if target.is_from(4, 0) and not source.is_from(4, 0):
         plan.notes.append("how often a message was dead-lettered (x-death) is counted from 0")
-    await _judge(plan, source, options, proxied)
-    _judge_expiry(plan, listed, options)
-    _judge_fullness(plan, [too_full(each, counts.get(each["name"], 0)) for each in listed], options)
+    await _check_source(plan, source, options, proxied)
+    _check_expiry(plan, listed, options)
+    _check_fullness(plan, [too_full(each, counts.get(each["name"], 0)) for each in listed], options)
     found = await examine(vhost, source, target, difference.missing, counts)
     changes.add(found.changes)
     plan.notes.extend(found.notes)
@@ -174,9 +174,9 @@ async def make_plan(
     plan = _without(plan, changes.behind)
     if there is not None:
         # Queues that a former move left behind at the target still have their messages.
-        kept = changes.turned().behind
+        kept = changes.inverted().behind
         there.queues = {name: each for name, each in there.queues.items() if name not in kept}
-        await _judge_target(plan, target, there, difference, options)
+        await _check_target(plan, target, there, difference, options)
     return plan, changes
 
 
@@ -232,7 +232,7 @@ async def missing_users(vhost: str, source: MoveEnd, target: MoveEnd) -> list[st
     return sorted(set(await source.api.permissions(vhost)) - known)
 
 
-async def _judge(
+async def _check_source(
     plan: MovePlan, source: MoveEnd, options: MoveOptions, proxied: Sequence[Collection[str]]
 ) -> None:
     """Add the notes and problems of the source's side."""
@@ -265,14 +265,12 @@ async def _judge(
             plan.problems.append(
                 f"{text}; stop that consumer, or use --leave-behind to lose the queue's messages"
             )
-    if strangers := await source.strangers(plan.vhost, proxied):
-        text = (
-            f"{_named(_who(strangers))}: connected to {source} directly and not through this proxy"
-        )
-        if 0 < len(proxied) < len(strangers) and source.api.blind:
+    if direct := await source.direct_clients(plan.vhost, proxied):
+        text = f"{_named(_who(direct))}: connected to {source} directly and not through this proxy"
+        if 0 < len(proxied) < len(direct) and source.api.stats_disabled:
             text = (
-                f"{len(strangers)} clients may be connected to {source} directly, and "
-                f"{len(proxied)} of them are not ({_named(_who(strangers))}): addresses change on "
+                f"{len(direct)} clients may be connected to {source} directly, and "
+                f"{len(proxied)} of them are not ({_named(_who(direct))}): addresses change on "
                 "the way from this proxy, and the management API there has no statistics"
             )
         if options.close_others:
@@ -283,8 +281,9 @@ async def _judge(
             )
 
 
-def _judge_expiry(plan: MovePlan, listed: list[Json], options: MoveOptions) -> None:
-    """Add a note or problem for queues that expire too soon to be kept while clients are held."""
+def _check_expiry(plan: MovePlan, listed: list[Json], options: MoveOptions) -> None:
+    """Add a note or problem for queues that expire too soon to be kept alive while clients are
+    held."""
     times = {each["name"]: expires_after(each) for each in listed if is_movable(each)}
     brief = [name for name, seconds in times.items() if seconds is not None and seconds < _BRIEF]
     if not brief:
@@ -298,7 +297,7 @@ def _judge_expiry(plan: MovePlan, listed: list[Json], options: MoveOptions) -> N
         )
 
 
-def _judge_fullness(plan: MovePlan, texts: list[str], options: MoveOptions) -> None:
+def _check_fullness(plan: MovePlan, texts: list[str], options: MoveOptions) -> None:
     """Add a note or problem for each queue that is above its limit."""
     for text in filter(None, texts):
         if options.leave_behind:
@@ -310,7 +309,7 @@ def _judge_fullness(plan: MovePlan, texts: list[str], options: MoveOptions) -> N
             )
 
 
-async def _judge_target(
+async def _check_target(
     plan: MovePlan,
     target: MoveEnd,
     there: Definitions,

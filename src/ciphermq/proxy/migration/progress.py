@@ -42,7 +42,7 @@ class ProgressLines:
         self._began = self._shown = time.monotonic()
 
     def moved(self, count: int, note: str) -> None:
-        """`count` messages have been moved; `note` may name a problem of the moment.
+        """`count` messages have been moved; `note` may name a current problem.
 
         Prints one line every two seconds.
         """

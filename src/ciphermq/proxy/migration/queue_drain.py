@@ -16,13 +16,13 @@ move's exchange instead of the original one: nothing else changes. A shovel, Rab
 would add headers or change the routing key.
 
 **Stopping early.** After an interrupt or a refused message, the drain waits for the confirms of all
-it has published, and acknowledges those. So each message is at one side, and the next try begins
-with the first that is still at the source. A large message is sent alone, once all before it are
-confirmed: a target that closes the channel over its size then has no other unconfirmed message.
+it has published, and acknowledges those. So each message is at one side, and the next attempt
+begins with the first that is still at the source. A large message is sent alone, once all before it
+are confirmed: a target that closes the channel over its size then has no other unconfirmed message.
 That message is left at the source, like those that a full queue refuses. When the target accepts
 nothing (its disk is full), the drain waits before it consumes anything: a quorum queue counts
-redeliveries, and drops a message that has too many. Messages that were delivered all the same are
-set aside at the source.
+redeliveries, and drops a message that has too many. Messages that were delivered regardless are set
+aside at the source.
 """
 
 from __future__ import annotations
@@ -30,45 +30,43 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import deque
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator
 from typing import Final
 
 import pamqp.commands as spec
 
 from ciphermq.errors import CipherMQError, MoveError
 from ciphermq.limits import MIB
-from ciphermq.proxy.migration import amqp_client, limits
-from ciphermq.proxy.migration.amqp_client import AmqpClient, MovedMessage, empty, nothing
-from ciphermq.proxy.migration.broker import MoveEnd
+from ciphermq.proxy.migration import limits, methods
+from ciphermq.proxy.migration.amqp_client import AmqpClient, nothing
+from ciphermq.proxy.migration.aside import keep
+from ciphermq.proxy.migration.capacity import QueueCapacity, free_capacity
+from ciphermq.proxy.migration.message import MovedMessage, empty
 from ciphermq.proxy.migration.moved_queue import (
-    ASIDE,
     Drained,
-    DrainHelp,
+    DrainHelpers,
     MovedQueue,
-    QueueRoom,
-    be_alone,
-    beside,
     exchange_for,
     make_exchange,
-    make_room,
-    whole,
+    shielded,
+    wait_until_unused,
 )
 
 _SETTLE: Final = 0.02
 _LOOK_AGAIN: Final = 0.2
 _STUCK: Final = 1.0
-"""Seconds without a confirm after which a target that says it is blocked is believed."""
+"""Seconds without a confirm after which a target that reports being blocked counts as stuck."""
 _NOBODY: Final = b"ciphermq.move."
 """A routing key that matches no queue."""
 _LARGE: Final = 1 << 20
-"""Bytes from which a message is sent alone: brokers may be set to refuse larger ones."""
+"""Messages above this size are sent alone, because a broker may be configured to refuse them."""
 _TOO_LARGE: Final = 406
 _FEW: Final = 5
-"""How many messages to prefetch that their queue may drop when they are redelivered once more."""
+"""Prefetch count for messages that their queue may drop after one more redelivery."""
 
 
 MOVE_IN_FLIGHT: Final = 16 * MIB
-"""Bytes of a queue that are on their way, plus one message."""
+"""Bytes in flight per queue. One message may exceed it."""
 
 
 class QueueDrain:
@@ -80,14 +78,14 @@ class QueueDrain:
         target: AmqpClient,
         *,
         impersonator: bool = False,
-        patience: float = limits.MOVE_QUIET_TIMEOUT,
-        help: DrainHelp | None = None,  # noqa: A002 - what it is
+        max_wait: float = limits.MOVE_QUIET_TIMEOUT,
+        help: DrainHelpers | None = None,  # noqa: A002 - what it is
     ) -> None:
         self._source = source
-        self._patience = patience
+        self._max_wait = max_wait
         self._impersonator = impersonator
         self._help = help
-        self._keeper = help.leave if help is not None else None
+        self._open_left = help.leave if help is not None else None
         self._published = 0
         self._waiting: deque[MovedMessage] = deque()
         """Delivered, and not published yet."""
@@ -99,11 +97,11 @@ class QueueDrain:
         """A large message is unconfirmed, and nothing else may be sent."""
         self._queue = MovedQueue("")
         self._key = self._exchange = b""
-        self._room: QueueRoom | None = None
+        self._capacity: QueueCapacity | None = None
         self._consumer = ""
         self._prefetch = 0
         self._fresh = False
-        """A message has arrived that was never delivered before: so are all after it."""
+        """A first-time delivery has arrived, so no redelivered messages follow."""
         self._oversized = False
         """The target has closed its connection over a message that is too large."""
         self._progress = Drained()
@@ -115,9 +113,9 @@ class QueueDrain:
         self._settling = False
         source.on_message = self._on_message
         source.on_failure = self._source_failed
-        self._lead_to(target)
+        self._set_target(target)
 
-    def _lead_to(self, target: AmqpClient) -> None:
+    def _set_target(self, target: AmqpClient) -> None:
         self._target = target
         target.on_failure = self._target_failed
         target.on_confirm = self._on_confirm
@@ -146,7 +144,7 @@ class QueueDrain:
             await self._stop()
             raise
         except CipherMQError as error:
-            # When one connection fails, the other's error only follows from it.
+            # When one connection fails, the other's error is only a consequence.
             reason = self._failure or error
             await self._stop()
             raise reason from None
@@ -159,19 +157,19 @@ class QueueDrain:
         ready, _ = await self._source.messages(name)
         if ready == 0 and (await self._source.messages(name))[0] == 0 and not queue.guards:
             return
-        await be_alone(self._source, queue, self._patience)
-        if queue.cover != "on":
+        await wait_until_unused(self._source, queue, self._max_wait)
+        if queue.wrap != "on":
             await make_exchange(self._target, name)
         await self._until_taken()
-        async with self._room_for(progress.before + ready):
+        async with self._capacity_for(progress.before + ready):
             if queue.guards and self._help is not None:
                 await self._help.release(name, self._source)
                 self._source.on_message = self._on_message
             await self._take_all(queue)
         # Cancelling took a round trip after the last acknowledgement: the broker has it.
-        if queue.cover != "on":
+        if queue.wrap != "on":
             await self._target.call(
-                amqp_client.AmqpDeleteExchange(exchange=exchange_for(name)), spec.Exchange.DeleteOk
+                methods.AmqpDeleteExchange(exchange=exchange_for(name)), spec.Exchange.DeleteOk
             )
 
     async def _take_all(self, queue: MovedQueue) -> None:
@@ -191,7 +189,7 @@ class QueueDrain:
 
     async def _consume(self, queue: MovedQueue, prefetch: int) -> None:
         await self._ask_for(prefetch)
-        consume = amqp_client.AmqpConsume(queue=queue.name, exclusive=queue.exclusive)
+        consume = methods.AmqpConsume(queue=queue.name, exclusive=queue.exclusive)
         consumer = await self._source.call(consume, spec.Basic.ConsumeOk)
         self._consumer = consumer.consumer_tag or ""
 
@@ -215,25 +213,27 @@ class QueueDrain:
                 await self._moved.wait()
 
     @contextlib.asynccontextmanager
-    async def _room_for(self, count: int) -> AsyncIterator[None]:
-        """Make room for `count` messages in a queue that refuses more than its limit."""
+    async def _capacity_for(self, count: int) -> AsyncIterator[None]:
+        """Free capacity for `count` messages in a queue that refuses publishes above its limit."""
         queue = self._queue
-        cramped = queue.room_bytes is not None or (queue.room is not None and count > queue.room)
+        cramped = queue.capacity_bytes is not None or (
+            queue.capacity is not None and count > queue.capacity
+        )
         if self._help is None or not cramped:
             yield
             return
         holder, before = await self._help.holder(), self._progress.before
-        async with make_room(
+        async with free_capacity(
             holder, queue, before, lambda: not self._unconfirmed, self._send_on
-        ) as room:
-            self._room = room
+        ) as capacity:
+            self._capacity = capacity
             try:
                 yield
             finally:
-                self._room = None
+                self._capacity = None
 
     async def _until_empty(self, name: str, *, or_fresh: bool = False) -> None:
-        """Wait until no message is ready or under way in two successive checks: some queue types
+        """Wait until no message is ready or in flight in two successive checks: some queue types
         update their counts late."""
         empty_looks = 0
         while empty_looks < 2 and self._failure is None and not (or_fresh and self._fresh):
@@ -247,17 +247,17 @@ class QueueDrain:
             raise self._failure
 
     async def _ready(self, name: str) -> int:
-        """How many messages the source has.
+        """Return how many messages are ready at the source.
 
-        A cancelled caller leaves the question open, and `_stop` waits for its answer. While reading
-        from the source is paused, the answer can't arrive: so refused messages are put out of the
-        way meanwhile, which resumes reading.
+        If the caller is cancelled, the request stays pending and `_stop` waits for its answer. The
+        answer can't arrive while reading from the source is paused, so refused messages are cleared
+        meanwhile, which resumes reading.
         """
         self._question = asyncio.ensure_future(self._source.messages(name))
         while self._failure is None and not self._question.done():
             self._urgent.clear()
             if self._is_refused():
-                await whole(self._leave())
+                await shielded(self._leave())
             urgent = asyncio.ensure_future(self._urgent.wait())
             try:
                 await asyncio.wait({self._question, urgent}, return_when=asyncio.FIRST_COMPLETED)
@@ -271,7 +271,7 @@ class QueueDrain:
     # --- messages that the target refuses -------------------------------------------------------
 
     def _is_refused(self) -> bool:
-        """Whether refused messages have to be put out of the way before the drain can continue."""
+        """Whether refused messages have to be cleared before the drain can continue."""
         decided = self._confirmed | self._refused
         return self._oversized or (
             bool(self._refused) and all(number in decided for number, _ in self._unconfirmed)
@@ -279,12 +279,12 @@ class QueueDrain:
 
     async def _leave(self) -> None:
         """Leave refused messages at the source, and continue with those after them."""
-        if self._help is None or self._keeper is None:
+        if self._help is None or self._open_left is None:
             return  # the refusal has ended the drain
         name, stays = self._queue.name, self._queue.left
         rest = [each for number, each in self._unconfirmed if number not in self._confirmed]
         if not stays:
-            await keep(await self._keeper(name), name, rest)
+            await keep(await self._open_left(name), name, rest)
         for number, message in self._unconfirmed:
             if number in self._confirmed or not stays:
                 self._source.acknowledge(message.tag, multiple=False)
@@ -295,7 +295,7 @@ class QueueDrain:
         self._refused.clear()
         if self._oversized:
             self._published = 0
-            self._lead_to(await self._help.holder())
+            self._set_target(await self._help.holder())
             await self._target.call(spec.Confirm.Select(), spec.Confirm.SelectOk)
         self._alone = self._oversized = False
         self._send_on()
@@ -304,12 +304,13 @@ class QueueDrain:
     # --- stopping early -------------------------------------------------------------------------
 
     async def _stop(self) -> None:
-        """Consume no more, and leave each message at one side, as far as the brokers answer."""
+        """Stop consuming, and leave each message at exactly one side, as far as the brokers still
+        answer."""
         self._settling = True
         self._source.pause()
         await self._settle()
-        under_way = any(message.tag for _, message in self._unconfirmed)
-        if under_way and self._help is not None and self._target.failure is None:
+        in_progress = any(message.tag for _, message in self._unconfirmed)
+        if in_progress and self._help is not None and self._target.failure is None:
             with contextlib.suppress(CipherMQError):
                 await self._help.cut(self._target)
         self._after_confirms()
@@ -339,7 +340,7 @@ class QueueDrain:
             elif self._target.blocked is not None and loop.time() > moved + _STUCK:
                 return
 
-    async def _set_aside(self, ways: DrainHelp) -> None:
+    async def _set_aside(self, ways: DrainHelpers) -> None:
         """Set aside messages that were delivered and not confirmed by the target. If they were
         requeued, that would count as a failed delivery, and the queue might drop them."""
         if self._source.failure is not None:
@@ -351,12 +352,12 @@ class QueueDrain:
         self._refused.clear()
         self._in_flight = sum(len(each.frames) for each in self._waiting)
         self._published, self._alone, self._failure = 0, False, None
-        self._queue = MovedQueue(self._queue.name, cover="on")
+        self._queue = MovedQueue(self._queue.name, wrap="on")
         self._target.on_failure = self._target.on_confirm = self._target.on_read = nothing
         link = await ways.aside(self._queue.name)
         try:
             async with asyncio.timeout(limits.MOVE_CLOSE_TIMEOUT):
-                self._lead_to(link)
+                self._set_target(link)
                 self._settling = False
                 self._source.resume()
                 self._send_on()
@@ -377,8 +378,8 @@ class QueueDrain:
         if not (self._fresh or message.redelivered):
             self._fresh = True
             self._moved.set()
-        if self._queue.cover == "off":
-            message = message.uncovered()
+        if self._queue.wrap == "off":
+            message = message.unwrapped()
         self._in_flight += len(message.frames)
         self._waiting.append(message)
         self._send_on()
@@ -392,12 +393,12 @@ class QueueDrain:
         ):
             message = self._waiting[0]
             large = len(message.frames) > _LARGE
-            most = limits.MOVE_PREFETCH if self._room is None else self._room.window
+            most = limits.MOVE_PREFETCH if self._capacity is None else self._capacity.window
             if self._unconfirmed and (large or len(self._unconfirmed) >= most):
                 return
             if not self._may_sign(message):
                 return
-            if self._room is not None and not self._room.take(message.size):
+            if self._capacity is not None and not self._capacity.take(message.size):
                 return
             self._waiting.popleft()
             self._alone = large
@@ -405,7 +406,7 @@ class QueueDrain:
 
     def _may_sign(self, message: MovedMessage) -> bool:
         """Whether the target accepts the message's user id from our user; if not, stop."""
-        user = None if self._queue.cover == "on" else message.user_id
+        user = None if self._queue.wrap == "on" else message.user_id
         if user is None or self._impersonator or user == self._target.address.user:
             return True
         self._end(
@@ -420,8 +421,8 @@ class QueueDrain:
     def _publish(self, message: MovedMessage) -> None:
         self._published += 1
         self._unconfirmed.append((self._published, message))
-        if self._queue.cover == "on":
-            self._target.publish(b"", self._key, message.covered(self._target.frame_max))
+        if self._queue.wrap == "on":
+            self._target.publish(b"", self._key, message.wrapped(self._target.frame_max))
             return
         direct = (
             not message.exchange and message.routing_key == self._key and not message.has_copies
@@ -449,7 +450,7 @@ class QueueDrain:
     @property
     def _may_leave(self) -> bool:
         """Whether messages that the target refuses can be left at the source."""
-        return self._keeper is not None and self._queue.cover != "on" and not self._settling
+        return self._open_left is not None and self._queue.wrap != "on" and not self._settling
 
     def _on_return(self, reason: str) -> None:
         raise MoveError(
@@ -488,7 +489,7 @@ class QueueDrain:
         self._target.abort()
 
     def _target_failed(self, error: Exception) -> None:
-        """Stop, but keep the source's connection, so that acknowledgements under way arrive."""
+        """Stop, but keep the source's connection, so that acknowledgements in flight arrive."""
         if self._alone and self._target.reply == _TOO_LARGE:
             if self._may_leave:
                 self._oversized = True
@@ -508,90 +509,3 @@ class QueueDrain:
             self._failure = error
         self._moved.set()
         self._urgent.set()
-
-
-# Messages are set aside in a virtual host of the move's own, with a queue for each queue that needs
-# one. No client has access to it, and the moved vhost's policies and limits don't apply. While a
-# move continues, messages set aside come before those still in their queue. When a move is undone,
-# they come after it: the source's rest is set aside, the target's part goes back into the queue,
-# and then the rest.
-#
-# Messages that the target refuses for their size, or since their queue is full, are left in a
-# second such virtual host, and the others are moved.
-#
-# A third one is for queues that expire while a move is interrupted. It has what such a queue has
-# got from the other side so far. These messages go back into their queue before anything else.
-
-
-LEFT: Final = "ciphermq.left."
-KEPT: Final = "ciphermq.kept."
-
-
-async def open_beside(broker: MoveEnd, prefix: str, vhost: str, queue: str) -> AmqpClient:
-    """Connect to the move's own virtual host for this one; make the queue there, and select
-    confirms."""
-    name = beside(prefix, vhost)
-    if await broker.api.ask("GET", "vhosts", name) is None:
-        await broker.api.ask("PUT", "vhosts", name, body={})
-    await broker.let_us_in(name)
-    link = await broker.link(name)
-    declare = amqp_client.AmqpDeclareQueue(
-        queue=queue, durable=True, arguments={"x-queue-type": "classic"}
-    )
-    await link.call(declare, spec.Queue.DeclareOk)
-    await link.call(spec.Confirm.Select(), spec.Confirm.SelectOk)
-    return link
-
-
-async def keep(link: AmqpClient, queue: str, messages: Sequence[MovedMessage]) -> None:
-    """Publish these messages, wrapped, and close the connection when the broker has confirmed all.
-
-    Raises MoveError, TransportError.
-    """
-    waiting = set(range(1, len(messages) + 1))
-    done = asyncio.get_running_loop().create_future()
-
-    def confirmed(number: int, multiple: bool, taken: bool) -> None:
-        waiting.difference_update(
-            [each for each in waiting if each == number or (multiple and each < number)]
-        )
-        if not taken and not done.done():
-            done.set_exception(
-                MoveError(f"{link.address!r} refuses to keep a message of {queue!r}")
-            )
-        if not waiting and not done.done():
-            done.set_result(None)
-
-    def failed(error: Exception) -> None:
-        if not done.done():
-            done.set_exception(error)
-
-    link.on_confirm, link.on_failure = confirmed, failed
-    try:
-        for message in messages:
-            link.publish(b"", queue.encode(), message.covered(link.frame_max))
-        async with asyncio.timeout(limits.MOVE_QUIET_TIMEOUT):
-            await done
-    except TimeoutError:
-        raise MoveError(f"{link.address!r} does not take back a message of {queue!r}") from None
-    finally:
-        link.on_failure = nothing
-        await link.close()
-
-
-async def count_beside(broker: MoveEnd, prefix: str, vhost: str) -> dict[str, int]:
-    """How many messages the move's own virtual host for this one has, by queue."""
-    name = beside(prefix, vhost)
-    if await broker.api.ask("GET", "vhosts", name) is None:
-        return {}
-    await broker.let_us_in(name)
-    listed = await broker.api.queues(name)
-    counts = await broker.counts(name, [each["name"] for each in listed])
-    return {queue: count for queue, count in counts.items() if count}
-
-
-async def remove_aside(broker: MoveEnd, vhost: str) -> None:
-    """Delete the move's own virtual hosts, unless they still have messages."""
-    for prefix in (ASIDE, LEFT, KEPT):
-        if not await count_beside(broker, prefix, vhost):
-            await broker.api.ask("DELETE", "vhosts", beside(prefix, vhost))

@@ -1,4 +1,4 @@
-"""The file that records how far a move is, so that the move can be continued from any point.
+"""The file that records a move's progress, so that the move can be continued from any point.
 
 There is one file for each vhost. It is replaced atomically (written whole, synced, renamed) before
 each step that can't be repeated from the start. It names brokers and users, never a password. It
@@ -20,13 +20,14 @@ import msgspec
 
 from ciphermq.errors import MoveError, MoveRefused
 from ciphermq.keystore import disk
-from ciphermq.proxy.migration.definitions import Changes, Json
+from ciphermq.proxy.migration.compatibility import Changes
+from ciphermq.proxy.migration.definitions import Json
 
 Step = Literal["prepared", "draining", "returning", "remapped", "done", "undone"]
 """`prepared`: no message has been moved. `draining`: messages move from the source to the target.
 `returning`: the move is being undone. `remapped`: the vhost is mapped to the target."""
 
-UNDER_WAY: Final = frozenset({"draining", "returning", "remapped"})
+IN_PROGRESS: Final = frozenset({"draining", "returning", "remapped"})
 FINISHED: Final = frozenset({"done", "undone"})
 _VERSION: Final = 1
 _LONGEST: Final = 250
@@ -58,7 +59,7 @@ class MoveRecord(msgspec.Struct, kw_only=True):
     granted: set[str] = msgspec.field(default_factory=set)
     """Management APIs (by URL) where the move has given its user permissions for the vhost."""
     changes: Changes = msgspec.field(default_factory=Changes)
-    """Definitions that the target gets changed, since it refuses the source's."""
+    """Definitions that are changed for the target, because it refuses the source's."""
 
     left: bool = False
     """One side has refused messages, and the other still has them."""
@@ -67,18 +68,18 @@ class MoveRecord(msgspec.Struct, kw_only=True):
     """The vhost is paused in the proxy."""
 
     expiring: Json = msgspec.field(default_factory=dict)
-    """The source's definitions of queues that expire while nobody uses them: an interrupted move
-    has to make them again."""
+    """The source's definitions of queues that expire when unused. An interrupted move has to
+    recreate them."""
     consumed: set[str] = msgspec.field(default_factory=set)
-    """Those that had a consumer, and expire soon after it has ended."""
+    """The expiring queues that had a consumer, and that expire soon without one."""
 
     back: bool = False
-    """This move takes back an earlier one that was done."""
+    """This move reverses an earlier, completed one."""
 
     @property
-    def under_way(self) -> bool:
+    def in_progress(self) -> bool:
         """Whether the move has to be continued or undone."""
-        return self.step in UNDER_WAY
+        return self.step in IN_PROGRESS
 
     @property
     def finished(self) -> bool:
@@ -89,9 +90,9 @@ class MoveRecord(msgspec.Struct, kw_only=True):
         """Where the vhost is when the move is finished."""
         return self.source if self.step == "undone" else self.target
 
-    def turned(self) -> MoveRecord:
-        """The move in the other direction."""
-        changes = self.changes.turned()
+    def inverted(self) -> MoveRecord:
+        """Return the record of a move in the opposite direction."""
+        changes = self.changes.inverted()
         return MoveRecord(
             vhost=self.vhost,
             source=self.target,

@@ -10,17 +10,25 @@ from typing import Final
 
 from ciphermq.errors import CipherMQError, MoveError
 from ciphermq.proxy.migration.amqp_client import AmqpClient
-from ciphermq.proxy.migration.broker import Json, MoveEnd
-from ciphermq.proxy.migration.definitions import is_movable, length_limit, may_shrink, takes_back
-from ciphermq.proxy.migration.moved_queue import ASIDE, Drained, DrainHelp, MovedQueue, beside
-from ciphermq.proxy.migration.progress import ProgressLines
-from ciphermq.proxy.migration.queue_drain import (
-    LEFT,
-    QueueDrain,
-    count_beside,
-    open_beside,
+from ciphermq.proxy.migration.aside import LEFT, count_temporary, open_temporary
+from ciphermq.proxy.migration.broker import MoveEnd
+from ciphermq.proxy.migration.definitions import (
+    is_movable,
+    keeps_requeued,
+    length_limit,
+    may_shrink,
 )
-from ciphermq.proxy.migration.queue_keeper import QueueKeeper
+from ciphermq.proxy.migration.keep_alive import KeepAliveConsumers
+from ciphermq.proxy.migration.management import Json
+from ciphermq.proxy.migration.moved_queue import (
+    ASIDE,
+    Drained,
+    DrainHelpers,
+    MovedQueue,
+    temporary_name,
+)
+from ciphermq.proxy.migration.progress import ProgressLines
+from ciphermq.proxy.migration.queue_drain import QueueDrain
 
 _SHOW_EVERY = 0.25
 _SWEEPS = 10
@@ -41,7 +49,7 @@ class _Work:
     """The vhost that messages are consumed from."""
     put_into: str
     """The vhost that messages are published to."""
-    guard: QueueKeeper = field(default_factory=QueueKeeper)
+    guard: KeepAliveConsumers = field(default_factory=KeepAliveConsumers)
     live: bool = False
     """Clients consume from the target's queues meanwhile."""
     done: list[tuple[Json, Drained]] = field(default_factory=list)
@@ -67,7 +75,7 @@ async def drain_vhost(
     source: MoveEnd,
     target: MoveEnd,
     progress: ProgressLines,
-    guard: QueueKeeper | None = None,
+    guard: KeepAliveConsumers | None = None,
     behind: Container[str] = (),
 ) -> int:
     """Move all messages that can be moved, except those of the queues in `behind`; return how many.
@@ -77,8 +85,8 @@ async def drain_vhost(
     TransportError; MoveError also when the target has fewer messages afterwards than were published
     there.
     """
-    guard = guard or QueueKeeper()
-    # Messages that an earlier try has set aside come before the others of their queue.
+    guard = guard or KeepAliveConsumers()
+    # Messages that an earlier attempt has set aside come before the others of their queue.
     moved = await take_back(vhost, source, target, progress)
     for _ in range(_SWEEPS):
         queues = [
@@ -111,15 +119,15 @@ async def take_back(
     vhost: str, source: MoveEnd, target: MoveEnd, progress: ProgressLines, place: str = ASIDE
 ) -> int:
     """Put messages that are set aside at the source back into their queues, at the target or at the
-    source itself; return how many. `place`: `KEPT` for expiring queues, between two tries."""
+    source itself; return how many. `place`: `KEPT` for expiring queues, between two attempts."""
     moved = 0
-    while waiting := await count_beside(source, place, vhost):
+    while waiting := await count_temporary(source, place, vhost):
         known = {each["name"]: each for each in await target.api.queues(vhost)}
         todo = deque(
             (known.get(name, {"name": name}), _from_aside(name, known.get(name)))
             for name in waiting
         )
-        work = _Work(vhost, source, target, todo, beside(place, vhost), vhost)
+        work = _Work(vhost, source, target, todo, temporary_name(place, vhost), vhost)
         moved += await _move(work, sum(waiting.values()), progress)
     return moved
 
@@ -129,7 +137,7 @@ async def take_left(
 ) -> int:
     """Move messages that were left at the source into their queues, at the target or at the source
     itself; return how many. Those refused again stay. `live`: clients use the queues meanwhile."""
-    waiting = await count_beside(source, LEFT, vhost)
+    waiting = await count_temporary(source, LEFT, vhost)
     if not waiting:
         return 0
     known = {each["name"]: each for each in await target.api.queues(vhost)}
@@ -138,7 +146,7 @@ async def take_left(
         for name in waiting
         if name in known
     )
-    work = _Work(vhost, source, target, todo, beside(LEFT, vhost), vhost, live=live)
+    work = _Work(vhost, source, target, todo, temporary_name(LEFT, vhost), vhost, live=live)
     return await _move(work, sum(waiting.values()), progress) if todo else 0
 
 
@@ -147,11 +155,11 @@ async def set_aside(
     source: MoveEnd,
     names: Mapping[str, int],
     progress: ProgressLines,
-    guard: QueueKeeper,
+    guard: KeepAliveConsumers,
     place: str = ASIDE,
 ) -> int:
     """Set all messages of these queues aside; return how many. `names`: counts by queue. `place`:
-    `KEPT` between two tries, since the queues expire."""
+    `KEPT` between two attempts, since the queues expire."""
     todo = deque(
         (each, _as_drained(each, guard, aside=True))
         for each in await source.api.queues(vhost)
@@ -160,15 +168,15 @@ async def set_aside(
     if not todo:
         return 0
     for each, _ in todo:
-        link = await open_beside(source, place, vhost, each["name"])
+        link = await open_temporary(source, place, vhost, each["name"])
         await link.close()
-    work = _Work(vhost, source, source, todo, vhost, beside(place, vhost), guard)
+    work = _Work(vhost, source, source, todo, vhost, temporary_name(place, vhost), guard)
     return await _move(work, sum(names.values()), progress)
 
 
 MOVE_QUEUES_AT_ONCE: Final = 8
-"""Queues that are moved at the same time. RabbitMQ has one process for each queue, so this keeps
-eight cores busy on either side."""
+"""Queues that are moved concurrently. RabbitMQ has one process for each queue, so this keeps eight
+cores busy on either side."""
 
 
 async def _move(work: _Work, total: int, progress: ProgressLines) -> int:
@@ -234,7 +242,7 @@ async def _worker(work: _Work, *, first: bool) -> None:
                 await drain.run(drained_as, drained)
                 await work.guard.resume(work.source, work.vhost, drained_as.name)
         finally:
-            # The source first: acknowledgements under way have to arrive before it ends.
+            # Close the source first, so that acknowledgements in flight arrive.
             await source.close()
             await asyncio.gather(*(link.close() for link in more))
     finally:
@@ -246,7 +254,7 @@ def _is_full(error: CipherMQError) -> bool:
     return "limit" in str(error)
 
 
-def _help(work: _Work, more: list[AmqpClient]) -> DrainHelp:
+def _help(work: _Work, more: list[AmqpClient]) -> DrainHelpers:
     """Build the drain's helpers; extra connections to the target are added to `more`."""
 
     async def holder() -> AmqpClient:
@@ -255,14 +263,16 @@ def _help(work: _Work, more: list[AmqpClient]) -> DrainHelp:
 
     async def aside(queue: str) -> AmqpClient:
         async with work.opening:
-            return await open_beside(work.source, ASIDE, work.vhost, queue)
+            return await open_temporary(work.source, ASIDE, work.vhost, queue)
 
     async def leave(queue: str) -> AmqpClient:
         async with work.opening:
-            return await open_beside(work.source, LEFT, work.vhost, queue)
+            return await open_temporary(work.source, LEFT, work.vhost, queue)
 
     release = work.guard.release
-    return DrainHelp(aside=aside, holder=holder, cut=work.target.cut, release=release, leave=leave)
+    return DrainHelpers(
+        aside=aside, holder=holder, cut=work.target.cut, release=release, leave=leave
+    )
 
 
 def _with_policies(queue: Json, there: Mapping[str, Json]) -> Json:
@@ -272,21 +282,25 @@ def _with_policies(queue: Json, there: Mapping[str, Json]) -> Json:
 
 
 def _as_drained(
-    queue: Json, guard: QueueKeeper, there: Mapping[str, Json] | None = None, *, aside: bool = False
+    queue: Json,
+    guard: KeepAliveConsumers,
+    there: Mapping[str, Json] | None = None,
+    *,
+    aside: bool = False,
 ) -> MovedQueue:
     """Describe a queue for the drain. Exclusive consumers are impossible on quorum queues and on
-    queues with a single active consumer, and an auto-delete queue has the keeper's consumer."""
+    queues with a single active consumer, and an auto-delete queue has a keep-alive consumer."""
     single = (queue.get("arguments") or {}).get("x-single-active-consumer")
     alone = queue["type"] == "classic" and not single and not queue["auto_delete"]
     return MovedQueue(
         queue["name"],
         exclusive=alone,
-        guards=int(guard.stays_with(queue["name"])),
+        guards=int(guard.has_consumer(queue["name"])),
         counts_returns=_is_quorum(queue),
-        strict=not takes_back(queue),
-        cover="on" if aside else "",
-        room=None if aside else _room(queue),
-        room_bytes=None if aside else _room(queue, _BYTES),
+        strict=not keeps_requeued(queue),
+        wrap="on" if aside else "",
+        capacity=None if aside else _capacity(queue),
+        capacity_bytes=None if aside else _capacity(queue, _BYTES),
         quorum_there=_is_quorum((there or {}).get(queue["name"], {})),
         leaves=not aside and _refuses(queue),
     )
@@ -296,23 +310,23 @@ def _from_aside(
     name: str, queue: Json | None, *, left: bool = False, live: bool = False
 ) -> MovedQueue:
     if queue is None:
-        return MovedQueue(name, cover="off")
+        return MovedQueue(name, wrap="off")
     return MovedQueue(
         name,
-        cover="off",
-        # No message is taken out to make room, so that clients find each in its place.
-        room=None if live else _room(queue),
-        room_bytes=None if live else _room(queue, _BYTES),
+        wrap="off",
+        # Don't fetch messages to free capacity: clients are consuming, and must see them in order.
+        capacity=None if live else _capacity(queue),
+        capacity_bytes=None if live else _capacity(queue, _BYTES),
         quorum_there=_is_quorum(queue),
         leaves=_refuses(queue),
         left=left,
     )
 
 
-def _room(queue: Json, bound: str = "max-length") -> int | None:
-    """The length limit of a queue that refuses more, so that room is made in it. None for a queue
-    that drops requeued messages."""
-    return length_limit(queue, bound) if takes_back(queue) else None
+def _capacity(queue: Json, bound: str = "max-length") -> int | None:
+    """Return the limit of a queue that refuses publishes when full, so that capacity must be freed
+    in it. None if there is no such limit, or the queue drops requeued messages."""
+    return length_limit(queue, bound) if keeps_requeued(queue) else None
 
 
 def _is_quorum(queue: Json) -> bool:

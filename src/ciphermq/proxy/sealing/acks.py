@@ -3,8 +3,9 @@
 A delivery can be acknowledged only on its own channel, so the proxy shares that channel with the
 client, who must notice nothing:
 
-- A refused message is acknowledged when its copy is stored. Until then an acknowledgement of the
-  client that would cover it (`multiple`) is held, with all that must stay behind that one.
+- A refused message is acknowledged when its copy is stored. Until then the proxy holds any
+  `multiple` acknowledgement from the client that would cover it, and the methods that must follow
+  that one.
 - On a transacted channel an acknowledgement takes effect at a commit. While the client's
   transaction is empty, the proxy commits by itself and hides the answer. Otherwise its
   acknowledgement joins the client's transaction, and is sent again after a rollback.
@@ -20,7 +21,7 @@ from typing import Final
 from ciphermq.proxy.sealing import frames
 
 _MULTIPLE: Final = 1
-"""A bit of Ack and Nack."""
+"""The `multiple` bit of Ack and Nack."""
 _SETTLING: Final = frozenset({frames.ACK, frames.NACK, frames.REJECT})
 _ENDING: Final = frozenset({frames.TX_COMMIT, frames.TX_ROLLBACK})
 
@@ -43,9 +44,9 @@ class ChannelAcks:
         self._refused: set[int] = set()
         """Delivery tags of refused messages that the proxy has not settled yet."""
         self._ready: list[tuple[int, bytes]] = []
-        """Those that it can settle, each with its frame."""
+        """The refused messages that can be settled now, each with its frame."""
         self._held: deque[bytes] = deque()
-        """The client's methods, from the first one on that covers a refused message."""
+        """The client's held methods, starting with the first that covers a refused message."""
         self._dirty = False
         """Whether the client has published or acknowledged in the present transaction."""
         self._uncommitted: list[bytes] = []
@@ -72,7 +73,7 @@ class ChannelAcks:
 
     def send(self, payload: bytes) -> None:
         """Send or hold the client's Ack, Nack, Reject, Recover, Commit, Rollback or Close. Its
-        other frames go on meanwhile, since it may not read before they do."""
+        other frames are still forwarded, because the client may not read until they are sent."""
         if self._held or (self._refused and self._covers_refused(payload)):
             self._held.append(payload)
         else:
@@ -106,7 +107,7 @@ class ChannelAcks:
     # --- the proxy --------------------------------------------------------------------------------
 
     def refuse(self, tag: int) -> None:
-        """The client doesn't get this delivery: `settle` will follow."""
+        """Note a delivery that is withheld from the client. `settle` follows."""
         self._refused.add(tag)
 
     def settle(self, tag: int, name: bytes, *, requeue: bool = False) -> None:

@@ -14,7 +14,7 @@ from ciphermq.proxy.amqp.frames import CLASS_CONNECTION, FRAME_ERROR
 
 _SHORT: Final = -1
 _LONG: Final = -4
-"""A string, by the size of its length. Every other number is a count of bytes."""
+"""A string, as the negated size of its length prefix. Positive numbers are fixed sizes in bytes."""
 
 _FIELDS: Final[dict[tuple[int, int], tuple[int, ...]]] = {
     (10, 50): (2, _SHORT, 4),  # connection.close

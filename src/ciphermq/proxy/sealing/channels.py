@@ -21,7 +21,7 @@ _NAMES: Final = {
 }
 
 _CUT: Final = 180
-"""Characters of a reason that is too long for AMQP."""
+"""The length in characters to which a reason is truncated if it is too long for AMQP."""
 
 _log = get_logger("proxy.sealing")
 
@@ -30,10 +30,10 @@ class ConsumeRequest(NamedTuple):
     """A consumer, or a Get."""
 
     rule: QueueRule | None
-    """None: what it gets is passed on as it is."""
+    """None if deliveries are forwarded unchanged."""
     no_ack: bool
     arguments: bytes = b""
-    """Of the Get."""
+    """The encoded arguments of the Get."""
 
 
 class SealedChannel:
@@ -45,9 +45,9 @@ class SealedChannel:
         self.number = number
         self.acks = ChannelAcks(number, to_broker)
         self.consumers: dict[bytes, ConsumeRequest] = {}
-        """By consumer tag."""
+        """The consumers, by consumer tag."""
         self.gets: deque[ConsumeRequest] = deque()
-        """Those that are not answered yet."""
+        """The unanswered Gets."""
         self.declares: deque[bytes] = deque()
         """The names in the Declares that are not answered yet."""
         self.declared = SERVER_NAMED
@@ -84,7 +84,7 @@ class Channels:
         self.in_use: set[int] = set()
         """The client's channels, from its Open until both sides have closed them."""
         self.on_change: Callable[[], None]
-        """Called when a number becomes free, or the client asks for the proxy's."""
+        """Called when a channel number becomes free, or the client opens the proxy's number."""
         self._channel_max = channel_max
         self._open: dict[int, SealedChannel] = {}
 
@@ -122,7 +122,7 @@ class Channels:
             self.on_change()
 
     def forget(self, number: int) -> None:
-        """The channel is closed, or is another one from now on."""
+        """Drop the state of a channel that was closed or is being reopened."""
         if (channel := self._open.pop(number, None)) is not None:
             channel.acks.closed = True
         self.client.drop(number)

@@ -1,8 +1,8 @@
 """One AMQP connection whose messages are sealed on the way to the broker, and opened on the way
 back.
 
-Bytes in, bytes out: this has no sockets. Some steps wait for key records, or for a token. Then that
-direction's `work` says what to do in a thread, and `resume_client` or `resume_broker` goes on.
+This module does no I/O. Some steps must wait for key records or a hardware token. The caller then
+runs that direction's `work` in a thread, and calls `resume_client` or `resume_broker`.
 """
 
 from __future__ import annotations
@@ -45,18 +45,18 @@ class SealedConnection:
     def from_broker(self, data: bytes) -> None:
         """Handle bytes from the broker."""
         self.broker.feed(data)
-        self._let_client_go_on()
+        self._resume_waiting_client()
 
     def resume_client(self, error: CipherMQError | None = None) -> None:
-        """The work for the client's next frame is done, or has failed with this error."""
+        """Continue after the client direction's `work` has finished, or failed with `error`."""
         self.client.resume(error)
 
     def resume_broker(self, error: CipherMQError | None = None) -> None:
-        """The same for the broker's last message."""
+        """Continue after the broker direction's `work` has finished, or failed with `error`."""
         self.broker.resume(error)
-        self._let_client_go_on()
+        self._resume_waiting_client()
 
-    def _let_client_go_on(self) -> None:
+    def _resume_waiting_client(self) -> None:
         """The client's next frame may have waited for something from the broker."""
         if self.client.waits and self.client.work is None:
             self.client.resume()

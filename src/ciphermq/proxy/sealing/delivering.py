@@ -1,4 +1,4 @@
-"""From the broker: opens what it delivers.
+"""Handles the frames from the broker, and opens the messages that it delivers.
 
 The broker is the adversary. So the queue that the client asked for decides which rule a delivery
 must meet, and never what the broker reports. What the client did not ask for closes the channel.
@@ -60,10 +60,11 @@ class BrokerStream(FrameStream):
     """The frames from the broker."""
 
     def __init__(self, channels: Channels, frame_max: int) -> None:
-        """`frame_max`: what the client has agreed on."""
+        """`frame_max` is the frame size that the client has agreed to."""
         super().__init__(channels.to_client)
         self.work: Callable[[], object] | None = None
-        """What the last message waits for: to be done in a thread, with `resume` after it."""
+        """Blocking work that the last message needs. The caller runs it in a thread, then calls
+        `resume`."""
         self._channels = channels
         self._frame_max = frame_max
         self._refused = RefusedMessages(channels)
@@ -83,8 +84,8 @@ class BrokerStream(FrameStream):
         }
 
     def resume(self, error: CipherMQError | None = None) -> None:
-        """Open the message that waited, and handle the frames behind it. `error`: that of
-        `work`."""
+        """Open the waiting message, and handle the frames after it. `error` is what `work`
+        raised."""
         self.work, self.waits = None, False
         waiting, self._waiting = self._waiting, None
         if waiting is not None and waiting[0].open:
@@ -114,7 +115,7 @@ class BrokerStream(FrameStream):
 
     def _consumed(self, number: int, payload: bytes) -> bytes | None:
         consumes = self._channels[number].consumes
-        # Client libraries give what comes for this tag to the consumer that they have asked for.
+        # Client libraries pass deliveries with this tag to the consumer that they requested.
         if not consumes or consumes.popleft() != frames.short(payload, 4)[0]:
             return self._distrust(number, "the broker has named another consumer")
         return None
@@ -170,7 +171,7 @@ class BrokerStream(FrameStream):
             return
         try:
             if message.consumer is None:
-                self._give_back(number, message)
+                self._forward_returned(number, message)
             else:
                 self._pass(number, message)
         except BodyRefused as error:
@@ -183,7 +184,7 @@ class BrokerStream(FrameStream):
     def _open(
         self, number: int, message: _Delivery, rule: QueueRule, error: CipherMQError | None = None
     ) -> None:
-        """Open a message and pass it on. `error`: that of `work`."""
+        """Open a message and forward it. `error` is what `work` raised."""
         try:
             if error is not None:
                 raise error
@@ -196,14 +197,15 @@ class BrokerStream(FrameStream):
         except BatchError as refusal:
             self._put_aside(number, message, rule, refusal)
         except CipherMQError as fault:
-            # This machine's fault: the message returns to the queue with the channel's end.
+            # The fault is local, so close the channel, which requeues the message.
             rule.blocked = message.body
             _log.error("a consumer was stopped", queue=rule.queue, reason=str(fault))
             text = f"the messages of this queue can't be opened now: {fault}"
             self._channels.refuse(number, PRECONDITION_FAILED, text)
 
     def _opened(self, number: int, message: _Delivery, rule: QueueRule) -> OpenedEncoded | None:
-        """The open message; None: `work` must be done first. Raises as `AmqpOpener.open` does."""
+        """Return the opened message, or None if `work` must run first. Raises as `AmqpOpener.open`
+        does."""
         opener, body = rule.opener, message.body
         if not amqp_format.is_sealed(body):
             properties = opener.take_plain(message.properties)
@@ -243,8 +245,8 @@ class BrokerStream(FrameStream):
     def _emit(self, number: int, message: _Delivery, opened: OpenedEncoded) -> None:
         payload = message.payload
         if opened.route != message.route:
-            # The sealed exchange and key: an application may choose by them what to do, or where
-            # to publish next.
+            # Report the sealed exchange and routing key: an application may use them to decide what
+            # to do, or where to publish next.
             end = message.route_at + len(message.route)
             payload = b"".join((payload[: message.route_at], opened.route, payload[end:]))
         frames.add_message(
@@ -252,7 +254,7 @@ class BrokerStream(FrameStream):
         )
 
     def _pass(self, number: int, message: _Delivery) -> None:
-        """Pass on a message of a queue without a rule, unless it is sealed."""
+        """Forward a message from a queue without a rule, unless it is sealed."""
         if amqp_format.is_sealed(message.body):
             text = (
                 "this queue has sealed messages, and no rule to open them (SEAL CONSUME adds one)"
@@ -264,8 +266,8 @@ class BrokerStream(FrameStream):
             self._out, number, message.payload, properties, message.body, self._frame_max
         )
 
-    def _give_back(self, number: int, message: _Delivery) -> None:
-        """Pass on a message that no queue took: to the application it is what it published."""
+    def _forward_returned(self, number: int, message: _Delivery) -> None:
+        """Forward a returned (unroutable) message, restored to what the application published."""
         try:
             sealer = self._channels.rules.publish(message.route)
         except NoPublishRule:
@@ -308,8 +310,8 @@ class BrokerStream(FrameStream):
         elif tag:
             channel.acks.settle(tag, frames.REJECT)
         if message.method == frames.GET_OK and channel.open:
-            # The client waits for the answer to its Get: ask for the next message. With other Gets
-            # under way, whose answers would get out of order, the queue seems empty to it.
+            # The client waits for the answer to its Get: ask for the next message. If other Gets
+            # are in flight, their answers would be reordered, so answer GetEmpty instead.
             if channel.gets:
                 self._out.append(frames.method(number, frames.GET_EMPTY, b"\0"))
             else:

@@ -17,7 +17,7 @@ from ciphermq.proxy.session.endpoint import VIEW, WAITING, Endpoint
 from ciphermq.telemetry import get_logger
 
 OPENING: Final = 16
-"""A reason not to read: the last message can't be opened yet."""
+"""Reason to pause reading: the last message can't be opened yet."""
 
 _PART: Final = 256 * KIB
 """Bytes handled at a time, in about a millisecond."""
@@ -26,20 +26,20 @@ _log = get_logger("proxy.sealing")
 
 
 class SealingEndpoint(Endpoint):
-    """Takes over the connection of another endpoint."""
+    """Takes over another endpoint's connection, and seals and opens its messages."""
 
     __slots__ = ("_broker_task", "_client_task", "_held", "_opened", "_sealed")
 
     def __init__(
         self, broker: Endpoint, sealed: SealedConnection, loop: asyncio.AbstractEventLoop
     ) -> None:
-        """`broker` has sent everything, and is not used any more."""
+        """`broker` must have no unsent bytes, and must not be used afterwards."""
         broker.pause_reading(WAITING)
         super().__init__(broker.sock, loop)
         self.tls = broker.tls
         self._sealed = sealed
         self._opened = bytearray()
-        """What the client gets next."""
+        """Opened frames that wait to be read for the client."""
         self._held = False
         """Whether the client's frames wait in `sealed`."""
         self._client_task: asyncio.Task[None] | None = None
@@ -52,7 +52,7 @@ class SealingEndpoint(Endpoint):
     # --- what the client gets ---------------------------------------------------------------------
 
     def open(self, first: bytes) -> bytes:
-        """What the client gets of the bytes that the broker has sent already."""
+        """Process bytes that the broker has already sent; return the result for the client."""
         self._sealed.from_broker(first)
         self._pass_on()
         ready, self._opened = bytes(self._opened), bytearray()
@@ -121,7 +121,7 @@ class SealingEndpoint(Endpoint):
     # --- both -------------------------------------------------------------------------------------
 
     def _pass_on(self) -> bool:
-        """Send what is ready, and start what must be waited for. Returns whether the broker took
+        """Send what is ready, and start any blocking work. Return whether the broker accepted
         everything."""
         sealed, sent = self._sealed, True
         if sealed.to_client:

@@ -45,9 +45,9 @@ _HEADER_SIZE: Final = 12
 """Class, weight and body size in a content header, before the properties."""
 _END: Final = b"\xce"
 HEADER_FRAME: Final = 20
-"""What a header frame has beside the properties."""
-HEADER_ROOM: Final = 4096
-"""Bytes for the headers that are added later: all properties must fit one frame."""
+"""Bytes of a header frame besides the properties."""
+HEADER_RESERVE: Final = 4096
+"""Bytes reserved for headers that are added later. All properties must fit one frame."""
 
 
 def method(channel: int, name: bytes, arguments: bytes = b"") -> bytes:

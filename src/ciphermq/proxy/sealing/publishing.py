@@ -1,4 +1,4 @@
-"""From the client: seals what it publishes, and notes what it asks for."""
+"""Handles the frames from the client: seals what it publishes, and tracks what it requests."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ from ciphermq.proxy.sealing.rules import SERVER_NAMED, QueueRule
 from ciphermq.proxy.sealing.stream import FrameStream, MessageFrames, Wait
 
 _NO_WAIT: Final = 16
-"""A bit of Declare."""
+"""The no-wait bit of Declare."""
 _CONSUME_NO_WAIT: Final = 8
-"""The same of Consume."""
+"""The no-wait bit of Consume."""
 
 
 class _Publish(MessageFrames):
@@ -44,10 +44,11 @@ class ClientStream(FrameStream):
     def __init__(self, channels: Channels) -> None:
         super().__init__(channels.to_broker)
         self.work: Callable[[], object] | None = None
-        """What the next frame waits for: to be done in a thread, with `resume` after it."""
+        """Blocking work that the next frame needs. The caller runs it in a thread, then calls
+        `resume`."""
         self._channels = channels
         self._error: CipherMQError | None = None
-        """That of `work`, for the frame that has waited."""
+        """What `work` raised, kept for the frame that was waiting."""
         self._waiting: tuple[SealedChannel, _Publish] | None = None
         """A message that waits for a data key."""
         self.methods = {
@@ -69,7 +70,8 @@ class ClientStream(FrameStream):
         }
 
     def resume(self, error: CipherMQError | None = None) -> None:
-        """Handle the frame or message that waited, and those behind it. `error`: that of `work`."""
+        """Handle the waiting frame or message, and those after it. `error` is what `work`
+        raised."""
         self.work, self.waits = None, False
         waiting, self._waiting = self._waiting, None
         if waiting is None:
@@ -84,7 +86,7 @@ class ClientStream(FrameStream):
         self._error = None
 
     def check_method(self, number: int, payload: bytes) -> None:
-        """The client is trusted, and the broker judges its methods."""
+        """Accept every method: the client is trusted, and the broker validates its methods."""
 
     # --- publishing -------------------------------------------------------------------------------
 
@@ -183,8 +185,8 @@ class ClientStream(FrameStream):
         return rule is None or self._can_open(channel, rule, method), rule
 
     def _can_open(self, channel: SealedChannel, rule: QueueRule, method: bytes) -> bool:
-        """Whether this machine can open the queue's messages. Otherwise each would return to the
-        queue, and RabbitMQ counts that, and drops it in the end."""
+        """Whether this machine can open the queue's messages. If it can't, each delivery would be
+        requeued until RabbitMQ's delivery limit drops the message."""
         error, self._error = self._error, None
         if error is not None:
             text = f"the messages of this queue can't be opened now: {error}"

@@ -1,11 +1,12 @@
 """Puts refused messages into other queues, on a channel of the proxy's own.
 
 A refused message is acknowledged in its queue only when the broker has confirmed the copy. The copy
-is `mandatory`, since RabbitMQ also confirms what no queue takes. One is under way at a time, so
-that each answer belongs to it.
+is `mandatory`, since RabbitMQ also confirms what no queue takes. Only one copy is in flight at a
+time, so that each answer can be matched to it.
 
 The channel has the highest number that the client doesn't use. When the client opens that number,
-the proxy closes its channel first and takes another one."""
+the proxy closes its channel first and takes another one.
+"""
 
 from __future__ import annotations
 
@@ -16,14 +17,14 @@ from ciphermq import limits
 from ciphermq.errors import AmqpFault
 from ciphermq.proxy.amqp import methods
 from ciphermq.proxy.amqp.fast_scan import METHOD
-from ciphermq.proxy.amqp.handshake import read_close
+from ciphermq.proxy.amqp.properties import read_close
 from ciphermq.proxy.sealing import frames
 from ciphermq.proxy.sealing.channels import PRECONDITION_FAILED, Channels, SealedChannel
 from ciphermq.telemetry import get_logger
 
 _DURABLE: Final = b"\x02"
 _QUORUM: Final = b"\0\0\0\x18\x0cx-queue-typeS\0\0\0\x06quorum"
-"""Arguments: the queue has as many replicas as a node's loss takes."""
+"""Arguments for a quorum queue, which survives the loss of a node."""
 _MANDATORY: Final = b"\x01"
 
 MOST_WAITING: Final = 2**19
@@ -38,7 +39,8 @@ class _Copy(NamedTuple):
     tag: int
     """Its delivery tag; 0: it was acknowledged when it was delivered."""
     queue: str
-    """Empty: there was no memory for the message, and it is requeued when its turn comes."""
+    """Empty if there was no memory for the message. It is then requeued when it reaches the
+    front."""
     properties: bytes = b""
     body: bytes = b""
 
@@ -84,7 +86,7 @@ class RefusedMessages:
         self.proceed()
 
     def proceed(self) -> None:
-        """Take the next step, unless one is under way or no channel is free."""
+        """Take the next step, unless one is in progress or no channel is free."""
         channels, waiting = self._channels, self._waiting
         if self._current is not None or self._closing:
             return

@@ -1,9 +1,9 @@
-"""A short way for messages that come like the one before, as nearly all do under load.
+"""A fast path for messages that resemble the previous one, as nearly all do under load.
 
-`ClientStream` and `BrokerStream` take each message apart. Then one of these classes compares the
-next ones with it, whole frames at a time, and seals or opens them in one loop. It stops at the
-first message that differs in anything but its content, and at each that it can't open: that one
-goes the ordinary way, where every fault has its error.
+`ClientStream` and `BrokerStream` parse a message fully. One of these classes then compares the
+following messages with it, whole frames at a time, and seals or opens them in one loop. It stops at
+the first message that differs in anything but its content, or that it can't open. That message
+takes the normal path, which reports every fault precisely.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _END: Final = bytes([END])
 _BEFORE_PROPERTIES: Final = 19
 """Bytes of a header frame before its properties; the last 8 are the body's size."""
 _TAG: Final = 9
-"""The size of a delivery tag with the bit behind it."""
+"""The size of a delivery tag plus the byte with the `redelivered` bit."""
 _NONCE: Final = 12
 _LEAST_SEALED: Final = _NONCE + 16
 """The nonce and the authentication tag."""
@@ -44,7 +44,7 @@ class RepeatedPublish:
     """Seals messages that are published to the same place."""
 
     def __init__(self, channels: Channels, number: int, payload: bytes, sealer: AmqpSealer) -> None:
-        """`payload`: that of the Publish."""
+        """`payload` is the payload of the Publish method."""
         self.start = frames.method(number, payload[:4], payload[4:])
         self._channels = channels
         self._number = number
@@ -52,9 +52,9 @@ class RepeatedPublish:
         self._route = payload[6:-1]
         self._sealer = sealer
         self._properties: bytes | None = None
-        """Those of the last message, as published."""
+        """The last message's properties, as published."""
         self._outer = b""
-        """What RabbitMQ gets of them."""
+        """The part of those properties that RabbitMQ gets."""
 
     def run(self, data: bytes, at: int, size: int, out: list[bytes]) -> int:
         """See `RepeatedMessages.run`."""
@@ -117,8 +117,9 @@ class RepeatedDelivery:
         properties: bytes,
         frame_max: int,
     ) -> None:
-        """`payload`: that of the Deliver, with the route at `route_at`; `properties`: those that
-        RabbitMQ reports; `head`: what the message has in common with all under its data key."""
+        """`payload` is the payload of the Deliver method, with the route at `route_at`.
+        `properties` are those that RabbitMQ reports. `head` is the prefix that all messages under
+        this data key share."""
         self._channels = channels
         self._number = number
         self._consumer = consumer
@@ -138,7 +139,7 @@ class RepeatedDelivery:
         self._behind_size = header[_BEFORE_PROPERTIES:] + bytes([BODY]) + number.to_bytes(2, "big")
         self._size = -1
         self._fixed = b""
-        """All from the route up to the nonce, for messages of `_size` bytes."""
+        """The bytes from the route up to the nonce, for messages of `_size` bytes."""
         self._sealed = b""
         """Route and properties of the last message, as sealed."""
         self._before_number = self._behind_number = b""
@@ -185,7 +186,7 @@ class RepeatedDelivery:
         return at
 
     def _holds(self) -> bool:
-        """Whether the ordinary way would still use this consumer, rule and data key."""
+        """Whether the normal path would still use this consumer, rule and data key."""
         number, stream = self._number, self._channels.broker
         if number in stream.closing or number in stream.messages or number not in self._channels:
             return False
@@ -197,7 +198,7 @@ class RepeatedDelivery:
         )
 
     def _fits(self, data: bytes, at: int) -> bool:
-        """Whether only the size of the message is another one."""
+        """Whether the message differs from the last one only in its size."""
         size_at = at + len(self._before_size)
         size = int.from_bytes(data[size_at : size_at + 8], "big")
         if size == self._size or not len(self._head) + _LEAST_SEALED <= size <= limits.AMQP_FRAME:
@@ -229,7 +230,7 @@ class RepeatedDelivery:
         return True
 
     def _make_frames(self, size: int) -> bool:
-        """Make what is around the number of a message with `size` bytes of content."""
+        """Build the bytes before and after the message number, for `size` bytes of content."""
         if not 0 < size <= self._frame_max - 8:
             return False
         properties = b"".join((self._before_number, b"0" * _NUMBER, self._behind_number))

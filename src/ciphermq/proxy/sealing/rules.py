@@ -1,5 +1,5 @@
 """The rules of one virtual host, as sessions use them: who can open what is published where, and
-what the consumers of a queue take."""
+what the consumers of a queue accept."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from ciphermq.telemetry import get_logger
 
 SERVER_NAMED: Final = amqp_format.SERVER_NAMED.encode()
 _RESERVED: Final = "amq."
-"""No client may declare a queue whose name begins so."""
+"""No client may declare a queue with this prefix."""
 _REFUSED: Final = ".refused"
 
 _log = get_logger("proxy.sealing")
@@ -55,11 +55,11 @@ class QueueRule:
         """Where refused messages go; None: they are rejected, since such a queue ends with its
         consumer."""
         self.blocked: bytes | None = None
-        """A message that this machine could not judge: see `try_again`."""
+        """A message that could not be verified because of a local fault; see `try_again`."""
         self.opened = 0
         self.plain = 0
         self.refused: Counter[str] = Counter()
-        """By the error's code."""
+        """Counts of refused messages, by error code."""
 
     def note_refused(self, refusal: BatchError) -> None:
         """Count a refused message, and log the first, the tenth, the hundredth…"""
@@ -77,7 +77,7 @@ class QueueRule:
 
     def try_again(self) -> None:
         """Open the message that stopped a consumer. Raises as `AmqpOpener.learn` does while this
-        machine still can't judge it."""
+        machine still can't verify it."""
         if (body := self.blocked) is not None:
             with suppress(BatchError):  # the message's own fault: it will be put aside
                 self.opener.learn(body)
@@ -85,7 +85,7 @@ class QueueRule:
 
 
 MAX_PROXY_ROUTES: Final = 4096
-"""Exchanges with routing keys, and queues, for which a sealing proxy remembers the rule."""
+"""Routes (exchange and routing key) and queues for which a sealing proxy caches the rule."""
 
 
 class VhostRules:
@@ -119,8 +119,8 @@ class VhostRules:
         return [rule for rule in self._queues.values() if rule is not None]
 
     def publish(self, route: bytes) -> AmqpSealer | None:
-        """What seals a message that is published to `route`, which is exchange and routing key as
-        two short strings. None: it is sent as it is. Raises `NoPublishRule`."""
+        """Return the sealer for `route`, which is exchange and routing key as two short strings, or
+        None if the message is sent unchanged. Raises `NoPublishRule`."""
         try:
             return self._routes[route]
         except KeyError:
@@ -143,8 +143,8 @@ class VhostRules:
         neutral = amqp_format.without_chosen_part(routing_key)
         if found is None or neutral == routing_key or found.routing_key == routing_key:
             return found
-        # RabbitMQ chooses the end of a reply address. It must not choose the rule with it: one
-        # without receivers, say, or with others.
+        # RabbitMQ chooses the end of a reply address. That must not let it choose the rule, such as
+        # one with no receivers or with different ones.
         meant = next((one for one in rules if matches_topic(one.routing_key, neutral)), None)
         if meant is not found:
             raise NoPublishRule(
@@ -156,7 +156,7 @@ class VhostRules:
     def outer_properties(self, properties: bytes, frame_max: int) -> bytes:
         """What RabbitMQ gets of a sealed message's properties, in a frame of at most `frame_max`
         bytes. Raises `ValueError` for properties that can't be sent, or could not be opened."""
-        if len(properties) > limits.AMQP_FRAME - frames.HEADER_ROOM:
+        if len(properties) > limits.AMQP_FRAME - frames.HEADER_RESERVE:
             raise ValueError("its properties are too long")
         outer = property_list.outside(properties, self.open_headers)
         if len(outer) + frames.HEADER_FRAME > frame_max:

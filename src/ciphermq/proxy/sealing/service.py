@@ -10,7 +10,7 @@ from ciphermq.amqp.directory import Directory, open_directory
 from ciphermq.errors import CipherMQError, ConfigError, SessionRefused
 from ciphermq.net.threads import in_thread
 from ciphermq.proxy.amqp import methods
-from ciphermq.proxy.amqp.handshake import Tune
+from ciphermq.proxy.amqp.tuning import Tune
 from ciphermq.proxy.model import Listener, SealingSettings
 from ciphermq.proxy.sealing.connection import SealedConnection
 from ciphermq.proxy.sealing.endpoint import SealingEndpoint
@@ -30,7 +30,7 @@ class SealingService:
     """Wraps the connections of virtual hosts that have rules."""
 
     def __init__(self, settings: SealingSettings, former: SealingService | None = None) -> None:
-        """`former`: the service with the settings before. What hasn't changed is taken over."""
+        """`former` is the service for the previous settings. Its unchanged parts are reused."""
         self.settings = settings
         self.rules: dict[str, VhostRules] = {}
         self.directory: Directory | None = None
@@ -66,8 +66,8 @@ class SealingService:
                 )
 
     async def refresh(self) -> None:
-        """Use what was renewed: certificates, revocation lists, and an identity that could not be
-        loaded before."""
+        """Reload renewed certificates and CRLs, and retry an identity that could not be loaded
+        before."""
         if not self.settings.identity:
             return
         try:
@@ -133,7 +133,7 @@ class SealingService:
         return SealingEndpoint(broker, sealed, asyncio.get_running_loop())
 
     def report(self) -> Mapping[str, Mapping[str, Mapping[str, int]]]:
-        """What became of messages, by virtual host and queue."""
+        """Return the counts of opened, plain and refused messages, by virtual host and queue."""
         return {
             vhost: {
                 rule.queue: {"opened": rule.opened, "plain": rule.plain, **rule.refused}

@@ -1,7 +1,8 @@
 """One direction of a connection, frame by frame. Bytes pass only as whole frames that were parsed
 here; after a framing error nothing passes any more, and the session ends.
 
-The output depends on the bytes alone, never on how reads have cut them."""
+The output depends on the bytes alone, never on how they were split into reads.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +19,7 @@ from ciphermq.proxy.amqp.methods import INTERNAL_ERROR
 from ciphermq.telemetry import get_logger
 
 MOST_HEADER: Final = limits.MIB
-"""The payload of a content header. RabbitMQ can't split one, and adds to it whenever it
+"""Maximum payload of a content header. RabbitMQ can't split one, and adds to it whenever it
 dead-letters a message, so a header can exceed every frame size that was agreed on."""
 
 _MOST: Final = {
@@ -36,23 +37,23 @@ MethodHandler = Callable[[int, bytes], bytes | None]
 
 
 class Wait(Exception):
-    """A handler raises this when it can't go on yet: it gets the same frame again at `resume`."""
+    """Raised by a handler that can't continue yet. It gets the same frame again after `resume`."""
 
 
 class MessageFrames:
-    """A message of which some frames may still come."""
+    """A message whose frames are still being assembled."""
 
     __slots__ = ("body", "held", "missing", "parts", "payload", "properties")
 
     def __init__(self, payload: bytes) -> None:
-        """`payload`: that of the method before the message."""
+        """`payload` is the payload of the method that precedes the message."""
         self.payload = payload
         self.held = 0
         """Bytes of the body that have come."""
         self.missing = -1
         """Bytes of the body that are still to come; -1 before the header frame."""
         self.properties: bytes
-        """As AMQP encodes them."""
+        """The properties in AMQP's encoding."""
         self.parts: list[bytes]
         self.body: bytes
 
@@ -78,14 +79,14 @@ class MessageFrames:
 
 
 class RepeatedMessages(Protocol):
-    """A short way for messages that are like the last ones."""
+    """A fast path for messages that resemble the previous ones."""
 
     start: bytes
-    """How their first frame begins."""
+    """The bytes with which their first frame begins."""
 
     def run(self, data: bytes, at: int, size: int, out: list[bytes]) -> int:
-        """Handle the messages from `at` on, and append what is sent to `out`. Returns where the
-        first frame begins that must take the ordinary way."""
+        """Handle the messages from `at` on, and append what is sent to `out`. Return the offset of
+        the first frame that must take the normal path."""
 
 
 class FrameStream(ABC):
@@ -93,12 +94,12 @@ class FrameStream(ABC):
 
     def __init__(self, out: list[bytes]) -> None:
         self.waits = False
-        """Whether a frame can't be handled yet: what comes is kept."""
+        """Whether a frame can't be handled yet. Further bytes are buffered meanwhile."""
         self.fault: AmqpFault | None = None
         """The framing error that has ended this stream."""
         self.messages: dict[int, MessageFrames] = {}
-        """Messages by channel, until they are whole. So nothing that the proxy itself sends can
-        come between the frames of one."""
+        """Incomplete messages, by channel. Buffering them keeps the proxy's own frames from landing
+        between a message's frames."""
         self._held = 0
         """Bytes of bodies that are not whole yet."""
         self.closing: set[int] = set()
@@ -129,8 +130,8 @@ class FrameStream(ABC):
             self._held -= message.held
 
     def note_message(self, like: tuple[object, ...], make: Callable[[], RepeatedMessages]) -> None:
-        """A message has taken the ordinary way. If it is `like` the one before, those behind it
-        take the short way that `make` makes."""
+        """Note a message that took the normal path. If it is `like` the previous one, the following
+        messages take the fast path that `make` builds."""
         if like != self._like:
             self._like = like
             self._repeated = None
@@ -143,15 +144,15 @@ class FrameStream(ABC):
 
     @abstractmethod
     def on_message(self, number: int, message: MessageFrames) -> None:
-        """A whole message that was in `messages`."""
+        """Handle a complete message that was in `messages`."""
 
     @abstractmethod
     def on_bad_frame(self, number: int, reason: str) -> None:
-        """A method, or a message that was in `messages`, can't be handled."""
+        """Handle a malformed method, or a malformed message that was in `messages`."""
 
     @abstractmethod
     def on_closing(self, number: int, kind: int, payload: bytes) -> None:
-        """A frame on a channel in `closing`."""
+        """Handle a frame on a channel in `closing`."""
 
     def read(self) -> None:
         """Handle the frames that are whole."""
@@ -191,7 +192,7 @@ class FrameStream(ABC):
                     if data[at + 7 : at + 11] not in methods and number not in closing:
                         at = end
                         continue
-                self._send(data, start, at)  # handlers may send something, which comes after this
+                self._send(data, start, at)  # first, because handlers may send frames too
                 start = at
                 if self._handle(number, kind, data[at + 7 : end - 1]):
                     at = end

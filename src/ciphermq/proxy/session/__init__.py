@@ -1,1 +1,2 @@
-"""One client's way through the proxy: handshakes, then bytes both ways."""
+"""One client's session: the handshakes with client and broker, then forwarding in both
+directions."""

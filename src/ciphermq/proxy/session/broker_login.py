@@ -29,22 +29,22 @@ from ciphermq.proxy.amqp.handshake import (
     Handshake,
     HandshakeState,
     Step,
-    Tune,
+)
+from ciphermq.proxy.amqp.properties import (
     capability,
-    fit,
-    least,
     read_close,
-    read_tune,
     user_name,
-    with_tune,
     without,
     write_start_ok,
 )
+from ciphermq.proxy.amqp.tuning import Tune, fit, least, read_tune, with_tune
 from ciphermq.proxy.compiled import Answers, MakeAnswers
 from ciphermq.proxy.model import Backend, ProxyTimeouts
-from ciphermq.proxy.selectors import Router
+from ciphermq.proxy.routing import Router
 from ciphermq.proxy.session.client_handshake import ClientHandshake
-from ciphermq.proxy.session.endpoint import BUFFER, VIEW, Deadline, Endpoint, connect
+from ciphermq.proxy.session.connect import connect
+from ciphermq.proxy.session.deadline import Deadline
+from ciphermq.proxy.session.endpoint import BUFFER, VIEW, Endpoint
 from ciphermq.proxy.session.greeting import Greeting
 from ciphermq.proxy.session.proxy_header import ClientAddress
 from ciphermq.proxy.session.tls import TlsContexts
@@ -65,11 +65,11 @@ _NODE_LIMITS: Final = ("node connection limit", "limit cannot be queried")
 limit, or can't check it. Limits of a virtual host or a user apply to the whole cluster."""
 
 _MOST_CUT_OFF: Final = 2
-"""When this many brokers end a client's login without a Close, the login is at fault. The others
-would do the same after 3 s each, and by then the client would have given up."""
+"""Stop after this many brokers have dropped a client's login without a Close: the login itself is
+at fault. The others would do the same after 3 s each, and the client would time out first."""
 
 
-# Python 3.11 takes as long to look up an enum's member as to call a function.
+# In Python 3.11 an enum member lookup costs as much as a function call.
 _AS_CLIENT: Final = AmqpRole.CLIENT
 _AT_START: Final = HandshakeState.START
 _AT_TUNE: Final = HandshakeState.TUNE
@@ -86,13 +86,13 @@ class Opened(msgspec.Struct, frozen=True):
     rest: bytes
     """What the broker sent after OpenOk."""
     frame_max: int = 0
-    """The largest frame that the broker accepts, if the client was told a larger size."""
+    """The broker's frame-max, if it is lower than the client's; otherwise 0."""
     channel_max: int = 0
-    """The limit that the broker was told; 0: none."""
+    """The channel-max that was sent to the broker; 0 means no limit."""
 
 
 class Declined(msgspec.Struct, frozen=True):
-    """The broker refused the client itself: the client is told, and normally no other broker is
+    """The broker refused this client. The refusal is forwarded, and normally no other broker is
     tried."""
 
     close: bytes | None
@@ -132,8 +132,8 @@ class ClientLogin:
         *,
         spare_channel: bool = False,
     ) -> None:
-        """`spare_channel`: ask the broker for one channel more than the client can use, for the
-        proxy itself. Raises `Refusal` for a login that would give the client another identity."""
+        """With `spare_channel`, negotiate one more channel than the client can use, for the proxy
+        itself. Raises `Refusal` for a login that would give the client another identity."""
         self.spare_channel = spare_channel
         start_ok = handshake.start_ok
         mechanism = admission.mechanism or request.mechanism
@@ -178,8 +178,8 @@ class ClientLogin:
         """The StartOk frame for a broker, on a connection from the proxy's `port`.
 
         Brokers accept 4,096 bytes before the login (RabbitMQ from 4.1 on 8,192, or its configured
-        size), and end a connection that sends more. So the proxy's properties must not lengthen a
-        login over a multiple of that: those that would are left out.
+        size), and end a connection that sends more. So the proxy omits those of its own properties
+        that would push the login past a multiple of 4,096.
         """
         added = {**self._added, "amqpprox_host": f"(:{self._listen_port}) {_HERE}:{port}"}
         whole = write_start_ok(self._start_ok, added)
@@ -192,8 +192,8 @@ class ClientLogin:
 
 
 def _first_frames(frame: bytes) -> tuple[int, int]:
-    """How many multiples of a broker's first limit the frame exceeds, and how many its payload
-    does, which RabbitMQ counts."""
+    """Return how many multiples of `AMQP_FIRST_FRAME` the frame exceeds, and how many its payload
+    exceeds. RabbitMQ checks the payload."""
     return (len(frame) - 1) // limits.AMQP_FIRST_FRAME, (len(frame) - 9) // limits.AMQP_FIRST_FRAME
 
 
@@ -217,10 +217,10 @@ async def log_in(
     tls: TlsContexts,
     timeouts: ProxyTimeouts,
 ) -> BrokerReply:
-    """The answer to the client's login of the first of these backends that gives one.
+    """Try the backends in order, and return the first answer to the client's login.
 
-    `source` gives the client's address. `router` and `greeting` learn the brokers' states and
-    limits. Raises `Refusal` when no broker answers.
+    `source` gives the client's address. `router` and `greeting` are updated with the brokers'
+    health and limits. Raises `Refusal` when no broker answers.
     """
 
     reply: BrokerReply | None = None
@@ -285,10 +285,10 @@ class BrokerHandshake:
         self._allowed: Tune
         """The broker's limits that `_sent` fits."""
         self._answers: Answers | None = None
-        """What answers the broker now, in the place of this object."""
+        """The C accelerator, while it handles the handshake instead of this object."""
 
     async def run(self, source: Callable[[], ClientAddress], tls: TlsContexts) -> BrokerReply:
-        """The broker's answer to the client's login. May be repeated.
+        """The broker's answer to the client's login. Can be called again to retry.
 
         Raises `CipherMQError`, `OSError` or `LoginFailed` when another broker should be tried; then
         the connection is closed.
@@ -310,20 +310,21 @@ class BrokerHandshake:
             raise
 
     def _expect(self, make: MakeAnswers, start: bytes, tune: bytes) -> None:
-        """Have the broker's Start and Tune answered in C (`_answers.c`) if they are as the last
-        time."""
+        """Let the C accelerator (`_answers.c`) answer the broker's Start and Tune, provided that
+        they equal the cached frames."""
         end, timeouts = self._connection, self._timeouts
         login = self._client.start_ok(end.local_address[1])
         login += self._tune_ok_open(self._greeting.tunes[self._backend.name])
         steps = (start, login), (tune, b"")
         self._answers = make(end.fd, BUFFER, limits.AMQP_FIRST_FRAME, steps, self._on_other)
-        # No step's time is over before that.
+        # No step can time out earlier than this.
         soonest = min(timeouts.start, timeouts.tune, timeouts.open_ok)
         self._deadline.set(soonest, _AT_START, self._on_soonest)
         end.on_readable(self._answers)
 
     def _on_other(self, at: int, size: int, unsent: bytes) -> None:
-        """The broker has sent something else than the next expected step, or has left."""
+        """The accelerator has read something other than the expected step, or the broker has
+        disconnected."""
         end = self._connection
         self._catch_up()
         if self._done.done():
@@ -341,7 +342,7 @@ class BrokerHandshake:
         self._catch_up()
 
     def _catch_up(self) -> None:
-        """Take over from what has answered the broker until now."""
+        """Take over the handshake from the C accelerator, if it is active."""
         answers, self._answers = self._answers, None
         if answers is None:
             return

@@ -4,8 +4,8 @@ A PROXY header comes first if the listener requires one, then TLS, then AMQP, wh
 as a broker. So a silent or hostile client costs the proxy a socket and a small object, and the
 brokers nothing.
 
-Where the C modules were compiled, the first two answers are theirs (`_answers.c`), if a client
-without TLS sends what is expected. `ClientHandshake.catch_up` then does what is left to do.
+If the C modules are compiled, `_answers.c` sends Start and Tune to a client without TLS that sends
+the expected frames. `ClientHandshake.catch_up` then takes over.
 """
 
 from __future__ import annotations
@@ -26,17 +26,14 @@ from ciphermq.proxy.amqp.handshake import (
     ConnectionMethod,
     Handshake,
     HandshakeState,
-    StartOk,
     Step,
-    Tune,
-    read_open,
-    read_start_ok,
-    read_tune,
-    text_field,
 )
+from ciphermq.proxy.amqp.properties import StartOk, read_open, read_start_ok, text_field
+from ciphermq.proxy.amqp.tuning import Tune, read_tune
 from ciphermq.proxy.compiled import Answers
 from ciphermq.proxy.model import Listener, ProxyTimeouts
-from ciphermq.proxy.session.endpoint import BUFFER, VIEW, WAITING, Deadline, Endpoint
+from ciphermq.proxy.session.deadline import Deadline
+from ciphermq.proxy.session.endpoint import BUFFER, VIEW, WAITING, Endpoint
 from ciphermq.proxy.session.greeting import Greeting, read_start
 from ciphermq.proxy.session.proxy_header import ClientAddress, HeaderReader
 from ciphermq.proxy.session.tls import TlsContexts
@@ -45,12 +42,12 @@ from ciphermq.telemetry import get_logger
 _log = get_logger("proxy.session")
 
 
-_NO_ROOM: Final = (
+_TOO_MANY_HANDSHAKES: Final = (
     "RESOURCE_ERROR - too many clients with long handshakes at a time: send less, or later"
 )
 
 
-# Python 3.11 takes as long to look up an enum's member as to call a function.
+# In Python 3.11 an enum member lookup costs as much as a function call.
 _AS_BROKER: Final = AmqpRole.BROKER
 _AT_HEADER: Final = HandshakeState.HEADER
 _AT_START_OK: Final = HandshakeState.START_OK
@@ -62,9 +59,9 @@ _TUNE_OK: Final = ConnectionMethod.TUNE_OK
 _OPEN: Final = ConnectionMethod.OPEN
 
 
-PROXY_BEGUN: Final = 64 * MIB
-"""What all clients of a worker may have sent before their connections are open. Beyond it the proxy
-refuses clients that send more than `PROXY_SMALL_BEGINNING`."""
+PROXY_HANDSHAKES_TOTAL: Final = 64 * MIB
+"""Total handshake bytes that a worker holds for sessions that are not open yet. Above it, the proxy
+refuses clients that send more than `PROXY_SMALL_HANDSHAKE`."""
 
 
 class HandshakeBytes:
@@ -76,19 +73,18 @@ class HandshakeBytes:
     def are_too_many(cls) -> bool:
         """Whether clients with long handshakes must be refused."""
         held = compiled.held() if compiled.held is not None else 0
-        return cls.total + held > PROXY_BEGUN
+        return cls.total + held > PROXY_HANDSHAKES_TOTAL
 
 
 AMQP_NAME: Final = 1024
-"""Characters of a client's `connection_name` that are kept. They are in every log line and in
-CONN."""
+"""Characters kept of a client's `connection_name`, which appears in log lines and in CONN."""
 
 PROXY_HANDSHAKE_BYTES: Final = 2 * limits.AMQP_FRAME
-"""What a client may send before its broker's OpenOk. Clients that pipeline send less than a
+"""Bytes that a client may send before its broker's OpenOk. Clients that pipeline send less than a
 frame."""
 
-PROXY_SMALL_BEGINNING: Final = 16 * KIB
-"""A client's handshake that is always accepted. Real ones have half a KiB."""
+PROXY_SMALL_HANDSHAKE: Final = 16 * KIB
+"""A client handshake up to this size is always accepted. Real ones take half a KiB."""
 
 
 class ClientHandshake:
@@ -142,7 +138,7 @@ class ClientHandshake:
         self._handshake = Handshake(_AS_BROKER)
         self._task: asyncio.Task[None] | None = None
         self._answers: Answers | None = None
-        """What answers the client now, in the place of this object."""
+        """The C accelerator, while it handles the handshake instead of this object."""
 
     def start(self) -> None:
         if self._listener.proxy_header or self._listener.secure:
@@ -160,8 +156,8 @@ class ClientHandshake:
 
     @property
     def may_close(self) -> bool:
-        """Whether the client can understand a Close: it has sent a protocol header. `stop` comes
-        first."""
+        """Whether the client can understand a Close, because it has sent a protocol header. Call
+        `stop` first."""
         return self._handshake.state is not _AT_HEADER
 
     def rest(self) -> bytes:
@@ -218,27 +214,32 @@ class ClientHandshake:
     # --- AMQP ---------------------------------------------------------------------------------
 
     def _start_amqp(self) -> None:
-        told, connection, timeouts = self._greeting.told, self._connection, self._timeouts
+        properties, connection, timeouts = (
+            self._greeting.properties,
+            self._connection,
+            self._timeouts,
+        )
         if (
             compiled.answers is None
-            or told is None
-            or told.product is None
+            or properties is None
+            or properties.product is None
             or not connection.is_plain()
         ):
             self._deadline.set(timeouts.header, _AT_HEADER)
             connection.on_readable(self._readable)
             return
-        self.offered = told.tune
+        self.offered = properties.tune
         self._answers = compiled.answers(
-            connection.fd, BUFFER, limits.AMQP_FIRST_FRAME, told.steps, self._on_other
+            connection.fd, BUFFER, limits.AMQP_FIRST_FRAME, properties.steps, self._on_other
         )
-        # No step's time is over before that.
+        # No step can time out earlier than this.
         soonest = min(timeouts.header, timeouts.start_ok, timeouts.tune_ok)
         self._deadline.set(soonest, _AT_HEADER, self._on_soonest)
         connection.on_readable(self._answers)
 
     def _on_other(self, at: int, size: int, unsent: bytes) -> None:
-        """The client has sent something else than the next expected step, or has left."""
+        """The accelerator has read something other than the expected step, or the client has
+        disconnected."""
         self.catch_up()
         if size <= 0:
             self._leave()
@@ -252,7 +253,7 @@ class ClientHandshake:
         self.catch_up()
 
     def catch_up(self) -> None:
-        """Take over from what has answered the client until now, if anything has."""
+        """Take over the handshake from the C accelerator, if it is active."""
         answers, self._answers = self._answers, None
         if answers is None:
             return
@@ -301,11 +302,11 @@ class ClientHandshake:
                 self._on_method(step)
         except AmqpFault as fault:
             self._on_end(fault)
-        if self._counted > PROXY_SMALL_BEGINNING:
+        if self._counted > PROXY_SMALL_HANDSHAKE:
             if HandshakeBytes.are_too_many():
-                self._on_end(AmqpFault(methods.RESOURCE_ERROR, _NO_ROOM))
+                self._on_end(AmqpFault(methods.RESOURCE_ERROR, _TOO_MANY_HANDSHAKES))
             elif len(handshake.held) > PROXY_HANDSHAKE_BYTES:
-                # Until the broker's OpenOk: then `Pump.start` resumes reading.
+                # `Pump.start` resumes reading after the broker's OpenOk.
                 self._connection.pause_reading(WAITING)
 
     def _uncount(self) -> None:
@@ -315,7 +316,7 @@ class ClientHandshake:
     def _on_method(self, step: Step) -> None:
         method, frame = step.method, step.frame
         if method is _PROTOCOL_HEADER:
-            asking = self._greeting.find_out(
+            asking = self._greeting.probe(
                 lambda backend: read_start(backend, self._contexts, self._timeouts)
             )
             if asking is None:
@@ -345,7 +346,7 @@ class ClientHandshake:
         self._deadline.set(self._timeouts.start_ok, _AT_START_OK)
 
     async def _start_after(self, asking: asyncio.Task[None]) -> None:
-        """Continue once the backends were asked for their Start, which other clients may await."""
+        """Send Start once the shared task that probes the backends has finished."""
         await asyncio.wait([asking])
         self._task = None
         self._send_start()

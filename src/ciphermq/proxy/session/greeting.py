@@ -23,18 +23,13 @@ from ciphermq.errors import AmqpFault, CipherMQError, ConnectionLost
 from ciphermq.proxy import limits
 from ciphermq.proxy.amqp import methods
 from ciphermq.proxy.amqp.fast_scan import HEAD, METHOD
-from ciphermq.proxy.amqp.handshake import (
-    AmqpRole,
-    Handshake,
-    Tune,
-    least,
-    read_start_fields,
-    text_field,
-    with_tune,
-)
+from ciphermq.proxy.amqp.handshake import AmqpRole, Handshake
+from ciphermq.proxy.amqp.properties import read_start_fields, text_field
+from ciphermq.proxy.amqp.tuning import Tune, least, with_tune
 from ciphermq.proxy.compiled import Steps
 from ciphermq.proxy.model import Backend, Configuration, ProxyTimeouts
-from ciphermq.proxy.session.endpoint import VIEW, connect
+from ciphermq.proxy.session.connect import connect
+from ciphermq.proxy.session.endpoint import VIEW
 from ciphermq.proxy.session.tls import TlsContexts
 from ciphermq.telemetry import get_logger
 
@@ -57,48 +52,49 @@ class Product(NamedTuple):
         return tuple(int(part) for part in re.findall(r"[0-9]{1,9}", self.version)[:4])
 
 
-class Told(NamedTuple):
-    """What clients get."""
+class ServerProperties(NamedTuple):
+    """The Start and Tune that clients are sent."""
 
     product: Product | None
     """None while no backend's Start is known."""
     start: bytes
-    """For clients without a certificate."""
+    """The Start frame for clients without a certificate."""
     tune: Tune
     tune_frame: bytes
     steps: Steps
-    """Both, as the answers to what is expected from a client without a certificate."""
+    """Start and Tune as steps for the C accelerator, for a client without a certificate."""
 
 
 PROXY_START_WAIT: Final = 1.0
-"""How long the first client of a worker waits while the proxy asks brokers for their Start. A
-running one answers in milliseconds."""
+"""How long a worker's first client waits while the proxy probes brokers for their Start. A running
+broker answers in milliseconds."""
 
 PROXY_START_PAUSE: Final = 5.0
-"""How long the proxy waits before it asks again when no broker has answered."""
+"""Delay before the next probe when no broker has answered."""
 
-PROXY_ASKED_AT_ONCE: Final = 8
-"""Brokers that it asks at a time. Each logs a connection that ended early."""
+PROXY_PROBED_AT_ONCE: Final = 8
+"""Brokers probed at a time. Each of them logs a connection that ended early."""
 
 
 class Greeting:
-    """What one worker knows of its backends. Only for the event loop's thread."""
+    """One worker's cache of its backends' Start and Tune. Use it only from the event loop's
+    thread."""
 
     def __init__(self, configuration: Configuration) -> None:
         self._configuration = configuration
         self.starts: dict[str, bytes] = {}
-        """By backend: the payload of its last Start."""
+        """The payload of each backend's last Start."""
         self.tunes: dict[str, Tune] = {}
-        """By backend: the limits in its last Tune."""
+        """The limits in each backend's last Tune."""
         self.frames: dict[str, tuple[bytes, bytes]] = {}
-        """By backend: the whole frames of both, once both are known."""
+        """Each backend's whole Start and Tune frames, once both are known."""
         self._products: dict[str, Product] = {}
-        self.told: Told | None = None
+        self.properties: ServerProperties | None = None
         self._reachable: Sequence[Backend] | None = None
-        """Both are computed when a client connects, since a configuration may add thousands of
-        virtual hosts at once."""
+        """This and `properties` are computed lazily, when a client connects, because a
+        configuration may add thousands of virtual hosts at once."""
         self._asking: asyncio.Task[None] | None = None
-        self._hearing: set[asyncio.Task[None]] = set()
+        self._probes: set[asyncio.Task[None]] = set()
         self._asked = 0
         self._not_before = 0.0
         self.update(configuration)
@@ -111,7 +107,7 @@ class Greeting:
             for name in [name for name in known if not _same(before.get(name), now.get(name))]:
                 del known[name]
         self._not_before = 0.0
-        self.told = self._reachable = None
+        self.properties = self._reachable = None
 
     # --- what backends send ---------------------------------------------------------------------
 
@@ -121,7 +117,7 @@ class Greeting:
         self._frame(name)
         try:
             fields = read_start_fields(payload)
-        except AmqpFault:  # its fields may have unknown types, which mustn't lock clients out
+        except AmqpFault:  # unknown field types must not lock clients out
             said = Product(methods.PRODUCT, methods.VERSION)
         else:
             version = text_field(fields, b"version")[: limits.MAX_PROXY_NAME]
@@ -129,12 +125,12 @@ class Greeting:
             said = Product(product, version)
         if self._products.get(name) != said:
             self._products[name] = said
-            self.told = None
+            self.properties = None
 
     def tuned(self, name: str, tune: Tune) -> None:
         """A backend has sent a Tune that differs from its last one."""
         self.tunes[name] = tune
-        self.told = None
+        self.properties = None
         self._frame(name)
 
     def _frame(self, name: str) -> None:
@@ -142,11 +138,11 @@ class Greeting:
             start = HEAD.pack(METHOD, 0, len(self.starts[name])) + self.starts[name] + b"\xce"
             self.frames[name] = start, with_tune(methods.TUNE, self.tunes[name])
 
-    def _sum_up(self) -> Told:
-        """Sum up what is known for the clients' Start and Tune."""
-        if self.told is not None:
-            return self.told
-        reachable = {backend.name for backend in self._led_to()}
+    def _compute(self) -> ServerProperties:
+        """Compute the clients' Start and Tune from what is known of the backends."""
+        if self.properties is not None:
+            return self.properties
+        reachable = {backend.name for backend in self._mapped_backends()}
         products = [one for name, one in self._products.items() if name in reachable]
         with_version = [one for one in products if one.version]
         product = min(with_version or products, key=lambda one: one.age, default=None)
@@ -159,10 +155,10 @@ class Greeting:
         start = self._write_start(product, None)
         tune_frame = with_tune(methods.TUNE, tune)
         steps = (methods.PROTOCOL_HEADER, start), (None, tune_frame)
-        self.told = Told(product, start, tune, tune_frame, steps)
-        return self.told
+        self.properties = ServerProperties(product, start, tune, tune_frame, steps)
+        return self.properties
 
-    def _led_to(self) -> Sequence[Backend]:
+    def _mapped_backends(self) -> Sequence[Backend]:
         """The backends that virtual hosts are mapped to, each once."""
         if self._reachable is not None:
             return self._reachable
@@ -192,10 +188,10 @@ class Greeting:
         return ("PLAIN",)
 
     def start(self, certificate_name: str | None) -> bytes:
-        told = self.told or self._sum_up()
+        properties = self.properties or self._compute()
         if certificate_name is None:
-            return told.start
-        return self._write_start(told.product, certificate_name)
+            return properties.start
+        return self._write_start(properties.product, certificate_name)
 
     def _write_start(self, product: Product | None, certificate_name: str | None) -> bytes:
         product = product or Product(methods.PRODUCT, methods.VERSION)
@@ -205,34 +201,34 @@ class Greeting:
 
     @property
     def tune(self) -> tuple[Tune, bytes]:
-        """The limits, and the frame that has them."""
-        told = self.told or self._sum_up()
-        return told.tune, told.tune_frame
+        """The limits that clients are offered, and their Tune frame."""
+        properties = self.properties or self._compute()
+        return properties.tune, properties.tune_frame
 
-    # --- asking backends ------------------------------------------------------------------------
+    # --- probing backends ------------------------------------------------------------------------
 
-    def find_out(self, ask: Ask) -> asyncio.Task[None] | None:
+    def probe(self, ask: Ask) -> asyncio.Task[None] | None:
         """The task that asks backends for their Start while none is known; None if there is nothing
         to wait for."""
-        if self._sum_up().product is not None:
+        if self._compute().product is not None:
             return None
         loop = asyncio.get_running_loop()
         if loop.time() < self._not_before:
             return None
         if self._asking is None:
-            backends = self._led_to()
+            backends = self._mapped_backends()
             if not backends:
                 return None
-            turn = self._asked % len(backends)
-            some = [*backends[turn:], *backends[:turn]][:PROXY_ASKED_AT_ONCE]
+            offset = self._asked % len(backends)
+            some = [*backends[offset:], *backends[:offset]][:PROXY_PROBED_AT_ONCE]
             self._asked += len(some)
             self._asking = loop.create_task(self._ask(some, ask))
             self._asking.add_done_callback(self._answered)
         return self._asking
 
     async def _ask(self, backends: Sequence[Backend], ask: Ask) -> None:
-        """Return when one backend has answered, all have failed, or it takes too long. The others'
-        answers still count, since each may have the lowest version."""
+        """Return when one backend has answered, all have failed, or `PROXY_START_WAIT` has passed.
+        Later answers still count, since each may have the lowest version."""
 
         async def one(backend: Backend) -> None:
             try:
@@ -244,11 +240,11 @@ class Greeting:
 
         loop = asyncio.get_running_loop()
         waiting = {loop.create_task(one(backend)) for backend in backends}
-        self._hearing |= waiting
+        self._probes |= waiting
         for task in waiting:
-            task.add_done_callback(self._hearing.discard)
+            task.add_done_callback(self._probes.discard)
         late = loop.time() + PROXY_START_WAIT
-        while waiting and self._sum_up().product is None and loop.time() < late:
+        while waiting and self._compute().product is None and loop.time() < late:
             _, waiting = await asyncio.wait(
                 waiting, timeout=late - loop.time(), return_when=asyncio.FIRST_COMPLETED
             )

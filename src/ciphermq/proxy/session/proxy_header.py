@@ -44,7 +44,7 @@ class HeaderReader:
         self._taken = 0
         self.done = False
         self.source: ClientAddress | None = None
-        """None if the sender speaks for itself (LOCAL, UNKNOWN)."""
+        """None if the header names no client (LOCAL, UNKNOWN)."""
 
     @property
     def most(self) -> int:
@@ -108,7 +108,8 @@ def _address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
 
 
 def _length(held: bytes) -> int:
-    """The header's length; that of its fixed part as long as only this is known."""
+    """Return the header's length, or that of its fixed part if the length field hasn't arrived
+    yet."""
     if len(held) < _FIXED_2:
         return _FIXED_2
     return _FIXED_2 + int.from_bytes(held[14:16], "big")

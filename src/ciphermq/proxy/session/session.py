@@ -32,10 +32,11 @@ from ciphermq.proxy.admission.requests import Admission, Refusal
 from ciphermq.proxy.amqp import methods
 from ciphermq.proxy.amqp.frames import Fragmenter
 from ciphermq.proxy.model import Backend, Listener, ProxyTimeouts
-from ciphermq.proxy.selectors import Router
+from ciphermq.proxy.routing import Router
 from ciphermq.proxy.session.broker_login import ClientLogin, Declined, Opened, log_in
 from ciphermq.proxy.session.client_handshake import ClientHandshake
-from ciphermq.proxy.session.endpoint import Deadline, Endpoint, discard
+from ciphermq.proxy.session.deadline import Deadline
+from ciphermq.proxy.session.endpoint import Endpoint, discard
 from ciphermq.proxy.session.greeting import Greeting
 from ciphermq.proxy.session.proxy_header import ClientAddress
 from ciphermq.proxy.session.tls import TlsContexts
@@ -57,7 +58,7 @@ class Phase(Enum):
     ENDED = "ended"
 
 
-# Python 3.11 takes as long to look up an enum's member as to call a function.
+# In Python 3.11 an enum member lookup costs as much as a function call.
 _ADMISSION: Final = Phase.ADMISSION
 _BROKER: Final = Phase.BROKER
 _OPEN: Final = Phase.OPEN
@@ -74,9 +75,9 @@ class SessionContext:
     tls: TlsContexts
     timeouts: ProxyTimeouts
     on_open: Callable[[ProxySession], None] | None
-    """Called when the broker has accepted the client; None if nobody wants to know."""
+    """Called when the broker has accepted the client, if set."""
     on_end: Callable[[ProxySession, Ending], None]
-    """Both sockets are closed. Called once for every session, also when it never opened."""
+    """Called once for every session, even one that never opened, after both sockets are closed."""
 
 
 class ProxySession:
@@ -141,7 +142,7 @@ class ProxySession:
         self._paused_client = False
         """The virtual host is paused: the client is not read."""
 
-    # --- facts --------------------------------------------------------------------------------
+    # --- state -----------------------------------------------------------------------------------
 
     @property
     def client(self) -> str:
@@ -216,7 +217,8 @@ class ProxySession:
         }
 
     def is_named(self, part: str) -> bool:
-        """Whether its virtual host, client, backend or connection has a name with `part` in it."""
+        """Whether `part` occurs in the session's virtual host, connection name, backend or client
+        address."""
         backend = self.backend.name if self.backend is not None else ""
         names = (self.vhost, self.connection_name, backend, format_address(self.address))
         return not part or any(part in name for name in names)
@@ -328,7 +330,8 @@ class ProxySession:
         """Do all steps from the client's Open to the first forwarded byte. Raises `Refusal`."""
         context = self._context
         request = client.request(*self.address)
-        # Asked now that the virtual host is known: from here on, changed rules end this session.
+        # Read the sealing service now that the virtual host is known: any later change of the rules
+        # ends this session.
         sealing = context.admission.sealing
         if sealing is not None:
             sealing.check(self.vhost, self._client, self._listener, client.certificate_name)
@@ -337,8 +340,8 @@ class ProxySession:
 
         self.phase = _BROKER
         self._deadline.clear()
-        covered = sealing is not None and sealing.covers(self.vhost)
-        client_login = ClientLogin(client, request, admission, spare_channel=covered)
+        has_rules = sealing is not None and sealing.covers(self.vhost)
+        client_login = ClientLogin(client, request, admission, spare_channel=has_rules)
         reply = await log_in(
             client_login,
             self.vhost,
@@ -360,7 +363,7 @@ class ProxySession:
             broker.close()
             self._decline(answer)
             return
-        if sealing is not None and covered:
+        if sealing is not None and has_rules:
             broker = sealed = sealing.wrap(self.vhost, broker, client.agreed, answer)
             # The broker's own OpenOk could hide further frames: see `sealing.broker_methods`.
             answer = replace(answer, open_ok=methods.OPEN_OK, rest=sealed.open(answer.rest))
@@ -443,14 +446,13 @@ class ProxySession:
             self._end_stream()
 
     def _begin_end(self, how: Ending) -> None:
-        """Begin to end the session, within one time-out."""
+        """Enter the closing phase, which one timeout covers."""
         self._how, self.phase = how, Phase.CLOSING
         self._stop_heartbeat()
         self._deadline.set(self._context.timeouts.close_ok, "the end of the connection")
 
     def _end_stream(self) -> None:
-        """Shut down the proxy's direction and wait for the client to close: a reset could overtake
-        what was written."""
+        """Half-close, and wait for the client to close: a reset could overtake what was written."""
         self._client.send_eof()
         discard(self._client, self._on_client_done)
 

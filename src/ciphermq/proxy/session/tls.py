@@ -28,16 +28,17 @@ class TlsContexts:
     """One configuration's contexts: one for clients, one for brokers."""
 
     def __init__(self, configuration: Configuration, former: TlsContexts | None = None) -> None:
-        """`former`: the contexts before a change. When a certificate chain and its key are replaced
-        one after the other, clients get the old pair until the new one fits."""
+        """`former` holds the contexts from before a change. When a certificate chain and its key
+        are replaced one after the other, clients get the old pair until the new files match."""
         self._configuration = configuration
         self.former: TlsContexts | None = None
         if former is not None:
             former = former.former or former  # no client has connected since
-            self.former = former if former.same_but_for_pair(configuration) else None
+            self.former = former if former.differs_only_in_certificate(configuration) else None
 
-    def same_but_for_pair(self, other: Configuration) -> bool:
-        """Whether only certificate and key differ for clients, not, say, how they are verified."""
+    def differs_only_in_certificate(self, other: Configuration) -> bool:
+        """Whether the client-side settings differ only in certificate and key, and not, say, in
+        verification."""
         bare = [
             replace(one.ingress, chain_file="", key_file="") for one in (self._configuration, other)
         ]
@@ -76,11 +77,11 @@ class TlsContexts:
             context.check_hostname = False
             context.verify_mode = ssl.CERT_NONE
         elif settings.ca_file:
-            _authorities(context, settings.ca_file)
+            _load_cas(context, settings.ca_file)
         else:
             context.load_default_certs()
         if settings.chain_file:
-            _own(context, settings.chain_file, settings.key_file)
+            _load_certificate(context, settings.chain_file, settings.key_file)
         _ciphers(context, settings)
         return context
 
@@ -95,8 +96,8 @@ def check(configuration: Configuration) -> None:
 
 
 def check_pair(chain_file: str, key_file: str) -> None:
-    """Raise `ConfigError` if the certificate and key don't fit together."""
-    _own(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), chain_file, key_file)
+    """Raise `ConfigError` if the certificate and key don't match."""
+    _load_certificate(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), chain_file, key_file)
 
 
 def _server(settings: TlsSettings, chain_file: str, key_file: str) -> ssl.SSLContext:
@@ -109,9 +110,9 @@ def _server(settings: TlsSettings, chain_file: str, key_file: str) -> ssl.SSLCon
     # A resumed session would skip the check of the client's certificate.
     context.num_tickets = 0
     context.options |= ssl.OP_NO_TICKET
-    _own(context, chain_file, key_file)
+    _load_certificate(context, chain_file, key_file)
     if settings.ca_file:
-        _authorities(context, settings.ca_file)
+        _load_cas(context, settings.ca_file)
     if _verifies(settings):
         strict = "fail_if_no_peer_cert" in settings.verify
         context.verify_mode = ssl.CERT_REQUIRED if strict else ssl.CERT_OPTIONAL
@@ -136,7 +137,7 @@ def _choose(named: dict[str, ssl.SSLContext]) -> Callable[[Any, str | None, Any]
     return chosen
 
 
-def _own(context: ssl.SSLContext, chain_file: str, key_file: str) -> None:
+def _load_certificate(context: ssl.SSLContext, chain_file: str, key_file: str) -> None:
     def no_passphrase() -> str:
         # Without this callback OpenSSL would ask on the terminal.
         raise ConfigError(f"the private key {key_file or chain_file} is encrypted: decrypt it")
@@ -168,7 +169,7 @@ def _mismatch(chain_file: str, key_file: str) -> str:
     return f"{key_file} is not the key of {chain_file}."
 
 
-def _authorities(context: ssl.SSLContext, ca_file: str) -> None:
+def _load_cas(context: ssl.SSLContext, ca_file: str) -> None:
     where = {"capath": ca_file} if Path(ca_file).is_dir() else {"cafile": ca_file}
     _read(ca_file, lambda: context.load_verify_locations(**where))
 

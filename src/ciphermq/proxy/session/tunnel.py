@@ -1,8 +1,8 @@
 """The tunnel between a client and its broker, from OpenOk until both connections are closed.
 
 A `Pump` forwards one direction. For nearly all bytes that is all the proxy's work, so
-`Pump._readable` does nothing else. Where the C modules were compiled, a relay (`_relay.c`) stands
-for each pump until one of them gets what isn't whole frames, or what the other side doesn't accept.
+`Pump._readable` does nothing else. If the C modules are compiled, a relay (`_relay.c`) forwards
+each direction instead, until one of them reads a partial frame or meets backpressure.
 
 The side that ends first decides how the session is counted. The other side gets a Close with a
 reason if its stream is between two frames, otherwise only the end of the stream.
@@ -23,6 +23,7 @@ from ciphermq.proxy.admission.rates import RateAlarm, TokenBucket
 from ciphermq.proxy.amqp import methods
 from ciphermq.proxy.amqp.frames import CLASS_CONNECTION, CLOSE, CLOSE_OK, FrameReader, Scanner
 from ciphermq.proxy.compiled import MakeRelay, Relay
+from ciphermq.proxy.session.deadline import Deadline
 from ciphermq.proxy.session.endpoint import (
     BUFFER,
     PACED,
@@ -30,7 +31,6 @@ from ciphermq.proxy.session.endpoint import (
     STALLED,
     VIEW,
     WAITING,
-    Deadline,
     Endpoint,
     discard,
 )
@@ -51,7 +51,7 @@ class PumpCounts(msgspec.Struct, frozen=True):
     frames: int
     reads: int
     waited: float = 0.0
-    """Seconds in which the other side did not accept it."""
+    """Seconds spent waiting for the other side to accept data."""
 
     @property
     def latency(self) -> int:
@@ -63,7 +63,7 @@ NO_COUNTS: Final = PumpCounts(0, 0, 0)
 
 
 _LIMITS: Final = limits.AMQP_FRAME, _ANY_SIZE
-"""Those of frames and of content headers from a broker."""
+"""The size limits for frames and for content headers from a broker."""
 
 
 def _ignore(_: Ending) -> None:
@@ -71,7 +71,7 @@ def _ignore(_: Ending) -> None:
 
 
 def _add(before: PumpCounts, relay: Relay) -> PumpCounts:
-    """What was counted before, and by a relay."""
+    """Add a relay's counts to the earlier counts."""
     size, frames, reads, _ = relay.counts()
     return PumpCounts(before.bytes + size, before.frames + frames, before.reads + reads)
 
@@ -97,8 +97,8 @@ class Tunnel:
         received: PumpCounts = NO_COUNTS,
         sent: PumpCounts = NO_COUNTS,
     ) -> None:
-        """`on_end` is called once, at the end. `number` and `vhost` are the session's, for the
-        log. `received` and `sent` is what the client's handshake has counted."""
+        """`on_end` is called once, at the end. `number` and `vhost` are the session's, for the log.
+        `received` and `sent` are the counts from the client's handshake."""
         self.client = client
         self.broker = broker
         self._received = received
@@ -116,12 +116,12 @@ class Tunnel:
 
     @property
     def to_broker(self) -> Pump:
-        """What forwards the client's bytes. Whoever asks for it ends the relays' work."""
+        """The pump for the client's bytes. Accessing it replaces the C relays with pumps."""
         return (self._pumps or self._make_pumps())[0]
 
     @property
     def to_client(self) -> Pump:
-        """What forwards the broker's bytes, in the same way."""
+        """The pump for the broker's bytes. Accessing it replaces the C relays with pumps."""
         return (self._pumps or self._make_pumps())[1]
 
     def counts(self) -> tuple[PumpCounts, PumpCounts]:
@@ -137,7 +137,7 @@ class Tunnel:
         """Begin with the bytes that either side has sent already."""
         if (
             compiled.relay is not None
-            and self._pumps is None  # nothing of theirs is asked for, such as a data rate
+            and self._pumps is None  # no pump feature, such as a rate limit, is needed
             and to_client == methods.OPEN_OK
             and not to_broker
             and self.client.is_plain()
@@ -168,7 +168,7 @@ class Tunnel:
             self.to_client.stall()
 
     def _on_other(self, relay: Relay, size: int, sent: int | None) -> None:
-        """A relay leaves to Python what it has read (see `_relay.c`)."""
+        """Handle a read that a relay has passed back to Python (see `_relay.c`)."""
         if self._relays is None:
             return
         to_broker, to_client = self._relays
@@ -176,7 +176,7 @@ class Tunnel:
             if relay is to_client or to_client.counts()[3]:
                 self._deadline.set(self._close_seconds, "CloseOk")
         elif size > 0:
-            (self.to_broker if relay is to_broker else self.to_client).go_on(size, sent)
+            (self.to_broker if relay is to_broker else self.to_client).finish_relay_read(size, sent)
         else:
             source = self.client if relay is to_broker else self.broker
             if size:
@@ -188,7 +188,7 @@ class Tunnel:
                 source.pause_reading(WAITING)
 
     def _make_pumps(self) -> tuple[Pump, Pump]:
-        """Make the pumps. If relays have forwarded until now, the pumps go on."""
+        """Create the pumps. They continue where the relays, if any, have stopped."""
         loop = asyncio.get_running_loop()
         received, sent = self.counts()
         to_broker = Pump(self.client, self.broker, self, loop, received)
@@ -238,8 +238,8 @@ class Tunnel:
         self._on_end(self._how)
 
     def forget_session(self) -> None:
-        """The session has ended. Nothing refers to it from here any more, so its memory is free at
-        once, and the garbage collector has less to do."""
+        """Drop all references to the ended session, so that it is freed at once without the garbage
+        collector."""
         self._relays = self._pumps = None
         self._on_end = _ignore
 
@@ -251,8 +251,8 @@ class Tunnel:
     def on_close_method(self, pump: Pump) -> None:
         """A direction's first Close or CloseOk was forwarded.
 
-        There is no time-out for the answer to a client's Close: a broker that is out of memory
-        reads the Close, and the messages before it, only when it has memory again.
+        There is no timeout for the answer to a client's Close: a broker that is out of memory reads
+        the Close, and the messages before it, only when it has memory again.
         """
         if not self.closing:
             if pump is self.to_client or self.to_client.scanner.closing:
@@ -300,13 +300,13 @@ class Tunnel:
     # --- closing ------------------------------------------------------------------------------
 
     def _begin_end(self, how: Ending) -> None:
-        """Begin to end the session, within one time-out."""
+        """Enter the closing phase, which one timeout covers."""
         self.closing, self._how = True, how
         self.resume()
         self._deadline.set(self._close_seconds, "the end of the connection")
 
     def _flush_and_end(self, connection: Endpoint) -> None:
-        """End when all written bytes were sent, or at the time-out."""
+        """End when all written bytes were sent, or at the timeout."""
         if connection.unsent:
             connection.on_drained(self.end)
         else:
@@ -365,7 +365,7 @@ class Pump:
         before: PumpCounts = NO_COUNTS,
         header_limit: int = 0,
     ) -> None:
-        """`before` is where to go on counting; `header_limit`: see `Scanner`."""
+        """`before` holds the initial counts. `header_limit` is passed to the `Scanner`."""
         self.source = source
         self.sink = sink
         self.scanner = Scanner(header_limit=header_limit)
@@ -412,20 +412,20 @@ class Pump:
                     return
 
     def follow(self, relay: Relay) -> None:
-        """Read from the source in the place of a relay, which has forwarded whole frames."""
+        """Take over reading from a relay, which has forwarded only whole frames."""
         self.scanner.closing = relay.counts()[3]
         self._close_seen = self.scanner.closing != 0
         self.source.on_readable(self._readable)
 
-    def go_on(self, size: int, sent: int | None) -> None:
-        """Forward what a relay has read into the buffer and counted. It has sent the beginning, or
-        failed with an error's number below 0, or has not tried (None)."""
+    def finish_relay_read(self, size: int, sent: int | None) -> None:
+        """Finish forwarding `size` bytes that a relay has read into the buffer and counted. `sent`
+        is how many it has sent, a negative errno if sending failed, or None if it has not tried."""
         if sent is None:
             self._forward(size)
             return
         self.scanner.scan(BUFFER, size)
         accepted = self.sink.write(VIEW[max(0, sent) : size])
-        if sent < 0:  # what writing fails with now, says less
+        if sent < 0:  # the relay's error is the more informative one
             self.sink.error = OSError(-sent, os.strerror(-sent))
         if not accepted:
             self.stall()
@@ -438,8 +438,8 @@ class Pump:
         self.rate_limit = rate_limit
         if not self._pausing:
             self._read_size = rate_limit.read_size if rate_limit else limits.PROXY_BUFFER
-        # The former limit's timer would fire at the wrong moment: too late for what that limit held
-        # back, and too early for what the new one will.
+        # The old limit's timer would fire at the wrong time: too late for the bytes that it
+        # delayed, and too early for the new limit.
         if self._resume_timer is not None:
             self._resume_timer.cancel()
             self._resume_timer = None
@@ -478,7 +478,7 @@ class Pump:
     def _readable(self) -> None:
         try:
             size = self.source.receive(self._read_size)
-        except AmqpFault as fault:  # of a source that parses frames itself, to open messages
+        except AmqpFault as fault:  # raised by a sealing endpoint, which parses frames itself
             self._stop_at(fault)
             return
         if not size:
@@ -517,7 +517,7 @@ class Pump:
         return True
 
     def stall(self) -> None:
-        """Read nothing until the sink has accepted what was written."""
+        """Apply backpressure: read nothing until the sink has accepted what was written."""
         self.source.pause_reading(STALLED)
         self._stalled_since = self._stalled_since or self._loop.time()
         self.sink.on_drained(self._on_drained)
@@ -574,7 +574,7 @@ class GracefulClose:
         self._broker = pump.sink
         self._frames = FrameReader()
         self._forwarded, self._missing = pump.scanner.begun, pump.scanner.missing
-        """The part of a frame that the broker has got, and how many bytes of that frame are
+        """The bytes of an incomplete frame that the broker already has, and how many are still
         missing."""
         self._frames.feed(self._forwarded)
         self._on_closed = on_closed

@@ -1,1 +1,1 @@
-"""Statistics of all workers: sampled, sent to statsd, shown to Prometheus."""
+"""The proxy's statistics: sampling, and output for statsd, Prometheus and the operators' page."""

@@ -1,7 +1,7 @@
-"""The metrics page: what Prometheus asks for, and health checks for load balancers.
+"""Serves Prometheus metrics, and health checks for load balancers.
 
-Every metric is listed in `FAMILIES`, and in ``docs/reference/proxy-reference.md``,
-which is generated from it.
+Every metric is listed in `FAMILIES`, and in ``docs/reference/proxy-reference.md``, which is
+generated from it.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from ciphermq.http.server import HttpServer, Request, Response, text
 from ciphermq.proxy.model import Destination
 from ciphermq.proxy.statistics import FIELDS, Counts
 from ciphermq.proxy.stats.page import ProxyPage
-from ciphermq.proxy.stats.sampling import ProxyFacts
+from ciphermq.proxy.stats.sampling import ProxyStatus
 from ciphermq.telemetry import get_logger
 from ciphermq.version import __version__
 
@@ -82,15 +82,15 @@ _WAYS: Final = ("received", "sent")
 _PATHS: Final = "GET /, /metrics, /health/live or /health/ready"
 
 
-def page(facts: ProxyFacts) -> bytes:
+def page(status: ProxyStatus) -> bytes:
     """The whole page, in Prometheus' text format."""
-    return render(PREFIX, FAMILIES, dict(_values(facts)))
+    return render(PREFIX, FAMILIES, dict(_values(status)))
 
 
-def _values(facts: ProxyFacts) -> Iterator[tuple[str, Values]]:
-    sample = facts.sample
+def _values(status: ProxyStatus) -> Iterator[tuple[str, Values]]:
+    sample = status.sample
     vhosts = sample.tally.vhosts
-    # Clients that never came as far as naming a vhost that leads anywhere are counted too.
+    # Clients that never named a mapped vhost are counted too, under an empty name.
     lines: dict[str, Counts] = {**vhosts, "": _less(sample.tally.overall, vhosts.values())}
     yield "info", [((__version__,), 1)]
     yield "sessions", [((name,), counts.active) for name, counts in lines.items()]
@@ -104,12 +104,12 @@ def _values(facts: ProxyFacts) -> Iterator[tuple[str, Values]]:
     yield "backend_sessions_ended", _endings(named)
     for what in ("bytes", "frames"):
         yield f"backend_{what}", _traffic(named, what)
-    yield "backend_up", [((name,), float(up)) for name, up in facts.backends_up.items()]
+    yield "backend_up", [((name,), float(up)) for name, up in status.backends_up.items()]
     yield (
         "opened_messages",
         [
             ((vhost, queue, result), float(number))
-            for vhost, queues in facts.opened.items()
+            for vhost, queues in status.opened.items()
             for queue, counts in queues.items()
             for result, number in counts.items()
         ],
@@ -121,11 +121,11 @@ def _values(facts: ProxyFacts) -> Iterator[tuple[str, Values]]:
         ("spilled_sessions", sample.spilled),
         ("workers", len(alive)),
         ("workers_accepting", sum(report.accepting for report in alive)),
-        ("worker_restarts", facts.worker_restarts),
+        ("worker_restarts", status.worker_restarts),
         ("resident_bytes", process.rss_kb * limits.KIB),
         ("open_descriptors", process.descriptors),
-        ("log_lines_dropped", facts.log_lines_dropped),
-        ("statsd_lost", facts.statsd_lost),
+        ("log_lines_dropped", status.log_lines_dropped),
+        ("statsd_lost", status.statsd_lost),
     ):
         yield name, [((), value)]
 
@@ -151,24 +151,24 @@ def _traffic(lines: Mapping[str, Counts], what: str) -> Values:
 
 
 class MetricsPage:
-    """Serves the page at one address, and what tells load balancers that all is well."""
+    """Serves metrics, health checks and the operators' page at one address."""
 
     def __init__(
         self,
         destination: Destination,
-        facts: Callable[[], Awaitable[ProxyFacts]],
+        status: Callable[[], Awaitable[ProxyStatus]],
         audit: AuditTrail | None = None,
         page: ProxyPage | None = None,
     ) -> None:
-        """`audit`: where refusals are recorded; `page`: the operators' page, which has the
-        same address."""
+        """Refusals are recorded in `audit`. `page` is the operators' page, which shares the
+        address."""
         self.destination = destination
-        self._facts = facts
+        self._status = status
         self._page = page
         self._server = HttpServer(destination.host, destination.port, self._answer, audit)
 
     async def start(self) -> None:
-        """Listen. `ListenFailed` when that can't be."""
+        """Start listening. Raises `ListenFailed`."""
         try:
             await self._server.start()
         except ListenFailed as error:
@@ -205,15 +205,15 @@ class MetricsPage:
             case _:
                 return text(HTTPStatus.NOT_FOUND, _PATHS)
         try:
-            return answer(await self._facts())
+            return answer(await self._status())
         except CipherMQError as error:
             _log.error("no metrics", reason=str(error))
             return text(HTTPStatus.SERVICE_UNAVAILABLE, str(error))
 
-    def _metrics(self, facts: ProxyFacts) -> Response:
-        return Response(page(facts), MEDIA_TYPE)
+    def _metrics(self, status: ProxyStatus) -> Response:
+        return Response(page(status), MEDIA_TYPE)
 
-    def _health(self, facts: ProxyFacts) -> Response:
-        if all(report is not None and report.accepting for report in facts.sample.reports):
+    def _health(self, status: ProxyStatus) -> Response:
+        if all(report is not None and report.accepting for report in status.sample.reports):
             return text(HTTPStatus.OK, "ok")
         return text(HTTPStatus.SERVICE_UNAVAILABLE, "not all workers take new connections")

@@ -15,7 +15,7 @@ from ciphermq.http.site import Column, Figure, History, PageView, Site, Table
 from ciphermq.proxy.control.rules import ControlledProxy
 from ciphermq.proxy.model import Farm, Target
 from ciphermq.proxy.statistics import Counts
-from ciphermq.proxy.stats.sampling import ProxyFacts
+from ciphermq.proxy.stats.sampling import ProxyStatus
 from ciphermq.version import __version__
 
 _CONTENT: Final = "Message content can't be shown: the proxy forwards it without reading it."
@@ -46,9 +46,11 @@ _SESSION: Final = {
 class ProxyPage:
     """Serves the page of one proxy."""
 
-    def __init__(self, proxy: ControlledProxy, facts: Callable[[], Awaitable[ProxyFacts]]) -> None:
+    def __init__(
+        self, proxy: ControlledProxy, status: Callable[[], Awaitable[ProxyStatus]]
+    ) -> None:
         self._proxy = proxy
-        self._facts = facts
+        self._status = status
         self._history = History(self._look)
         views = {
             "overview": ("Overview", self._overview),
@@ -64,7 +66,7 @@ class ProxyPage:
         self._history.start()
 
     async def close(self) -> None:
-        """Stop that."""
+        """Stop collecting data for the charts."""
         await self._history.stop()
 
     async def answer(self, request: Request) -> Response:
@@ -72,28 +74,28 @@ class ProxyPage:
         return await self._site.answer(request)
 
     async def _look(self) -> Mapping[str, float]:
-        overall = (await self._facts()).sample.tally.overall
+        overall = (await self._status()).sample.tally.overall
         names = ("bytes_received", "bytes_sent", "active")
         return {name: float(getattr(overall, name)) for name in names}
 
     # --- the views ------------------------------------------------------------------------------
 
     async def _overview(self, _: Mapping[str, str]) -> PageView:
-        facts, health = await self._facts(), await self._proxy.health()
-        sample, overall = facts.sample, facts.sample.tally.overall
+        status, health = await self._status(), await self._proxy.health()
+        sample, overall = status.sample, status.sample.tally.overall
         workers = len(sample.reports)
         accepting = sum(report is not None and report.accepting for report in sample.reports)
         down = sorted(name for name, one in health.items() if one["state"] != "healthy")
         warnings = [f"Backend {name} is {_state(name, health)}." for name in down]
         warnings += [
             f"{counts['plain']} messages of queue '{queue}' were not sealed."
-            for queues in facts.opened.values()
+            for queues in status.opened.values()
             for queue, counts in queues.items()
             if counts.get("plain")
         ]
         warnings += [
             f"{refused} messages of queue '{queue}' could not be opened, and were put aside."
-            for queues in facts.opened.values()
+            for queues in status.opened.values()
             for queue, counts in queues.items()
             if (refused := sum(counts.values()) - counts.get("plain", 0) - counts.get("opened", 0))
         ]
@@ -105,7 +107,7 @@ class ProxyPage:
             Figure("paused sessions", overall.paused, warn=overall.paused > 0),
             Figure("backends up", f"{backends - len(down)} of {backends}", "text", warn=bool(down)),
             Figure("workers", accepting, warn=accepting < workers),
-            Figure("workers that died", facts.worker_restarts, warn=facts.worker_restarts > 0),
+            Figure("workers that died", status.worker_restarts, warn=status.worker_restarts > 0),
             Figure("memory", sample.process.rss_kb * limits.KIB, "bytes"),
             Figure("version", __version__, "text"),
         ]
@@ -123,7 +125,7 @@ class ProxyPage:
     async def _vhosts(self, query: Mapping[str, str]) -> PageView:
         """Show the virtual hosts with the most sessions."""
         part, now = query.get("filter", ""), self._proxy.configuration
-        counts = (await self._facts()).sample.tally.vhosts
+        counts = (await self._status()).sample.tally.vhosts
         names = [name for name in {*counts, *now.maps, *now.vhosts} if part in name]
         shown = heapq.nsmallest(
             limits.HTTP_ROWS, names, key=lambda name: (-counts.get(name, _NO_COUNTS).active, name)
@@ -149,8 +151,8 @@ class ProxyPage:
 
     async def _backends(self, query: Mapping[str, str]) -> PageView:
         part, now = query.get("filter", ""), self._proxy.configuration
-        facts, health = await self._facts(), await self._proxy.health()
-        counts = facts.sample.tally.named
+        status, health = await self._status(), await self._proxy.health()
+        counts = status.sample.tally.named
         down = {name for name, one in health.items() if one["state"] != "healthy"}
         farms = [farm for farm in now.farms.values() if part in farm.name]
         backends = [backend for backend in now.backends.values() if part in backend.name]

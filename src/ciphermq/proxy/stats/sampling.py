@@ -1,7 +1,7 @@
-"""The whole proxy's statistics, out of what its workers report.
+"""Samples the whole proxy's statistics from its workers' reports.
 
-Nothing is asked while nobody wants to know. Who wants a stream of snapshots shares one round of
-questions a second with all others who do.
+Workers are polled only while somebody is listening. All streams of snapshots share one poll per
+period.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _log = get_logger("proxy.statistics")
 
 
 class Sample(NamedTuple):
-    """All workers at one moment, summed."""
+    """The sum of all workers' reports at one moment."""
 
     at: float
     tally: StatTotals
@@ -28,11 +28,11 @@ class Sample(NamedTuple):
     spilled: int
     pools: dict[int, tuple[int, int]]
     reports: Sequence[Report | None]
-    """Each worker's, by number; None for one that is just being started."""
+    """Each worker's report, by index; None for a worker that is restarting."""
 
 
-class ProxyFacts(NamedTuple):
-    """What metrics and page are made of."""
+class ProxyStatus(NamedTuple):
+    """The data behind the metrics and the operators' page."""
 
     sample: Sample
     backends_up: Mapping[str, bool]
@@ -40,11 +40,11 @@ class ProxyFacts(NamedTuple):
     log_lines_dropped: int
     statsd_lost: int
     opened: Mapping[str, Mapping[str, Mapping[str, int]]] = {}
-    """What became of sealed messages: counts by virtual host, queue and result."""
+    """Counts of consumed messages by virtual host, queue and result."""
 
 
 class Sampler:
-    """Sums the workers' reports; what a dead worker had counted is kept."""
+    """Sums the workers' reports, and keeps the counters of workers that have died."""
 
     def __init__(
         self,
@@ -52,7 +52,8 @@ class Sampler:
         own: Callable[[], ProcessUsage],
         period: float,
     ) -> None:
-        """`own` is what the supervisor itself has used; `period` is that of `snapshots`."""
+        """`own` returns the supervisor's own resource usage. `period` is the interval of
+        `snapshots`."""
         self._ask = ask
         self._own = own
         self._period = period
@@ -66,7 +67,7 @@ class Sampler:
         self._ticker: asyncio.Task[None] | None = None
 
     def lost(self, worker: int) -> None:
-        """A worker has died: what it reported last is all that is known of it."""
+        """Retire the counters in the last report of a worker that has died."""
         self._deaths[worker] += 1
         report = self._last.pop(worker, None)
         if report is not None:
@@ -75,7 +76,7 @@ class Sampler:
             self._spent.system += report.process.system
 
     async def sample(self) -> Sample:
-        """Ask everybody now."""
+        """Poll all workers now."""
         deaths = self._deaths.copy()
         reports = await self._ask()
         tally, process = StatTotals(), ProcessUsage()
@@ -86,9 +87,9 @@ class Sampler:
         pools: dict[int, tuple[int, int]] = {}
         for number, report in enumerate(reports):
             if report is None or self._deaths[number] != deaths[number]:
-                # It has died, just now or while the others were asked: until `lost`, which keeps
-                # it, what it reported last must not be missing. A total that falls is taken for a
-                # restart, and its way back up for traffic.
+                # The worker has died, possibly during this poll. Count its last report until `lost`
+                # retires it: monitoring would take a falling counter for a restart, and its
+                # recovery for traffic.
                 if (last := self._last.get(number)) is not None:
                     tally.add(last.tally.without_gauges())
                     process.add(ProcessUsage(last.process.user, last.process.system))
@@ -103,7 +104,7 @@ class Sampler:
         return Sample(self._loop.time(), tally, process, spilled, pools, reports)
 
     async def snapshots(self) -> AsyncGenerator[Snapshot, None]:
-        """One a period, until the iterator is closed."""
+        """Yield one snapshot per period, until the iterator is closed."""
         self._readers += 1
         if self._ticker is None:
             self._ticker = self._loop.create_task(self._tick())
@@ -136,14 +137,14 @@ class Sampler:
         try:
             return await self.sample()
         except (ProxyError, OSError) as error:
-            # Out of descriptors, a process can't look at itself either. All who listen wait for
-            # the next sample, so there must be one.
+            # A process without free descriptors can't even read its own usage. Keep sampling,
+            # because all listeners wait for the next sample.
             _log.error("no statistics", reason=str(error))
             return None
 
 
 def _between(before: Sample, now: Sample) -> Snapshot:
-    """What was added from one sample to the next, in a second."""
+    """Return the snapshot of the change between two samples."""
     seconds = max(now.at - before.at, 1e-3)
     return Snapshot(
         tally=now.tally.since(before.tally),

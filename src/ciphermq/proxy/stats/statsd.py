@@ -1,7 +1,7 @@
-"""Statistics sent to a statsd server over UDP, under amqpprox's names, one a datagram.
+"""Sends statistics to statsd over UDP, under amqpprox's names, one metric per datagram.
 
-A bad host, a name that can't be looked up, a full socket: all of that costs datagrams, which are
-counted, and is said in the log once. Nothing waits for it.
+An unreachable host, a failed lookup or a full socket only loses datagrams, which are counted and
+logged once. Nothing waits for statsd.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _GAUGES: Final = frozenset(
     }
 )
 _RESERVED: Final = str.maketrans(dict.fromkeys(":|@,=#\n\r", "_"))
-"""What would end a tag or a line early: names of vhosts may hold it."""
+"""Characters that would end a tag or a line early. Names of vhosts may contain them."""
 
 _log = get_logger("proxy.statsd")
 
@@ -117,16 +117,17 @@ class StatsdSender:
             self.lost += len(lines)
             self._say("its name is not found in time", place)
         except (OSError, UnicodeError) as error:
-            # A name that no DNS could have is one of the latter.
+            # UnicodeError means that the name is not valid in DNS.
             self.lost += len(lines)
             self._say(getattr(error, "strerror", None) or str(error), place)
         else:
             self._say("", place)
 
     async def _find(self) -> tuple[int, Any]:
-        """Where it is now. A name is looked up again now and then: it may move.
+        """Return the destination's address. The name is resolved periodically, because the address
+        may change.
 
-        A question that DNS leaves unanswered holds a thread, so there is only one at a time.
+        An unanswered DNS query blocks a thread, so only one runs at a time.
         """
         loop = asyncio.get_running_loop()
         if self._found is None or loop.time() > self._found[0]:
@@ -137,7 +138,7 @@ class StatsdSender:
                 self._lookup = asyncio.ensure_future(asking)
             async with asyncio.timeout(limits.PROXY_NAME_TIMEOUT):
                 found = await asyncio.shield(self._lookup)
-            # Where a name has both kinds, statsd listens at the older one, as amqpprox expects.
+            # Prefer IPv4 if the name has both kinds of address, as amqpprox does.
             first = min(found, key=lambda one: one[0] != socket.AF_INET)
             self._found = loop.time() + limits.PROXY_NAME_LIFETIME, first[0], first[4]
         return self._found[1:]
@@ -149,7 +150,7 @@ class StatsdSender:
             self.lost += 1
 
     def _say(self, trouble: str, place: str) -> None:
-        """Log trouble when it begins and when it ends, not each second."""
+        """Log a failure when it begins and when it ends, not every second."""
         if trouble and not self._trouble:
             _log.warning("statistics can't be sent", to=place, reason=trouble)
         elif self._trouble and not trouble:
@@ -158,7 +159,7 @@ class StatsdSender:
 
 
 class StatsdSenders:
-    """One for each place that statistics are sent to."""
+    """One `StatsdSender` for each destination."""
 
     def __init__(
         self,
@@ -177,7 +178,7 @@ class StatsdSenders:
         return self._lost + sum(sender.lost for sender in self._senders.values())
 
     def send_to(self, places: Collection[Destination]) -> None:
-        """Send to these from now on, and to no others."""
+        """Replace the set of destinations."""
         for place in [place for place in self._senders if place not in places]:
             sender = self._senders.pop(place)
             self._lost += sender.lost

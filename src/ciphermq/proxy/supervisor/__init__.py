@@ -1,1 +1,1 @@
-"""The process that starts the workers and survives them."""
+"""The supervisor process, which starts the workers and outlives them."""

@@ -35,7 +35,7 @@ from ciphermq.telemetry.formats import JsonFormatter, parts
 from ciphermq.telemetry.logger import ROOT
 
 WORDS: Final = ("fatal", "error", "warn", "info", "debug", "trace")
-"""The names of verbosities, from 0 on."""
+"""The names of the verbosity levels, indexed by level."""
 _LEVELS: Final = (logging.CRITICAL, logging.ERROR, logging.WARNING, logging.INFO, logging.DEBUG, 5)
 _NAMES: Final = dict(zip(_LEVELS, (word.upper() for word in WORDS), strict=True))
 
@@ -43,7 +43,7 @@ OFF: Final = -1
 """Below every verbosity: no lines are made."""
 
 Take = Callable[[bytes, bytes], None]
-"""Takes text for the file and text for the console."""
+"""Receives text for the log file and text for the console."""
 
 
 PROXY_LOG_DELAY: Final = 0.05
@@ -51,11 +51,11 @@ PROXY_LOG_DELAY: Final = 0.05
 
 
 class LogLines(logging.Handler):
-    """Turns records into lines, and passes them on in groups."""
+    """Formats log records as lines, and passes them on in batches."""
 
     def __init__(self, take: Take, *, console: int, file: int, as_json: bool = False) -> None:
-        """Pass lines to `take`, on the running loop's thread. Levels are verbosities, or `OFF`;
-        `set_levels` keeps them where it gets None."""
+        """Pass lines to `take` on the running loop's thread. `console` and `file` are verbosities
+        or `OFF`, and are the defaults for `set_levels`."""
         super().__init__()
         self._take = take
         self._loop = asyncio.get_running_loop()
@@ -121,7 +121,7 @@ class LogLines(logging.Handler):
             self._take(_joined(file), _joined(console))
 
     def _timestamp(self, created: float) -> str:
-        """RFC 3339. Date and time are formatted once a second, not for each line."""
+        """Format a time as in RFC 3339. The part up to the second is cached."""
         second = int(created)
         if self._second[1] != second:
             spelt = datetime.fromtimestamp(second, UTC).strftime("%Y-%m-%dT%H:%M:%S")
@@ -157,10 +157,10 @@ def _text(record: logging.LogRecord) -> str:
 
 
 PROXY_LOG_QUEUE: Final = 1024
-"""Such collections that wait for a slow disk or terminal. More are dropped and counted."""
+"""Batches of log lines that may wait for a slow disk or terminal. More are dropped and counted."""
 
 PROXY_LOG_STOP: Final = 5.0
-"""How long an exit waits until the log is written."""
+"""How long a stopping proxy waits for its log to be written."""
 
 
 class LogWriter:
@@ -220,10 +220,10 @@ class LogWriter:
 
 
 PROXY_LOG_FILE: Final = 32 * limits.MIB
-"""Size of a log file, as in amqpprox."""
+"""Maximum size of a log file, as in amqpprox."""
 
 PROXY_LOG_FILES: Final = 1024 * limits.MIB
-"""All log files of a program in one directory, as in amqpprox."""
+"""Maximum total size of a program's log files in one directory, as in amqpprox."""
 
 
 class _File:

@@ -11,7 +11,7 @@ import stat
 import sys
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Any, Final, Self
+from typing import Any, Final
 
 from ciphermq.errors import ListenFailed
 from ciphermq.limits import KIB
@@ -19,7 +19,7 @@ from ciphermq.proxy import limits
 from ciphermq.proxy.statistics import ProcessUsage
 
 PROXY_OPEN_FILES: Final = 1 << 20
-"""Descriptors that a process asks the system for: half a million sessions."""
+"""The limit on open files that a process requests: enough for half a million sessions."""
 
 
 def raise_open_files() -> int:
@@ -103,7 +103,7 @@ def _remove_dead(path: Path) -> None:
             path.unlink(missing_ok=True)
             return
         except BlockingIOError:
-            pass  # its queue is full, so another process listens
+            pass  # the backlog is full, so another process is listening
     raise ListenFailed(
         f"A proxy runs with the control socket {path} already. To replace it while it serves, "
         "start with --take-over."
@@ -122,35 +122,3 @@ def notify(state: str) -> None:
     ):
         sock.setblocking(False)
         sock.sendto(state.encode(), address)
-
-
-class SessionNumbers:
-    """Session numbers: from 1, in the order in which clients connect, across all workers.
-
-    Operators and scripts use them (``SESSION 1 PAUSE``), so the first client of a new proxy has to
-    be session 1. The workers share one open file, which is never read: moving its offset is atomic
-    for all processes (POSIX, XSH 2.9.7) and takes a microsecond. Asking the supervisor would cost
-    each client a round trip.
-    """
-
-    def __init__(self, descriptor: int, step: int = 1) -> None:
-        """Continue a shared counter. This object owns the descriptor from now on."""
-        self.descriptor = descriptor
-        self._step = step
-
-    @classmethod
-    def begin(cls, first: int, step: int = 1) -> Self:
-        """Make a new counter that starts at `first`."""
-        # Any regular file would do; this one is always readable.
-        descriptor = os.open(__file__, os.O_RDONLY | os.O_CLOEXEC)
-        os.lseek(descriptor, first, os.SEEK_SET)
-        return cls(descriptor, step)
-
-    def take(self) -> int:
-        """The next number, which no other process gets."""
-        return os.lseek(self.descriptor, self._step, os.SEEK_CUR) - self._step
-
-    @property
-    def next(self) -> int:
-        """The number that `take` would return now."""
-        return os.lseek(self.descriptor, 0, os.SEEK_CUR)

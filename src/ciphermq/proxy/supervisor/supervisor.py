@@ -37,12 +37,12 @@ from ciphermq.proxy.statistics import Snapshot
 from ciphermq.proxy.stats.metrics import MetricsPage
 from ciphermq.proxy.stats.moves import MoveReports
 from ciphermq.proxy.stats.page import ProxyPage
-from ciphermq.proxy.stats.sampling import ProxyFacts, Sampler
+from ciphermq.proxy.stats.sampling import ProxyStatus, Sampler
 from ciphermq.proxy.stats.statsd import StatsdSenders
 from ciphermq.proxy.supervisor.listeners import ListeningSockets, close_sockets
 from ciphermq.proxy.supervisor.logs import LogLines, LogWriter
+from ciphermq.proxy.supervisor.numbering import SessionNumbers
 from ciphermq.proxy.supervisor.process import (
-    SessionNumbers,
     claim_control,
     notify,
     process_now,
@@ -66,7 +66,7 @@ class ProxyOptions:
     config_file: Path | None = None
     workers: int = 1
     changes: tuple[Change, ...] = ()
-    """Applied to the configuration before anything starts."""
+    """Changes to apply to the configuration before anything starts."""
     take_over: bool = False
     audit_directory: Path | None = None
     console_level: int = 0
@@ -83,12 +83,11 @@ PROXY_HANDOVER_NUMBERS: Final = 100_000
 accepts sessions meanwhile. So each number means one session."""
 
 PROXY_HANDOVER_SPREAD: Final = 30.0
-"""Over how long a replaced proxy closes the sessions that `PROXY_HANDOVER_DRAIN` was not enough
-for."""
+"""The time over which a replaced proxy closes the sessions that outlast `PROXY_HANDOVER_DRAIN`."""
 
 
 class Supervisor(ControlledProxy):
-    """The proxy's main process. For the event loop's thread."""
+    """The proxy's main process. Use it only from the event loop's thread."""
 
     def __init__(self, options: ProxyOptions, writer: LogWriter) -> None:
         self.config_file = options.config_file
@@ -110,7 +109,7 @@ class Supervisor(ControlledProxy):
         """Whether `_changing` is held for a new process that replaces this one."""
         self._ending = asyncio.Event()
         self._end_requested = False
-        """Whether a signal has asked for the end; a second one ends the proxy at once."""
+        """Whether a signal has requested a shutdown. A second signal ends the proxy at once."""
         self._replaced = False
         self._owns_control = False
         self._sockets = ListeningSockets(options.workers)
@@ -130,11 +129,11 @@ class Supervisor(ControlledProxy):
         self._statsd = StatsdSenders(self._sampler.snapshots, lambda: self.configuration.per_source)
         self._background: set[asyncio.Task[Any]] = set()
 
-    # --- from start to end ---
+    # --- start and shutdown ----------------------------------------------------------------------
 
     async def run(self, ready: Callable[[Sequence[Listener]], None]) -> None:
-        """Serve until told to stop. Call `ready` with the listeners once clients are accepted.
-        Raises `CipherMQError` when the proxy can't start."""
+        """Serve until stopped. Call `ready` with the listeners once clients are accepted. Raises
+        `CipherMQError` when the proxy can't start."""
         self._lines.start()
         takeover: Takeover | None = None
         try:
@@ -155,7 +154,7 @@ class Supervisor(ControlledProxy):
         finally:
             if takeover is not None:
                 takeover.abandon()
-            await self._clear()
+            await self._clean_up()
 
     def _first_configuration(self) -> Configuration:
         path = self.config_file
@@ -171,10 +170,10 @@ class Supervisor(ControlledProxy):
         return configuration
 
     def _inherit(self, takeover: Takeover) -> Configuration:
-        estate = takeover.estate
-        self._sockets.adopt(estate.listeners, takeover.take_descriptors())
-        self._numbers = SessionNumbers.begin(estate.next_id)
-        return estate.configuration
+        state = takeover.state
+        self._sockets.adopt(state.listeners, takeover.take_descriptors())
+        self._numbers = SessionNumbers.begin(state.next_id)
+        return state.configuration
 
     async def _start(self, configuration: Configuration, takeover: Takeover | None) -> None:
         control = None
@@ -224,7 +223,8 @@ class Supervisor(ControlledProxy):
             os._exit(1)
         self._end_requested = True
         if self._replaced:
-            # A service manager signals all processes: end this one's sessions like the others.
+            # A service manager signals all processes, so the replaced process stops its sessions
+            # too.
             self._in_background(self._on_steering, self._stopping())
         self.exit()
 
@@ -246,7 +246,7 @@ class Supervisor(ControlledProxy):
 
     async def _start_new_process(self) -> asyncio.subprocess.Process:
         arguments = [word for word in sys.orig_argv[1:] if word != "--take-over"]
-        # A session of its own: it outlives this process, whose terminal or job may end.
+        # Start it in a new POSIX session, so that it outlives this process's terminal or job.
         return await asyncio.create_subprocess_exec(
             sys.executable, *arguments, "--take-over", start_new_session=True
         )
@@ -255,7 +255,7 @@ class Supervisor(ControlledProxy):
         return messages.Drain(0.0, 0.0, self._timeouts().drain, "the proxy is stopping")
 
     async def _end(self) -> None:
-        """Drain the sessions. `_clear` closes everything else."""
+        """Drain the sessions. `_clean_up` closes everything else."""
         question = self._stopping()
         if self._replaced:
             seconds = self._options.handover_drain
@@ -269,19 +269,19 @@ class Supervisor(ControlledProxy):
             notify("STOPPING=1\nSTATUS=Draining sessions")
             self._sockets.close()
             await self._workers.ask_all(lambda _: messages.StopAccepting(drain_backlog=True))
-        _log.info("sessions are drained", seconds=question.patience + question.close_seconds)
-        whole = question.patience + question.spread + question.close_seconds
-        patience = whole + limits.PROXY_WORKER_KILL
+        _log.info("sessions are drained", seconds=question.grace + question.close_seconds)
+        whole = question.grace + question.spread + question.close_seconds
+        max_wait = whole + limits.PROXY_WORKER_KILL
         if self._replaced:
-            cut = _sum(await self._workers.ask_all(lambda _: question, patience=patience))
+            cut = _sum(await self._workers.ask_all(lambda _: question, max_wait=max_wait))
             if self._old_process is not None:
                 # The new process reaches the older process's sessions through this one.
                 await self._old_process.ended()
         else:
-            cut = _sum(await self._ask_all(question, patience))
+            cut = _sum(await self._ask_all(question, max_wait))
         _log.info("the end", sessions_cut_off=cut)
 
-    async def _clear(self) -> None:
+    async def _clean_up(self) -> None:
         if self._handover is not None:
             self._handover.close(unlink=not self._replaced)
         if self._control is not None:
@@ -309,9 +309,9 @@ class Supervisor(ControlledProxy):
     def _finished(self, task: asyncio.Task[Any]) -> None:
         self._background.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
-            _log.error("what a signal or a change asked for failed", exc_info=error)
+            _log.error("a background task failed", exc_info=error)
 
-    # --- what commands ask: see `ControlledProxy` ---
+    # --- control commands: see `ControlledProxy` -------------------------------------------------
 
     async def change(self, change: Change) -> None:
         async with self._changing:
@@ -355,14 +355,14 @@ class Supervisor(ControlledProxy):
         await asyncio.gather(*asking)
 
     async def _ask_all(
-        self, question: messages.Steering, patience: float = limits.PROXY_ANSWER_TIMEOUT
+        self, question: messages.Steering, max_wait: float = limits.PROXY_ANSWER_TIMEOUT
     ) -> list[Any]:
         """The answers of all processes with sessions: the workers, and the process that this one
         replaces."""
-        asking = [self._workers.ask_all(lambda _: question, patience=patience)]
+        asking = [self._workers.ask_all(lambda _: question, max_wait=max_wait)]
         if self._old_process is None:
             return await asking[0]
-        answers, its = await asyncio.gather(*asking, self._old_process.ask(question, patience))
+        answers, its = await asyncio.gather(*asking, self._old_process.ask(question, max_wait))
         return [*answers, its]
 
     async def sessions(self, part: str = "", most: int | None = None) -> list[Mapping[str, object]]:
@@ -414,30 +414,31 @@ class Supervisor(ControlledProxy):
                 "The new process did not replace this one; standard error has its reason."
             )
 
-    # --- what the new process asks, while it replaces this one ---
+    # --- handover to a new process ---------------------------------------------------------------
 
-    async def _hand_over(self) -> tuple[messages.Estate, list[int]]:
+    async def _hand_over(self) -> tuple[messages.HandoverState, list[int]]:
         """Stop making changes, and return everything that the new process needs."""
         if self._ending.is_set() or self._control is None:
             raise ProxyError("The running proxy is ending: start without --take-over.")
         await self._changing.acquire()
         self._handing_over = True
         listeners, descriptors = self._sockets.all()
-        estate = messages.Estate(
+        state = messages.HandoverState(
             configuration=self.configuration,
             listeners=listeners,
             next_id=self._numbers.next + PROXY_HANDOVER_NUMBERS,
         )
-        return estate, [self._control.sockets[0].fileno(), *descriptors]
+        return state, [self._control.sockets[0].fileno(), *descriptors]
 
     def _on_handover_abort(self) -> None:
-        """Continue after the new process has failed, perhaps before it asked for anything."""
+        """Resume after the new process has failed, possibly before it sent `TakeOver`."""
         if self._handing_over:
             self._handing_over = False
             self._changing.release()
 
     async def _on_taken(self) -> None:
-        """The new process serves: accept no clients or commands, and end after the last session."""
+        """The new process is serving: stop accepting clients and commands, and exit after the last
+        session."""
         if not self._handing_over:
             raise ProxyError("Nothing was handed over yet.")
         self._handing_over = False  # it can't be aborted any more
@@ -447,7 +448,8 @@ class Supervisor(ControlledProxy):
             self._control.close()
         self._sockets.close()
         try:
-            # RESTART answers at `_ending`, and no client may reach this process after that.
+            # RESTART answers when `_ending` is set, and no client may reach this process after
+            # that.
             await self._workers.ask_all(lambda _: messages.StopAccepting(drain_backlog=False))
         finally:
             self._ending.set()
@@ -470,7 +472,7 @@ class Supervisor(ControlledProxy):
             case messages.DoVhost():
                 return await self.vhost(message.vhost, message.act)
             case messages.Drain():
-                whole = message.patience + message.spread + message.close_seconds
+                whole = message.grace + message.spread + message.close_seconds
                 return _sum(await self._ask_all(message, whole + limits.PROXY_WORKER_KILL))
         return None
 
@@ -519,12 +521,12 @@ class Supervisor(ControlledProxy):
         self._lines.set_levels(console=now.console_level, file=now.file_level)
 
     def _make_metrics(self, destination: Destination) -> MetricsPage:
-        page = ProxyPage(self, self._facts)
-        return MetricsPage(destination, self._facts, self.audit, page)
+        page = ProxyPage(self, self._status)
+        return MetricsPage(destination, self._status, self.audit, page)
 
-    async def _facts(self) -> ProxyFacts:
+    async def _status(self) -> ProxyStatus:
         sample, health = await self._sampler.sample(), await self.health()
-        return ProxyFacts(
+        return ProxyStatus(
             sample=sample,
             backends_up={name: one["state"] == "healthy" for name, one in health.items()},
             worker_restarts=self._workers.restarts,

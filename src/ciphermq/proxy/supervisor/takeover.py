@@ -3,9 +3,9 @@
 Beside its control socket ``PATH`` a proxy listens on ``PATH.handover``. The new process connects
 there:
 
-1. It sends `TakeOver`. The old process answers with its `Estate`: the current configuration, saved
-   or not, and all listening sockets, with the control socket (SCM_RIGHTS). From now on the old
-   process makes no changes. If the new process dies, the old one continues.
+1. It sends `TakeOver`. The old process answers with `HandoverState`: the current configuration,
+   saved or not, and all listening sockets, with the control socket (SCM_RIGHTS). From now on the
+   old process makes no changes. If the new process dies, the old one continues.
 2. The new process starts its workers, which accept from the same sockets as the old one's workers.
 3. It sends `Taken`. The old process stops accepting clients and commands, answers, and lets its
    sessions finish.
@@ -41,7 +41,7 @@ from ciphermq.proxy.ipc import MessagePipe, WithDescriptors, close_all
 from ciphermq.proxy.messages import (
     Apply,
     DoSession,
-    Estate,
+    HandoverState,
     ListSessions,
     Steering,
     Taken,
@@ -71,7 +71,7 @@ class Handover:
         self,
         control: Path,
         *,
-        on_take_over: Callable[[], Awaitable[tuple[Estate, list[int]]]],
+        on_take_over: Callable[[], Awaitable[tuple[HandoverState, list[int]]]],
         on_abort: Callable[[], None],
         on_taken: Callable[[], Awaitable[None]],
         on_steering: Callable[[Steering], Awaitable[Any]],
@@ -137,9 +137,9 @@ class Handover:
                 f"The running proxy hands over in version {VERSION}, not {message.version}: "
                 "stop it, and start the new one without --take-over."
             )
-        estate, descriptors = await self._on_take_over()
+        state, descriptors = await self._on_take_over()
         _log.info("a new process replaces this proxy")
-        return WithDescriptors(estate, descriptors)
+        return WithDescriptors(state, descriptors)
 
     def _on_lost(self) -> None:
         self._pipe = None
@@ -151,22 +151,24 @@ class Handover:
 class Takeover:
     """The new process's side, from `begin` to `finish`."""
 
-    def __init__(self, old_process: OldProcess, estate: Estate, descriptors: list[int]) -> None:
+    def __init__(
+        self, old_process: OldProcess, state: HandoverState, descriptors: list[int]
+    ) -> None:
         self.old_process = old_process
         self._finished = False
-        self.estate = estate
+        self.state = state
         self.control = socket.socket(fileno=descriptors[0])
         """The control socket, which is listening."""
         self._descriptors = descriptors[1:]
 
     def take_descriptors(self) -> list[int]:
-        """The estate's listening sockets, in order; the caller owns them from now on."""
+        """Return the inherited listening sockets, in order. The caller owns them from now on."""
         taken, self._descriptors = self._descriptors, []
         return taken
 
     @classmethod
     async def begin(cls, control: Path) -> Takeover:
-        """Ask the proxy at `control` for its estate. `HandoverFailed` when that fails."""
+        """Ask the proxy at `control` for its state and sockets. Raises `HandoverFailed`."""
         sock = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         try:
             sock.setblocking(False)
@@ -179,17 +181,18 @@ class Takeover:
             ) from error
 
         old_process = OldProcess(sock)
-        estate, descriptors = await old_process.hand_over(TakeOver(VERSION))
-        return cls(old_process, estate, descriptors)
+        state, descriptors = await old_process.hand_over(TakeOver(VERSION))
+        return cls(old_process, state, descriptors)
 
     async def finish(self) -> OldProcess:
-        """Tell the old process that this one serves; when this returns, the old one has stopped."""
+        """Tell the old process that this one is serving. On return, the old one has stopped
+        accepting."""
         await self.old_process.hand_over(Taken())
         self._finished = True
         return self.old_process
 
     def abandon(self) -> None:
-        """Leave everything to the old process. Does nothing after `finish`."""
+        """Abort the takeover, so that the old process continues. Does nothing after `finish`."""
         if not self._finished:
             self._finished = True
             self.old_process.close()
@@ -198,7 +201,7 @@ class Takeover:
 
 
 PROXY_HANDOVER_TIMEOUT: Final = 60.0
-"""For the new process to start its workers."""
+"""Timeout for each step of a handover."""
 
 
 class OldProcess:
@@ -224,11 +227,11 @@ class OldProcess:
             raise HandoverFailed(str(error)) from error
 
     def ask(
-        self, question: Steering, patience: float = limits.PROXY_ANSWER_TIMEOUT
+        self, question: Steering, max_wait: float = limits.PROXY_ANSWER_TIMEOUT
     ) -> Awaitable[Any]:
         """The old process's answer, or None if it has ended. The question is sent before this
         returns. `ProxyError` when the old process refuses or answers late."""
-        return self._answer(self._pipe.ask(question), patience)
+        return self._answer(self._pipe.ask(question), max_wait)
 
     def apply(self, change: Change, before: Configuration, now: Configuration) -> Awaitable[Any]:
         """Make a change, from `before` to `now`, for the old process's sessions. Raises as `ask`
@@ -243,8 +246,8 @@ class OldProcess:
         before: SealingSettings | None,
         now: SealingSettings | None,
     ) -> None:
-        """End the sessions whose sealing has changed, also by a setting that the old process was
-        not told."""
+        """Disconnect the sessions whose sealing rules have changed, including by settings that were
+        withheld from the old process."""
         if asked is not None:
             await asked
         if now == before or now is None:
@@ -263,14 +266,14 @@ class OldProcess:
         await self._ended.wait()
 
     def close(self) -> None:
-        """Close the connection. May be repeated."""
+        """Close the connection. Idempotent."""
         self._pipe.close()
         self._ended.set()
 
     @staticmethod
-    async def _answer(answer: Awaitable[Any], patience: float) -> Any:
+    async def _answer(answer: Awaitable[Any], max_wait: float) -> Any:
         try:
-            async with asyncio.timeout(patience):
+            async with asyncio.timeout(max_wait):
                 return await answer
         except ChannelLost:
             return None
@@ -281,12 +284,12 @@ class OldProcess:
 
 
 async def _ignore(_: Any, __: list[int]) -> None:
-    """The old process asks nothing."""
+    """Ignore a message: the old process sends no requests."""
 
 
 def for_sessions(change: Change) -> Change | None:
-    """The change for the old process, which has only sessions left: without settings that an older
-    version may not know. None: nothing is left of it."""
+    """Return the change for the old process, without settings that an older version may not know,
+    or None if nothing remains. The old process needs changes only for its remaining sessions."""
     match change:
         case ReplaceAll(configuration):
             sealing = configuration.sealing

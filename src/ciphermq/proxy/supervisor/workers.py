@@ -1,4 +1,5 @@
-"""The supervisor's workers: starts them, asks them, and restarts those that die."""
+"""The supervisor's worker pool: starts workers, sends them requests, and restarts those that
+die."""
 
 from __future__ import annotations
 
@@ -26,27 +27,27 @@ OnDeath = Callable[[int], None]
 
 
 class _WorkerSlot:
-    """One worker's slot, whichever process is in it."""
+    """A position in the pool, which successive worker processes occupy."""
 
     def __init__(self, number: int) -> None:
         self.number = number
         self.channel: MessagePipe | None = None
         self.process: asyncio.subprocess.Process | None = None
-        self.keeper: asyncio.Task[None] | None = None
+        self.watchdog: asyncio.Task[None] | None = None
 
 
 PROXY_WORKER_START: Final = 30.0
-"""The supervisor restarts a worker that has not started by then. Half a second is usual."""
+"""Start-up timeout, after which the supervisor restarts a worker. Half a second is usual."""
 
 PROXY_WORKER_PAUSE: Final = 1.0
-"""Wait before the restart of a worker that ended within `PROXY_WORKER_STEADY` of its start."""
+"""Delay before restarting a worker that died within `PROXY_WORKER_STEADY` of its start."""
 
 PROXY_WORKER_STEADY: Final = 10.0
-"""See `PROXY_WORKER_PAUSE`."""
+"""Uptime after which a worker that dies is restarted without delay."""
 
 
 class WorkerPool:
-    """A fixed number of workers. Only for the event loop's thread."""
+    """A fixed number of workers. Use it only from the event loop's thread."""
 
     def __init__(
         self, size: int, beginning: Beginning, on_message: OnMessage, on_death: OnDeath
@@ -65,47 +66,47 @@ class WorkerPool:
         loop = asyncio.get_running_loop()
         begun = [loop.create_future() for _ in self._members]
         for member, future in zip(self._members, begun, strict=True):
-            member.keeper = loop.create_task(self._keep(member, future))
+            member.watchdog = loop.create_task(self._keep_running(member, future))
         await asyncio.gather(*begun)
 
     def ask_all(
         self,
         question: Callable[[int], Any],
         descriptors: Callable[[int], Sequence[int]] = lambda _: (),
-        patience: float | None = limits.PROXY_ANSWER_TIMEOUT,
+        max_wait: float | None = limits.PROXY_ANSWER_TIMEOUT,
     ) -> Awaitable[list[Any]]:
         """Every worker's answer, in order; None from those that are dead or die meanwhile.
 
-        All questions are sent before this returns. `ProxyError` when a worker refuses or is late.
+        All requests are sent before this returns. `ProxyError` when a worker refuses or times out.
         """
         futures = {
             one: one.channel.ask(question(one.number), descriptors(one.number))
             for one in self._members
             if one.channel is not None
         }
-        return self._answers(futures, patience)
+        return self._answers(futures, max_wait)
 
     async def stop(self) -> None:
-        """End all workers at once, and wait until they are gone. May be repeated."""
+        """Kill all workers, and wait until they have exited. Idempotent."""
         self._ending.set()
-        keepers = [one.keeper for one in self._members if one.keeper is not None]
+        watchdogs = [one.watchdog for one in self._members if one.watchdog is not None]
         for member in self._members:
             if member.channel is not None:
                 member.channel.close()
             self._kill(member)
-        for keeper in keepers:
-            keeper.cancel()
-        await asyncio.gather(*keepers, return_exceptions=True)
+        for watchdog in watchdogs:
+            watchdog.cancel()
+        await asyncio.gather(*watchdogs, return_exceptions=True)
         # A worker's resources, above all sockets, are free only when its process has ended.
         gone = [asyncio.ensure_future(one.process.wait()) for one in self._members if one.process]
         if gone:
             await asyncio.wait(gone, timeout=limits.PROXY_WORKER_KILL)
 
     async def _answers(
-        self, futures: dict[_WorkerSlot, asyncio.Future[Any]], patience: float | None
+        self, futures: dict[_WorkerSlot, asyncio.Future[Any]], max_wait: float | None
     ) -> list[Any]:
         if futures:
-            await asyncio.wait(futures.values(), timeout=patience)
+            await asyncio.wait(futures.values(), timeout=max_wait)
         answers: list[Any] = []
         for member in self._members:
             future = futures.get(member)
@@ -121,7 +122,7 @@ class WorkerPool:
                 answers.append(None)
         return answers
 
-    async def _keep(self, member: _WorkerSlot, begun: asyncio.Future[None]) -> None:
+    async def _keep_running(self, member: _WorkerSlot, begun: asyncio.Future[None]) -> None:
         """Start a worker, and restart it whenever it dies."""
         loop = asyncio.get_running_loop()
         while True:
@@ -139,7 +140,7 @@ class WorkerPool:
                     begun.set_result(None)
                 elif member.process is not None:
                     _log.info("worker started", worker=member.number + 1, pid=member.process.pid)
-            how = await self._death(member)
+            how = await self._wait_for_exit(member)
             if self._ending.is_set():
                 return
             self.restarts += 1
@@ -180,7 +181,7 @@ class WorkerPool:
             with contextlib.suppress(ProcessLookupError):
                 member.process.kill()
 
-    async def _death(self, member: _WorkerSlot) -> str:
+    async def _wait_for_exit(self, member: _WorkerSlot) -> str:
         if member.process is None:
             return "it never started"
         code = await member.process.wait()

@@ -1,4 +1,18 @@
-"""Consumes from queues that RabbitMQ would delete while a move takes their consumers away."""
+"""Keep-alive consumers for queues that RabbitMQ would delete while a move has disconnected their
+clients.
+
+An auto-delete queue is deleted with its messages when its last consumer ends, and a move
+disconnects all consumers. So the move keeps its own consumer on the queue until the messages are
+moved. That consumer should get no message, or the order would change. It asks for no credit, which
+RabbitMQ before 4.0 supports. Its channel also has a prefetch count of one, which an unacknowledged
+message in a temporary queue uses up. RabbitMQ from 4.3 on supports neither, and a vhost may allow
+no further queue. The consumer may then get one message, which it holds and requeues before the
+queue is moved.
+
+A quorum queue that expires when unused (`x-expires`) gets such a consumer at both sides. It
+survives the consumer's end, but allows no prefetch count for a channel. RabbitMQ from 4.0 on
+supports a consumer without credit only in AMQP 1.0, so `IdleReceiver` is used there.
+"""
 
 from __future__ import annotations
 
@@ -11,23 +25,11 @@ from typing import Final
 import pamqp.commands as spec
 
 from ciphermq.errors import CipherMQError, MoveError
-from ciphermq.proxy.migration import amqp_client, limits
-from ciphermq.proxy.migration.amqp_client import AmqpClient, MovedMessage, empty
+from ciphermq.proxy.migration import limits, methods
+from ciphermq.proxy.migration.amqp_client import AmqpClient
 from ciphermq.proxy.migration.broker import MoveEnd
-from ciphermq.proxy.migration.expiring import IdleReceiver
-
-# An auto-delete queue is deleted with its messages when its last consumer ends, and a move
-# disconnects all consumers. So the move keeps a consumer of its own on the queue until its messages
-# are moved. That consumer should get no message, or the order would change. It asks for no credit,
-# which RabbitMQ before 4.0 supports. And its channel has a prefetch count of one, which is used up
-# by an unacknowledged message in a queue of the move's own. RabbitMQ from 4.3 on supports neither,
-# and a vhost may allow no further queue. Then the consumer may get one message, which it holds and
-# requeues before the queue is moved.
-#
-# A quorum queue that expires while nobody uses it (`x-expires`) gets such a consumer at both sides.
-# It survives the consumer's end, but allows no prefetch count for a channel. RabbitMQ from 4.0 on
-# supports a consumer without credit only in AMQP 1.0, so there it is `IdleReceiver`.
-
+from ciphermq.proxy.migration.idle_receiver import IdleReceiver
+from ciphermq.proxy.migration.message import MovedMessage, empty
 
 _NOT_FOUND: Final = 404
 _LOOK_AGAIN: Final = 0.1
@@ -39,12 +41,11 @@ class _Consumer:
 
     link: AmqpClient
     held: list[MovedMessage] = field(default_factory=list)
-    """Messages of the queue that were delivered all the same."""
+    """Messages that the queue delivered despite the precautions."""
 
 
-class QueueKeeper:
-    """Consumes from queues of one broker that are deleted without a consumer, from `watch` until
-    `close`."""
+class KeepAliveConsumers:
+    """The keep-alive consumers on one broker's queues, from `watch` until `close`."""
 
     def __init__(self) -> None:
         self._consumers: dict[str, _Consumer] = {}
@@ -53,11 +54,11 @@ class QueueKeeper:
 
     @property
     def holding(self) -> set[str]:
-        """Queues of which a message is held."""
+        """The queues of which a keep-alive consumer holds a message."""
         return {queue for queue, each in self._consumers.items() if each.held}
 
-    def stays_with(self, queue: str) -> bool:
-        """Whether there is a consumer on this queue now."""
+    def has_consumer(self, queue: str) -> bool:
+        """Whether this queue has a keep-alive consumer now."""
         return queue in self._consumers or self._lasting.get(queue) is not None
 
     async def watch_expiring(self, broker: MoveEnd, vhost: str, queues: Iterable[str]) -> None:
@@ -77,7 +78,7 @@ class QueueKeeper:
                 link = await broker.link(vhost)
                 consumer = _Consumer(link)
                 try:
-                    await _sit(consumer, queue, own=own)
+                    await _start_consumer(consumer, queue, own=own)
                 except MoveError:
                     await link.close()
                     if link.reply == _NOT_FOUND:  # the queue was deleted just now
@@ -93,11 +94,13 @@ class QueueKeeper:
         return refused
 
     async def release(self, queue: str, link: AmqpClient) -> None:
-        """Hand over a queue of which we hold a message to `link`, which has to consume it from the
-        start. First `link` consumes, then our consumer ends, then all messages are in place.
+        """Hand a queue over to `link` if the keep-alive consumer holds one of its messages. `link`
+        starts consuming first, then the keep-alive consumer ends, which requeues the message in its
+        original position.
 
         An expiring quorum queue is handed over in any case: if it has a single active consumer,
-        that is ours. It doesn't expire before `link` consumes from it."""
+        that is ours. It doesn't expire before `link` consumes from it.
+        """
         if (idle := self._lasting.get(queue)) is not None:
             self._lasting[queue] = None
             await idle.close()
@@ -109,14 +112,14 @@ class QueueKeeper:
         early: list[MovedMessage] = []
         link.on_message = early.append
         await link.call(spec.Basic.Qos(prefetch_count=1), spec.Basic.QosOk)
-        await link.call(amqp_client.AmqpConsume(queue=queue), spec.Basic.ConsumeOk)
+        await link.call(methods.AmqpConsume(queue=queue), spec.Basic.ConsumeOk)
         del self._consumers[queue]
         await consumer.link.close()
         await _until_consumers(link, queue, 1)
         prefetch = spec.Basic.Qos(prefetch_count=limits.MOVE_PREFETCH)
         await link.call(prefetch, spec.Basic.QosOk)
         for message in early:
-            link.give_back(message.tag)
+            link.requeue(message.tag)
 
     async def resume(self, broker: MoveEnd, vhost: str, queue: str) -> None:
         """Consume again from an expiring queue that was handed over."""
@@ -124,7 +127,7 @@ class QueueKeeper:
             self._lasting[queue] = await _idle(broker, vhost, queue)
 
     async def wait_for_others(self, broker: MoveEnd, vhost: str) -> None:
-        """Stay until each queue has another consumer or is empty, or the timeout passes."""
+        """Wait until each queue has another consumer or is empty, or until the timeout."""
         with contextlib.suppress(CipherMQError, TimeoutError):
             async with asyncio.timeout(limits.MOVE_CLOSE_TIMEOUT):
                 link = await broker.link(vhost)
@@ -154,7 +157,7 @@ async def _idle(broker: MoveEnd, vhost: str, queue: str) -> AmqpClient | IdleRec
         return await IdleReceiver.open(broker, vhost, queue)
     link = await broker.link(vhost)
     try:
-        consume = amqp_client.AmqpConsumeWithoutCredit(queue=queue)
+        consume = methods.AmqpConsumeWithoutCredit(queue=queue)
         await link.call(consume, spec.Basic.ConsumeOk)
     except CipherMQError:
         await link.close()
@@ -173,7 +176,7 @@ async def _until_consumers(link: AmqpClient, queue: str, most: int) -> None:
             await asyncio.sleep(_LOOK_AGAIN)
 
 
-async def _sit(consumer: _Consumer, queue: str, *, own: bool) -> None:
+async def _start_consumer(consumer: _Consumer, queue: str, *, own: bool) -> None:
     link = consumer.link
     first = asyncio.get_running_loop().create_future()
 
@@ -183,11 +186,11 @@ async def _sit(consumer: _Consumer, queue: str, *, own: bool) -> None:
         else:
             consumer.held.append(message)
 
-    def give_up(_: Exception) -> None:
+    def on_failure(_: Exception) -> None:
         if not first.done():
             first.set_result(None)
 
-    link.on_message, link.on_failure = take, give_up
+    link.on_message, link.on_failure = take, on_failure
     await link.call(spec.Basic.Qos(prefetch_count=1, global_=True), spec.Basic.QosOk)
     if own:
         declared = await link.call(spec.Queue.Declare(exclusive=True), spec.Queue.DeclareOk)
@@ -197,4 +200,4 @@ async def _sit(consumer: _Consumer, queue: str, *, own: bool) -> None:
         await first
         if link.failure is not None:
             raise link.failure
-    await link.call(amqp_client.AmqpConsumeWithoutCredit(queue=queue), spec.Basic.ConsumeOk)
+    await link.call(methods.AmqpConsumeWithoutCredit(queue=queue), spec.Basic.ConsumeOk)

@@ -1,0 +1,205 @@
+"""Reads and writes the fields of Start, StartOk, Open and Close.
+
+Only what the proxy needs is decoded, and the rest is copied byte for byte. Decoding and re-encoding
+a client's properties could change their field types: AMQP has eight integer types, and
+implementations disagree about their letters. So the proxy appends its own fields to the table and
+changes nothing else.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from struct import Struct
+from typing import Final, NamedTuple
+
+import msgspec
+
+from ciphermq.errors import AmqpFault
+from ciphermq.proxy import compiled
+from ciphermq.proxy.amqp.fast_scan import HEAD, METHOD
+from ciphermq.proxy.amqp.methods import SYNTAX_ERROR
+
+_START_OK: Final = b"\x00\x0a\x00\x0b"
+_SIZE: Final = Struct(">I")
+FIXED_FIELDS: Final = {
+    **dict.fromkeys(map(ord, "tbB"), 1),
+    **dict.fromkeys(map(ord, "sUu"), 2),
+    **dict.fromkeys(map(ord, "Iif"), 4),
+    **dict.fromkeys(map(ord, "lLdT"), 8),
+    ord("D"): 5,
+    ord("V"): 0,
+}
+"""Sizes of the fixed-size field types (RabbitMQ's letters,
+https://www.rabbitmq.com/amqp-0-9-1-errata)."""
+LONG_FIELDS: Final = frozenset(map(ord, "SxFA"))
+
+
+class Field(msgspec.Struct, frozen=True):
+    """A field of a table. `value` holds its bytes without the type and length prefix."""
+
+    name: bytes
+    type: str
+    value: bytes
+
+
+class StartOk(NamedTuple):
+    """A client's StartOk. `response` holds its password: its repr hides it."""
+
+    properties: bytes
+    """The table without its length."""
+    mechanism: str
+    response: bytes
+    locale: bytes
+    fields: Mapping[bytes, Field]
+    """The fields of `properties`, by name. Nested tables are not parsed."""
+
+    def __repr__(self) -> str:
+        return f"StartOk(mechanism={self.mechanism!r})"
+
+
+AMQP_FIELDS: Final = 1024
+"""Maximum client properties in a StartOk. Each takes far more memory than wire bytes, and the
+client is still unauthenticated. Real clients send about ten."""
+
+
+def read_start_ok(payload: bytes) -> StartOk:
+    """The parts of a StartOk method. Raises `AmqpFault` (502)."""
+    if compiled.read_start_ok is not None:
+        parts = compiled.read_start_ok(payload, Field, AMQP_FIELDS)
+        if parts is not None:
+            properties, mechanism, response, locale, known = parts
+            name = mechanism.decode("ascii", "replace")
+            return StartOk(properties, name, response, locale, known)
+    properties, at = _long(payload, 4)
+    mechanism, at = _short(payload, at)
+    response, at = _long(payload, at)
+    locale, at = _short(payload, at)
+    if at != len(payload):
+        raise AmqpFault(SYNTAX_ERROR, "SYNTAX_ERROR - StartOk has bytes behind its end")
+    found: dict[bytes, Field] = {}
+    for number, field in enumerate(fields(properties)):  # parsing also validates the table
+        if number >= AMQP_FIELDS:
+            raise AmqpFault(
+                SYNTAX_ERROR,
+                f"SYNTAX_ERROR - more than {AMQP_FIELDS} client properties",
+            )
+        found[field.name] = field
+    return StartOk(properties, mechanism.decode("ascii", "replace"), response, locale, found)
+
+
+def read_start_fields(payload: bytes) -> Mapping[bytes, Field]:
+    """A broker's properties, by name, from its Start. Raises `AmqpFault` (502)."""
+    table, _ = _long(payload, 6)
+    return {field.name: field for field in fields(table)}
+
+
+def write_start_ok(start_ok: StartOk, added: Mapping[str, str]) -> bytes:
+    """Return a StartOk frame with the string fields `added` appended to its properties."""
+    table = start_ok.properties
+    for name, value in added.items():
+        text = value.encode()
+        table += b"%c%bS%b%b" % (len(name), name.encode(), _SIZE.pack(len(text)), text)
+    _, mechanism, response, locale, _ = start_ok
+    payload = b"%b%b%b%c%b%b%b%c%b" % (
+        *(_START_OK, _SIZE.pack(len(table)), table),
+        *(len(mechanism), mechanism.encode("ascii", "replace")),
+        *(_SIZE.pack(len(response)), response, len(locale), locale),
+    )
+    return HEAD.pack(METHOD, 0, len(payload)) + payload + b"\xce"
+
+
+def fields(table: bytes) -> Iterator[Field]:
+    """Yield a table's fields in order, without parsing nested tables. Raises `AmqpFault` (502)."""
+    at, size = 0, len(table)
+    while at < size:
+        name, at = _short(table, at)
+        if at >= size:
+            raise _cut()
+        kind, at = table[at], at + 1
+        if kind in LONG_FIELDS:
+            value, at = _long(table, at)
+        elif (length := FIXED_FIELDS.get(kind)) is not None:
+            value, at = table[at : at + length], at + length
+        else:
+            raise AmqpFault(SYNTAX_ERROR, f"SYNTAX_ERROR - {chr(kind)!r} is no field type")
+        if at > size:
+            raise _cut()
+        yield Field(name, chr(kind), value)
+
+
+def without(table: bytes, names: Collection[bytes]) -> bytes:
+    """Remove these fields from a well-formed table, keeping the bytes of the others."""
+    at, kept = 0, []
+    for field in fields(table):
+        length = 4 if ord(field.type) in LONG_FIELDS else 0
+        end = at + 2 + len(field.name) + length + len(field.value)
+        if field.name not in names:
+            kept.append(table[at:end])
+        at = end
+    return b"".join(kept)
+
+
+def text_field(found: Mapping[bytes, Field], name: bytes) -> str:
+    """A string field's text; empty when there is no such field."""
+    field = found.get(name)
+    return field.value.decode("utf-8", "replace") if field and field.type == "S" else ""
+
+
+def user_name(mechanism: str, response: bytes) -> str:
+    """Return the user name in a PLAIN or AMQPLAIN response; empty for other mechanisms."""
+    if mechanism == "PLAIN":
+        parts = response.split(b"\0")
+        return parts[1].decode("utf-8", "replace") if len(parts) == 3 else ""
+    if mechanism == "AMQPLAIN":
+        try:
+            return text_field({field.name: field for field in fields(response)}, b"LOGIN")
+        except AmqpFault:
+            return ""
+    return ""
+
+
+def capability(found: Mapping[bytes, Field], name: bytes) -> bool:
+    """Whether the `capabilities` table has this capability set to true."""
+    table = found.get(b"capabilities")
+    if table is None or table.type != "F":
+        return False
+    return any(
+        one.name == name and one.type == "t" and one.value != b"\0" for one in fields(table.value)
+    )
+
+
+def read_open(payload: bytes) -> str:
+    """The virtual host that an Open asks for. Raises `AmqpFault` (502)."""
+    vhost, _ = _short(payload, 4)
+    try:
+        return vhost.decode("utf-8")
+    except UnicodeDecodeError:
+        raise AmqpFault(
+            SYNTAX_ERROR, "SYNTAX_ERROR - the virtual host's name is not UTF-8"
+        ) from None
+
+
+def read_close(payload: bytes) -> tuple[int, str]:
+    """Reply code and text of a Close. Raises `AmqpFault` (502)."""
+    text, _ = _short(payload, 6)
+    return int.from_bytes(payload[4:6], "big"), text.decode("utf-8", "replace")
+
+
+def _short(data: bytes, at: int) -> tuple[bytes, int]:
+    if at >= len(data):
+        raise _cut()
+    end = at + 1 + data[at]
+    if end > len(data):
+        raise _cut()
+    return data[at + 1 : end], end
+
+
+def _long(data: bytes, at: int) -> tuple[bytes, int]:
+    end = at + 4 + int.from_bytes(data[at : at + 4], "big")
+    if at + 4 > len(data) or end > len(data):
+        raise _cut()
+    return data[at + 4 : end], end
+
+
+def _cut() -> AmqpFault:
+    return AmqpFault(SYNTAX_ERROR, "SYNTAX_ERROR - a field is longer than what holds it")

@@ -1,0 +1,69 @@
+"""Tune and TuneOk: the limits that each side of a connection allows.
+
+::
+
+    tune = u16 channel-max | u32 frame-max | u16 heartbeat seconds      0 means no limit
+
+A client agrees to its limits before it names its virtual host, and so before the proxy knows its
+broker. If that broker allows less, the proxy sends it the lower values (`fit`) and splits the
+client's larger frames (`frames.Fragmenter`).
+"""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from struct import Struct
+from typing import Final, NamedTuple
+
+from ciphermq.errors import AmqpFault
+from ciphermq.proxy.amqp.methods import SYNTAX_ERROR
+
+_LIMITS: Final = Struct(">HIH")
+_METHOD: Final = 4
+"""Bytes of the class and method number, which precede the limits."""
+
+
+class Tune(NamedTuple):
+    """What Tune offers, or TuneOk agrees on."""
+
+    channel_max: int
+    frame_max: int
+    heartbeat: int
+    """Seconds."""
+
+
+@lru_cache(1024)  # most peers send the same values
+def read_tune(payload: bytes) -> Tune:
+    """The numbers of a Tune or TuneOk. Raises `AmqpFault` (502)."""
+    if len(payload) != _METHOD + _LIMITS.size:
+        raise AmqpFault(SYNTAX_ERROR, "SYNTAX_ERROR - TuneOk has 12 bytes, and so has Tune")
+    return Tune(*_LIMITS.unpack_from(payload, _METHOD))
+
+
+def with_tune(frame: bytes, tune: Tune) -> bytes:
+    """A Tune's or TuneOk's whole frame with these numbers."""
+    return frame[: -1 - _LIMITS.size] + _LIMITS.pack(*tune) + frame[-1:]
+
+
+def least(one: int, other: int) -> int:
+    """Return the lower of two limits, where 0 means unlimited."""
+    return min(one, other) if one and other else one or other
+
+
+@lru_cache(1024)
+def fit(agreed: Tune, offered: Tune, allowed: Tune) -> Tune:
+    """Lower the limits that a client `agreed` to, so that its broker allows them.
+
+    Only values within what the proxy `offered` are lowered. A client that asked for more is refused
+    by the broker, as it would be on a direct connection.
+    """
+    return Tune(
+        _fitted(agreed.channel_max, offered.channel_max, allowed.channel_max),
+        _fitted(agreed.frame_max, offered.frame_max, allowed.frame_max),
+        agreed.heartbeat,
+    )
+
+
+def _fitted(agreed: int, offered: int, allowed: int) -> int:
+    within = not offered or 0 < agreed <= offered
+    return least(agreed, allowed) if within else agreed

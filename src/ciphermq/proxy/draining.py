@@ -1,0 +1,62 @@
+"""Closes a worker's sessions gracefully when the proxy stops or is replaced."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Sequence
+from typing import Final
+
+from ciphermq.proxy import messages
+from ciphermq.proxy.amqp import methods
+from ciphermq.proxy.session.session import ProxySession
+
+
+async def drain_sessions(
+    sessions: Callable[[], Iterable[ProxySession]], emptied: asyncio.Event, drain: messages.Drain
+) -> int:
+    """End all sessions as `drain` says; return how many had to be disconnected by force.
+
+    `sessions` returns the current sessions, and `emptied` is set while there are none.
+    """
+    if await _within(emptied, drain.grace):
+        return 0
+    text = f"CONNECTION_FORCED - {drain.reason}"
+    for batch, pause in _spread(list(sessions()), drain.spread):
+        for session in batch:
+            # Clients reconnect after Close 320. Without it, many report the end of the stream as an
+            # error.
+            session.disconnect_graceful(methods.CONNECTION_FORCED, text)
+        if await _within(emptied, pause):
+            return 0
+    if await _within(emptied, drain.close_seconds):
+        return 0
+    left = list(sessions())
+    for session in left:
+        session.force_disconnect()
+    return len(left)
+
+
+PROXY_DRAIN_STEP: Final = 0.1
+"""Interval between batches of Close methods when a drain is spread over time."""
+
+
+def _spread(
+    sessions: Sequence[ProxySession], seconds: float
+) -> Iterable[tuple[Sequence[ProxySession], float]]:
+    """Batches of sessions, and the pause after each."""
+    steps = max(1, round(seconds / PROXY_DRAIN_STEP))
+    size = -(-len(sessions) // steps) or 1
+    for at in range(0, len(sessions), size):
+        yield sessions[at : at + size], seconds / steps
+
+
+async def _within(emptied: asyncio.Event, seconds: float) -> bool:
+    """Whether all sessions have ended within this time."""
+    if emptied.is_set() or seconds <= 0:
+        return emptied.is_set()
+    try:
+        async with asyncio.timeout(seconds):
+            await emptied.wait()
+    except TimeoutError:
+        return False
+    return True

@@ -1,0 +1,114 @@
+"""Passive health checks of backends, with a circuit breaker for each."""
+
+from __future__ import annotations
+
+from typing import Final, Literal
+
+import msgspec
+
+# --- health ---
+
+
+State = Literal["healthy", "resting", "due", "on trial"]
+
+
+class _Record(msgspec.Struct):
+    failures: int
+    until: float
+    probe_until: float
+    """When the half-open probe times out; 0 if no session is probing."""
+    error: str
+
+
+class BackendStatus(msgspec.Struct, frozen=True):
+    """A backend's health."""
+
+    state: State
+    failures: int = 0
+    """Consecutive failures."""
+    rest: float = 0.0
+    """Seconds of cool-down that remain."""
+    error: str = ""
+    """The text of the last failure."""
+
+
+_HEALTHY = BackendStatus("healthy")
+
+
+PROXY_COOLDOWN_FIRST: Final = 1.0
+"""Cool-down after a backend's first failure. Each further failure doubles it."""
+
+PROXY_COOLDOWN_MAX: Final = 60.0
+"""Maximum cool-down, so that a backend is used within a minute of its recovery."""
+
+PROXY_PROBE: Final = 15.0
+"""How long one session may probe a half-open backend while the others avoid it. It exceeds the
+timeouts for connecting, TLS and Start together."""
+
+
+class Health:
+    """Passive health checks: a circuit breaker for each backend, fed by the sessions that use it.
+
+    A backend that fails cools down for 1 s, doubling with each further failure up to a minute.
+    During the cool-down it is tried only as a last resort. Afterwards it is half-open: one session
+    probes it, and the others go elsewhere until that session reports or `PROXY_PROBE` seconds pass.
+    One success makes it healthy. The control socket shows the states under these names::
+
+        healthy ──failed──► resting ──time──► due ──probe──► on trial ──connected──► healthy
+                              ▲                                  │
+                              └─────── failed, cool-down doubled ┘
+
+    Failures during the cool-down come from sessions that were already connecting, and are ignored.
+    `now` is any monotonic clock, in seconds.
+    """
+
+    def __init__(self) -> None:
+        self.unhealthy: dict[str, _Record] = {}
+        """The unhealthy backends, by name."""
+
+    def state(self, name: str, now: float) -> State:
+        record = self.unhealthy.get(name)
+        if record is None:
+            return "healthy"
+        if now < record.until:
+            return "resting"
+        return "on trial" if now < record.probe_until else "due"
+
+    def status(self, name: str, now: float) -> BackendStatus:
+        record = self.unhealthy.get(name)
+        if record is None:
+            return _HEALTHY
+        rest = max(0.0, record.until - now)
+        return BackendStatus(self.state(name, now), record.failures, rest, record.error)
+
+    def cooldown_end(self, name: str) -> float:
+        """Return when the backend's cool-down ends; 0 if it is healthy."""
+        record = self.unhealthy.get(name)
+        return 0.0 if record is None else record.until
+
+    def begin_probe(self, name: str, now: float) -> None:
+        """Note that a session is about to probe a half-open backend, so that the others avoid
+        it."""
+        record = self.unhealthy.get(name)
+        if record is not None and now >= record.until:
+            record.probe_until = now + PROXY_PROBE
+
+    def connected(self, name: str) -> None:
+        self.unhealthy.pop(name, None)
+
+    def failed(self, name: str, now: float, error: str = "") -> None:
+        """Note that the backend was unreachable or did not answer like a broker."""
+        record = self.unhealthy.get(name)
+        if record is None:
+            self.unhealthy[name] = _Record(1, now + PROXY_COOLDOWN_FIRST, 0.0, error)
+        elif now >= record.until:
+            record.failures += 1
+            # Cap the exponent: 2**30 s already exceeds any maximum cool-down.
+            rest = PROXY_COOLDOWN_FIRST * 2.0 ** min(record.failures - 1, 30)
+            record.until = now + min(PROXY_COOLDOWN_MAX, rest)
+            record.probe_until = 0.0
+            record.error = error
+
+    def forget(self, name: str) -> None:
+        """Drop the record of a backend that was replaced or deleted."""
+        self.unhealthy.pop(name, None)

@@ -1,0 +1,106 @@
+"""Temporary virtual hosts that hold messages during a move.
+
+Messages are set aside in a virtual host of the move's own (`ASIDE`), with a queue for each queue
+that needs one. No client has access to it, and the moved vhost's policies and limits don't apply.
+While a move continues, messages set aside come before those still in their queue. When a move is
+undone, they come after it: the source's rest is set aside, the target's part goes back into the
+queue, and then the rest.
+
+Messages that the target refuses for their size, or because their queue is full, are left in a
+second such virtual host (`LEFT`), and the others are moved.
+
+A third one (`KEPT`) is for queues that expire while a move is interrupted. It holds what such a
+queue has received from the other side so far. These messages go back into their queue before
+anything else.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import Final
+
+import pamqp.commands as spec
+
+from ciphermq.errors import MoveError
+from ciphermq.proxy.migration import limits, methods
+from ciphermq.proxy.migration.amqp_client import AmqpClient, nothing
+from ciphermq.proxy.migration.broker import MoveEnd
+from ciphermq.proxy.migration.message import MovedMessage
+from ciphermq.proxy.migration.moved_queue import (
+    ASIDE,
+    temporary_name,
+)
+
+LEFT: Final = "ciphermq.left."
+KEPT: Final = "ciphermq.kept."
+
+
+async def open_temporary(broker: MoveEnd, prefix: str, vhost: str, queue: str) -> AmqpClient:
+    """Connect to the move's temporary virtual host for `vhost`, declare the queue there, and select
+    confirms."""
+    name = temporary_name(prefix, vhost)
+    if await broker.api.ask("GET", "vhosts", name) is None:
+        await broker.api.ask("PUT", "vhosts", name, body={})
+    await broker.grant_access(name)
+    link = await broker.link(name)
+    declare = methods.AmqpDeclareQueue(
+        queue=queue, durable=True, arguments={"x-queue-type": "classic"}
+    )
+    await link.call(declare, spec.Queue.DeclareOk)
+    await link.call(spec.Confirm.Select(), spec.Confirm.SelectOk)
+    return link
+
+
+async def keep(link: AmqpClient, queue: str, messages: Sequence[MovedMessage]) -> None:
+    """Publish these messages, wrapped, and close the connection when the broker has confirmed all.
+
+    Raises MoveError, TransportError.
+    """
+    waiting = set(range(1, len(messages) + 1))
+    done = asyncio.get_running_loop().create_future()
+
+    def confirmed(number: int, multiple: bool, taken: bool) -> None:
+        waiting.difference_update(
+            [each for each in waiting if each == number or (multiple and each < number)]
+        )
+        if not taken and not done.done():
+            done.set_exception(
+                MoveError(f"{link.address!r} refuses to keep a message of {queue!r}")
+            )
+        if not waiting and not done.done():
+            done.set_result(None)
+
+    def failed(error: Exception) -> None:
+        if not done.done():
+            done.set_exception(error)
+
+    link.on_confirm, link.on_failure = confirmed, failed
+    try:
+        for message in messages:
+            link.publish(b"", queue.encode(), message.wrapped(link.frame_max))
+        async with asyncio.timeout(limits.MOVE_QUIET_TIMEOUT):
+            await done
+    except TimeoutError:
+        raise MoveError(f"{link.address!r} does not take back a message of {queue!r}") from None
+    finally:
+        link.on_failure = nothing
+        await link.close()
+
+
+async def count_temporary(broker: MoveEnd, prefix: str, vhost: str) -> dict[str, int]:
+    """Count the messages in the move's temporary virtual host for `vhost`, by queue."""
+    name = temporary_name(prefix, vhost)
+    if await broker.api.ask("GET", "vhosts", name) is None:
+        return {}
+    await broker.grant_access(name)
+    listed = await broker.api.queues(name)
+    counts = await broker.counts(name, [each["name"] for each in listed])
+    return {queue: count for queue, count in counts.items() if count}
+
+
+async def remove_aside(broker: MoveEnd, vhost: str) -> None:
+    """Delete the move's temporary virtual hosts, unless they still have messages."""
+    for prefix in (ASIDE, LEFT, KEPT):
+        if not await count_temporary(broker, prefix, vhost):
+            await broker.api.ask("DELETE", "vhosts", temporary_name(prefix, vhost))

@@ -1,0 +1,95 @@
+"""Copies bindings with the exact types of their arguments.
+
+The management API reports arguments without their types, but also a hash of the typed arguments. So
+the move creates a binding for each candidate type in a scratch virtual host, and takes the type
+whose hash matches.
+"""
+
+from __future__ import annotations
+
+import json
+
+import pamqp.commands as spec
+
+from ciphermq.proxy.migration import field_tables
+from ciphermq.proxy.migration.broker import MoveEnd
+from ciphermq.proxy.migration.definitions import Json
+from ciphermq.proxy.migration.methods import AmqpBindExchange, AmqpBindQueue
+from ciphermq.proxy.migration.scratch import scratch
+
+Types = dict[str, field_tables.Table]
+"""Typed arguments, by the text that the API reports for them."""
+
+
+def canonical_arguments(binding: Json) -> str:
+    """A binding's arguments as a canonical text."""
+    return json.dumps(binding["arguments"], sort_keys=True)
+
+
+def odd(bindings: list[Json]) -> list[Json]:
+    """Bindings that the API can't reproduce exactly."""
+    return [each for each in bindings if not field_tables.is_plain(each.get("arguments") or {})]
+
+
+async def find_types(vhost: str, source: MoveEnd, target: MoveEnd, bindings: list[Json]) -> Types:
+    """The types of these bindings' arguments, as far as they can be found out."""
+    if not bindings:
+        return {}
+    listed: list[Json] = await source.api.ask("GET", "bindings", vhost)
+    wanted = {canonical_arguments(each): _digest(each) for each in listed}
+    tried: dict[str, tuple[str, field_tables.Table]] = {}
+    async with scratch(target, vhost, {}) as name:
+        link = await target.link(name)
+        try:
+            declare = spec.Queue.Declare(exclusive=True)
+            queue = (await link.call(declare, spec.Queue.DeclareOk)).queue or ""
+            for text, arguments in {
+                canonical_arguments(each): each["arguments"] for each in bindings
+            }.items():
+                for table in field_tables.possible(arguments):
+                    key = str(len(tried))
+                    tried[key] = text, table
+                    bind = AmqpBindQueue(
+                        queue=queue, exchange="amq.direct", routing_key=key, nowait=True
+                    )
+                    bind.table = field_tables.encode(table)
+                    link.send(bind)
+                await link.messages(queue)
+            made: list[Json] = await target.api.ask("GET", "bindings", name)
+        finally:
+            await link.close()
+    found: Types = {}
+    for each in made:
+        text, table = tried.get(each["routing_key"], ("", []))
+        if text and _digest(each) == wanted.get(text):
+            found.setdefault(text, table)
+    return found
+
+
+def _digest(binding: Json) -> str:
+    """The hash at the end of the binding's properties key."""
+    return str(binding["properties_key"]).rpartition("~")[2]
+
+
+async def bind(vhost: str, target: MoveEnd, bindings: list[Json], types: Types) -> None:
+    """Make these bindings with their arguments' types."""
+    if not bindings:
+        return
+    link = await target.link(vhost)
+    try:
+        for each in bindings:
+            source, key = each["source"], each["routing_key"]
+            if each["destination_type"] == "queue":
+                to_queue = AmqpBindQueue(
+                    queue=each["destination"], exchange=source, routing_key=key
+                )
+                to_queue.table = field_tables.encode(types[canonical_arguments(each)])
+                await link.call(to_queue, spec.Queue.BindOk)
+            else:
+                on = AmqpBindExchange(
+                    destination=each["destination"], source=source, routing_key=key
+                )
+                on.table = field_tables.encode(types[canonical_arguments(each)])
+                await link.call(on, spec.Exchange.BindOk)
+    finally:
+        await link.close()

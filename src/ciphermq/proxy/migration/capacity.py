@@ -1,0 +1,116 @@
+"""Fills a queue at the target beyond its length limit.
+
+A queue with a length limit can hold more than the limit, because its consumers' messages are
+requeued when their connections end. So the move fills the new queue up to its limit, and then
+fetches a message from the head for each that it adds at the tail. When all messages are there, the
+move closes the connection that holds the fetched ones, and the broker requeues each in its place.
+The move uses Basic.Get rather than a consumer, because an auto-delete queue is deleted with its
+last consumer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from collections.abc import AsyncIterator, Callable
+from typing import Final
+
+import pamqp.commands as spec
+
+from ciphermq.errors import CipherMQError
+from ciphermq.proxy.migration import limits as migration_limits
+from ciphermq.proxy.migration import methods
+from ciphermq.proxy.migration.amqp_client import AmqpClient
+from ciphermq.proxy.migration.message import MovedMessage
+from ciphermq.proxy.migration.moved_queue import MovedQueue
+
+_SETTLE: Final = 0.005
+_MOST: Final = 65_535
+_WINDOW: Final = 20
+
+
+class QueueCapacity:
+    """Tracks the free capacity of a queue at the target, and frees more."""
+
+    def __init__(self, link: AmqpClient, queue: MovedQueue, before: int) -> None:
+        self._link = link
+        self._queue = queue.name
+        self._most = math.inf if queue.capacity is None else queue.capacity
+        self._most_bytes = math.inf if queue.capacity_bytes is None else queue.capacity_bytes
+        self._free = self._most - before
+        # The queue's current size in bytes is unknown, so count bytes as they are fetched.
+        self._free_bytes = 0 if before and queue.capacity_bytes is not None else self._most_bytes
+        self.window = migration_limits.MOVE_PREFETCH
+        """How many messages may be unconfirmed at once."""
+        self._wanted = 0
+        self._is_wanted = asyncio.Event()
+        link.on_message = self._hold
+
+    async def consume(self) -> None:
+        """Consume everything. A quorum queue restores the order only of one consumer's messages."""
+        self._free = self._free_bytes = math.inf
+        self.window = _WINDOW
+        most = spec.Basic.Qos(prefetch_count=_MOST)
+        await self._link.call(most, spec.Basic.QosOk)
+        await self._link.call(methods.AmqpConsume(queue=self._queue), spec.Basic.ConsumeOk)
+
+    def take(self, size: int) -> bool:
+        """Reserve capacity for a message of `size` bytes. If there is none, ask `make` to free
+        some."""
+        if self._free < 1 or self._free_bytes < size:
+            self._wanted = size
+            self._is_wanted.set()
+            return False
+        self._free -= 1
+        self._free_bytes -= size
+        return True
+
+    async def make(self, settled: Callable[[], bool], proceed: Callable[[], None]) -> None:
+        """Fetch messages whenever `take` needs capacity, and call `proceed` after each. `settled`
+        returns whether all published messages have reached the queue."""
+        get = methods.AmqpGet(queue=self._queue)
+        with contextlib.suppress(CipherMQError):
+            while True:
+                await self._is_wanted.wait()
+                self._is_wanted.clear()
+                before = settled()
+                answer: object = await self._link.call(get, spec.Basic.GetOk, spec.Basic.GetEmpty)
+                if isinstance(answer, spec.Basic.GetEmpty):
+                    if before:  # the queue itself refuses a message that is still too large
+                        self._free, self._free_bytes = (
+                            self._most,
+                            max(self._most_bytes, self._wanted),
+                        )
+                    else:
+                        await asyncio.sleep(_SETTLE)
+                proceed()
+        # This queue doesn't allow Basic.Get, so let it refuse the excess.
+        self._free = self._free_bytes = math.inf
+        proceed()
+
+    def _hold(self, message: MovedMessage) -> None:
+        self._free += 1
+        self._free_bytes += message.size
+
+
+@contextlib.asynccontextmanager
+async def free_capacity(
+    link: AmqpClient,
+    queue: MovedQueue,
+    before: int,
+    settled: Callable[[], bool],
+    proceed: Callable[[], None],
+) -> AsyncIterator[QueueCapacity]:
+    """Keep freeing capacity, over `link`, in a queue that starts with `before` messages, until the
+    context exits."""
+    capacity = QueueCapacity(link, queue, before)
+    if queue.quorum_there:
+        await capacity.consume()
+    making = asyncio.create_task(capacity.make(settled, proceed))
+    try:
+        yield capacity
+    finally:
+        making.cancel()
+        await asyncio.gather(making, return_exceptions=True)
+        await link.close()

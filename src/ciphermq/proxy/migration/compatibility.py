@@ -1,0 +1,157 @@
+"""Adapts the definitions of an older RabbitMQ to what a newer one accepts. No I/O."""
+
+from __future__ import annotations
+
+import copy
+import re
+from collections.abc import Callable, Iterable
+from typing import Final
+
+import msgspec
+
+from ciphermq.proxy.migration.definitions import Definitions, Json, difference
+
+MIRRORING: Final = "ha-"
+_OLD_POLICY_KEYS: Final = frozenset({"queue-mode", "queue-master-locator"})
+_OLD_ARGUMENTS: Final = frozenset({"x-queue-mode", "x-queue-master-locator"})
+
+Instead = dict[str, dict[str, Json | None]]
+"""Replacement definitions by kind and name; None omits the definition."""
+
+
+class Changes(msgspec.Struct, kw_only=True):
+    """How definitions change between source and target.
+
+    A newer RabbitMQ refuses some definitions of an older one. Those with an equivalent are changed,
+    and the others may be left behind. The move's record keeps the changes with the original
+    definitions, so that an undo restores them at the old broker.
+    """
+
+    there: Instead = msgspec.field(default_factory=dict)
+    """What the target gets."""
+    here: Instead = msgspec.field(default_factory=dict)
+    """What the source has."""
+
+    def note(self, kind: str, old: Json, new: Json | None) -> None:
+        """Record that `old` is replaced by `new`, or left behind if that is None."""
+        name = str(old["name"])
+        self.there.setdefault(kind, {})[name] = new
+        self.here.setdefault(kind, {})[name] = old
+
+    def add(self, other: Changes) -> None:
+        for mine, theirs in ((self.there, other.there), (self.here, other.here)):
+            for kind, things in theirs.items():
+                mine.setdefault(kind, {}).update(things)
+
+    @property
+    def behind(self) -> set[str]:
+        """Queues that the target doesn't get."""
+        return {name for name, each in self.there.get("queues", {}).items() if each is None}
+
+    def inverted(self) -> Changes:
+        """Return the changes for a move in the opposite direction."""
+        return Changes(there=self.here, here=self.there)
+
+    def again(self) -> Changes:
+        """Return the changes for a new attempt, without what was left behind: the user decides that
+        again."""
+        found = Changes()
+        for kind, things in self.there.items():
+            kept: dict[str, Json | None] = {
+                name: instead for name, instead in things.items() if instead is not None
+            }
+            found.there[kind] = kept
+            found.here[kind] = {name: self.here[kind][name] for name in kept}
+        return found
+
+
+def fit(wanted: Definitions, changes: Changes) -> Definitions:
+    """The source's definitions with these changes, for the target."""
+    fitted = copy.copy(wanted)
+    for kind in ("exchanges", "queues", "policies"):
+        known = dict(getattr(wanted, kind))
+        for name, instead in changes.there.get(kind, {}).items():
+            former = changes.here.get(kind, {}).get(name)
+            if instead is None:
+                known.pop(name, None)
+            elif former is None or (
+                # Keep a queue that has been redeclared meanwhile.
+                name in known and not (kind == "queues" and difference(former, known[name]))
+            ):
+                known[name] = instead
+        setattr(fitted, kind, known)
+    left = changes.there.get("parameters", {})
+    fitted.parameters = {
+        key: each for key, each in wanted.parameters.items() if each["name"] not in left
+    }
+    gone = {
+        (kind[:-1], name)
+        for kind in ("exchanges", "queues")
+        for name, instead in changes.there.get(kind, {}).items()
+        if instead is None
+    }
+    fitted.bindings = {
+        key: each
+        for key, each in wanted.bindings.items()
+        if (each["destination_type"], each["destination"]) not in gone
+        and ("exchange", each["source"]) not in gone
+    }
+    return fitted
+
+
+def equal_policy(policy: Json) -> Json | None:
+    """The policy without keys that only older brokers support; None when no key is left."""
+    definition = {
+        name: value
+        for name, value in policy["definition"].items()
+        if not name.startswith(MIRRORING) and name not in _OLD_POLICY_KEYS
+    }
+    return policy | {"definition": definition} if definition else None
+
+
+def equal_queue(queue: Json) -> Json:
+    """The queue without arguments that only older brokers support, and that don't affect its
+    messages."""
+    arguments = queue.get("arguments") or {}
+    kept = {name: value for name, value in arguments.items() if name not in _OLD_ARGUMENTS}
+    return queue | {"arguments": kept}
+
+
+def quorum_queue(queue: Json) -> Json:
+    """The definition of a quorum queue that replaces a mirrored one."""
+    found = equal_queue(queue)
+    arguments = found["arguments"] | {"x-queue-type": "quorum"}
+    arguments.pop("x-queue-version", None)
+    return found | {"arguments": arguments}
+
+
+def mirrored(wanted: Definitions) -> list[str]:
+    """Queues that a policy mirrors to other nodes, and that can be quorum queues.
+
+    Policies are matched here, since the API's effective policies may be some seconds old.
+    """
+    policies = [each for each in wanted.policies.values() if each.get("apply-to") != "exchanges"]
+    found = []
+    for queue in wanted.queues.values():
+        matching = [each for each in policies if _matches(each["pattern"], queue["name"])]
+        best = max(matching, key=lambda each: int(each.get("priority") or 0), default=None)
+        classic = (queue.get("arguments") or {}).get("x-queue-type", "classic") == "classic"
+        lasting = queue["durable"] and not queue["auto_delete"]
+        if best is not None and f"{MIRRORING}mode" in best["definition"] and classic and lasting:
+            found.append(str(queue["name"]))
+    return sorted(found)
+
+
+def _matches(pattern: str, name: str) -> bool:
+    try:
+        return re.search(pattern, name) is not None
+    except re.error:  # Erlang supports a few forms that Python doesn't
+        return False
+
+
+def shapes(things: Iterable[Json], by: Callable[[Json], object]) -> dict[str, list[Json]]:
+    """Group definitions that differ only in their names."""
+    found: dict[str, list[Json]] = {}
+    for each in things:
+        found.setdefault(repr(by(each)), []).append(each)
+    return found

@@ -1,0 +1,148 @@
+"""Copies a virtual host's definitions, users and permissions between brokers."""
+
+from __future__ import annotations
+
+import contextlib
+
+from ciphermq.errors import MoveError
+from ciphermq.proxy.migration.bindings import bind, canonical_arguments, find_types, odd
+from ciphermq.proxy.migration.broker import MoveEnd
+from ciphermq.proxy.migration.compatibility import Changes, fit
+from ciphermq.proxy.migration.definitions import (
+    Definitions,
+    compare,
+    is_quorum,
+    is_stream,
+    with_type,
+)
+from ciphermq.proxy.migration.moved_queue import is_ours
+from ciphermq.proxy.migration.plan import missing_users
+
+_USER_PARTS = ("password_hash", "hashing_algorithm", "tags")
+
+
+async def copy_vhost(
+    vhost: str, source: MoveEnd, target: MoveEnd, changes: Changes, *, prune: bool
+) -> bool:
+    """Copy the vhost, its users' permissions and its definitions; whether quorum queues were made.
+
+    Raises MoveError when a definition conflicts with the target's, or the target refuses it.
+    """
+    wanted = await source.definitions(vhost)
+    if wanted is None:
+        raise MoveError(f"There is no vhost {vhost!r} at {source}")
+    there = await target.definitions(vhost)
+    like = await source.api.ask("GET", "vhosts", vhost) or {}
+    if there is None or await target.api.other_queue_type(vhost, like):
+        await target.api.make_vhost(vhost, like)
+    # An older RabbitMQ doesn't change a vhost's default queue type: there each queue names its own.
+    say_type = await target.api.other_queue_type(vhost, like)
+    there = there or Definitions()
+    difference = compare(fit(wanted, changes), there)
+    if difference.conflicts:
+        raise MoveError("; ".join(difference.conflicts))
+    await _copy_users(vhost, source, target)
+    if prune:
+        await _delete(vhost, target, difference.extra)
+    missing = difference.missing
+    types = await find_types(vhost, source, target, odd(list(missing.bindings.values())))
+    typed = {
+        key: each for key, each in missing.bindings.items() if canonical_arguments(each) in types
+    }
+    for key in typed:
+        del missing.bindings[key]
+    if say_type:
+        missing.queues = {name: with_type(each) for name, each in missing.queues.items()}
+    if len(missing):
+        await target.api.ask("POST", "definitions", vhost, body=missing.exported())
+    await bind(vhost, target, list(typed.values()), types)
+    return any(is_quorum(each) for each in missing.queues.values())
+
+
+async def restore_queues(vhost: str, source: MoveEnd, target: MoveEnd) -> None:
+    """Recreate the queues that `target` has lost in a restart or with their last consumer."""
+    wanted = await source.definitions(vhost)
+    if wanted is not None:
+        await restore(vhost, wanted, target)
+
+
+async def restore(vhost: str, wanted: Definitions, broker: MoveEnd) -> None:
+    """Create the queues in `wanted` that `broker` lacks, with their bindings and any missing source
+    exchanges."""
+    there = await broker.definitions(vhost)
+    if there is None:
+        return
+    missing = compare(wanted, there).missing
+    queues = {name: each for name, each in missing.queues.items() if name not in there.queues}
+    bindings = {
+        key: each for key, each in missing.bindings.items() if each["destination"] in queues
+    }
+    bound = {each["source"] for each in bindings.values()}
+    exchanges = {name: each for name, each in missing.exchanges.items() if name in bound}
+    if queues:
+        found = Definitions(exchanges=exchanges, queues=queues, bindings=bindings)
+        await broker.api.ask("POST", "definitions", vhost, body=found.exported())
+
+
+async def _copy_users(vhost: str, source: MoveEnd, target: MoveEnd) -> None:
+    for user in await missing_users(vhost, source, target):
+        known = await source.api.ask("GET", "users", user)
+        body = {name: known[name] for name in _USER_PARTS}
+        if isinstance(body["tags"], list):
+            body["tags"] = ",".join(body["tags"])  # RabbitMQ before 3.9 takes a string
+        await target.api.ask("PUT", "users", user, body=body)
+    there = await target.api.permissions(vhost)
+    for user, rights in (await source.api.permissions(vhost)).items():
+        if there.get(user) != rights and user != target.side.user:
+            await target.api.permit(vhost, user, rights)
+    topics = await target.api.topic_permissions(vhost)
+    for each in await source.api.topic_permissions(vhost):
+        if each not in topics:
+            user = each["user"]
+            await target.api.ask("PUT", "topic-permissions", vhost, user, body=each)
+
+
+async def _delete(vhost: str, target: MoveEnd, extra: Definitions) -> None:
+    """Delete what the source doesn't have; a queue only if it is empty and unused."""
+    api = target.api
+    for binding in extra.bindings.values():
+        kind = "q" if binding["destination_type"] == "queue" else "e"
+        where = ("bindings", vhost, "e", binding["source"], kind, binding["destination"])
+        for each in await api.ask("GET", *where) or []:
+            same = ("routing_key", "arguments")
+            if all(each[name] == binding[name] for name in same):
+                await api.ask("DELETE", *where, each["properties_key"])
+    for name, queue in extra.queues.items():
+        checked = is_quorum(queue) or is_stream(queue)
+        if checked:
+            await _check_unused(vhost, target, str(name), counted=not is_stream(queue))
+        await api.delete_queue(vhost, str(name), checked=checked)
+    for name in extra.exchanges:
+        await api.ask("DELETE", "exchanges", vhost, str(name))
+    for name in extra.policies:
+        await api.ask("DELETE", "policies", vhost, str(name))
+    for parameter in extra.parameters.values():
+        component, name = parameter["component"], parameter["name"]
+        await api.ask("DELETE", "parameters", component, vhost, name)
+
+
+async def _check_unused(vhost: str, target: MoveEnd, queue: str, *, counted: bool) -> None:
+    link = await target.link(vhost)
+    try:
+        messages, consumers = await link.messages(queue)
+    finally:
+        await link.close()
+    if consumers or (messages and counted):
+        raise MoveError(
+            f"queue {queue!r} at {target} has {messages:,} messages and {consumers} consumers: it "
+            "is not deleted"
+        )
+
+
+async def remove_exchanges(vhost: str, broker: MoveEnd) -> None:
+    """Delete the exchanges that the move has made."""
+    listed = await broker.api.ask("GET", "exchanges", vhost, columns="name") or []
+    for each in listed:
+        if is_ours(each["name"]):
+            with contextlib.suppress(MoveError):  # a leftover exchange is harmless
+                await broker.api.ask("DELETE", "exchanges", vhost, each["name"])

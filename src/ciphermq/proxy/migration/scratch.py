@@ -1,0 +1,28 @@
+"""A scratch virtual host, in which a move tries things out."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import AsyncIterator
+from typing import Final
+
+from ciphermq.proxy.migration.broker import MoveEnd
+from ciphermq.proxy.migration.definitions import Json
+from ciphermq.proxy.migration.moved_queue import temporary_name
+
+_PREFIX: Final = "ciphermq.trial."
+NO_QUEUE: Final = _PREFIX.encode()
+"""A routing key that matches no queue."""
+
+
+@contextlib.asynccontextmanager
+async def scratch(broker: MoveEnd, vhost: str, like: Json) -> AsyncIterator[str]:
+    """Create a scratch virtual host with the settings of `like`, and delete it afterwards."""
+    name = temporary_name(_PREFIX, vhost)
+    await broker.api.ask("DELETE", "vhosts", name)  # an earlier run may have been killed
+    await broker.api.make_vhost(name, like)
+    try:
+        await broker.grant_access(name)
+        yield name
+    finally:
+        await broker.api.ask("DELETE", "vhosts", name)

@@ -1,0 +1,207 @@
+"""Routes a session from its virtual host to a list of backends, in the order in which to try them.
+
+1. The virtual host's map, or else the default, names a backend or a farm. Without either, the
+   client is refused (530).
+2. The farm's **partition policies** divide its backends into tiers. Lower tiers are tried first,
+   and a higher one only when no healthy backend is left below. A farm's second policy subdivides
+   the tiers of the first, and so on.
+3. Within a tier, the farm's **selector** orders the backends that are healthy or half-open
+   (`Health`). If a half-open backend comes first, this session probes it.
+4. Backends in cool-down come after all tiers, ordered by the end of their cool-down. So even if the
+   whole farm was down, a backend that has just recovered is found.
+5. Drained backends are omitted. If none is left, the client is refused (320: it may retry).
+
+The router uses only this worker's knowledge, and takes the time as an argument.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from itertools import groupby
+from typing import NamedTuple
+
+from ciphermq.errors import SessionRefused as Refusal
+from ciphermq.proxy import limits
+from ciphermq.proxy.addresses import OUT_OF_RESOURCES
+from ciphermq.proxy.amqp import methods
+from ciphermq.proxy.health import Health
+from ciphermq.proxy.model import Backend, Configuration, Farm
+from ciphermq.proxy.selectors import BUILT_IN, PARTITIONS, SELECTORS, Asking, Partition, Selector
+from ciphermq.telemetry import get_logger
+
+_log = get_logger("proxy.session")
+
+
+# --- routes ---
+
+
+class VhostRoute(NamedTuple):
+    """The backends that a virtual host is mapped to."""
+
+    farm: Farm | None
+    """None for a single backend, which is tried even during its cool-down."""
+    tiers: Sequence[Sequence[Backend]]
+
+
+class Router:
+    """Chooses backends for one worker's sessions.
+
+    `start` is the worker's index. `log_error` receives a message when a plug-in fails; the session
+    then continues without that plug-in's ordering.
+    """
+
+    def __init__(
+        self,
+        configuration: Configuration,
+        *,
+        start: int = 0,
+        log_error: Callable[[str], None] = lambda sentence: None,
+    ) -> None:
+        self.health = Health()
+        self.active: Counter[str] = Counter()
+        self._start = start
+        self._log_error = log_error
+        self._configuration = configuration
+        self._routes: dict[str, VhostRoute] = {}
+        """Cache by virtual host, cleared when the configuration changes."""
+        self._tiers: dict[str, Sequence[Sequence[Backend]]] = {}
+        """Cache by farm, cleared when the configuration changes."""
+        self._selectors: dict[str, tuple[str, Selector]] = {}
+        self._partitions: dict[str, Partition] = {}
+
+    def update(self, configuration: Configuration) -> None:
+        """Switch to a new configuration. Keep the health of unchanged backends and the selectors of
+        remaining farms."""
+        before, after = self._configuration.backends, configuration.backends
+        for name in list(self.health.unhealthy):
+            if name not in after or after[name] != before.get(name):
+                self.health.forget(name)
+        for name in [name for name in self._selectors if name not in configuration.farms]:
+            del self._selectors[name]
+        self._configuration = configuration
+        self._routes.clear()
+        self._tiers.clear()
+
+    def choose(self, vhost: str, client: str, now: float) -> Sequence[Backend]:
+        """The backends to try, in order; at least one. Raises `Refusal` when there is none."""
+        farm, tiers = self._routes.get(vhost) or self._find_route(vhost)
+        if farm is None:
+            return tiers[0]
+        asking, health = Asking(vhost, client, self.active), self.health
+        chosen: list[Backend] = []
+        resting: list[Backend] = []
+        for tier in tiers:
+            ready = tier
+            if health.unhealthy:
+                states = [(backend, health.state(backend.name, now)) for backend in tier]
+                ready = [backend for backend, state in states if state in ("healthy", "due")]
+                resting += [
+                    backend for backend, state in states if state in ("resting", "on trial")
+                ]
+            chosen += ready if len(ready) < 2 else self._select(farm, ready, asking)
+        if health.unhealthy and chosen:
+            health.begin_probe(chosen[0].name, now)
+        resting.sort(key=lambda backend: health.cooldown_end(backend.name))
+        return chosen + resting
+
+    def connected(self, backend: Backend) -> None:
+        """Note that the backend has answered with its Start."""
+        if backend.name in self.health.unhealthy:
+            self.health.connected(backend.name)
+
+    def failed(self, backend: Backend, error: Exception, now: float) -> None:
+        """Note that the backend is unreachable, doesn't answer like a broker, or is stopping. Don't
+        call this for a failure that a client could have caused."""
+        if isinstance(error, OSError) and error.errno in OUT_OF_RESOURCES:
+            _log.error("no descriptor for a backend", backend=backend.name, reason=str(error))
+            return
+        _log.warning("backend failed", backend=backend.name, reason=str(error))
+        self.health.failed(backend.name, now, str(error))
+
+    def opened(self, name: str) -> None:
+        self.active[name] += 1
+
+    def ended(self, name: str) -> None:
+        self.active[name] -= 1
+        if self.active[name] <= 0:
+            del self.active[name]
+
+    def _find_route(self, vhost: str) -> VhostRoute:
+        """Resolve a virtual host's route, and cache it until the configuration changes."""
+        configuration = self._configuration
+        target = configuration.target(vhost)
+        if target is None:
+            raise Refusal(methods.NOT_ALLOWED, f"NOT_ALLOWED - vhost '{vhost}' is not mapped")
+        if target.kind == "backend":
+            backend = configuration.backends.get(target.name)
+            if backend is None:
+                raise _unmapped(vhost, f"backend '{target.name}', which does not exist")
+            if backend.drained:
+                raise _unmapped(vhost, f"backend '{target.name}', which takes no new connections")
+            route = VhostRoute(None, [[backend]])
+        else:
+            farm = configuration.farms.get(target.name)
+            if farm is None:
+                raise _unmapped(vhost, f"farm '{target.name}', which does not exist")
+            if farm.name not in self._tiers:
+                self._tiers[farm.name] = self._divide(farm)
+            route = VhostRoute(farm, self._tiers[farm.name])
+            if not route.tiers:
+                raise _unmapped(
+                    vhost, f"farm '{farm.name}', none of whose backends takes connections"
+                )
+        if len(self._routes) >= limits.PROXY_VHOSTS:  # clients choose the names
+            self._routes.clear()
+        self._routes[vhost] = route
+        return route
+
+    def _divide(self, farm: Farm) -> Sequence[Sequence[Backend]]:
+        """A farm's tiers, without drained backends."""
+        usable = [
+            (self._tier(farm, backend), backend)
+            for name in farm.backends
+            if (backend := self._configuration.backends.get(name)) and not backend.drained
+        ]
+        usable.sort(key=lambda pair: pair[0])
+        return [
+            [backend for _, backend in tier]
+            for _, tier in groupby(usable, key=lambda pair: pair[0])
+        ]
+
+    def _tier(self, farm: Farm, backend: Backend) -> tuple[int, ...]:
+        tier = []
+        for name in farm.partitions:
+            try:
+                policy = self._partitions.get(name)
+                if policy is None:
+                    policy = self._partitions[name] = PARTITIONS.find(name)()
+                tier.append(int(policy.tier(backend, self._configuration.datacenter)))
+            except Exception as error:  # noqa: BLE001 — whatever a user's class raises
+                self._log_error(f"Partition policy '{name}' of farm '{farm.name}': {error!r}")
+                tier.append(0)
+        return tuple(tier)
+
+    def _select(self, farm: Farm, tier: Sequence[Backend], asking: Asking) -> Sequence[Backend]:
+        try:
+            made = self._selectors.get(farm.name)
+            if made is None or made[0] != farm.selector:
+                made = farm.selector, SELECTORS.find(farm.selector)(self._start)
+                self._selectors[farm.name] = made
+            ordered = made[1].order(tier, asking)
+            if type(made[1]) in BUILT_IN:
+                return ordered
+            named = [backend.name for backend in ordered]
+        except Exception as error:  # noqa: BLE001 — whatever a user's class raises
+            self._log_error(f"Selector '{farm.selector}' of farm '{farm.name}': {error!r}")
+            named = []
+        # Append the backends that the selector omitted, and drop any that are not in the tier.
+        known = {backend.name: backend for backend in tier}
+        return [known[name] for name in dict.fromkeys([*named, *known]) if name in known]
+
+
+def _unmapped(vhost: str, leads_to: str) -> Refusal:
+    """Return the refusal for a map without a usable backend. The client may retry later."""
+    return Refusal(
+        methods.CONNECTION_FORCED, f"CONNECTION_FORCED - vhost '{vhost}' is mapped to {leads_to}"
+    )

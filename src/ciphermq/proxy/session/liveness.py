@@ -1,0 +1,75 @@
+"""Distinguishes peers whose machine is gone from peers that are only slow to accept data.
+
+A broker that is out of memory may read nothing from publishers for hours, while its clients wait.
+TCP_USER_TIMEOUT would end their connections: the kernel counts a closed window as lack of progress,
+even if the other machine answers each probe. So this module reads the kernel's TCP_INFO: a machine
+is gone when it has not answered retransmitted data, a probe or a keepalive for as long as
+`ProxyTimeouts.stall` allows.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import socket
+import sys
+from collections.abc import Callable, Iterable
+from typing import Final
+
+from ciphermq.proxy.session.endpoint import Endpoint
+
+_SIZE: Final = 60
+_RETRANSMITS, _PROBES = 2, 3
+"""Offsets in struct tcp_info (linux/tcp.h) of the count of unacknowledged retransmissions, and of
+unanswered probes and keepalives."""
+_LAST_SENT, _LAST_HEARD = slice(44, 48), slice(56, 60)
+"""Offsets of the milliseconds since data was last sent, and since the last acknowledgement."""
+_AT_ONCE: Final = 256
+"""Connections to check before other tasks may run: about a millisecond."""
+
+
+def is_unresponsive(sock: socket.socket) -> bool:
+    """Whether the other machine has not answered the last segment that needs an answer."""
+    info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _SIZE)
+    if info[_PROBES] > 1:  # Linux answers only two a second, and one may get lost
+        return True
+    # A machine with a full buffer acknowledges data that it drops, and the data is sent again.
+    sent, heard = (int.from_bytes(info[at], sys.byteorder) for at in (_LAST_SENT, _LAST_HEARD))
+    return bool(info[_RETRANSMITS]) and heard > sent
+
+
+class PeerWatch:
+    """Tracks how long each connection's peer has been unresponsive."""
+
+    def __init__(self) -> None:
+        self._unresponsive_since: dict[Endpoint, float] = {}
+
+    def gone(self, end: Endpoint, unresponsive: bool, now: float, stall: float) -> bool:
+        """Whether the peer has been unresponsive in every check for `stall` seconds."""
+        if not unresponsive:
+            self._unresponsive_since.pop(end, None)
+            return False
+        return now - self._unresponsive_since.setdefault(end, now) >= stall
+
+    def forget(self, kept: Iterable[Endpoint]) -> None:
+        """Forget all connections except these."""
+        there = set(kept)
+        self._unresponsive_since = {
+            end: since for end, since in self._unresponsive_since.items() if end in there
+        }
+
+
+async def watch_peer(ends: Callable[[], list[Endpoint]], stall: Callable[[], float]) -> None:
+    """Periodically check the connections that `ends` returns, and abort those whose peer is
+    gone."""
+    loop, seen = asyncio.get_running_loop(), PeerWatch()
+    while True:
+        await asyncio.sleep(stall() / 4)
+        there = ends()
+        seen.forget(there)
+        for number, end in enumerate(there, 1):
+            if not end.closed and seen.gone(end, is_unresponsive(end.sock), loop.time(), stall()):
+                end.abort(OSError(errno.ETIMEDOUT, os.strerror(errno.ETIMEDOUT)))
+            if not number % _AT_ONCE:
+                await asyncio.sleep(0)

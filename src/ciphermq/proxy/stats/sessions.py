@@ -1,0 +1,103 @@
+"""Sums the statistics of one worker's sessions."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from ciphermq.proxy import limits as proxy_limits
+from ciphermq.proxy.admission.hostnames import Hostnames
+from ciphermq.proxy.model import (
+    Configuration,
+)
+from ciphermq.proxy.session.session import ProxySession
+from ciphermq.proxy.statistics import Counts, Ending, StatKeys, StatTotals
+
+
+class SessionTotals:
+    """The statistics of one worker. Use it only from the event loop's thread."""
+
+    def __init__(self, configuration: Configuration, hostnames: Hostnames) -> None:
+        self.configuration = configuration
+        """The worker updates this at each change."""
+        self._hostnames = hostnames
+        self._ended = StatTotals()
+        self._recent: dict[StatKeys, Counts] = {}
+        """Counts of recently ended sessions, by keys, until `_settle` merges them."""
+
+    def ended(self, session: ProxySession, how: Ending) -> None:
+        """Count a session that has ended."""
+        keys = self._keys(session)
+        counts = self._recent.get(keys)
+        if counts is None:
+            if len(self._recent) >= proxy_limits.PROXY_SOURCES:
+                self._settle()
+            counts = self._recent[keys] = Counts()
+        _add_totals(counts, session)
+        setattr(counts, how, getattr(counts, how) + 1)
+
+    def sum(self, sessions: Iterable[ProxySession]) -> StatTotals:
+        """Return the totals of all ended sessions plus these current `sessions`."""
+        self._settle()
+        totals = StatTotals()
+        totals.add(self._ended)
+        together: dict[StatKeys, Counts] = {}
+        for session in sessions:
+            keys = self._keys(session)
+            # Only the gauges count before a session is admitted: its keys will change, and
+            # monitoring takes a falling counter for a restart.
+            counts = Counts(paused=int(session.paused), active=1)
+            if session.counted is not None:
+                counts = _counts(session)
+            if keys in together:
+                together[keys].add(counts)
+            else:
+                together[keys] = counts
+        for keys, counts in together.items():
+            totals.count(counts, keys)
+        return totals
+
+    def _settle(self) -> None:
+        """Add recent sessions to the totals. Most of them share their keys, so adding them up first
+        saves five sums for each."""
+        for keys, counts in self._recent.items():
+            self._ended.count(counts, keys)
+        self._recent.clear()
+
+    def _keys(self, session: ProxySession) -> StatKeys:
+        """Return the keys under which a session is counted.
+
+        An unmapped virtual host is not counted, because clients can make up any number of such
+        names.
+        """
+        backend = session.backend
+        if session.counted is not None:
+            vhost, source = session.counted
+        else:
+            known = self.configuration.target(session.vhost) is not None
+            vhost, source = session.vhost if known else "", self._hostnames.known(session.client)
+        return StatKeys(
+            vhost,
+            backend.name if backend is not None else "",
+            f"{session.broker_address[0]}_{backend.port}" if backend is not None else "",
+            source,
+        )
+
+
+def _counts(session: ProxySession) -> Counts:
+    """Return a session's current counts."""
+    counts = Counts(paused=int(session.paused), active=1)
+    _add_totals(counts, session)
+    return counts
+
+
+def _add_totals(counts: Counts, session: ProxySession) -> None:
+    received, sent = session.counts()
+    counts.packets_received += received.reads
+    counts.frames_received += received.frames
+    counts.bytes_received += received.bytes
+    counts.packets_sent += sent.reads
+    counts.frames_sent += sent.frames
+    counts.bytes_sent += sent.bytes
+    if received.waited or sent.waited:
+        counts.waited_received += round(received.waited * 1000)
+        counts.waited_sent += round(sent.waited * 1000)

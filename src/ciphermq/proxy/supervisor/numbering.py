@@ -1,0 +1,38 @@
+"""A session counter that all workers share."""
+
+from __future__ import annotations
+
+import os
+from typing import Self
+
+
+class SessionNumbers:
+    """Session numbers: from 1, in the order in which clients connect, across all workers.
+
+    Operators and scripts use them (``SESSION 1 PAUSE``), so the first client of a new proxy has to
+    be session 1. The workers share one open file, which is never read: moving its offset is atomic
+    for all processes (POSIX, XSH 2.9.7) and takes a microsecond. Asking the supervisor would cost
+    each client a round trip.
+    """
+
+    def __init__(self, descriptor: int, step: int = 1) -> None:
+        """Continue a shared counter. This object owns the descriptor from now on."""
+        self.descriptor = descriptor
+        self._step = step
+
+    @classmethod
+    def begin(cls, first: int, step: int = 1) -> Self:
+        """Make a new counter that starts at `first`."""
+        # Any regular file would do; this one is always readable.
+        descriptor = os.open(__file__, os.O_RDONLY | os.O_CLOEXEC)
+        os.lseek(descriptor, first, os.SEEK_SET)
+        return cls(descriptor, step)
+
+    def take(self) -> int:
+        """The next number, which no other process gets."""
+        return os.lseek(self.descriptor, self._step, os.SEEK_CUR) - self._step
+
+    @property
+    def next(self) -> int:
+        """The number that `take` would return now."""
+        return os.lseek(self.descriptor, 0, os.SEEK_CUR)
