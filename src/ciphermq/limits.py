@@ -48,8 +48,8 @@ MAX_HEADERS: Final = 100
 """Headers of one message. Most HTTP servers allow the same number."""
 
 MAX_PLAINTEXT: Final = COMMON_PLAINTEXT + MAX_PROPERTIES + KIB
-"""The same at most: a message of 1 MiB fits a batch with all its headers. Releases up to commit
-4deef4c take only `COMMON_PLAINTEXT`."""
+"""A batch's plaintext at most: a message of 1 MiB fits with all its headers. Peers that don't state
+this limit take only `COMMON_PLAINTEXT`."""
 
 MAX_SEALED: Final = MAX_PLAINTEXT + 16 + MAX_HEADER_P + MAX_RECEIVERS * 1200 + MAX_CHAIN + 1024
 """A whole sealed batch, in a PUBLISH frame or a journal record."""
@@ -719,9 +719,6 @@ STORE_PRUNE: Final = 3600.0
 """How often an Inbox deletes ids that are older than any message can be."""
 
 # --- sealed AMQP ------------------------------------------------------------------------------
-
-MAX_PROXY_NAME: Final = 255
-"""Characters of a sealing rule's name."""
 
 AMQP_KEY_LIFETIME: Final = 900
 """How long, in seconds, a sender of sealed AMQP messages uses a data key. A receiver that is

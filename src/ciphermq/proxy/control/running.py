@@ -68,8 +68,7 @@ async def disconnect_vhost(proxy: ControlledProxy, call: ParsedCommand) -> None:
 
 @rule("VHOST MOVING vhost progress")
 async def report_move(proxy: ControlledProxy, call: ParsedCommand) -> None:
-    """Report the progress of a vhost's move for the proxy's page; `vhost move` sends this
-    itself."""
+    """Report the progress of a vhost's move for the proxy's page; `vhost move` sends this."""
     proxy.moves.add(call["vhost"], call["progress"])
 
 
