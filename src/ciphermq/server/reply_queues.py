@@ -36,8 +36,6 @@ class ReplyQueues:
 
         Ends when cancelled.
         """
-        for info in engine.queues():
-            self.note(info.spec.name)
         while True:
             await asyncio.sleep(seconds)
             await self.prune(engine)
@@ -47,6 +45,9 @@ class ReplyQueues:
 
         Then delete the dead letters of reply queues that no longer exist.
         """
+        # Also those that were declared at another server, which may be gone for good.
+        for queue in engine.queue_names():
+            self.note(queue)
         before, self._unused = self._unused, set()
         for name in list(self._names):
             info = engine.queue(name)
@@ -63,7 +64,10 @@ class ReplyQueues:
 
 
 async def _delete(engine: Engine, name: str) -> bool:
-    """Delete a queue unless it has consumers; return whether it is gone."""
+    """Delete a queue unless it has consumers; return whether it is gone.
+
+    The engine decides that anew: a cluster's figures are old, and 0 while a queue is slow.
+    """
     try:
         await engine.delete_queue(name, if_unused=True)
     except NotFound:

@@ -1,8 +1,8 @@
 """Row locks that keep a queue, an exchange or bindings in the catalog while RabbitMQ is changed.
 
-A server that deletes or unbinds removes the catalog's row first, and then the object in RabbitMQ.
-So whatever is declared in RabbitMQ under the row's lock can't outlive a deletion: either the row is
-gone already, or the deleting server waits for the lock. Released servers delete in this order, too.
+A server deletes a queue in RabbitMQ while it holds the row's lock. For exchanges and bindings, and
+at released servers also for queues, the row is removed first. So whatever is declared in RabbitMQ
+under the lock can't outlive a deletion: either the row is gone already, or the deletion waits.
 """
 
 from __future__ import annotations

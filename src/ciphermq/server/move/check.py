@@ -11,7 +11,7 @@ from typing import Final
 from aiormq.exceptions import ChannelAccessRefused
 
 from ciphermq.errors import CatalogError, ClusterError, PreconditionFailed, Refused
-from ciphermq.model.topology import ExchangeSpec, QueueSpec
+from ciphermq.model.topology import Binding, ExchangeSpec, QueueSpec
 from ciphermq.server.catalog.postgres_pool import PostgresPool
 from ciphermq.server.catalog.topology import PostgresTopology
 from ciphermq.server.engine.rabbitmq.connections import (
@@ -22,7 +22,8 @@ from ciphermq.server.engine.rabbitmq.connections import (
 )
 from ciphermq.server.engine.rabbitmq.declarations import Declarations
 from ciphermq.server.engine.rabbitmq.move.outgoing import OWN_QUEUES, ClusterQueues
-from ciphermq.server.engine.rabbitmq.topology import check_adopted, check_reserved
+from ciphermq.server.engine.rabbitmq.names import check_declaration, check_pattern
+from ciphermq.server.engine.rabbitmq.topology import check_adopted
 from ciphermq.server.move.contents import JournalContents
 from ciphermq.server.move.rabbitmqctl import delete_command, list_command
 from ciphermq.settings import DatabaseSection
@@ -57,11 +58,16 @@ async def check_cluster(
 
         async def check(spec: QueueSpec | ExchangeSpec) -> None:
             async with turns:
-                check_reserved(spec.name)
+                check_declaration(spec)
                 check_adopted(spec, there.get((type(spec), spec.name)))
                 await declarations.check(spec)
 
-        problems = await _refusals(map(check, wanted))
+        exchanges = {spec.name: spec for spec in contents.exchanges}
+
+        async def check_binding(binding: Binding) -> None:
+            check_pattern(binding, exchanges[binding.exchange])
+
+        problems = await _refusals([*map(check, wanted), *map(check_binding, contents.bindings)])
     finally:
         await connection.close()
         await pool.stop()

@@ -79,28 +79,44 @@ class QueueBrowser:
 
     async def peek(self, queue: Queue, batches: int) -> list[Peeked]:
         """Return the oldest batches that wait in RabbitMQ."""
-        found = []
+        found, ready = [], 0
         async with self._channel() as channel:
             for _ in range(batches):
                 message = await channel.basic_get(queue.spec.name)
                 if message.delivery_tag is None:
                     break
+                ready = ready or 1 + (message.message_count or 0)
                 state = messages.read(message.header.properties)
                 if state is not None:
                     found.append(_peeked(message, state, queue))
+        if ready:
+            await self._wait_for_return(queue.spec.name, ready)
         return found
 
+    async def _wait_for_return(self, name: str, ready: int) -> None:
+        """Wait until a closed channel's batches are back, or a purge right after would miss them.
+
+        This doesn't wait for long: a consumer may take them at once.
+        """
+        async with self._channel() as channel:
+            for _ in range(_PAUSES):
+                if ((await channel.queue_declare(name, passive=True)).message_count or 0) >= ready:
+                    return
+                await asyncio.sleep(_PAUSE)
+
     async def purge(
-        self, name: str, on_removal: Callable[[list[BatchState], str], Awaitable[None]]
+        self,
+        name: str,
+        waiting: int,
+        on_removal: Callable[[list[BatchState], str], Awaitable[None]],
     ) -> int:
-        """Remove what waits in RabbitMQ; return how many batches.
+        """Remove the `waiting` batches of a queue in RabbitMQ; return how many were there.
 
         `on_removal` is awaited before each part of them is removed.
         """
         arrived: asyncio.Queue[DeliveredMessage] = asyncio.Queue()
         removed = 0
         async with self._channel() as channel:
-            waiting = (await channel.queue_declare(name, passive=True)).message_count or 0
             await channel.basic_qos(prefetch_count=_TOGETHER)
             await channel.basic_consume(name, arrived.put)
             while removed < waiting:
@@ -118,18 +134,24 @@ class QueueBrowser:
         return removed
 
     async def redrive(
-        self, queue: Queue, most: int | None, *, at_least: int, check: RedriveCheck | None = None
+        self,
+        queue: Queue,
+        most: int | None,
+        *,
+        waiting: int,
+        at_least: int,
+        check: RedriveCheck | None = None,
     ) -> int:
         """Move up to `most` dead letters back to their queues; return how many messages.
 
+        `waiting`: how many batches RabbitMQ counts, so that new dead letters don't move again.
         `at_least`: how many batches are there for certain, though RabbitMQ may still be putting
         them back.
         """
         moved = seen = pauses = 0
         problem: Refused | None = None
         async with self._channel() as channel:
-            waiting = (await channel.queue_declare(queue.spec.name, passive=True)).message_count
-            while seen < max(waiting or 0, at_least) and (most is None or moved < most):
+            while seen < max(waiting, at_least) and (most is None or moved < most):
                 message = await channel.basic_get(queue.spec.name)
                 if message.delivery_tag is None:
                     pauses += 1

@@ -14,11 +14,19 @@ from aiormq import Channel
 from aiormq.abc import DeliveredMessage
 from aiormq.exceptions import (
     ChannelAccessRefused,
+    ChannelLockedResource,
     ChannelNotFoundEntity,
     ChannelPreconditionFailed,
 )
 
-from ciphermq.errors import BadRequest, NotFound, PreconditionFailed, Unavailable
+from ciphermq.errors import (
+    BadRequest,
+    NotFound,
+    PreconditionFailed,
+    Refused,
+    ResourceLimit,
+    Unavailable,
+)
 from ciphermq.model.ids import DEAD_PREFIX
 from ciphermq.model.topology import Binding, ExchangeSpec, QueueSpec
 from ciphermq.server.engine.rabbitmq.connections import (
@@ -28,10 +36,10 @@ from ciphermq.server.engine.rabbitmq.connections import (
     end_tasks,
 )
 from ciphermq.server.engine.rabbitmq.messages import foreign_properties
+from ciphermq.server.engine.rabbitmq.names import RESERVED
+from ciphermq.server.engine.rabbitmq.probe import ExactCounts, QueueProbe
 from ciphermq.server.engine.rabbitmq.publisher import ConfirmedPublisher
 
-RESERVED: Final = "ciphermq."
-"""Begins the names that are the servers' own."""
 EXPIRED: Final = "ciphermq.expired"
 """The queue to which RabbitMQ moves what has expired in any other."""
 DUE: Final = "ciphermq.due"
@@ -50,6 +58,9 @@ _EXPIRES: Final = {
     "x-dead-letter-routing-key": EXPIRED,
     "x-dead-letter-strategy": "at-least-once",
 }
+_PROMPT_RETURN: Final = "x-consumer-disconnected-timeout"
+"""RabbitMQ 4.3 keeps a lost node's deliveries for so many ms, by default for longer than `order`
+waits for them. Older versions return them at once, and ignore this argument."""
 _FRESH: Final = 0.25
 """Seconds for which a queue's counts are not asked again."""
 _ROUND: Final = 5.0
@@ -57,6 +68,13 @@ _ROUND: Final = 5.0
 _SHARE: Final = 10
 """so many times as long as it takes."""
 _DEFAULTS: Final = QueueSpec("")
+
+# RabbitMQ's reasons are told apart by their beginnings: a client's name follows, which could
+# imitate any words, and after 255 bytes the text is cut off.
+_ABSENT: Final = ("NOT_FOUND - no queue", "NOT_FOUND - no exchange")
+"""RabbitMQ has the same code, with other words, for a queue that it can't reach."""
+_OTHER_SETTINGS: Final = "PRECONDITION_FAILED - inequivalent arg"
+_AT_LIMIT: Final = "PRECONDITION_FAILED - cannot declare"
 
 
 class _Counts(NamedTuple):
@@ -104,6 +122,34 @@ def arguments(spec: QueueSpec) -> dict[str, Any]:
     return found
 
 
+def explain(what: str, error: BaseException) -> Refused:
+    """Return the error for a client, with the cause for which RabbitMQ has refused `what`."""
+    said = str(error)
+    match error:
+        case ChannelPreconditionFailed() if said.startswith(_AT_LIMIT):
+            return ResourceLimit(
+                f"{what} can't be made: RabbitMQ has as many as its limit allows ({said}). Delete "
+                "some, or raise the limit: max-queues of the virtual host (`rabbitmqctl "
+                "set_vhost_limits`), or cluster_queue_limit or cluster_exchange_limit in "
+                "rabbitmq.conf"
+            )
+        case ChannelPreconditionFailed() if not said.startswith(_OTHER_SETTINGS):
+            return PreconditionFailed(f"RabbitMQ refuses {what}: {said}")
+        case ChannelPreconditionFailed() | ChannelLockedResource():
+            return PreconditionFailed(
+                f"{what} exists in RabbitMQ with other settings than a server gives it ({said}). "
+                "Another program may have made it, as a classic queue for example, and may have "
+                "messages in it. It was not changed: use another name or virtual host, or delete "
+                "it there"
+            )
+        case ChannelAccessRefused():
+            return BadRequest(f"RabbitMQ does not allow {what}: {said}")
+        case ChannelNotFoundEntity() if said.startswith(_ABSENT):
+            return NotFound(f"{what} is not in RabbitMQ: {said}")
+        case _:
+            return Unavailable(f"RabbitMQ can't be asked for {what}: {said}")
+
+
 class Declarations:
     """Declares and deletes, each on a channel of its own, which an error closes."""
 
@@ -115,6 +161,8 @@ class Declarations:
         self._counter: asyncio.Task[None] | None = None
         self.on_count: Callable[[str, int], None] = lambda _name, _batches: None
         """Is called with a queue's name and its waiting batches whenever it is counted."""
+        self.on_missing: Callable[[str], None] = lambda _: None
+        """Is called with the name of a queue that can't be counted, since RabbitMQ lacks it."""
 
     @asynccontextmanager
     async def _channel(self, what: str) -> AsyncIterator[Channel]:
@@ -122,19 +170,8 @@ class Declarations:
         channel = await self._connection.channel()
         try:
             yield channel
-        except ChannelPreconditionFailed as error:
-            raise PreconditionFailed(
-                f"{what} exists in RabbitMQ with other settings than a server gives it ({error}). "
-                "Another program may have made it, as a classic queue for example, and may have "
-                "messages in it. It was not changed: use another name or virtual host, or delete "
-                "it there"
-            ) from error
-        except ChannelAccessRefused as error:
-            raise BadRequest(f"RabbitMQ does not allow {what}: {error}") from error
-        except ChannelNotFoundEntity as error:
-            raise NotFound(f"{what} is not in RabbitMQ: {error}") from error
         except FAILURES as error:
-            raise Unavailable(f"RabbitMQ can't be asked for {what}: {error}") from error
+            raise explain(what, error) from error
         finally:
             await close_channel(channel)
 
@@ -142,16 +179,27 @@ class Declarations:
 
     async def queue(self, spec: QueueSpec) -> None:
         """Declare a queue."""
-        async with self._channel(f"queue {spec.name!r}") as channel:
-            await channel.queue_declare(spec.name, durable=True, arguments=arguments(spec))
+        # The servers' own queues need no order, and older servers declare them at their start.
+        prompt = {} if spec.name.startswith(RESERVED) else {_PROMPT_RETURN: 0}
+        try:
+            await self._declare(spec.name, arguments(spec) | prompt)
+        except PreconditionFailed as error:
+            # RabbitMQ 4.3 compares it, and a queue of an older server lacks it.
+            if not str(error.__cause__).startswith(f"{_OTHER_SETTINGS} '{_PROMPT_RETURN}'"):
+                raise
+            await self._declare(spec.name, arguments(spec))
+
+    async def _declare(self, name: str, found: dict[str, Any]) -> None:
+        async with self._channel(f"queue {name!r}") as channel:
+            await channel.queue_declare(name, durable=True, arguments=found)
 
     async def exchange(self, spec: ExchangeSpec) -> None:
         """Declare an exchange."""
         async with self._channel(f"exchange {spec.name!r}") as channel:
             await channel.exchange_declare(spec.name, exchange_type=spec.type.value, durable=True)
 
-    async def check(self, spec: QueueSpec | ExchangeSpec) -> None:
-        """Raise `PreconditionFailed` if it exists with other settings; declare nothing new."""
+    async def exists(self, spec: QueueSpec | ExchangeSpec) -> bool:
+        """Whether RabbitMQ has a queue, or an exchange, of that name."""
         is_queue = isinstance(spec, QueueSpec)
         what = f"{'queue' if is_queue else 'exchange'} {spec.name!r}"
         try:
@@ -161,6 +209,12 @@ class Declarations:
                 else:
                     await channel.exchange_declare(spec.name, passive=True)
         except NotFound:
+            return False
+        return True
+
+    async def check(self, spec: QueueSpec | ExchangeSpec) -> None:
+        """Raise `PreconditionFailed` if it exists with other settings; declare nothing new."""
+        if not await self.exists(spec):
             return
         # Declaring what exists compares the settings, and changes nothing.
         await (self.queue(spec) if isinstance(spec, QueueSpec) else self.exchange(spec))
@@ -176,10 +230,12 @@ class Declarations:
         async with self._channel(f"exchange {name!r}") as channel:
             await channel.exchange_delete(name)
 
-    async def bind(self, binding: Binding) -> None:
-        """Bind a queue."""
-        async with self._channel(f"queue {binding.queue!r}") as channel:
-            await channel.queue_bind(binding.queue, binding.exchange, binding.routing_key)
+    async def bind(self, *bindings: Binding) -> None:
+        """Bind queues."""
+        what = f"the binding of queue {bindings[0].queue!r}" if len(bindings) == 1 else "bindings"
+        async with self._channel(what) as channel:
+            for binding in bindings:
+                await channel.queue_bind(binding.queue, binding.exchange, binding.routing_key)
 
     async def unbind(self, binding: Binding) -> None:
         """Remove a binding."""
@@ -194,10 +250,28 @@ class Declarations:
     # --- counting -----------------------------------------------------------------------------
 
     async def counts(self, name: str) -> tuple[int, int]:
-        """Return how many batches wait in RabbitMQ, and how many consumers a queue has there."""
+        """Return how many batches wait in RabbitMQ, and how many consumers a queue has there.
+
+        Both are 0 if the queue's leader is slow. Use `exact_counts` for a destructive decision.
+        """
         async with self._channel(f"queue {name!r}") as channel:
             found = await channel.queue_declare(name, passive=True)
             return found.message_count or 0, found.consumer_count or 0
+
+    @asynccontextmanager
+    async def probe(self, name: str) -> AsyncIterator[QueueProbe]:
+        """Lend a probe of a queue."""
+        async with self._channel(f"queue {name!r}") as channel:
+            probe = QueueProbe(channel, name)
+            try:
+                yield probe
+            finally:
+                await probe.leave()
+
+    async def exact_counts(self, name: str) -> ExactCounts:
+        """Return the counts of a queue's leader, however long it takes; see `probe`."""
+        async with self.probe(name) as probe:
+            return await probe.counts()
 
     def recent_counts(self, name: str) -> tuple[int, int]:
         """Return the last known numbers of waiting batches and of other servers' consumers.
@@ -239,7 +313,8 @@ class Declarations:
         left = 0
         while 0 < len(names) != left:  # without a channel none is counted, until the next round
             left = len(names)
-            with suppress(NotFound, Unavailable, PreconditionFailed, BadRequest):
+            name = ""
+            try:
                 async with self._channel("a queue") as channel:
                     while names:
                         name = names.pop()
@@ -250,6 +325,11 @@ class Declarations:
                             max(0, (found.consumer_count or 0) - here(name)),
                         )
                         self.on_count(name, found.message_count or 0)
+            except NotFound:
+                self._counts.pop(name, None)
+                self.on_missing(name)
+            except Refused:
+                continue
 
     async def stop(self) -> None:
         """Stop counting."""

@@ -20,7 +20,7 @@ from ciphermq.errors import (
     NotFound,
     PreconditionFailed,
     QueueFull,
-    ResourceLimit,
+    Refused,
     Unavailable,
     Unroutable,
 )
@@ -28,9 +28,10 @@ from ciphermq.model.topology import QueueSpec
 from ciphermq.server.engine.clock import BrokerClock
 from ciphermq.server.engine.interface import Sealed
 from ciphermq.server.engine.rabbitmq import messages
-from ciphermq.server.engine.rabbitmq.declarations import DELAY, Declarations
+from ciphermq.server.engine.rabbitmq.declarations import DELAY
 from ciphermq.server.engine.rabbitmq.messages import BatchState
 from ciphermq.server.engine.rabbitmq.publisher import ConfirmedPublisher
+from ciphermq.server.engine.rabbitmq.repair import TopologyRepair
 from ciphermq.telemetry import get_logger
 
 _SECOND: Final = 1000
@@ -58,12 +59,13 @@ class DelayedBatches:
     """Sends delayed batches to where they wait, and on from there."""
 
     def __init__(
-        self, publisher: ConfirmedPublisher, declarations: Declarations, clock: BrokerClock
+        self, publisher: ConfirmedPublisher, repair: TopologyRepair, clock: BrokerClock
     ) -> None:
         self._publisher = publisher
-        self._declarations = declarations
+        self._repair = repair
         self._clock = clock
-        self._declared: set[str] = set()
+        self._doubted: set[str] = set()
+        """The queues that have refused their last batch."""
         self._sent = 0
         self._server = secrets.token_hex(4)
         """In the ids of messages: no two of a batch may have the same one."""
@@ -86,13 +88,14 @@ class DelayedBatches:
             return
         properties = messages.properties(state, message_id, expires_in_ms=None, copies=[], to=names)
         try:
-            if waits.name not in self._declared:
-                await self._declarations.queue(waits)
-                self._declared.add(waits.name)
+            await self._repair.declare_own(waits)
+            if waits.name in self._doubted:
+                await self._repair.queue(waits.name)
+                self._doubted.discard(waits.name)
             await self._publisher.publish(sealed, properties, exchange="", key=waits.name)
         except (BadRequest, NotFound, PreconditionFailed, QueueFull, Unroutable) as error:
             # The queue has no leader, or somebody has deleted it: the next attempt declares it.
-            self._declared.discard(waits.name)
+            self._doubted.add(waits.name)
             raise Unavailable(f"no batch can be delayed now: {error}") from error
 
     async def send_on(
@@ -122,8 +125,10 @@ class DelayedBatches:
             except QueueFull:
                 again = msgspec.structs.replace(state, due_ms=self._clock.time_of_day() + _AGAIN_MS)
                 await self.send(sealed, again, names)
-        except (Unroutable, NotFound):
-            _log.warning("a delayed batch is dropped: its queue was deleted", queue=names[0])
-        except (Unavailable, ResourceLimit) as error:  # the latter if its limit is lower now
+            except (Unroutable, NotFound) as error:
+                if any([await self._repair.queue(name) for name in names]):
+                    raise Unavailable(str(error)) from error
+                _log.warning("a delayed batch is dropped: its queue was deleted", queue=names[0])
+        except Refused as error:  # also if a limit is lower now
             self._sent_on.pop(message_id, None)
             raise Unavailable(str(error)) from error

@@ -28,7 +28,6 @@ from aiormq.abc import DeliveredMessage
 from ciphermq.errors import (
     ClusterError,
     NotFound,
-    PreconditionFailed,
     Refused,
     Unavailable,
 )
@@ -67,16 +66,25 @@ from ciphermq.server.engine.rabbitmq.connections import (
 )
 from ciphermq.server.engine.rabbitmq.declarations import DUE, EXPIRED, Declarations, ForeignMessages
 from ciphermq.server.engine.rabbitmq.delays import DelayedBatches
+from ciphermq.server.engine.rabbitmq.deletion import ConditionalDeletion
 from ciphermq.server.engine.rabbitmq.deliveries.delivered import DeliveredBatches
 from ciphermq.server.engine.rabbitmq.deliveries.intake import DeliveryIntake
 from ciphermq.server.engine.rabbitmq.deliveries.returns import Returns
+from ciphermq.server.engine.rabbitmq.fence import DeletionFence
 from ciphermq.server.engine.rabbitmq.move.incoming import IncomingQueues
-from ciphermq.server.engine.rabbitmq.notices import EVERYTHING, GROUP, RESEND, ServerNotices
+from ciphermq.server.engine.rabbitmq.notices import (
+    CHANGES,
+    EVERYTHING,
+    GROUP,
+    RESEND,
+    ServerNotices,
+)
 from ciphermq.server.engine.rabbitmq.payloads.announced import AnnouncedPayloads
 from ciphermq.server.engine.rabbitmq.payloads.sending import PayloadPublishes
 from ciphermq.server.engine.rabbitmq.publisher import ConfirmedPublisher
 from ciphermq.server.engine.rabbitmq.publishes import ClientPublishes
 from ciphermq.server.engine.rabbitmq.reader import QueueReader, QueueReaders, ready_entries
+from ciphermq.server.engine.rabbitmq.repair import TopologyRepair
 from ciphermq.server.engine.rabbitmq.silence import SilentNodes
 from ciphermq.server.engine.rabbitmq.tasks import EngineTasks
 from ciphermq.server.engine.rabbitmq.topology import READER, ClusterTopology
@@ -100,6 +108,8 @@ _OWN: Final = (EXPIRED, DUE)
 """The queues that servers themselves consume."""
 _OWN_PREFETCH: Final = 32
 _STOP_TIMEOUT: Final = 10.0
+_REPAIR_PAUSE: Final = 5.0
+"""Seconds between two attempts to declare a queue of the servers that RabbitMQ refuses."""
 _STALE: Final = 600.0
 """Seconds after which messages go back to RabbitMQ that no client has, and come again."""
 
@@ -161,6 +171,7 @@ class RabbitEngine:
         self._declarations = Declarations(self._reading)
         foreign = ForeignMessages(self._declarations, self._publisher)
         self._notices = ServerNotices(self._reading, self._publisher, self._on_notice)
+        self._fence = DeletionFence(self._notices)
         self._topology = ClusterTopology(
             self._broker,
             self._shared,
@@ -170,7 +181,16 @@ class RabbitEngine:
             on_delete=self._on_delete,
             on_update=lambda: self._dispatch.wake(),  # noqa: PLW0108  (it is made below)
         )
+        self._repair = self._topology.repair = TopologyRepair(
+            self._broker,
+            self._topology,
+            self._shared,
+            self._declarations,
+            self._tasks,
+            on_loss=self.backlog.emptied,
+        )
         self._declarations.on_count = self.backlog.counted
+        self._declarations.on_missing = self._repair.note_missing
         self.incoming = IncomingQueues(
             self._topology,
             self._declarations,
@@ -181,10 +201,12 @@ class RabbitEngine:
         self._dispatch = Dispatch(self._broker, self._store, self._store, loop, self.clock)
         self._resends = V1Resends(self._broker, self._notices, self._clock, self._dispatch.wake)
         self._silent = SilentNodes(self._readers, self._pool)
-        self._delayed = DelayedBatches(self._publisher, self._declarations, self.clock)
+        self._delayed = DelayedBatches(self._publisher, self._repair, self.clock)
         self._publishes = ClientPublishes(
             self._broker,
             self._topology,
+            self._repair,
+            self._fence,
             self._publisher,
             self._delayed,
             UpdatedLimits(self._declarations),
@@ -222,6 +244,18 @@ class RabbitEngine:
             self.clock,
             self._tasks,
         )
+        self._deletion = ConditionalDeletion(
+            self._topology,
+            self._shared.locks,
+            self._declarations,
+            self._repair,
+            self._fence,
+            self._readers,
+            self._returns,
+            self._publisher,
+            self.clock,
+            self._tasks,
+        )
         self._publishing = PayloadPublishes(
             self._shared,
             self._broker,
@@ -245,23 +279,33 @@ class RabbitEngine:
             await self._check_moved_back()
             await self._notices.start()
             await self._topology.learn()
-            for name in _OWN:
-                await self._declarations.queue(QueueSpec(name))
+            await self._declare_own()
         except BaseException:
             await self._notices.stop()
             await self._writing.close()
             await self._reading.close()
             raise
         self._tasks.running = True
-        self._declarations.start_counting(self.queue_names, self._consumers_here)
+        self._declarations.start_counting(
+            lambda: [*self.queue_names(), *self._repair.own], self._consumers_here
+        )
+        self._tasks.start(self._repair.watch())
         self._tasks.start(self.backlog.share(self.queue_names, self._notices.send))
         self._tasks.start(self._keep_fresh())
         self._tasks.start(self._silent.watch())
+        self._intake.timeouts.start(self._readers, self._writing, CHANGES)
         self._tasks.start(self._payloads.watch())
         return_sealed = partial(self._returns.return_ready, sealed=True)
         self._tasks.start(share_sealed(self._readers, self._contested, return_sealed))
         for name in _OWN:
             self._make_reader(Queue(0, QueueSpec(name)), name, _OWN_PREFETCH).adjust()
+
+    async def _declare_own(self) -> None:
+        try:
+            for name in _OWN:
+                await self._repair.declare_own(QueueSpec(name))
+        except Refused as error:
+            raise ClusterError(str(error)) from error
 
     async def _check_moved_back(self) -> None:
         """Keep out a server that was left over from a move back, and that a reboot has started."""
@@ -288,6 +332,7 @@ class RabbitEngine:
             async with asyncio.timeout(_STOP_TIMEOUT):
                 await asyncio.gather(*map(self._return_all, self._readers))
                 await self._tasks.finish()  # of a channel that was lost meanwhile
+                await self._intake.timeouts.stop()
         except TimeoutError:
             _log.warning("RabbitMQ does not answer: it delivers again what was not settled")
         await self._declarations.stop()
@@ -333,8 +378,12 @@ class RabbitEngine:
         if not self._tasks.running:
             return
         self.backlog.on_notice(notice)
+        self._fence.on_notice(notice)
         if (learn := self._topology.follows(notice)) is not None:
             self._tasks.start(self._tasks.until_done(learn))
+        if notice == EVERYTHING:
+            self._repair.check_soon()
+        self._intake.timeouts.hear(notice)
         if notice.startswith(RESEND):
             self._resends.asked(notice)
         if notice == EVERYTHING or notice.startswith(GROUP):
@@ -367,13 +416,12 @@ class RabbitEngine:
             return await self._publishing.delete(name)
         queue = await self._with_dead_letters(name)
         self.arrivals.require(name)
-        waiting, consumers = await self._declarations.counts(name)
-        here = sum(reader.queue.messages for reader in self._readers.of(name))
-        if if_empty and (waiting or here):
-            raise PreconditionFailed(f"queue {name!r} holds {waiting + here} messages")
-        if if_unused and consumers:
-            raise PreconditionFailed(f"queue {name!r} has {consumers} consumers")
-        lost = here + await self._topology.delete_queue(queue)
+        if if_empty or if_unused:
+            await self._repair.queue(name)
+            lost = await self._deletion.delete(queue, if_empty=if_empty, if_unused=if_unused)
+        else:
+            here = sum(reader.queue.messages for reader in self._readers.of(name))
+            lost = here + await self._topology.delete_queue(queue)
         self._payloads.clean_soon()
         return lost
 
@@ -448,7 +496,8 @@ class RabbitEngine:
 
     async def payloads(self, prefix: str) -> list[QueueInfo]:
         """Return the queues with pieces of payloads whose names begin so."""
-        return await self._publishing.begun(prefix)
+        # No name has such characters, and PostgreSQL fails on a NUL.
+        return await self._publishing.begun(prefix) if prefix.isprintable() else []
 
     def exchange(self, name: str) -> ExchangeSpec | None:
         """Return the declared exchange of that name, or None."""
@@ -480,6 +529,7 @@ class RabbitEngine:
     async def _reader(self, name: str, client: str) -> QueueReader:
         """Return the client's reader of a queue, ready to read."""
         key = f"{READER}{client}{READER}{name}"
+        repaired = False
         while True:
             queue = await self._find(name)
             reader = self._readers.get(key)
@@ -489,6 +539,10 @@ class RabbitEngine:
                 reader.leave_soon()
             try:
                 await reader.open()
+            except NotFound as error:
+                if repaired:  # the reader's node doesn't know the new queue yet
+                    raise Unavailable(f"queue {name!r} can't be read yet; try again") from error
+                repaired = await self._repair.queue(name)
             except Unavailable:
                 if not reader.closed:  # otherwise it has just left, and a new one can be made
                     raise
@@ -501,9 +555,9 @@ class RabbitEngine:
             key,
             self._pool.take(),
             on_message=self._take,
-            on_lost=self._intake.drop,
+            on_lost=self._intake.lose_channel,
             on_forgotten=self._returns.publish_forgotten,
-            on_gone=lambda name: self._tasks.start(self._gone(name)),
+            on_gone=self._on_gone,
             give_back=self._give_back,
             is_shared=self._contested,
             prefetch=prefetch,
@@ -525,10 +579,22 @@ class RabbitEngine:
         self._broker.state.busy.pop(reader.queue, None)
         self._tasks.start(reader.close())
 
-    async def _gone(self, name: str) -> None:
-        """End the consumers of a queue that RabbitMQ doesn't have any more."""
-        _log.error("a queue is gone from RabbitMQ: its consumers are ended", queue=name)
-        self._end_readers(name, f"queue {name!r} is gone from RabbitMQ; declare it again")
+    def _on_gone(self, name: str) -> None:
+        self._tasks.start(self._read_again(name))
+
+    async def _read_again(self, name: str) -> None:
+        """Let the readers of a queue that RabbitMQ lacks go on with a new one, or end them."""
+        while True:
+            try:
+                await self._tasks.until_done(partial(self._repair.queue, name))
+                break
+            except Refused as error:
+                if name not in _OWN or not self._tasks.running:
+                    self._end_readers(name, f"queue {name!r} is gone from RabbitMQ: {error}")
+                    return
+                await asyncio.sleep(_REPAIR_PAUSE)
+        for reader in self._readers.of(name):  # none if a client has deleted the queue
+            reader.adjust()
 
     async def _give_back(self, reader: QueueReader) -> bool:
         """Return a reader's messages that no client has; close it when none is left."""
@@ -628,6 +694,8 @@ class RabbitEngine:
             try:
                 if messages > 0 and not await reader.get():
                     break
+            except NotFound:
+                reader = await self._reader(queue, client)
             except Unavailable:
                 if not reader.closed:
                     raise
@@ -724,13 +792,20 @@ class RabbitEngine:
         await asyncio.gather(*map(asyncio.shield, self._returns.publish_waiting(queue)))
         return queue
 
+    async def _repaired(self, name: str) -> Queue:
+        """Return a queue as `_with_dead_letters` does, once it is certain that RabbitMQ has it."""
+        await self._with_dead_letters(name)
+        await self._repair.queue(name)
+        return self._broker.state.queue(name)
+
     async def purge(self, queue: str) -> int:
         """Remove all messages that are not unacked; those in RabbitMQ count as one a batch."""
-        await self._with_dead_letters(queue)
+        await self._repaired(queue)
         self.arrivals.require(queue)
         here = sum(self._broker.purge(reader.key) for reader in self._readers.of(queue))
         if await self._payloads.announces(queue):
-            there = await self._browser.purge(queue, self._payloads.purged)
+            waiting, _ = await self._declarations.exact_counts(queue)
+            there = await self._browser.purge(queue, waiting, self._payloads.purged)
         else:
             there = await self._declarations.purge(queue)
         self.backlog.emptied(queue)
@@ -742,7 +817,7 @@ class RabbitEngine:
 
     async def peek(self, queue: str, *, batches: int) -> list[Peeked]:
         """Return the oldest batches: first those at this server, then those in RabbitMQ."""
-        found = await self._with_dead_letters(queue)
+        found = await self._repaired(queue)
         here = [
             peeked(entry, self._store.fresh(entry.batch.seq))
             for reader in self._readers.of(queue)
@@ -755,14 +830,17 @@ class RabbitEngine:
         self, queue: str, *, messages: int | None = None, check: RedriveCheck | None = None
     ) -> int:
         """Move dead letters back to their original queues; return how many messages."""
-        found = await self._with_dead_letters(queue)
+        found = await self._repaired(queue)
         self.arrivals.require(queue)
         await self._topology.learn()
         returned = 0
         for reader in self._readers.of(queue):
             returned += len(ready_entries(reader.queue))
             await self._returns.return_ready(reader)
-        return await self._browser.redrive(found, messages, at_least=returned, check=check)
+        waiting, _ = await self._declarations.exact_counts(queue)
+        return await self._browser.redrive(
+            found, messages, waiting=waiting, at_least=returned, check=check
+        )
 
     # --- monitoring ---------------------------------------------------------------------------
 
@@ -829,6 +907,7 @@ class RabbitEngine:
             "dead_messages": self._store.dead,
             "payloads_in_memory_bytes": self._store.size,
             "unconfirmed": len(self._publishes),
+            "queues_recreated": self._repair.queues_recreated,
             "silent_replicas": self._silent.found,
             **self._broker.counts(),
             **self._payloads.counts(),

@@ -31,6 +31,9 @@ _AFTER: Final = "ciphermq-after"
 _TO: Final = "ciphermq-to"
 """The queues to which a delayed batch goes when it is due."""
 _PERSISTENT: Final = 2
+_MAX_EXPIRATION_MS: Final = 315_360_000_000
+"""Ten years. For more, RabbitMQ closes the channel that all senders share. A batch that lives
+longer expires when a server reads it."""
 _ROUTES: Final = frozenset({"CC", "BCC"})
 
 
@@ -176,6 +179,8 @@ def properties(
         headers[_AFTER] = after
     if to:
         headers[_TO] = list(to)
+    if expires_in_ms is not None and expires_in_ms > _MAX_EXPIRATION_MS:
+        expires_in_ms = None
     return Basic.Properties(
         app_id="ciphermq",
         content_type="application/octet-stream",

@@ -7,18 +7,25 @@ is connected. What a server has missed, it reads when it is connected again.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
 from aiormq import Channel
 from aiormq.abc import DeliveredMessage
-from aiormq.exceptions import ChannelAccessRefused
+from aiormq.exceptions import ChannelAccessRefused, ChannelNotFoundEntity, ChannelPreconditionFailed
 from pamqp.commands import Basic
 
-from ciphermq.errors import Refused, Unavailable
-from ciphermq.server.engine.rabbitmq.connections import FAILURES, ClusterConnection, end_tasks
+from ciphermq.errors import ClusterError, Refused, Unavailable
+from ciphermq.server.engine.rabbitmq.connections import (
+    FAILURES,
+    ClusterConnection,
+    close_channel,
+    end_tasks,
+)
+from ciphermq.server.engine.rabbitmq.declarations import explain
 from ciphermq.server.engine.rabbitmq.publisher import ConfirmedPublisher
+from ciphermq.telemetry import get_logger
 
 EVERYTHING: Final = ""
 """Anything may have changed."""
@@ -31,8 +38,14 @@ GROUP: Final = "group "
 RESEND: Final = "resend "
 """Begins a client's request for its 1.x message, by whichever server has it. The id follows."""
 
-_EXCHANGE: Final = "ciphermq.changes"
+CHANGES: Final = "ciphermq.changes"
+"""The exchange of all notices."""
 _PAUSE: Final = 0.5
+_CHECK: Final = 5.0
+"""Seconds between two checks that RabbitMQ still has the exchange, the queue and their binding."""
+_WHAT: Final = "this server's queue for notices"
+
+_log = get_logger("engine")
 
 
 class ServerNotices:
@@ -50,6 +63,7 @@ class ServerNotices:
         self._on_notice = on_notice
         self._sending: set[asyncio.Task[None]] = set()
         self._sent = 0
+        self._queue = ""
         self._task: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
@@ -61,25 +75,53 @@ class ServerNotices:
             channel = await self._listen()
         except ChannelAccessRefused as error:
             raise self._connection.lacks_permission(error) from error
+        except ChannelPreconditionFailed as error:
+            raise ClusterError(str(explain(_WHAT, error))) from error
         self._task = asyncio.get_running_loop().create_task(self._keep(channel))
 
     async def _listen(self) -> Channel:
         channel = await self._connection.channel()
-        await channel.exchange_declare(_EXCHANGE, exchange_type="fanout", durable=True)
-        queue = (await channel.queue_declare("", exclusive=True, auto_delete=True)).queue or ""
-        await channel.queue_bind(queue, _EXCHANGE)
-        await channel.basic_consume(queue, self._receive, no_ack=True)
+        await channel.exchange_declare(CHANGES, exchange_type="fanout", durable=True)
+        found = await channel.queue_declare("", exclusive=True, auto_delete=True)
+        self._queue = found.queue or ""
+        await channel.queue_bind(self._queue, CHANGES)
+        await channel.basic_consume(self._queue, self._receive, no_ack=True)
         return channel
 
     async def _keep(self, channel: Channel) -> None:
         while True:
-            await asyncio.wait([channel.closing])
+            was_removed = await self._watch(channel)
+            await close_channel(channel)
+            channel = await self._listen_again()
+            self._on_notice(EVERYTHING)
+            if was_removed:
+                # A server that finds the new exchange binds its queue without noticing the gap.
+                self._start(self._send(EVERYTHING, after=2 * _CHECK))
+
+    async def _watch(self, channel: Channel) -> bool:
+        """Wait until notices can't arrive; return whether RabbitMQ lacks something for them."""
+        try:
+            while not (await asyncio.wait([channel.closing], timeout=_CHECK))[0]:
+                await channel.queue_bind(self._queue, CHANGES)
+        except ChannelNotFoundEntity as error:
+            _log.error("the way for notices was gone from RabbitMQ", reason=str(error))
+            return True
+        except FAILURES:
+            pass
+        return False
+
+    async def _listen_again(self) -> Channel:
+        logged = False
+        while True:
             try:
-                channel = await self._listen()
+                return await self._listen()
+            except (ChannelAccessRefused, ChannelPreconditionFailed) as error:
+                if not logged:  # once: it can take hours
+                    _log.error("this server gets no notices", reason=str(explain(_WHAT, error)))
+                logged = True
             except (Unavailable, *FAILURES):
-                await asyncio.sleep(_PAUSE)
-            else:
-                self._on_notice(EVERYTHING)
+                pass
+            await asyncio.sleep(_PAUSE)
 
     async def _receive(self, message: DeliveredMessage) -> None:
         self._on_notice(message.body.decode(errors="replace"))
@@ -90,15 +132,25 @@ class ServerNotices:
         This waits for nothing. RabbitMQ takes no publishes during an alarm, and queues must work
         then.
         """
-        task = asyncio.get_running_loop().create_task(self._send(notice))
+        self._start(self._send(notice))
+
+    async def send_and_wait(self, notice: str, seconds: float) -> None:
+        """Tell all servers, and wait up to `seconds` until their queues have the notice."""
+        await asyncio.wait([self._start(self._send(notice))], timeout=seconds)
+
+    def _start(self, sending: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = asyncio.get_running_loop().create_task(sending)
         self._sending.add(task)
         task.add_done_callback(self._sending.discard)
+        return task
 
-    async def _send(self, notice: str) -> None:
+    async def _send(self, notice: str, *, after: float = 0.0) -> None:
+        if after:
+            await asyncio.sleep(after)
         self._sent += 1
         properties = Basic.Properties(message_id=f"notice.{self._sent}")
         with suppress(Refused):
-            await self._publisher.publish(notice.encode(), properties, exchange=_EXCHANGE, key="")
+            await self._publisher.publish(notice.encode(), properties, exchange=CHANGES, key="")
 
     async def stop(self) -> None:
         """Stop listening."""

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from itertools import dropwhile
-from typing import Final
+from typing import Final, NoReturn
 from weakref import WeakValueDictionary
 
 from ciphermq.errors import (
@@ -30,7 +31,10 @@ from ciphermq.server.engine.interface import Published, PublishRequest
 from ciphermq.server.engine.rabbitmq import messages
 from ciphermq.server.engine.rabbitmq.declarations import has_limit
 from ciphermq.server.engine.rabbitmq.delays import DelayedBatches
+from ciphermq.server.engine.rabbitmq.fence import DeletionFence
+from ciphermq.server.engine.rabbitmq.names import check_listed, is_costly
 from ciphermq.server.engine.rabbitmq.publisher import ConfirmedPublisher
+from ciphermq.server.engine.rabbitmq.repair import TopologyRepair
 from ciphermq.server.engine.rabbitmq.topology import ClusterTopology
 from ciphermq.server.engine.rabbitmq.updated_limits import UpdatedLimits, updated_ttl_ms
 
@@ -49,6 +53,8 @@ class ClientPublishes:
         self,
         broker: Broker,
         topology: ClusterTopology,
+        repair: TopologyRepair,
+        fence: DeletionFence,
         publisher: ConfirmedPublisher,
         delayed: DelayedBatches,
         limits: UpdatedLimits,
@@ -59,6 +65,8 @@ class ClientPublishes:
         """`on_published` is called when RabbitMQ has confirmed a batch."""
         self._broker = broker
         self._topology = topology
+        self._repair = repair
+        self._fence = fence
         self._publisher = publisher
         self._delayed = delayed
         self._limits = limits
@@ -145,15 +153,29 @@ class ClientPublishes:
         if self._arrivals:
             await self._arrivals.wait(client, names)
         self.counters["published_batches"] += 1
-        if publish.due_ms > now:
-            await self._delayed.send(publish.sealed, messages.published(publish, now), names)
-        else:
-            await self._send(publish, names, now, exactly=to is not None)
+        try:
+            if publish.due_ms > now:
+                check_listed(names)
+                await self._delayed.send(publish.sealed, messages.published(publish, now), names)
+            else:
+                await self._send(publish, names, now, exactly=to is not None)
+        except (NotFound, Unroutable) as error:
+            await self._repair_route(publish, names, error)
         self.counters["confirmed_batches"] += 1
         self.counters["published_messages"] += header.count
         dedup.add(client, batch_id, fingerprint, 0, self._clock.steady())
         self._on_published(header)
         return Published(duplicate=False, queues=len(names))
+
+    async def _repair_route(
+        self, publish: PublishRequest, names: list[str], error: Refused
+    ) -> NoReturn:
+        """Repair what RabbitMQ lacks of a batch's way, and have the client send it again."""
+        header = publish.header
+        self._refuse_behind((publish.client, header.batch_id), dict.fromkeys(names, str(error)))
+        await self._repair.route(header.exchange, names)
+        self._broker.targets(header)  # raises if another server has deleted or unbound its queues
+        raise Unavailable(f"{error}; that is repaired now, so send the batch again") from error
 
     async def _send(
         self, publish: PublishRequest, names: list[str], now: int, *, exactly: bool
@@ -162,6 +184,9 @@ class ClientPublishes:
         client, header = publish.client, publish.header
         # Without an exchange and a key, it goes to the inboxes of its receivers.
         exactly = exactly or (not header.exchange and not header.routing_key)
+        exactly |= is_costly(self._broker.topology.exchange(header.exchange), header.routing_key)
+        if exactly:
+            check_listed(names)
         route, batch = (client, *names), header.batch_id.hex()
         after = self._last.pop(route, "")
         self._last[route] = batch
@@ -180,6 +205,7 @@ class ClientPublishes:
             copies=names[1:] if exactly else [],
             after=after,
         )
+        began = time.monotonic()
         try:
             await self._publisher.publish(
                 publish.sealed,
@@ -193,6 +219,7 @@ class ClientPublishes:
                 if updated
                 else None,
             )
+            self._fence.check(names, began)
         except Refused as error:
             if isinstance(error, _FOR_NOW):
                 self._refuse_behind(key, dict.fromkeys(names, str(error)))
@@ -207,6 +234,7 @@ class ClientPublishes:
                 self._refused.setdefault(each, {}).update(queues)
 
     def _check_turn(self, key: _Key, names: list[str]) -> None:
+        self._fence.check(names, time.monotonic())
         refused = self._refused.get(key, {})
         for name in refused.keys() & names:
             raise AfterRefusal(f"this batch must not overtake a refused one ({refused[name]})")

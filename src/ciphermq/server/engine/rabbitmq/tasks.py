@@ -4,28 +4,31 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any
+from typing import Any, TypeVar
 
 from ciphermq.server.engine.rabbitmq.connections import end_tasks
 from ciphermq.server.engine.rabbitmq.topology import until_done
+
+T = TypeVar("T")
 
 
 class EngineTasks:
     """Tasks that the engine's end waits for, and others that it cancels."""
 
     def __init__(self) -> None:
-        self._awaited: set[asyncio.Task[None]] = set()
+        self._awaited: set[asyncio.Task[Any]] = set()
         self._cancelled: set[asyncio.Task[Any]] = set()
         self.running = False
         """Whether the engine runs, and what fails is tried again."""
 
-    def start(self, work: Coroutine[Any, Any, Any]) -> None:
+    def start(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Start something that the engine's end cancels."""
         task = asyncio.get_running_loop().create_task(work)
         self._cancelled.add(task)
         task.add_done_callback(self._cancelled.discard)
+        return task
 
-    def track(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+    def track(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Start something that the engine's end waits for."""
         task = asyncio.get_running_loop().create_task(work)
         self._awaited.add(task)

@@ -11,16 +11,16 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import lru_cache, partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
 from asyncpg import DiskFullError
 
 from ciphermq.errors import (
-    BadRequest,
     CatalogError,
     NoSpace,
     NotFound,
     PreconditionFailed,
+    Refused,
     ResourceLimit,
     Unavailable,
     Unroutable,
@@ -32,7 +32,12 @@ from ciphermq.server.broker import Broker
 from ciphermq.server.broker.queues import Queue
 from ciphermq.server.broker.topology import updated_spec
 from ciphermq.server.catalog.topology import PostgresTopology
-from ciphermq.server.engine.rabbitmq.declarations import RESERVED, Declarations
+from ciphermq.server.engine.rabbitmq.declarations import Declarations
+from ciphermq.server.engine.rabbitmq.names import (
+    BUILT_IN,
+    check_declaration,
+    check_pattern,
+)
 from ciphermq.server.engine.rabbitmq.notices import (
     EVERYTHING,
     EXCHANGES,
@@ -60,8 +65,18 @@ READER: Final = "\x00"
 """Begins the keys of readers' queues in the broker's state. No queue's name can have it."""
 
 
+class Repairs(Protocol):
+    """Declares again what the catalog has and RabbitMQ lacks, see `repair`."""
+
+    async def queue(self, name: str) -> bool: ...
+    async def exchange(self, name: str) -> None: ...
+
+
 class ClusterTopology:
     """What is declared, by any server."""
+
+    repair: Repairs
+    """Is set before the first use: it needs this object itself."""
 
     def __init__(
         self,
@@ -136,6 +151,8 @@ class ClusterTopology:
 
     async def learn_queue(self, name: str) -> None:
         """Learn whether a queue is declared, and how."""
+        if not name.isprintable():  # no queue has such a name, and PostgreSQL fails on a NUL
+            return
         async with self._changing:
             self._follow_queue(name, await available(self._shared.queue(name)))
 
@@ -186,18 +203,27 @@ class ClusterTopology:
 
     async def find(self, name: str) -> Queue:
         """Return a queue that any server has declared, or raise `NotFound`."""
+        if name.startswith(READER):
+            raise NotFound(f"there is no queue {name!r}; declare it first")
         if name not in self._broker.state.queues:
             await self.learn_queue(name)
         queue = self._broker.state.queue(name)
-        await self.declare_dead(queue)
+        if name not in self._declared:  # a dead-letter queue that the broker has made
+            await self._add(queue.spec)
         return queue
 
     async def declare_queue(self, spec: QueueSpec) -> Queue:
         """Create a queue, or check that the existing one is the same."""
-        check_reserved(spec.name)
+        check_declaration(spec)
         source = spec.name.removeprefix(DEAD_PREFIX)
-        for name in {source, spec.name}:
-            await self.learn_queue(name)
+        try:
+            for name in {source, spec.name}:
+                await self.learn_queue(name)
+        except Unavailable:
+            # Programs declare at each start, and go on without the database if nothing is new.
+            if spec.name in self._declared and _passes(self._broker.topology.check_queue, spec):
+                return self._broker.state.queue(spec.name)
+            raise
         queues = self._broker.state.queues
         wanted = self._broker.topology.check_queue(spec)
         if spec.name not in queues and len(self.queues()) >= self.max_queues:
@@ -224,6 +250,8 @@ class ClusterTopology:
         self._broker.state.queue(name)  # another server may have deleted it
 
     async def _add(self, spec: QueueSpec) -> None:
+        if spec.name in self._declared:  # declaring it would hide a loss, and omit its bindings
+            await self.repair.queue(spec.name)
         try:
             await self._declarations.queue(spec)
         except PreconditionFailed:
@@ -235,20 +263,39 @@ class ClusterTopology:
         self._notices.send(QUEUE + spec.name)
 
     async def declare_dead(self, queue: Queue) -> None:
-        """Declare a dead-letter queue that the broker has made; do nothing for any other."""
+        """Declare a dead-letter queue that the broker has made; do nothing for any other.
+
+        Raises `Unavailable` for as long as RabbitMQ refuses it.
+        """
         if queue.spec.name not in self._declared:
+            await self.redeclare_dead(queue)
+
+    async def redeclare_dead(self, queue: Queue) -> None:
+        """Declare a dead-letter queue that RabbitMQ lacks; raise as `declare_dead` does."""
+        try:
             await self._add(queue.spec)
+        except (PreconditionFailed, ResourceLimit) as error:  # the dead letters must wait
+            raise Unavailable(str(error)) from error
 
     async def delete_queue(self, queue: Queue) -> int:
         """Delete a queue; return how many batches were in RabbitMQ."""
-        name = queue.spec.name
-        async with self._changing:
-            await available(self._shared.remove(queue.spec))
-            if self._broker.state.queues.get(name) is queue:
-                self.forget_queue(queue)
-        lost = await self._declarations.delete_queue(name)
-        self._notices.send(QUEUE + name)
+        name, lost = queue.spec.name, 0
+
+        async def delete(_: QueueSpec) -> None:
+            nonlocal lost
+            lost = await self._declarations.delete_queue(name)
+
+        # Under the lock, or a queue that a client declares again at once would be deleted instead.
+        await available(self._shared.locks.remove_queue(name, delete))
+        await self.deleted(queue)
         return lost
+
+    async def deleted(self, queue: Queue) -> None:
+        """Follow the deletion of a queue from the catalog and RabbitMQ, and tell the others."""
+        async with self._changing:
+            if self._broker.state.queues.get(queue.spec.name) is queue:
+                self.forget_queue(queue)
+        self._notices.send(QUEUE + queue.spec.name)
 
     async def adopt(
         self,
@@ -264,7 +311,7 @@ class ClusterTopology:
 
         async def declare(spec: Spec, there: Callable[[Spec], Awaitable[None]]) -> None:
             async with turns:
-                check_reserved(spec.name)
+                check_declaration(spec)
                 check_adopted(spec, await available(self._shared.find(spec)))
                 await there(spec)
                 check_adopted(spec, await available(self._shared.add(spec)))
@@ -284,9 +331,16 @@ class ClusterTopology:
 
     async def declare_exchange(self, spec: ExchangeSpec) -> None:
         """Create an exchange, or check that the existing one is the same."""
-        check_reserved(spec.name)
-        await self.learn()
-        self._broker.topology.check_exchange(spec)
+        check_declaration(spec)
+        topology = self._broker.topology
+        try:
+            await self.learn()
+        except Unavailable:
+            if topology.exchange(spec.name) is not None and _passes(topology.check_exchange, spec):
+                return
+            raise
+        if not topology.check_exchange(spec):
+            await self.repair.exchange(spec.name)
         await self._declarations.exchange(spec)
         await self._change(self._shared.add(spec))
         self._broker.topology.check_exchange(spec)
@@ -297,14 +351,32 @@ class ClusterTopology:
         exchange = self._broker.state.exchange(name)
         if if_unused and exchange.bindings:
             raise PreconditionFailed(f"exchange {name!r} has {len(exchange.bindings)} bindings")
+        bindings = list(exchange.bindings)
         await self._change(self._shared.remove(exchange.spec))
-        await self._declarations.delete_exchange(name)
+        if name not in BUILT_IN:
+            await self._declarations.delete_exchange(name)
+            return
+        for binding in bindings:
+            await self._declarations.unbind(binding)
 
     async def bind(self, binding: Binding) -> None:
         """Add a binding; do nothing if it exists."""
-        await self.learn()
-        self._broker.topology.check_binding(binding)
-        await self._declarations.bind(binding)
+        try:
+            await self.learn()
+        except Unavailable:
+            known = self._broker.state.exchanges.get(binding.exchange)
+            if known is not None and binding in known.bindings:
+                return
+            raise
+        if self._broker.topology.check_binding(binding):
+            check_pattern(binding, self._broker.state.exchange(binding.exchange).spec)
+        await self.find(binding.queue)
+        try:
+            await self._declarations.bind(binding)
+        except NotFound:
+            await self.repair.exchange(binding.exchange)
+            await self.repair.queue(binding.queue)
+            await self._declarations.bind(binding)
         await self._change(self._shared.bind(binding))
 
     async def unbind(self, binding: Binding) -> None:
@@ -319,6 +391,14 @@ class ClusterTopology:
         await available(work)
         await self.learn()
         self._notices.send(EXCHANGES)
+
+
+def _passes(check: Callable[[Spec], object], spec: Spec) -> bool:
+    try:
+        check(spec)
+    except Refused:
+        return False
+    return True
 
 
 def _is_update(before: QueueSpec, spec: QueueSpec) -> bool:
@@ -378,9 +458,3 @@ def check_adopted(
             f"{what} {spec.name!r} of {existing.owner or 'an administrator'!r} is in the cluster "
             "already, with another owner or other settings; delete or rename one of the two"
         )
-
-
-def check_reserved(name: str) -> None:
-    """Raise `BadRequest` for a name that only the servers themselves may use."""
-    if name.startswith(RESERVED):
-        raise BadRequest(f"{name!r} can't be declared: {RESERVED}… is for the servers themselves")

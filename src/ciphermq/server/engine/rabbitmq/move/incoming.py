@@ -82,7 +82,7 @@ class IncomingQueues:
         few_bytes = spec.max_bytes != _DEFAULTS.max_bytes
         if few_bytes or spec.max_messages != _DEFAULTS.max_messages:
             try:
-                waiting, _ = await self._declarations.counts(spec.name)
+                waiting, _ = await self._declarations.exact_counts(spec.name)
             except Refused:
                 return 1
             if waiting:

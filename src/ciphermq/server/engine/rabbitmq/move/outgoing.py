@@ -37,6 +37,7 @@ from ciphermq.server.engine.rabbitmq.declarations import (
     EXPIRED,
     Declarations,
     ForeignMessages,
+    explain,
 )
 from ciphermq.server.engine.rabbitmq.publisher import ConfirmedPublisher
 from ciphermq.server.engine.rabbitmq.topology import available
@@ -48,8 +49,6 @@ _SILENCE: Final = 5.0
 _AT_ONCE: Final = 16
 _MARK: Final = "ciphermq-mark"
 """The header of a message that is only a mark."""
-_NO_QUEUE: Final = "NOT_FOUND - no queue"
-"""RabbitMQ has the same code, with other words, for a queue that it can't reach."""
 
 OWN_QUEUES: Final = (EXPIRED, DUE, *(spec.name for spec in delays.QUEUES))
 """The servers' own queues, in which batches of any other queue may be."""
@@ -86,7 +85,7 @@ class ClusterQueues:
     async def servers(self) -> int:
         """Return how many servers of the cluster run: each consumes one certain queue."""
         try:
-            return (await self._declarations.counts(EXPIRED))[1]
+            return (await self._declarations.exact_counts(EXPIRED)).consumers
         except NotFound:
             return 0
 
@@ -120,7 +119,7 @@ class ClusterQueues:
             await found.begin()
             yield found
         except ChannelNotFoundEntity as error:
-            raise NotFound(f"queue {queue!r} is not in RabbitMQ: {error}") from error
+            raise explain(f"queue {queue!r}", error) from error
         except FAILURES as error:
             raise Unavailable(f"queue {queue!r} can't be read: {error}") from error
         finally:
@@ -157,19 +156,20 @@ class ClusterQueues:
         Raises `Unavailable` or `CatalogError`.
         """
         names = await self.leftovers()
+        removed = list(names - (await self.batches(names)).keys())
         # An expired or delayed batch is outside of its queue, and needs what is known of that.
-        if not names or any((await self.batches(OWN_QUEUES)).values()):
-            return
-        missing = names - (await self.batches(names)).keys()
-        if removed := [name for name in missing if await self._is_removed(name)]:
+        if removed and not await self._has_own_batches():
             await self._shared.forget(removed)
             await self.payloads.clean(now_ms(), 0)
 
-    async def _is_removed(self, queue: str) -> bool:
-        try:
-            await self._declarations.counts(queue)
-        except NotFound as error:
-            return _NO_QUEUE in str(error)
+    async def _has_own_batches(self) -> bool:
+        """Whether the servers' own queues hold a batch, or may."""
+        for name in OWN_QUEUES:
+            with suppress(NotFound):
+                waiting, consumers = await self._declarations.exact_counts(name)
+                # The consumers of the other two are running servers, which send batches on at once.
+                if waiting or (consumers and name not in (EXPIRED, DUE)):
+                    return True
         return False
 
 

@@ -1,0 +1,262 @@
+"""Nothing destructive is decided from RabbitMQ's counts, which omit messages and can be 0."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+
+import pytest
+from engine_kit import batch, consume, fetch
+from rabbitmq_kit import blue, options, postgres, rabbitmq, rabbitmq_shared, topology, vhost
+from servers_kit import eventually, first, received, running, second, send
+
+from ciphermq.errors import NotFound, PreconditionFailed, Unavailable, Unroutable
+from ciphermq.model.ids import reply_queue
+from ciphermq.model.topology import Binding, ExchangeSpec, QueueSpec
+from ciphermq.server.catalog.topology import PostgresTopology
+from ciphermq.server.engine.rabbitmq import RabbitEngine, deletion, probe
+from ciphermq.server.engine.rabbitmq.declarations import EXPIRED
+from ciphermq.server.engine.rabbitmq.move.outgoing import ClusterQueues
+from ciphermq.server.reply_queues import ReplyQueues
+from support.rabbitmq import Vhost
+
+__all__ = [
+    "blue",
+    "first",
+    "postgres",
+    "rabbitmq",
+    "rabbitmq_shared",
+    "second",
+    "topology",
+    "vhost",
+]
+
+
+@pytest.fixture
+def no_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Refusals come without waiting for consumers to go."""
+    monkeypatch.setattr(deletion, "_RELEASE", 0.0)
+
+
+@pytest.fixture
+def long_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Consumers that are about to go are waited for, however slow the machine is."""
+    monkeypatch.setattr(deletion, "_RELEASE", 90.0)
+
+
+@asynccontextmanager
+async def slow_leader(vhost: Vhost, queue: str, *, recovers: bool = True) -> AsyncIterator[None]:
+    """Stop a queue's leader until a probe has got its two zeros, or until the end."""
+    leader = f"'{vhost.name}_{queue}'"
+    join = probe.QueueProbe._join
+
+    async def resume() -> None:
+        await asyncio.to_thread(vhost.node.evaluate, f"sys:resume({leader}, 60000)")
+
+    async def resume_and_join(self: probe.QueueProbe) -> None:
+        if recovers:
+            await resume()
+        await join(self)
+
+    await asyncio.to_thread(vhost.node.evaluate, f"sys:suspend({leader}, 60000)")
+    try:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(probe.QueueProbe, "_join", resume_and_join)
+            yield
+    finally:
+        await resume()
+
+
+@pytest.mark.usefixtures("no_wait")
+async def test_messages_that_another_server_holds_keep_a_queue(
+    first: RabbitEngine, second: RabbitEngine
+) -> None:
+    for name in "consumed", "fetched", "cancelled":
+        await first.declare_queue(QueueSpec(name))
+        await send(first, batch(name))
+    _, consumer = await consume(first, "consumed")
+    number, cancelled = await consume(first, "cancelled")
+    await eventually(lambda: bool(consumer.got and cancelled.got))
+    await first.cancel(number)
+    await first._readers.of("cancelled")[0].stop()
+    assert await fetch(first, "fetched")
+
+    for name in "consumed", "fetched", "cancelled":
+        assert (await second._declarations.counts(name))[0] == 0
+        for engine in first, second:
+            with pytest.raises(PreconditionFailed):
+                await engine.delete_queue(name, if_empty=True)
+    assert len(second.queues()) == 3
+
+
+@pytest.mark.usefixtures("no_wait")
+async def test_a_slow_leader_makes_no_queue_look_empty_or_unused(
+    first: RabbitEngine, second: RabbitEngine, vhost: Vhost, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sent = batch("full")
+    for name in "full", "used":
+        await first.declare_queue(QueueSpec(name))
+    await send(first, sent)
+    await consume(first, "used")
+    await eventually(lambda: first._consumers_here("used") == 1)
+
+    for name, condition in ("full", "if_empty"), ("used", "if_unused"):
+        async with slow_leader(vhost, name):
+            assert await second._declarations.counts(name) == (0, 0)
+            with pytest.raises(PreconditionFailed):
+                await second.delete_queue(name, **{condition: True})
+
+    async with slow_leader(vhost, "used", recovers=False):
+        with monkeypatch.context() as patch:
+            patch.setattr(probe, "_TIMEOUT", 0.5)
+            patch.setattr("ciphermq.server.engine.rabbitmq.connections._CLOSE_TIMEOUT", 0.1)
+            with pytest.raises(Unavailable):
+                await second.delete_queue("used", if_unused=True)
+    assert len(second.queues()) == 2
+    assert await received(second, "full") == [sent.header.batch_id]
+
+
+@pytest.mark.usefixtures("long_wait")
+async def test_a_queue_that_is_empty_and_unused_is_deleted(
+    first: RabbitEngine, second: RabbitEngine, topology: PostgresTopology, vhost: Vhost
+) -> None:
+    """Also right after its last receiver has left, at either server."""
+    for engine in first, second:
+        await first.declare_queue(QueueSpec("q"))
+        await send(first, batch())
+        _, consumer = await consume(first)
+        await eventually(lambda consumer=consumer: bool(consumer.got))
+        await first.ack(consumer, consumer.got[0].tag, None)
+        first.release(consumer)
+        assert await engine.delete_queue("q", if_empty=True, if_unused=True) == 0
+        await eventually(lambda: not first.queues() and not second.queues())
+    assert (await topology.read()).queues == []
+    assert "q" not in vhost.counts()
+    assert first.stats()["queues_recreated"] == second.stats()["queues_recreated"] == 0
+
+
+@pytest.mark.usefixtures("long_wait")
+async def test_each_condition_is_checked_alone(first: RabbitEngine) -> None:
+    await first.declare_queue(QueueSpec("q"))
+    _, consumer = await consume(first)
+    with pytest.raises(PreconditionFailed):
+        await first.delete_queue("q", if_unused=True)
+    assert await first.delete_queue("q", if_empty=True) == 0
+    assert [code for _, _, code in consumer.ended] == [NotFound.code]
+
+    await first.declare_queue(QueueSpec("q"))
+    await send(first, batch())
+    with pytest.raises(PreconditionFailed):
+        await first.delete_queue("q", if_empty=True)
+    await first.delete_queue("q", if_unused=True)
+    assert first.queues() == []
+
+
+async def test_a_batch_that_is_confirmed_after_the_check_keeps_its_queue(
+    first: RabbitEngine, second: RabbitEngine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await first.declare_queue(QueueSpec("q"))
+    await first.declare_exchange(ExchangeSpec("e"))
+    await first.bind(Binding("e", "q", "k"))
+    await second._topology.learn()
+    monkeypatch.setattr(second._fence, "on_notice", lambda _: None)  # as a released server
+    late, delete = [batch(), batch()], first._declarations.delete_queue
+
+    async def publish_first(name: str) -> int:
+        for each in late:
+            await second.publish(each)
+        return await delete(name)
+
+    monkeypatch.setattr(first._declarations, "delete_queue", publish_first)
+    with pytest.raises(PreconditionFailed):
+        await first.delete_queue("q", if_empty=True)
+
+    late.append(batch("k", exchange="e"))
+    await second.publish(late[-1])
+    assert await received(second, "q", 3) == [each.header.batch_id for each in late]
+    assert first.stats()["queues_recreated"] == second.stats()["queues_recreated"] == 0
+
+
+async def test_a_sender_that_races_with_the_deletion_loses_nothing(
+    first: RabbitEngine, second: RabbitEngine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    delete = first._declarations.delete_queue
+
+    async def race(name: str, pause: float) -> None:
+        await first.declare_queue(QueueSpec(name))
+        await second._topology.learn()
+        deleting, sent, confirmed = asyncio.Event(), batch(name), False
+
+        async def delete_later(name: str) -> int:
+            deleting.set()
+            return await delete(name)
+
+        monkeypatch.setattr(first._declarations, "delete_queue", delete_later)
+        deletion = asyncio.create_task(first.delete_queue(name, if_empty=True))
+        await deleting.wait()
+        await eventually(lambda: name in second._fence._ends)
+        await asyncio.sleep(pause)
+        with suppress(Unroutable):
+            await send(second, sent)
+            confirmed = True
+        (outcome,) = await asyncio.gather(deletion, return_exceptions=True)
+        assert outcome == 0 or isinstance(outcome, PreconditionFailed)
+        if confirmed:
+            assert await received(first, name) == [sent.header.batch_id]
+
+    for number, pause in enumerate((0, 0.001, 0.002, 0.004, 0.008)):
+        await race(f"q{number}", pause)
+
+
+async def test_a_confirm_that_comes_during_a_deletion_is_not_passed_on(
+    first: RabbitEngine, second: RabbitEngine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """RabbitMQ confirms what is on its way to a queue that it deletes."""
+    await first.declare_queue(QueueSpec("q"))
+    await second._topology.learn()
+
+    async def confirm_after_the_deletion(*_: object, **__: object) -> None:
+        await first.delete_queue("q", if_empty=True)
+        await eventually(lambda: not second.queues())
+
+    monkeypatch.setattr(second._publisher, "publish", confirm_after_the_deletion)
+    with pytest.raises(Unavailable):
+        await second.publish(batch())
+    with pytest.raises(Unroutable):
+        await second.publish(batch())
+
+
+@pytest.mark.usefixtures("no_wait")
+async def test_reply_queues_of_a_stopped_server_are_pruned_unless_they_are_used(
+    first: RabbitEngine, second: RabbitEngine, vhost: Vhost, topology: PostgresTopology
+) -> None:
+    used, unused = reply_queue("alice", "a" * 24), reply_queue("alice", "b" * 24)
+    async with running(vhost, topology) as stopped:
+        for name in used, unused:
+            await stopped.declare_queue(QueueSpec(name))
+        await send(stopped, batch(unused))
+    await consume(first, used)
+    await eventually(lambda: first._consumers_here(used) == 1)
+    await second._topology.learn()
+    await second._declarations.stop()
+    second._declarations._counts.clear()  # as after a count that a slow leader has missed
+
+    pruning = ReplyQueues()
+    await pruning.prune(second)
+    async with slow_leader(vhost, used):
+        await pruning.prune(second)
+    assert second.queue_names() == [used]
+
+
+async def test_a_slow_leader_hides_no_server_from_a_move(
+    first: RabbitEngine, vhost: Vhost, topology: PostgresTopology
+) -> None:
+    await eventually(lambda: first._consumers_here(EXPIRED) == 1)
+    cluster = ClusterQueues(options(vhost), topology)
+    await cluster.start()
+    try:
+        async with slow_leader(vhost, EXPIRED):
+            assert await cluster.servers() == 1
+    finally:
+        await cluster.stop()
