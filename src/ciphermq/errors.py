@@ -12,7 +12,7 @@
     │   ├── PassphraseError
     │   │   └── SecretDamaged          an encrypted secret that no passphrase opens
     │   ├── CertificateError           expired, not yet valid, wrong usage, wrong name
-    │   ├── AuthorityError             the certificate authority's own directory
+    │   ├── AuthorityError             the CA's own directory
     │   └── TokenError                 a hardware token: waiting doesn't help
     │       ├── PinError               missing, wrong or locked; not tried again automatically
     │       └── TokenKeyUnclear        the token has no key of that id, or several
@@ -21,7 +21,7 @@
     │   │   ├── UnsupportedVersion
     │   │   └── UnsupportedSuite
     │   ├── BatchTooLarge
-    │   ├── UntrustedSender            its chain doesn't lead to our authority
+    │   ├── UntrustedSender            its chain doesn't lead to our CA
     │   │   ├── SenderCertificateNotValid   not valid when the batch was made
     │   │   ├── SenderMayNotSign       its certificate has no signing usage
     │   │   └── SenderRevoked
@@ -35,7 +35,7 @@
     │   ├── WrapRefused                the session key can't be decrypted
     │   ├── CommitmentMismatch         the header commits to another session key
     │   ├── BodyRefused                the body can't be decrypted
-    │   ├── PayloadIncomplete          a piece of it is missing, or not what was announced
+    │   ├── PayloadIncomplete          a chunk is missing, or doesn't match the manifest
     │   ├── OnexNotEnabled             a 1.x message; this identity accepts none
     │   ├── NotSealed                  from RabbitMQ, in the clear, and the queue takes none
     │   ├── RuleNotTaken               from RabbitMQ, sealed under a rule that the queue lacks
@@ -72,7 +72,7 @@
     ├── TransportError                 the connection failed
     │   ├── ConnectFailed              refused, unreachable
     │   │   └── HostUnknown            the name has no address
-    │   ├── TlsFailed                  wrong authority, expired, no certificate, not TLS
+    │   ├── TlsFailed                  wrong CA, expired, no certificate, not TLS
     │   ├── ProtocolNotOffered         the server doesn't speak cmq/2
     │   ├── ConnectionLost
     │   └── WaitTimeout                names what the wait was for
@@ -188,7 +188,7 @@ class CertificateError(IdentityError):
 
 
 class AuthorityError(IdentityError):
-    """The certificate authority's directory is missing, damaged or not openable."""
+    """The certificate authority's (CA) directory is missing, damaged or not openable."""
 
 
 class TokenError(IdentityError):
@@ -227,7 +227,7 @@ class BatchTooLarge(BatchError):
 
 
 class UntrustedSender(BatchError):
-    """The sender's certificate chain does not lead to our authority."""
+    """The sender's certificate chain does not lead to our CA."""
 
 
 class SenderCertificateNotValid(UntrustedSender):
@@ -239,7 +239,7 @@ class SenderMayNotSign(UntrustedSender):
 
 
 class SenderRevoked(UntrustedSender):
-    """The sender's certificate is on the revocation list."""
+    """The sender's certificate is on the CRL."""
 
 
 class SenderMismatch(BatchError):
@@ -255,7 +255,7 @@ class UnknownKey(BatchError):
 
 
 class BatchTooOld(BatchError):
-    """The batch is older than the ids that this Inbox keeps, so it may be a repetition."""
+    """The batch is older than the ids that this Inbox keeps, so it may be a duplicate."""
 
 
 class BatchExpired(BatchError):
@@ -283,7 +283,7 @@ class BodyRefused(BatchError):
 
 
 class PayloadIncomplete(BatchError):
-    """A message announces a payload whose pieces are missing, or are not what it says."""
+    """A large payload's chunks are missing, or are not what its manifest says."""
 
     code = "payload-incomplete"
 
@@ -328,7 +328,7 @@ class ClockWrong(ReceiverFault):
 
 
 class RevocationListStale(ReceiverFault):
-    """The revocation list is missing, expired or not signed by our authority."""
+    """The CRL is missing, expired or not signed by our CA."""
 
 
 class KeyMissing(ReceiverFault):
@@ -349,7 +349,7 @@ class InboxError(ReceiverFault):
 
 class Requeue(ReceiverFault):
     """A handler raises this when it can't work at the moment. The message is delivered again, and
-    no try is counted."""
+    no delivery attempt is counted."""
 
 
 # --- key records --------------------------------------------------------------------------------
@@ -388,7 +388,7 @@ class KeyRecordRolledBack(KeyRecordError):
 
 
 class KeyRecordRevoked(KeyRecordError):
-    """Its owner's certificate is on the revocation list."""
+    """Its owner's certificate is on the CRL."""
 
 
 class CertificateKeyChanged(KeyRecordError):
@@ -521,7 +521,7 @@ class Superseded(Refused):
 
 
 class Unavailable(Refused):
-    """The broker is stopping, its journal has failed, or its catalog is away."""
+    """The broker is stopping, its journal has failed, or its catalog is unavailable."""
 
 
 class InternalError(Refused):

@@ -69,7 +69,7 @@ class ReceivedAmqp(NamedTuple):
 
 
 class OpenedEncoded(NamedTuple):
-    """The same in AMQP's encoding."""
+    """An opened message in AMQP's encoding."""
 
     content: bytes
     properties: bytes

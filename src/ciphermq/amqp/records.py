@@ -4,7 +4,7 @@ None of them is trusted, since every record is signed by its owner. A source can
 or serve an old one to those who have never seen a newer one.
 
 A folder has ``NAME.pem`` for a client, ``OWNER/SECOND.pem`` for a group, and ``crl.pem``, the
-newest revocation list. A web server has the same below an address."""
+newest CRL. A web server has the same below an address."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-LIST_FILE: Final = "crl.pem"
+CRL_FILE: Final = "crl.pem"
 _MOST_CRL_FILE: Final = 4 * limits.MAX_CRL
 """The bytes of ``crl.pem``, which is text and may have the CRLs of several CAs."""
 _LABELS: Final = ("CIPHERMQ KEY RECORD", "CIPHERMQ GROUP RECORD")
@@ -60,7 +60,7 @@ class RecordSource(Protocol):
         """The record of this client or group, not verified. Raises `UnknownReceiver`."""
 
     def revocation_lists(self) -> Sequence[bytes]:
-        """The newest revocation lists (DER), not verified."""
+        """The newest CRLs (DER), not verified."""
 
 
 def source_of(place: str | Path, identity: Identity) -> RecordSource:
@@ -92,7 +92,7 @@ class FolderRecords:
 
     def revocation_lists(self) -> Sequence[bytes]:
         """See `RecordSource`."""
-        return _published_crls(self._read(self._folder / LIST_FILE, _MOST_CRL_FILE))
+        return _published_crls(self._read(self._folder / CRL_FILE, _MOST_CRL_FILE))
 
     def _read(self, path: Path, most: int = limits.MAX_GROUP_FILE) -> bytes | None:
         try:
@@ -119,7 +119,7 @@ class WebRecords:
 
     def revocation_lists(self) -> Sequence[bytes]:
         """See `RecordSource`."""
-        return _published_crls(self._read(f"{self._address}/{LIST_FILE}", _MOST_CRL_FILE))
+        return _published_crls(self._read(f"{self._address}/{CRL_FILE}", _MOST_CRL_FILE))
 
     def _read(self, url: str, most: int = limits.MAX_GROUP_FILE) -> bytes | None:
         try:
@@ -176,15 +176,15 @@ class BrokerRecords:
 
 def export_records(identity: Identity, folder: Path) -> list[Path]:
     """Write what others need to seal for `identity`, and to check what it signs, into a folder that
-    `FolderRecords` reads: its key record, those of its groups, and its revocation lists. Returns
-    the written files. `UsageError` if the folder has a client of that name of another authority."""
-    _check_same_authority(identity, folder / f"{identity.name}.pem")
+    `FolderRecords` reads: its key record, those of its groups, and its CRLs. Returns
+    the written files. `UsageError` if the folder has a client of that name of another CA."""
+    _check_same_ca(identity, folder / f"{identity.name}.pem")
     found = {f"{identity.name}.pem": armour(_LABELS[0], identity.key_record(now_ms()))}
     for group in identity.groups.names():
         if (record := identity.groups.read(group)) is not None:
             found[f"{group}.pem"] = armour(_LABELS[1], record)
-    if lists := [*_lists_of_others(identity, folder / LIST_FILE), *identity.crl_ders]:
-        found[LIST_FILE] = b"".join(pem.block("X509 CRL", der) for der in lists)
+    if lists := [*_crls_of_others(identity, folder / CRL_FILE), *identity.crl_ders]:
+        found[CRL_FILE] = b"".join(pem.block("X509 CRL", der) for der in lists)
     written = []
     for name, text in found.items():
         path = folder / name
@@ -194,7 +194,7 @@ def export_records(identity: Identity, folder: Path) -> list[Path]:
     return written
 
 
-def _check_same_authority(identity: Identity, path: Path) -> None:
+def _check_same_ca(identity: Identity, path: Path) -> None:
     if not path.exists():
         return
     now = now_ms()
@@ -208,14 +208,14 @@ def _check_same_authority(identity: Identity, path: Path) -> None:
                 "certified: use another folder, or remove that file"
             ) from error
     except CipherMQError:
-        pass  # damaged, or without a current list: the new one is better
+        pass  # damaged, or without a current CRL: the new one is better
 
 
-def _lists_of_others(identity: Identity, path: Path) -> list[bytes]:
-    """The revocation lists of other authorities in a folder. What is newer there than this
-    identity's own list is installed first."""
+def _crls_of_others(identity: Identity, path: Path) -> list[bytes]:
+    """The CRLs of other CAs in a folder. What is newer there than this
+    identity's own CRL is installed first."""
     others = []
-    for der in _lists_in(path.read_bytes() if path.exists() else None):
+    for der in _crls_in(path.read_bytes() if path.exists() else None):
         try:
             RevocationList(der, identity.verifier.authorities)
         except RevocationListStale:
@@ -229,16 +229,16 @@ def _lists_of_others(identity: Identity, path: Path) -> list[bytes]:
 def _published_crls(text: bytes | None) -> Sequence[bytes]:
     """The CRLs in a source's file. Raises `StoreError` if it has none or is cut short, since a
     revocation would be missed in silence."""
-    found = _lists_in(text)
+    found = _crls_in(text)
     if text is not None and (not found or len(text) > _MOST_CRL_FILE):
         raise StoreError(
-            f"{LIST_FILE} among the keys is no revocation list in PEM of at most {_MOST_CRL_FILE} "
+            f"{CRL_FILE} among the keys is no revocation list in PEM of at most {_MOST_CRL_FILE} "
             "bytes: copy the CA's file again"
         )
     return found
 
 
-def _lists_in(text: bytes | None) -> Sequence[bytes]:
+def _crls_in(text: bytes | None) -> Sequence[bytes]:
     return pem.blocks("X509 CRL", text or b"")
 
 

@@ -1,7 +1,7 @@
 """The event loop and the process that a client belongs to.
 
 In any other, its futures would never complete. There the client raises an error at once, instead of
-waiting for ever.
+waiting forever.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@
 
 `connect` (`client.connecting`) makes the first connection, or raises why it can't. After that the
 client reconnects whenever the connection breaks: sends and requests wait for it within their
-time-outs, and receivers continue.
+timeouts, and receivers continue.
 """
 
 from __future__ import annotations
@@ -707,8 +707,8 @@ class Client(Administration):
             return
         affinity.check()
         self._finaliser.cancel()
-        hurried = error is not None and not isinstance(error, Exception)
-        limit = 0.0 if hurried else self._context.timeouts.close
+        interrupted = error is not None and not isinstance(error, Exception)
+        limit = 0.0 if interrupted else self._context.timeouts.close
         # If one fails to close, the others are still closed. Last in, first out.
         async with AsyncExitStack() as stack:
             stack.push_async_callback(self._context.close, limit)

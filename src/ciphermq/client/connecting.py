@@ -117,13 +117,13 @@ def connect(
             connect_timeout=to_seconds(connect_timeout),
             handshake_timeout=to_seconds(connect_timeout),
         )
-        patience = ClientTimeouts(
+        timeouts = ClientTimeouts(
             connect=to_seconds(connect_timeout),
             request=to_seconds(request_timeout),
             send=to_seconds(send_timeout),
             close=to_seconds(close_timeout),
         )
-        context = ClientContext(who, where, patience, link)
+        context = ClientContext(who, where, timeouts, link)
         client = Client(context, send_window)
         await context.start(to_seconds(wait))
         return client

@@ -260,8 +260,8 @@ class Groups:
         def less(basis: _Basis) -> set[str]:
             clients = _clients(name, basis)
             unconfirmed = basis.state.removed if basis.state.new_key else ()
-            if strangers := {*members} - basis.holders - {*unconfirmed}:
-                raise UsageError(f"{min(strangers)!r} is not a member of {name!r}")
+            if non_members := {*members} - basis.holders - {*unconfirmed}:
+                raise UsageError(f"{min(non_members)!r} is not a member of {name!r}")
             if self._context.name in members:
                 raise UsageError(f"{self._context.name!r} owns {name!r}, and can't be removed")
             return clients - {*members}
@@ -349,7 +349,7 @@ class Groups:
         identity = self._context.identity
         if record is None or record.certificate_sha256 != identity.signer.certificate_sha256:
             return True
-        # Each revocation list may have a certificate that a member got after the last record.
+        # Each CRL may have a certificate that a member got after the last record.
         made_ms, lists = record.not_before_ms, identity.verifier.revocation_lists
         if any(crl.this_update_ms > made_ms for crl in lists):
             return True
@@ -591,7 +591,7 @@ class Groups:
         )
 
     def _has_revoked(self, certificates: Collection[int]) -> bool:
-        """Whether one of these serial numbers is on a revocation list. The broker can't hide that
+        """Whether one of these serial numbers is on a CRL. The broker can't hide that
         by what it serves as the members' records."""
         lists = self._context.identity.verifier.revocation_lists
         return any(not crl.serials.isdisjoint(certificates) for crl in lists)

@@ -28,7 +28,7 @@ def in_milliseconds(properties: Mapping[str, Any]) -> dict[str, Any]:
 async def update_queue(context: ClientContext, name: str, properties: Mapping[str, Any]) -> None:
     """See `Client.update_queue`."""
     connection = await context.connection.wait_connected(context.timeouts.request)
-    # An older broker would end the connection, with all that is under way on it.
+    # An older broker would end the connection, with all that is in flight on it.
     if not connection.hello.takes_updates:
         raise Unavailable(
             f"this broker ({connection.hello.software}) can't update queues: upgrade it"

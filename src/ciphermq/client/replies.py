@@ -28,7 +28,7 @@ from weakref import WeakValueDictionary
 
 from ciphermq import limits
 from ciphermq.client.context import ClientContext
-from ciphermq.client.payloads.headers import PAYLOAD_HEADER, announcement_in
+from ciphermq.client.payloads.headers import PAYLOAD_HEADER, manifest_in
 from ciphermq.client.receiving.inbox import UnsealedBatch
 from ciphermq.client.receiving.messages import Message
 from ciphermq.client.receiving.receiver import Receiver
@@ -201,7 +201,7 @@ class Requests:
         if request is None or ("/" not in request.to and request.to != arrival.origin.sender):
             return True
         try:
-            manifest = announcement_in(properties)
+            manifest = manifest_in(properties)
         except BodyRefused:
             return False  # fetching refuses it
         return manifest is not None and manifest.size > limits.PAYLOAD_IN_MEMORY

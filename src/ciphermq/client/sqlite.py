@@ -223,7 +223,7 @@ def _begins_nothing(connection: sqlite3.Connection) -> bool:
 
 def _connect(path: Path, timeout: float, *, guest: bool) -> sqlite3.Connection:
     # Created here because SQLite would apply the umask only: a process that opened the file before
-    # its mode was changed could read it for ever.
+    # its mode was changed could read it forever.
     os.close(os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, disk.PRIVATE))
     connection = sqlite3.connect(
         path,

@@ -17,7 +17,7 @@ it searches again.
 counter or checksums are others was written to later, by a writer that did not end in order, or by
 something else. It has no way back to the checkpoint: the kernel writes changed pages when it likes.
 
-**A full disk.** The whole file is allocated before it is mapped. A page without room on the disk
+**A full disk.** The whole file is allocated before it is mapped. A page without space on the disk
 would otherwise end the process with SIGBUS.
 """
 

@@ -21,7 +21,7 @@ from ciphermq.net import tls
 from ciphermq.pki import dates, keyfile, names, pem
 from ciphermq.telemetry import get_logger
 from ciphermq.wire.tlszmq.blocks import ALPN
-from ciphermq.zmq.crl_reload import follow_lists
+from ciphermq.zmq.crl_reload import follow_crls
 
 if TYPE_CHECKING:
     from ciphermq.client.identity.identity import Identity
@@ -77,7 +77,7 @@ def server_context(
         tls_1_2=tls_1_2,
     )
     _warn_of_certificate(certificate, ExtendedKeyUsageOID.SERVER_AUTH, "server")
-    _follow_list(context, _path(revocations), Path(authority))
+    _follow_crl(context, _path(revocations), Path(authority))
     return context
 
 
@@ -138,7 +138,7 @@ def client_context(
     )
     if certificate is not None:
         _warn_of_certificate(Path(certificate), ExtendedKeyUsageOID.CLIENT_AUTH, "client")
-    _follow_list(context, _path(revocations), Path(authority))
+    _follow_crl(context, _path(revocations), Path(authority))
     return context
 
 
@@ -156,8 +156,8 @@ def _of_identity(
     context = identity.ssl_context(protocols=(ALPN,), tls_1_2=tls_1_2)
     for sentence in identity.warnings(clock.now_ms()):
         _log.warning(sentence, directory=str(identity.path))
-    lists, authority = identity.path / files.REVOCATION_LIST, identity.path / files.AUTHORITY
-    follow_lists(context, lists, authority)
+    crls, authority = identity.path / files.REVOCATION_LIST, identity.path / files.AUTHORITY
+    follow_crls(context, crls, authority)
     return context
 
 
@@ -203,8 +203,8 @@ def _warn_of_certificate(path: Path, usage: x509.ObjectIdentifier, whose: str) -
                 )
 
 
-def _follow_list(context: ssl.SSLContext, path: Path | None, authority: Path) -> None:
-    """Log what is wrong with the list in `path`; `context` will load newer lists from there."""
+def _follow_crl(context: ssl.SSLContext, path: Path | None, authority: Path) -> None:
+    """Log what is wrong with the CRL in `path`; `context` will load newer CRLs from there."""
     if path is None:
         return
     with suppress(*names.UNREADABLE):
@@ -215,7 +215,7 @@ def _follow_list(context: ssl.SSLContext, path: Path | None, authority: Path) ->
                 notice_ms = dates.list_notice_ms(dates.to_ms(crl.last_update_utc), end_ms)
                 said = dates.ending(what, end_ms, notice_ms, clock.now_ms())
                 _warn(said and f"{said}: with an expired one no client can connect")
-    follow_lists(context, path, authority)
+    follow_crls(context, path, authority)
 
 
 def _warn(sentence: str | None) -> None:

@@ -1,9 +1,9 @@
-"""TLS contexts that load newer revocation lists automatically.
+"""TLS contexts that load newer CRLs automatically.
 
-A service over ZeroMQ may wait for requests for weeks. If its list expires meanwhile, no client
-can connect, so no request would make it read the next list. So the context checks the file every
-few seconds while a service uses it, and when a session begins. It ignores older lists, and those
-not signed by one of its authorities.
+A service over ZeroMQ may wait for requests for weeks. If its CRL expires meanwhile, no client
+can connect, so no request would make it read the next CRL. So the context checks the file every
+few seconds while a service uses it, and when a session begins. It ignores older CRLs, and those
+not signed by one of its CAs.
 """
 
 from __future__ import annotations
@@ -26,28 +26,28 @@ from ciphermq.telemetry import get_logger
 _log = get_logger("zmq")
 
 
-class ListedContext(ssl.SSLContext):
-    """A context whose revocation lists are in a file that may be replaced. See `follow_lists`."""
+class CrlReloadingContext(ssl.SSLContext):
+    """A context whose CRLs are in a file that may be replaced. See `follow_crls`."""
 
     _path: Path
     _authorities: Sequence[x509.Certificate]
-    _lists: dict[x509.Certificate, RevocationList]
+    _crls: dict[x509.Certificate, RevocationList]
     _seen: tuple[int, int, int]
     _next_look: float
     _next_warning: float
 
     def follow(self, path: Path, authority: Path) -> None:
-        """Load newer lists from `path`, of the authorities in `authority`. The caller has read both
+        """Load newer CRLs from `path`, of the CAs in `authority`. The caller has read both
         files already, and logged warnings."""
         self._path = path
         self._authorities = x509.load_pem_x509_certificates(authority.read_bytes())
-        self._lists = {}
+        self._crls = {}
         self._seen = (0, 0, 0)
         self._next_warning = time.monotonic() + limits.DAY
         self.look()
 
     def wrap_bio(self, *arguments: Any, **options: Any) -> ssl.SSLObject:
-        """See `ssl.SSLContext.wrap_bio`. A session begins, so this checks the lists first."""
+        """See `ssl.SSLContext.wrap_bio`. A session begins, so this checks the CRLs first."""
         self.look_if_due()
         return super().wrap_bio(*arguments, **options)
 
@@ -58,7 +58,7 @@ class ListedContext(ssl.SSLContext):
             self.look()
 
     def look(self) -> None:
-        """Load new lists from the file; once a day, warn of those that expire soon."""
+        """Load new CRLs from the file; once a day, warn of those that expire soon."""
         now = time.monotonic()
         self._next_look = now + limits.TRUST_POLL
         try:
@@ -80,13 +80,13 @@ class ListedContext(ssl.SSLContext):
             except RevocationListStale as error:
                 _log.warning(f"a list in {self._path} will not be replaced automatically: {error}")
                 continue
-            old = self._lists.get(new.issuer)
+            old = self._crls.get(new.issuer)
             if old is None or new.number > old.number:
-                self._lists[new.issuer] = new
+                self._crls[new.issuer] = new
                 fresh.append(pem.block("X509 CRL", der))
         if fresh:
             # Not the file itself: OpenSSL would trust a certificate in it. OpenSSL uses the newer
-            # of two valid lists, so the old one may stay loaded.
+            # of two valid CRLs, so the old one may stay loaded.
             with tempfile.NamedTemporaryFile() as copy:
                 copy.write(b"".join(fresh))
                 copy.flush()
@@ -94,13 +94,13 @@ class ListedContext(ssl.SSLContext):
 
     def _warn(self) -> None:
         now_ms = clock.now_ms()
-        for crl in self._lists.values():
+        for crl in self._crls.values():
             if (said := crl.warning(now_ms)) is not None:
                 _log.warning(f"{said}. With an expired list no client can connect")
 
 
-def follow_lists(context: ssl.SSLContext, path: Path, authority: Path) -> None:
-    """Have `context`, which has read the lists in `path`, load newer ones from there."""
-    context.__class__ = ListedContext
-    assert isinstance(context, ListedContext)  # noqa: S101 - for the type checker
+def follow_crls(context: ssl.SSLContext, path: Path, authority: Path) -> None:
+    """Have `context`, which has read the CRLs in `path`, load newer ones from there."""
+    context.__class__ = CrlReloadingContext
+    assert isinstance(context, CrlReloadingContext)  # noqa: S101 - for the type checker
     context.follow(path, authority)

@@ -266,7 +266,7 @@ class BrokerConnection:
         try:
             await self._in_time(asyncio.shield(answer), frames.Fetch)
         except BaseException:
-            answer.add_done_callback(lambda _: self._give_back(fetched))
+            answer.add_done_callback(lambda _: self._requeue(fetched))
             raise
         return fetched
 
@@ -275,7 +275,7 @@ class BrokerConnection:
         self._fetched, self._to_fetch = [], 0
         self._fetching.release()
 
-    def _give_back(self, fetched: list[DeliverFrame]) -> None:
+    def _requeue(self, fetched: list[DeliverFrame]) -> None:
         for frame in fetched:
             self.put_off(frame.tag, b"", delay_ms=None, tried=False)
 

@@ -33,7 +33,7 @@ _log = get_logger("client")
 _user_log = get_logger("client.connection")
 """For what a waiting user should see."""
 
-_AWAY: Final = (ConnectFailed, ConnectionLost, Unavailable)
+_UNREACHABLE: Final = (ConnectFailed, ConnectionLost, Unavailable)
 
 
 def is_unreachable(error: BaseException) -> bool:
@@ -41,7 +41,7 @@ def is_unreachable(error: BaseException) -> bool:
     neither a name without an address nor a refusal by TLS or the broker."""
     if isinstance(error, TlsFailed):
         return error.unfinished
-    return isinstance(error, _AWAY) and not isinstance(error, HostUnknown)
+    return isinstance(error, _UNREACHABLE) and not isinstance(error, HostUnknown)
 
 
 class ConnectionListener(Protocol):
@@ -84,7 +84,7 @@ class ReconnectingConnection:
         self._retiring: dict[BrokerConnection, asyncio.Task[None]] = {}
         self._changed = asyncio.Event()
         self._waiting: set[asyncio.Future[BrokerConnection]] = set()
-        self._keeper: asyncio.Task[None] | None = None
+        self._reconnect_task: asyncio.Task[None] | None = None
         self._loop_end = self._wait_for_loop_end()
         self._closed = False
         self._down_since = self._loop.time()
@@ -153,12 +153,14 @@ class ReconnectingConnection:
                 _log.info("no connection yet", url=self.url, error=str(error))
                 await asyncio.sleep(delay)
         await anext(self._loop_end)
-        self._start_keeper()
+        self._start_reconnect_task()
 
     async def close(self) -> None:
         """Close all connections, in order where they are alive."""
         self._closed = True
-        tasks = [task for task in (self._keeper, *self._retiring.values()) if task is not None]
+        tasks = [
+            task for task in (self._reconnect_task, *self._retiring.values()) if task is not None
+        ]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -172,11 +174,13 @@ class ReconnectingConnection:
 
     # --- reconnecting ---------------------------------------------------------------------------
 
-    def _start_keeper(self) -> None:
+    def _start_reconnect_task(self) -> None:
         if self._closed:
             return
-        self._keeper = self._loop.create_task(self._keep_connected(), name="ciphermq connection")
-        self._keeper.add_done_callback(self._keeper_ended)
+        self._reconnect_task = self._loop.create_task(
+            self._keep_connected(), name="ciphermq connection"
+        )
+        self._reconnect_task.add_done_callback(self._reconnect_task_ended)
 
     async def _keep_connected(self) -> None:
         while True:
@@ -187,14 +191,14 @@ class ReconnectingConnection:
             await self._changed.wait()
             self._changed.clear()
 
-    def _keeper_ended(self, keeper: asyncio.Task[None]) -> None:
+    def _reconnect_task_ended(self, task: asyncio.Task[None]) -> None:
         """The task has ended: at `close`, by a bug, or because the program cancelled all tasks.
         After a bug, callers that wait for a connection must get the error at once."""
-        if keeper.cancelled():
+        if task.cancelled():
             if not self._closed:
                 # Not at once: some programs cancel tasks until there are none.
-                self._loop.call_later(limits.RECONNECT_FIRST, self._start_keeper)
-        elif (error := keeper.exception()) is not None:
+                self._loop.call_later(limits.RECONNECT_FIRST, self._start_reconnect_task)
+        elif (error := task.exception()) is not None:
             _log.error("the connection failed for good", url=self.url, exc_info=error)
             self._fail_waiting(error)
 
@@ -205,9 +209,9 @@ class ReconnectingConnection:
             yield
         finally:
             self._closed = True
-            if self._keeper is not None and not self._keeper.done():
-                self._keeper.cancel()
-                await asyncio.wait((self._keeper,))
+            if self._reconnect_task is not None and not self._reconnect_task.done():
+                self._reconnect_task.cancel()
+                await asyncio.wait((self._reconnect_task,))
 
     async def _open_with_retries(self) -> BrokerConnection:
         logged = ""

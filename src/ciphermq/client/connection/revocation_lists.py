@@ -1,11 +1,11 @@
-"""Gets the next revocation list from the broker when the client's own has expired.
+"""Gets the next CRL from the broker when the client's own has expired.
 
-With an expired list the client can't check the broker's certificate, so TLS always refuses the
-broker, and the client can't get the newer list. So the client makes one more connection, only for
-that list. It checks the broker's authority and name as always, and its revocation by the expired
-list. It accepts nothing there but a list that a trusted authority signed and that is newer than all
-seen before. Then it connects again and checks the broker by the new list. An attacker with the key
-of a revoked broker gains nothing: an old list is refused.
+With an expired CRL the client can't check the broker's certificate, so TLS always refuses the
+broker, and the client can't get the newer CRL. So the client makes one more connection, only for
+that CRL. It checks the broker's CA and name as always, and its revocation by the expired
+CRL. It accepts nothing there but a CRL that a trusted CA signed and that is newer than all
+seen before. Then it connects again and checks the broker by the new CRL. An attacker with the key
+of a revoked broker gains nothing: an old CRL is refused.
 """
 
 from __future__ import annotations
@@ -31,15 +31,15 @@ _log = get_logger("client")
 
 
 def have_ended(identity: Identity, now_ms: int) -> bool:
-    """Whether a revocation list of this identity has expired, by this machine's clock."""
+    """Whether a CRL of this identity has expired, by this machine's clock."""
     return any(now_ms > crl.next_update_ms for crl in identity.verifier.revocation_lists)
 
 
 async def replace(
     identity: Identity, url: str, options: LinkOptions, *, limit: float, now_ms: int
 ) -> bool:
-    """Install the broker's list where the client's own has expired, within `limit` seconds. Returns
-    whether a new list was installed. Raises nothing: the caller already has the error of its
+    """Install the broker's CRL where the client's own has expired, within `limit` seconds. Returns
+    whether a new CRL was installed. Raises nothing: the caller already has the error of its
     connection."""
     try:
         if not await in_thread(have_ended, identity, now_ms):
@@ -56,7 +56,7 @@ async def replace(
 
 
 async def _fetch(identity: Identity, url: str, options: LinkOptions) -> bytes:
-    """Fetch the broker's list."""
+    """Fetch the broker's CRL."""
     answer: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
     link = await dial(
         url,
@@ -68,7 +68,7 @@ async def _fetch(identity: Identity, url: str, options: LinkOptions) -> bytes:
         options=options,
     )
     try:
-        # The revocations in the expired list still hold.
+        # The revocations in the expired CRL still hold.
         identity.verifier.check_not_revoked(names.load(link.peer_certificate))
         link.send(CrlGet(request=_REQUEST))
         return await answer

@@ -2,9 +2,9 @@
 
 The file is an armoured text with a msgpack map ``{format, kind, name, files}``::
 
-    CIPHERMQ IDENTITY              kind "identity": certificate, keys, authority, list, settings
+    CIPHERMQ IDENTITY              kind "identity": certificate, keys, CA, CRL, settings
     CIPHERMQ ENCRYPTED IDENTITY    the same, in a box that a passphrase opens
-    CIPHERMQ CERTIFICATE           kind "certificate": an authority's answer; holds no secret
+    CIPHERMQ CERTIFICATE           kind "certificate": a CA's answer; holds no secret
 
 The importer can't trust such a file. So its size is checked before it is read, its names against a
 list before any becomes a path, and each part against its own limit.

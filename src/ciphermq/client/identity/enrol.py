@@ -1,7 +1,7 @@
-"""Creates, moves and renews identities: beside the authority, or on their own machine by a request.
+"""Creates, moves and renews identities: beside the CA, or on their own machine by a request.
 
 Private keys leave the machine that made them only in an export. Neither a request nor the
-authority's answer holds a secret.
+CA's answer holds a secret.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ if TYPE_CHECKING:
 
 KEY_CURVE: Final = ec.SECP256R1()
 """For clients and servers. P-384 takes eight times as long, and each batch is signed and verified;
-the authority signs rarely and has P-384."""
+the CA signs rarely and has P-384."""
 
 
 def create(
@@ -111,7 +111,7 @@ def request(
 ) -> bytes:
     """Make the identity `name` in the new directory `path`, without its certificate.
 
-    Returns the request (PEM) for the authority to sign: two of them where `plan` puts the first
+    Returns the request (PEM) for the CA to sign: two of them where `plan` puts the first
     one's key on a token. Raises `FileExistsError`.
     """
     suite = suite or fips.default_suite()
@@ -170,7 +170,7 @@ def answer(
     server_name: str = "",
     second: x509.Certificate | None = None,
 ) -> bytes:
-    """The authority's answer to a request or a renewal: everything but secrets.
+    """The CA's answer to a request or a renewal: everything but secrets.
 
     `second`: the certificate for TLS alone, where there is one.
     """
@@ -196,7 +196,7 @@ def renew_elsewhere(name: str, *, authority: Authority, now_ms: int) -> RenewedC
     """A new certificate for the client `name`, whose keys are on another machine; two where it also
     has a valid one for TLS alone.
 
-    Raises `AuthorityError` when the authority never certified that name.
+    Raises `AuthorityError` when the CA never certified that name.
     """
     known = [item for item in authority.issued_to(name) if not item.only_connects]
     if not known:
@@ -285,10 +285,10 @@ def import_identity(exported: Bundle, path: Path, now_ms: int) -> None:
 
 
 def install_certificate(answered: Bundle, path: Path, now_ms: int) -> x509.Certificate:
-    """Install an authority's answer into the identity in `path`, which made the request.
+    """Install a CA's answer into the identity in `path`, which made the request.
 
     Raises `CertificateError` when it is for another name or key, or when the identity trusts
-    another authority already: an answer must not be able to change that.
+    another CA already: an answer must not be able to change that.
     """
     settings = IdentitySettings.read(path)
     if answered.name != settings.name:
@@ -314,7 +314,7 @@ def install_certificate(answered: Bundle, path: Path, now_ms: int) -> x509.Certi
         for der in pem.blocks("X509 CRL", answered.files[files.REVOCATION_LIST]):
             crl = verifier.use_crl(der)
             TrustFile(path / files.TRUST).note_crl(crl)
-            files.write_revocation_lists(path, crl)
+            files.write_crls(path, crl)
         if not settings.url:
             told = IdentitySettings.parse(answered.files[files.SETTINGS], "the answer")
             msgspec.structs.replace(settings, url=told.url, server_name=told.server_name).write(
@@ -339,10 +339,10 @@ def _requested(path: Path, certificate: x509.Certificate) -> bool:
 
 
 def install_crl(path: Path, crl: RevocationList) -> None:
-    """Install the authority's new list in the identity in `path`, which need not be open."""
+    """Install the CA's new CRL in the identity in `path`, which need not be open."""
     with disk.locked(path / files.LOCK):
         TrustFile(path / files.TRUST).note_crl(crl)
-        files.write_revocation_lists(path, crl)
+        files.write_crls(path, crl)
 
 
 def fingerprint_of(certificate: x509.Certificate) -> bytes:
@@ -438,7 +438,7 @@ def _check_certificate(
     try:
         verifier.check_signer([certificate.public_bytes(Encoding.DER)], start_ms, now_ms)
     except RevocationListStale:
-        pass  # there is no list yet: each use checks the revocation
+        pass  # there is no CRL yet: each use checks the revocation
     except UntrustedSender as error:
         raise CertificateError(
             f"{error}. If {name!r} is to move to another authority, make a new identity"
@@ -491,7 +491,7 @@ def _public_parts(
 # attacker who steals the file can neither seal in the owner's name nor register another key for it.
 #
 # Both are requested together. The first request names the second's key in an attribute, and so
-# vouches for it: the authority's operator still compares one fingerprint.
+# vouches for it: the CA's operator still compares one fingerprint.
 
 
 def certificate_request(

@@ -8,7 +8,7 @@
                             the keys are not encrypted
     key.wrapped             instead of key.pass: that password, encrypted for a hardware token
     tls-cert.pem  -key.pem  a second pair, only for TLS, if the key of cert.pem is on a token
-    ca.crt    crl.pem       trusted authorities, and revocation lists
+    ca.crt    crl.pem       trusted CAs, and CRLs
     sealing/                the keys that messages are sealed to
     one_x/                  the key that messages of CipherMQ 1.x are sealed to, if it accepts any
     groups/                 the newest record of each group that it owns, confirmed or not
@@ -76,7 +76,7 @@ ANOTHER_KEY: Final = (
 )
 """The advice for a revoked certificate."""
 LOCK: Final = ".lock"
-_NEXT_LIST: Final = (
+_NEXT_CRL: Final = (
     "the broker sends the next one, after `ciphermq ca crl` has made it where the authority is"
 )
 
@@ -276,7 +276,7 @@ def read_certificate(directory: Path, name: str = CERTIFICATE) -> x509.Certifica
 
 
 def read_authorities(directory: Path) -> tuple[bytes, ...]:
-    """The authorities' certificates in ``ca.crt``, DER."""
+    """The CAs' certificates in ``ca.crt``, DER."""
     path = directory / AUTHORITY
     try:
         found = pem.blocks("CERTIFICATE", path.read_bytes())
@@ -288,7 +288,7 @@ def read_authorities(directory: Path) -> tuple[bytes, ...]:
 
 
 def read_revocation_lists(directory: Path) -> tuple[bytes, ...]:
-    """The revocation lists in ``crl.pem``, DER; none when the file is missing."""
+    """The CRLs in ``crl.pem``, DER; none when the file is missing."""
     path = directory / REVOCATION_LIST
     try:
         return pem.blocks("X509 CRL", path.read_bytes()) if path.exists() else ()
@@ -296,8 +296,8 @@ def read_revocation_lists(directory: Path) -> tuple[bytes, ...]:
         raise IdentityError(f"{path} can't be read: {error.strerror}") from error
 
 
-def write_revocation_lists(directory: Path, new: RevocationList) -> None:
-    """Put `new` into ``crl.pem`` in place of that authority's former list."""
+def write_crls(directory: Path, new: RevocationList) -> None:
+    """Put `new` into ``crl.pem`` in place of that CA's former CRL."""
     others = [
         der
         for der in read_revocation_lists(directory)
@@ -308,10 +308,10 @@ def write_revocation_lists(directory: Path, new: RevocationList) -> None:
 
 
 def revocation(directory: Path) -> CertificateError | None:
-    """The error for a revoked certificate of this identity, by the lists in ``crl.pem``; None: none
+    """The error for a revoked certificate of this identity, by the CRLs in ``crl.pem``; None: none
     is revoked.
 
-    Lists that none of its authorities signed are ignored.
+    CRLs that none of its CAs signed are ignored.
     """
     verifier = ChainVerifier(read_authorities(directory))
     for der in read_revocation_lists(directory):
@@ -346,7 +346,7 @@ def warnings(directory: Path, now_ms: int) -> list[str]:
         return [*filter(None, found), str(error)]
     if not lists:
         found.append("there is no revocation list (crl.pem), so no certificate can be checked")
-    found += [crl.warning(now_ms, _NEXT_LIST) for crl in lists]
+    found += [crl.warning(now_ms, _NEXT_CRL) for crl in lists]
     return [sentence for sentence in found if sentence]
 
 

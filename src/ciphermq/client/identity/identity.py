@@ -196,7 +196,7 @@ class Identity:
         return verifier
 
     def _whom_it_believes(self) -> tuple[tuple[bytes, ...], set[bytes]]:
-        """The authorities and revocation lists on disk."""
+        """The CAs and CRLs on disk."""
         return files.read_authorities(self.path), set(self.crl_ders)
 
     def refresh(self) -> bool:
@@ -222,7 +222,7 @@ class Identity:
             self.certificate = certificate
         lists = {crl.der for crl in self.verifier.revocation_lists}
         if self._whom_it_believes() not in ((self.ca_ders, lists), self._outdated):
-            # A process that installs a list writes and uses it under this lock.
+            # A process that installs a CRL writes and uses it under this lock.
             with disk.locked(self.path / files.LOCK):
                 authorities, _ = self._whom_it_believes()
                 verifier = self._new_verifier(authorities)
@@ -449,7 +449,7 @@ class Identity:
         with disk.locked(self.path / files.LOCK):
             self.trust.note_crl(crl)
             self.verifier.use_crl(der, lowest=crl.number)
-            files.write_revocation_lists(self.path, crl)
+            files.write_crls(self.path, crl)
         self._outdated = None
         return True
 

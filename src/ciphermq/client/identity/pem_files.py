@@ -1,12 +1,12 @@
-"""Reads certificates of other authorities (a company's own, Vault, step-ca), which come as PEM
+"""Reads certificates of other CAs (a company's own, Vault, step-ca), which come as PEM
 files.
 
-An answer of ``ciphermq ca sign`` has everything that an identity needs. Other authorities provide
-it in parts: a certificate with its chain, the authority's own certificate if that is not in the
-chain, its revocation list, and the broker's address. Parts that an identity already has may be left
+An answer of ``ciphermq ca sign`` has everything that an identity needs. Other CAs provide
+it in parts: a certificate with its chain, the CA's own certificate if that is not in the
+chain, its CRL, and the broker's address. Parts that an identity already has may be left
 out.
 
-The identity trusts the authority that issued the certificate, not the root above it: a root vouches
+The identity trusts the CA that issued the certificate, not the root above it: a root vouches
 for the clients of every department.
 """
 
@@ -42,7 +42,7 @@ def bundle_of(
     """Convert the files to an answer like that of ``ciphermq ca sign``, for
     `enrol.install_certificate`.
 
-    `text` and `authority` are certificates, the client's own first; `lists` revocation lists, PEM
+    `text` and `authority` are certificates, the client's own first; `lists` CRLs, PEM
     or DER. Raises `CertificateError` for a certificate that is no client's, or whose issuer is
     missing.
     """
@@ -97,10 +97,10 @@ def make_identity(
 
 
 def check_complete(answered: Bundle, path: Path) -> None:
-    """Raise `IdentityError` when the identity in `path` would lack a revocation list or an
+    """Raise `IdentityError` when the identity in `path` would lack a CRL or an
     address."""
-    has_list = (path / layout.REVOCATION_LIST).exists()
-    if not answered.files[layout.REVOCATION_LIST] and not has_list:
+    has_crl = (path / layout.REVOCATION_LIST).exists()
+    if not answered.files[layout.REVOCATION_LIST] and not has_crl:
         raise IdentityError(
             "the authority's revocation list is needed once, with --revocations: without one no "
             "certificate can be checked. Later ones come from the broker"

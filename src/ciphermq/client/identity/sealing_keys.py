@@ -74,7 +74,8 @@ class SealingKeys:
         on_token: bool = False,
     ) -> None:
         """`secret` opens encrypted key files; `token` holds the keys that are not in files, and new
-        ones if `on_token`. The token is not used yet: it may be away. Raises `IdentityError`."""
+        ones if `on_token`. The token is not used yet: it may be unavailable. Raises
+        `IdentityError`."""
         self.directory = directory
         self._secret = secret
         self._token = token

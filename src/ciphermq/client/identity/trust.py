@@ -2,7 +2,7 @@
 
 It is one JSON file for an identity, shared by its processes under a lock. It has for each client
 the certificate key it was first seen with and the highest version of its key record, the same for
-each group, and for each authority the highest number of its revocation lists. Without it a broker
+each group, and for each CA the highest number of its CRLs. Without it a broker
 could return to an old key, or to a revoked certificate, after every restart.
 
 A missing file means a new identity. A damaged one is an error: a new file would trust the next key
@@ -52,7 +52,7 @@ class _TrustContent(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=Tr
     clients: dict[str, KnownClient] = {}
     """Groups, too: their names are no client ids."""
     revocation_lists: dict[_Digest, int] = {}
-    """By SHA-256 of the authority's certificate."""
+    """By SHA-256 of the CA's certificate."""
     one_x: dict[str, _Digest] = {}
     """Fingerprints of keys of CipherMQ 1.x that a person confirmed, by client."""
 
@@ -144,11 +144,11 @@ class TrustFile:
         return self._change(lambda content: content.one_x.pop(client, None)) is not None
 
     def lowest_crl_number(self, authority_sha256: bytes) -> int:
-        """The highest number seen of that authority's lists: lower ones are refused."""
+        """The highest number seen of that CA's CRLs: lower ones are refused."""
         return self._read().revocation_lists.get(authority_sha256.hex(), 0)
 
     def note_crl(self, crl: RevocationList) -> None:
-        """Remember the list's number; `RevocationListStale` when a higher one was seen."""
+        """Remember the CRL's number; `RevocationListStale` when a higher one was seen."""
 
         def change(content: _TrustContent) -> None:
             issuer = crl.issuer_sha256.hex()

@@ -1,1 +1,1 @@
-"""Payloads that are larger than a batch: they are sent, and received, in pieces."""
+"""Payloads that are larger than a batch: they are sent, and received, in chunks."""

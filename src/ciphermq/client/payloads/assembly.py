@@ -1,6 +1,6 @@
-"""Puts the pieces of a received payload together, in memory or in a file.
+"""Puts the chunks of a received payload together, in memory or in a file.
 
-A file has its pieces in order, so its length says how many there are. After a lost connection or a
+A file has its chunks in order, so its length says how many there are. After a lost connection or a
 kill the next delivery goes on behind them. A file that a crash or the application has changed is
 found out by the hash of the whole, and the payload is fetched again.
 
@@ -21,7 +21,7 @@ from typing import Final, Protocol
 
 from ciphermq import limits
 from ciphermq.client.payloads.content import FEW_BYTES
-from ciphermq.client.payloads.headers import Announcement
+from ciphermq.client.payloads.headers import Manifest
 from ciphermq.errors import StoreError
 from ciphermq.keystore import disk
 from ciphermq.net.threads import in_background
@@ -39,17 +39,17 @@ class Assembly(Protocol):
 
     quick: bool
     """Whether it is in memory and has few bytes."""
-    pieces: int
+    chunks: int
     """How many it has."""
     resumed: bool
     """Whether some of them are from before this process or connection."""
 
-    def add(self, piece: bytes) -> None: ...
+    def add(self, chunk: bytes) -> None: ...
     def finish(self) -> bytes | Path | None:
-        """The whole payload; None when it has another hash than announced."""
+        """The whole payload; None when it has another hash than its manifest."""
 
     def restart(self) -> None:
-        """Begin with the first piece again."""
+        """Begin with the first chunk again."""
 
     def close(self) -> None:
         """Stop for now."""
@@ -60,32 +60,32 @@ class MemoryAssembly:
 
     resumed = False
 
-    def __init__(self, announced: Announcement) -> None:
-        self._announced = announced
-        self.quick = announced.size <= FEW_BYTES
+    def __init__(self, manifest: Manifest) -> None:
+        self._manifest = manifest
+        self.quick = manifest.size <= FEW_BYTES
         self.restart()
 
     def restart(self) -> None:
         """See `Assembly`."""
         self._parts: list[bytes] = []
-        self.pieces = 0
+        self.chunks = 0
         self._hash = sha256()
 
-    def add(self, piece: bytes) -> None:
+    def add(self, chunk: bytes) -> None:
         """See `Assembly`."""
-        self._parts.append(piece)
-        self._hash.update(piece)
-        self.pieces += 1
+        self._parts.append(chunk)
+        self._hash.update(chunk)
+        self.chunks += 1
 
     def finish(self) -> bytes | None:
         """See `Assembly`."""
-        if self._hash.hexdigest() != self._announced.sha256:
+        if self._hash.hexdigest() != self._manifest.sha256:
             return None
         parts, self._parts = self._parts, []
         return b"".join(parts)
 
     def close(self) -> None:
-        """See `Assembly`. The pieces stay in memory for the next delivery."""
+        """See `Assembly`. The chunks stay in memory for the next delivery."""
 
 
 class FileAssembly:
@@ -93,13 +93,13 @@ class FileAssembly:
 
     quick = False
 
-    def __init__(self, directory: Path, sender: str, announced: Announcement) -> None:
+    def __init__(self, directory: Path, sender: str, manifest: Manifest) -> None:
         """Open the file of that payload in `directory`, or make it. Reads what it has already.
 
         Raises `StoreError` when the directory can't be used.
         """
-        self._announced = announced
-        self._name = f"{sender}-{announced.id:016x}"
+        self._manifest = manifest
+        self._name = f"{sender}-{manifest.id:016x}"
         self._directory = directory
         self._fd = -1
         self.path = Path()
@@ -107,7 +107,7 @@ class FileAssembly:
             disk.make_private_directory(directory)
             self._open()
             self._read()
-        self.resumed = self.pieces > 0
+        self.resumed = self.chunks > 0
 
     def _open(self) -> None:
         complete = self._directory / f"{self._name}{_COMPLETE}"
@@ -133,17 +133,17 @@ class FileAssembly:
         self._fd = disk.claim(self.path)
 
     def _read(self) -> None:
-        """Hash the whole pieces that the file has, and cut off the rest."""
+        """Hash the whole chunks that the file has, and cut off the rest."""
         self._hash = sha256()
-        self.pieces = 0
-        announced, at = self._announced, 0
+        self.chunks = 0
+        manifest, at = self._manifest, 0
         length = os.fstat(self._fd).st_size
-        while self.pieces < announced.pieces:
-            end = min(at + announced.piece_size, announced.size)
+        while self.chunks < manifest.chunks:
+            end = min(at + manifest.chunk_size, manifest.size)
             if end > length:
                 break
             self._hash.update(os.pread(self._fd, end - at, at))
-            self.pieces, at = self.pieces + 1, end
+            self.chunks, at = self.chunks + 1, end
         os.ftruncate(self._fd, at)
 
     def restart(self) -> None:
@@ -153,20 +153,20 @@ class FileAssembly:
             self._read()
         self.resumed = False
 
-    def add(self, piece: bytes) -> None:
+    def add(self, chunk: bytes) -> None:
         """See `Assembly`."""
-        at = self.pieces * self._announced.piece_size
-        view = memoryview(piece)
+        at = self.chunks * self._manifest.chunk_size
+        view = memoryview(chunk)
         with _explained(self._directory):
             while view:
                 written = os.pwrite(self._fd, view, at)
                 at, view = at + written, view[written:]
-        self._hash.update(piece)
-        self.pieces += 1
+        self._hash.update(chunk)
+        self.chunks += 1
 
     def finish(self) -> Path | None:
         """See `Assembly`. The file stays locked until `close` or `remove`."""
-        if self._hash.hexdigest() != self._announced.sha256:
+        if self._hash.hexdigest() != self._manifest.sha256:
             return None
         complete = self._directory / f"{self._name}{_COMPLETE}"
         with _explained(self._directory):
@@ -181,7 +181,7 @@ class FileAssembly:
             os.close(descriptor)
 
     def __del__(self) -> None:
-        # A message that was lost before it was shown is never settled.
+        # A message that was lost before the application got it is never settled.
         self.close()
 
     def remove(self) -> None:

@@ -23,7 +23,7 @@ from ciphermq.net.threads import in_daemon_thread, in_thread
 T = TypeVar("T")
 
 FEW_BYTES: Final = 4 * limits.MIB
-"""Payloads up to this size are hashed in the event loop, a piece at a time: to pass them to another
+"""Payloads up to this size are hashed in the event loop, a chunk at a time: to pass them to another
 thread and back would cost more."""
 
 
@@ -89,7 +89,7 @@ class StreamContent:
         return False
 
     async def reading(self, read: Callable[[], T]) -> T:
-        """See `Content`. A pipe may be silent for ever, and must not keep the process from
+        """See `Content`. A pipe may be silent forever, and must not keep the process from
         ending."""
         return await in_daemon_thread(read)
 

@@ -1,4 +1,4 @@
-"""A message whose payload came in pieces, as the application sees it."""
+"""A message whose payload came in chunks, as the application sees it."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from ciphermq.model.body import Messages
 
 
 class FetchedPayload(Messages):
-    """The message that announced a payload, with the payload as its content."""
+    """A manifest's message, with the payload as its content."""
 
     __slots__ = ("_size", "file")
 
     in_pieces = True
 
-    def __init__(self, announcing: Messages, size: int, content: bytes | Path) -> None:
+    def __init__(self, manifest_messages: Messages, size: int, content: bytes | Path) -> None:
         """`content`: the payload, or the file that has it."""
         data = content if isinstance(content, bytes) else b""
-        sent = array("Q", [announcing.sent_ms(0)])
+        sent = array("Q", [manifest_messages.sent_ms(0)])
         super().__init__(
-            data, sent, [without_own(announcing.properties(0))], array("I", [len(data)])
+            data, sent, [without_own(manifest_messages.properties(0))], array("I", [len(data)])
         )
         self.file = None if isinstance(content, bytes) else content
         self._size = size

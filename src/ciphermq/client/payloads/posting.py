@@ -1,7 +1,7 @@
-"""Sends several large payloads from memory at the same time, and announces them in order.
+"""Sends several large payloads from memory at the same time, and their manifests in order.
 
 A payload takes three answers of the broker, one after the other, so one at a time would leave both
-ends idle. The pieces may arrive in any order; the messages that announce the payloads are sent in
+ends idle. The chunks may arrive in any order; the manifests are sent in
 the order in which the application sent them.
 """
 
@@ -21,7 +21,7 @@ class PayloadPoster:
     """The payloads that one `Sender` sends from memory."""
 
     def __init__(self, payloads: PayloadSender, announce: PublishStream) -> None:
-        """`announce`: the stream of the messages that announce the payloads."""
+        """`announce`: the stream of the manifests."""
         self._payloads = payloads
         self._announce = announce
         self._under_way: dict[asyncio.Task[str], int] = {}
@@ -32,7 +32,7 @@ class PayloadPoster:
     async def wait_for_room(self, size: int) -> None:
         """Wait until a payload of `size` bytes may be sent beside the others.
 
-        This has no time-out: those before have one for each piece, and may take hours.
+        This has no timeout: those before have one for each chunk, and may take hours.
         """
         async with self._turn:
             while self._under_way:
@@ -42,7 +42,7 @@ class PayloadPoster:
                 await self._ended.wait()
 
     def post(self, message: OutgoingMessage, ttl: Seconds | None, due_ms: int) -> asyncio.Task[str]:
-        """Begin to send a payload, and return the task that ends when it is announced."""
+        """Begin to send a payload, and return the task that ends when its manifest is confirmed."""
         sending = asyncio.get_running_loop().create_task(
             self._payloads.send(
                 BytesContent(message.payload),

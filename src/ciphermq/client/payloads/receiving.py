@@ -1,11 +1,11 @@
-"""Fetches the payloads of messages that announce one, before the application sees them.
+"""Fetches large payloads before the application sees their messages.
 
 Arrivals go through `ArrivalQueue` in order. A message that has its content itself passes at once.
-For one that announces a payload, the pieces are read from the broker, several at a time. Each is
+For a manifest, the chunks are read from the broker, several at a time. Each is
 verified like any batch, and must have the message's sender, its payload's id and the next number.
 
 When the connection ends, the message is redelivered, and fetching goes on where it was. A payload
-that is not what its message announces makes the message a dead letter.
+that is not what its manifest says makes the message a dead letter.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ from ciphermq.client.payloads import assembly
 from ciphermq.client.payloads.assembly import Assembly, FileAssembly, MemoryAssembly
 from ciphermq.client.payloads.fetched import FetchedPayload
 from ciphermq.client.payloads.headers import (
+    CHUNK_HEADER,
     PAYLOAD_HEADER,
-    PIECE_HEADER,
-    Announcement,
-    announcement_in,
-    piece_mark,
+    Manifest,
+    chunk_mark,
+    manifest_in,
 )
 from ciphermq.client.receiving.acks import DeliveryHolder
 from ciphermq.client.receiving.deliveries import BrokerDelivery
@@ -49,7 +49,7 @@ from ciphermq.net.threads import in_background, in_thread
 from ciphermq.telemetry import get_logger
 
 _AT_ONCE: Final = 8
-"""Pieces that are asked for at a time: 8 MB, which keeps broker and receiver busy."""
+"""Chunks that are asked for at a time: 8 MB, which keeps broker and receiver busy."""
 _PAUSE: Final = 0.5
 """Seconds before a payload is continued that the broker could not read."""
 
@@ -57,7 +57,7 @@ _log = get_logger("client")
 
 
 class ArrivalQueue:
-    """One receiver's opened batches, until they can be shown."""
+    """One receiver's opened batches, until they can be delivered."""
 
     def __init__(
         self,
@@ -76,8 +76,8 @@ class ArrivalQueue:
         self._arrived: deque[UnsealedBatch] = deque()
         self._fetched: UnsealedBatch | None = None
         """The first of `_arrived`, with its payload."""
-        self._kept: tuple[tuple[str | None, Announcement], Assembly] | None = None
-        """The payload in work, for the case that it comes again on another connection."""
+        self._kept: tuple[tuple[str | None, Manifest], Assembly] | None = None
+        """The current payload, in case it comes again on another connection."""
         self.fetching = False
         """Whether a payload is being fetched."""
         assembly.prune_in_time(directory)
@@ -89,11 +89,11 @@ class ArrivalQueue:
 
     @property
     def waiting(self) -> bool:
-        """Whether the first batch can't be shown before `fetch`."""
+        """Whether the first batch can't be delivered before `fetch`."""
         return bool(self._arrived)
 
     def ready(self, knows: Callable[[UnsealedBatch], bool]) -> list[UnsealedBatch]:
-        """Remove and return the first batches that can be shown now.
+        """Remove and return the first batches that can be delivered now.
 
         `knows`: whether the Inbox needs no payload, because the message is done.
         """
@@ -104,7 +104,7 @@ class ArrivalQueue:
                 self._arrived.popleft()
                 self._fetched = None
                 continue
-            if _in_pieces(arrival):
+            if _is_chunked(arrival):
                 if self._fetched is not None:
                     arrival, self._fetched = self._fetched, None
                 elif knows(arrival):
@@ -119,9 +119,9 @@ class ArrivalQueue:
         """A receiver that was killed after it had done the message may have left its payload."""
         sender = arrival.origin.sender
         with suppress(BatchError):
-            announced = announcement_in(arrival.messages.properties(0))
-            if announced is not None and sender is not None:
-                in_background(assembly.forget, self._directory, sender, announced.id)
+            manifest = manifest_in(arrival.messages.properties(0))
+            if manifest is not None and sender is not None:
+                in_background(assembly.forget, self._directory, sender, manifest.id)
 
     async def fetch(self) -> None:
         """Fetch the payload of the first batch. When cancelled, the next call goes on.
@@ -169,13 +169,13 @@ class ArrivalQueue:
         arrival.delivery.nack(arrival.live, requeue=False, reason=code, detail="")
 
     def close(self) -> None:
-        """The receiver stops: what was not shown returns to the queue."""
+        """The receiver stops: what was not delivered returns to the queue."""
         self.drop()
         self._arrived.clear()
         self._fetched = None
 
     def drop(self) -> None:
-        """Close the payload in work. A file stays, for the next time."""
+        """Close the current payload. A file stays, for the next time."""
         if self._kept is not None:
             self._kept[1].close()
             self._kept = None
@@ -191,59 +191,59 @@ class ArrivalQueue:
         self, arrival: UnsealedBatch, delivery: BrokerDelivery
     ) -> UnsealedBatch | None:
         properties = arrival.messages.properties(0)
-        if PIECE_HEADER in properties.headers:
+        if CHUNK_HEADER in properties.headers:
             raise PayloadIncomplete("the broker delivered a piece of a payload as a message")
-        announced = announcement_in(properties)
+        manifest = manifest_in(properties)
         sender = arrival.origin.sender
-        if announced is None or sender is None:
+        if manifest is None or sender is None:
             raise PayloadIncomplete("the message announces no payload")
-        parts = await self._parts(sender, announced)
+        parts = await self._parts(sender, manifest)
         while True:
-            await self._read_pieces(delivery, arrival.origin.queue, sender, announced, parts)
-            if parts.pieces < announced.pieces:
+            await self._read_chunks(delivery, arrival.origin.queue, sender, manifest, parts)
+            if parts.chunks < manifest.chunks:
                 return None
             content = parts.finish() if parts.quick else await in_thread(parts.finish)
             if content is not None:
                 break
             if not parts.resumed:
                 raise PayloadIncomplete(
-                    f"the payload of {announced.size} bytes has another hash than its sender says"
+                    f"the payload of {manifest.size} bytes has another hash than its sender says"
                 )
             # What an earlier process has left was not what it had written.
             await in_thread(parts.restart)
         self._kept = None
-        messages = FetchedPayload(arrival.messages, announced.size, content)
+        messages = FetchedPayload(arrival.messages, manifest.size, content)
         if isinstance(parts, FileAssembly):
             return arrival._replace(messages=messages, delivery=FileDelivery(delivery, parts))
         return arrival._replace(messages=messages)
 
-    async def _parts(self, sender: str, announced: Announcement) -> Assembly:
-        if self._kept is not None and self._kept[0] == (sender, announced):
+    async def _parts(self, sender: str, manifest: Manifest) -> Assembly:
+        if self._kept is not None and self._kept[0] == (sender, manifest):
             return self._kept[1]
         self.drop()
         parts: Assembly
-        if announced.size <= self._max_payload:
-            parts = MemoryAssembly(announced)
+        if manifest.size <= self._max_payload:
+            parts = MemoryAssembly(manifest)
         else:
-            parts = await in_thread(FileAssembly, self._directory, sender, announced)
-        self._kept = (sender, announced), parts
+            parts = await in_thread(FileAssembly, self._directory, sender, manifest)
+        self._kept = (sender, manifest), parts
         return parts
 
-    async def _read_pieces(
+    async def _read_chunks(
         self,
         delivery: BrokerDelivery,
         queue: str,
         sender: str,
-        announced: Announcement,
+        manifest: Manifest,
         parts: Assembly,
     ) -> None:
         reading: deque[asyncio.Task[bytes]] = deque()
         loop = asyncio.get_running_loop()
-        most, following = _AT_ONCE, parts.pieces + 1
+        most, following = _AT_ONCE, parts.chunks + 1
         writing: asyncio.Task[None] | None = None
         try:
-            while parts.pieces < announced.pieces:
-                while len(reading) < most and following <= announced.pieces:
+            while parts.chunks < manifest.chunks:
+                while len(reading) < most and following <= manifest.chunks:
                     reading.append(loop.create_task(delivery.read_piece(following)))
                     following += 1
                 number = following - len(reading)
@@ -259,14 +259,14 @@ class ArrivalQueue:
                     await _cancel(reading)
                     continue
                 reading.popleft()
-                piece = await self._open(delivery, queue, sealed, sender, announced, number)
+                chunk = await self._open(delivery, queue, sealed, sender, manifest, number)
                 if parts.quick:
-                    parts.add(piece)
+                    parts.add(chunk)
                     continue
                 if writing is not None:
                     await writing
-                writing = loop.create_task(in_thread(parts.add, piece))
-                if number == announced.pieces:
+                writing = loop.create_task(in_thread(parts.add, chunk))
+                if number == manifest.chunks:
                     await writing
         finally:
             await _cancel(reading)
@@ -281,30 +281,30 @@ class ArrivalQueue:
         queue: str,
         sealed: bytes,
         sender: str,
-        announced: Announcement,
+        manifest: Manifest,
         number: int,
     ) -> bytes:
         while True:
             try:
-                opened = await self._unsealer.open_piece(delivery, sealed, queue)
+                opened = await self._unsealer.open_chunk(delivery, sealed, queue)
                 break
             except TokenAway:
                 self._renew()
                 await asyncio.sleep(limits.TOKEN_POLL)
-        last = (announced.pieces, announced.sha256) if number == announced.pieces else (0, "")
-        mark = opened.messages.properties(0).headers.get(PIECE_HEADER)
-        piece = opened.messages.payload(0)
-        end = min(number * announced.piece_size, announced.size)
+        last = (manifest.chunks, manifest.sha256) if number == manifest.chunks else (0, "")
+        mark = opened.messages.properties(0).headers.get(CHUNK_HEADER)
+        chunk = opened.messages.payload(0)
+        end = min(number * manifest.chunk_size, manifest.size)
         if (
             opened.signer.client_id != sender
-            or mark != piece_mark(announced.id, number, *last)
-            or len(piece) != end - (number - 1) * announced.piece_size
+            or mark != chunk_mark(manifest.id, number, *last)
+            or len(chunk) != end - (number - 1) * manifest.chunk_size
         ):
             raise PayloadIncomplete(
-                f"piece {number} of {announced.pieces} is not what its message announces: it is "
-                f"from {opened.signer.client_id!r}, has {len(piece)} bytes and the mark {mark!r}"
+                f"piece {number} of {manifest.chunks} is not what its message announces: it is "
+                f"from {opened.signer.client_id!r}, has {len(chunk)} bytes and the mark {mark!r}"
             )
-        return piece
+        return chunk
 
 
 class FileDelivery:
@@ -350,13 +350,13 @@ class FileDelivery:
         self._parts.close()
 
 
-def _in_pieces(arrival: UnsealedBatch) -> bool:
-    """Whether the batch announces a payload, or is a piece of one."""
+def _is_chunked(arrival: UnsealedBatch) -> bool:
+    """Whether the batch is a manifest, or a chunk of a payload."""
     messages = arrival.messages
     if len(messages) != 1 or arrival.origin.sender is None:
         return False
     headers = messages.properties(0).headers
-    return PAYLOAD_HEADER in headers or PIECE_HEADER in headers
+    return PAYLOAD_HEADER in headers or CHUNK_HEADER in headers
 
 
 async def _cancel(tasks: deque[asyncio.Task[bytes]]) -> None:

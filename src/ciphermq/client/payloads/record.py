@@ -58,7 +58,7 @@ class UploadRecord:
         self.batch_id = b""
         """Of the announcing batch, once that may have been sent."""
         self.begun = False
-        """Whether the broker has a queue for the pieces."""
+        """Whether the broker has a queue for the chunks."""
 
     def note_read(self, offset: int, digest: Any) -> bool:
         """Note the hash (a `hashlib` object) of the first `offset` bytes. False when an earlier
@@ -67,7 +67,7 @@ class UploadRecord:
         return True
 
     def announce(self, batch_id: bytes) -> None:
-        """The payload is about to be announced by a batch with this id."""
+        """The manifest is about to be sent, in a batch with this id."""
         self.batch_id = batch_id
 
     def close(self, *, done: bool) -> None:
@@ -130,7 +130,7 @@ def open_record(
     identity: Path, content: FileContent, to: Sequence[str], route: Sequence[str]
 ) -> tuple[UploadRecord, int | None]:
     """The record for sending `content` to the receivers `to`, and the id of an earlier payload that
-    can be deleted: it was not announced, and the file has changed."""
+    can be deleted: its manifest was not sent, and the file has changed."""
     directory = identity / _DIRECTORY
     key = msgspec.json.encode([str(content.path), sorted(to), *route])
     path = directory / f"{sha256(key).hexdigest()[:32]}.json"

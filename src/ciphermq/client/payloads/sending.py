@@ -1,8 +1,8 @@
-"""Sends a payload larger than a batch: its pieces first, then the message that announces it.
+"""Sends a payload larger than a batch: its chunks first, then its manifest.
 
-The pieces are confirmed one by one, so a lost connection costs only what was under way. A sender
-that was killed asks the broker how many pieces it has, and goes on behind them if the file is still
-the same (`record`). Each piece is read and hashed in another thread while the one before is sealed.
+The chunks are confirmed one by one, so a lost connection costs only what was in flight. A sender
+that was killed asks the broker how many chunks it has, and goes on behind them if the file is still
+the same (`record`). Each chunk is read and hashed in another thread while the one before is sealed.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from typing import Any, Final
 from ciphermq import limits
 from ciphermq.client.context import ClientContext
 from ciphermq.client.payloads.content import Content, FileContent
-from ciphermq.client.payloads.headers import PIECE_HEADER, Announcement, piece_mark
-from ciphermq.client.payloads.patience import Patience
+from ciphermq.client.payloads.headers import CHUNK_HEADER, Manifest, chunk_mark
 from ciphermq.client.payloads.record import UploadRecord, open_record
+from ciphermq.client.payloads.shared_timeout import SharedTimeout
 from ciphermq.client.sending.batching import expiry_ms
 from ciphermq.client.sending.publisher import InFlightBatch, OrderedPublisher, PublishStream
 from ciphermq.client.sending.sealing import Route, Sealer
@@ -50,13 +50,13 @@ _CHANGES: Final = 3
 _PAUSE: Final = 0.5
 """Seconds before a request is sent again."""
 _CLEANING: Final = 2.0
-"""Seconds for deleting the pieces of a payload that is given up."""
+"""Seconds for deleting the chunks of a payload that is abandoned."""
 
 _log = get_logger("client")
 
 
 class _Changed(Exception):
-    """The file is not what it was when its first pieces were sent."""
+    """The file is not what it was when its first chunks were sent."""
 
 
 class PayloadSender:
@@ -77,12 +77,12 @@ class PayloadSender:
         self._publisher = publisher
         self._sealer = sealer
         self._route = route
-        self._patience = Patience(to_seconds(timeout))
+        self._shared_timeout = SharedTimeout(to_seconds(timeout))
         self._window = window
 
     def check(self, message: OutgoingMessage) -> None:
-        """Raise `BatchTooLarge` when the message's headers leave no room for the announcement."""
-        encoded_size(Announcement(0, 1, 1, 1, "0" * 64).message(*_properties(message)))
+        """Raise `BatchTooLarge` when the message's headers leave no space for the manifest."""
+        encoded_size(Manifest(0, 1, 1, 1, "0" * 64).message(*_properties(message)))
 
     async def send_file(
         self,
@@ -156,27 +156,27 @@ class PayloadSender:
         after: Collection[asyncio.Task[str]] = (),
     ) -> str:
         try:
-            stored = await self._stored_pieces(record, content.size or 0)
+            stored = await self._stored_chunks(record, content.size or 0)
             if stored is None:
                 return ids.message_id(record.batch_id, 0)
             record.begun = True
             upload = _Upload(
-                self._publisher, self._patience, self._window, content, record, progress
+                self._publisher, self._shared_timeout, self._window, content, record, progress
             )
             route = Route(self._route.to, "", naming.queue_of(self._context.name, record.payload))
-            announcement = await upload.run(stored, partial(self._seal_piece, route))
+            manifest = await upload.run(stored, partial(self._seal_chunk, route))
             if content.changed():
                 raise _Changed
             if after:
                 await asyncio.wait(after)
             return await self._announce(
-                announcement.message(*_properties(message)), record, ttl, announce, due_ms
+                manifest.message(*_properties(message)), record, ttl, announce, due_ms
             )
         except BaseException as error:
             refused = isinstance(error, Refused)
             if refused and not record.begun:
                 raise
-            # After a refusal, the announcement is certainly not stored.
+            # After a refusal, the manifest is certainly not stored.
             useless = refused or not record.batch_id
             if useless and (not record.lasts or isinstance(error, _Changed)):
                 await self._discard(record.payload)
@@ -194,7 +194,7 @@ class PayloadSender:
         await self._sealer.keys(self._route.to)
 
     async def _check_broker(self, size: int | None) -> None:
-        connection = await self._context.connection.wait_connected(self._patience.seconds)
+        connection = await self._context.connection.wait_connected(self._shared_timeout.seconds)
         hello = connection.hello
         if not hello.guarantees.get("payloads"):
             raise BatchTooLarge(
@@ -208,9 +208,9 @@ class PayloadSender:
                 f"takes {hello.max_payload} at most (limits.max_payload_mb)"
             )
 
-    async def _stored_pieces(self, record: UploadRecord, size: int) -> int | None:
-        """How many pieces the broker has; None when the message was sent, and its payload is not
-        needed any more. Makes the queue for the pieces, unless the message would be refused."""
+    async def _stored_chunks(self, record: UploadRecord, size: int) -> int | None:
+        """How many chunks the broker has; None when the message was sent, and its payload is not
+        needed any more. Makes the queue for the chunks, unless the message would be refused."""
         queue = naming.queue_of(self._context.name, record.payload)
         stored = 0
         if record.resumed:
@@ -225,7 +225,7 @@ class PayloadSender:
                     "beginning",
                     queue=queue,
                 )
-        # The answer also means that the pieces which were counted are on disk.
+        # The answer also means that the chunks which were counted are on disk.
         to = self._route
         # An earlier process may have sent the message, by a route that is not there any more.
         route = (
@@ -241,7 +241,7 @@ class PayloadSender:
     async def _ask(self, kind: type[frames.Request], **members: Any) -> Any:
         """The answer to a request, which is sent again while the broker can't give one."""
         loop = asyncio.get_running_loop()
-        end = loop.time() + self._patience.seconds
+        end = loop.time() + self._shared_timeout.seconds
         while True:
             try:
                 return await self._context.request(kind, again=True, **members)
@@ -251,7 +251,7 @@ class PayloadSender:
                 await asyncio.sleep(_PAUSE)
 
     async def _discard(self, payload: int) -> None:
-        """Delete the pieces of a payload that is given up and was not announced. If that fails, the
+        """Delete the chunks of a payload that is abandoned before its manifest. If that fails, the
         broker deletes them after some days."""
         queue = naming.queue_of(self._context.name, payload)
         if self._context.connection.current is not None:
@@ -260,12 +260,12 @@ class PayloadSender:
 
     # --- sealing ------------------------------------------------------------------------------
 
-    async def _seal_piece(
-        self, route: Route, piece: bytes, mark: str, payload: int, number: int
+    async def _seal_chunk(
+        self, route: Route, chunk: bytes, mark: str, payload: int, number: int
     ) -> bytes:
         now = now_ms()
         sealed = await self._sealer.seal(
-            Body.of([OutgoingMessage(piece, {PIECE_HEADER: mark}, None, now)]),
+            Body.of([OutgoingMessage(chunk, {CHUNK_HEADER: mark}, None, now)]),
             route,
             await self._sealer.keys(route.to),
             batch_id=naming.batch_id(payload, number, now),
@@ -300,13 +300,13 @@ class PayloadSender:
                 due_ms=due_ms,
             )
         try:
-            async with self._patience.wait(lambda: not answer.done()):
+            async with self._shared_timeout.wait(lambda: not answer.done()):
                 await answer
-            self._patience.answered()
+            self._shared_timeout.answered()
         except ConflictingDuplicate:
             pass  # an earlier process has sent it, sealed anew
         except TimeoutError:
-            reason = f"the message was not confirmed within {self._patience.seconds:g} s"
+            reason = f"the message was not confirmed within {self._shared_timeout.seconds:g} s"
             error = self._publisher.timeout_error(reason, stream, uncertain=batch.maybe_stored)
             self._publisher.abandon(batch, error)
             raise error from None
@@ -316,23 +316,23 @@ class PayloadSender:
         return ids.message_id(record.batch_id, 0)
 
 
-SealPiece = Callable[[bytes, str, int, int], Any]
+SealChunk = Callable[[bytes, str, int, int], Any]
 
 
 class _Upload:
-    """The pieces of one payload on their way to the broker."""
+    """The chunks of one payload on their way to the broker."""
 
     def __init__(
         self,
         publisher: OrderedPublisher,
-        patience: Patience,
+        shared_timeout: SharedTimeout,
         window: int,
         content: Content,
         record: UploadRecord,
         progress: ByteProgress | None,
     ) -> None:
         self._publisher = publisher
-        self._patience = patience
+        self._shared_timeout = shared_timeout
         self._stream = PublishStream(window)
         self._content = content
         self._record = record
@@ -344,66 +344,68 @@ class _Upload:
         self._error: BaseException | None = None
         self._wait_longer: Callable[[], None] = lambda: None
 
-    async def run(self, stored: int, seal: SealPiece) -> Announcement:
-        """Send all pieces after the first `stored`, and wait until they are confirmed."""
+    async def run(self, stored: int, seal: SealChunk) -> Manifest:
+        """Send all chunks after the first `stored`, and wait until they are confirmed."""
         try:
-            async with self._patience.wait(lambda: self._stream.unconfirmed > 0) as renew:
+            async with self._shared_timeout.wait(lambda: self._stream.unconfirmed > 0) as renew:
                 self._wait_longer = renew
-                pieces = await self._send_all(stored, seal)
+                chunks = await self._send_all(stored, seal)
                 await self._stream.wait_empty()
                 self._check()
         except TimeoutError:
-            reason = f"no piece of the payload was confirmed within {self._patience.seconds:g} s"
+            reason = (
+                f"no piece of the payload was confirmed within {self._shared_timeout.seconds:g} s"
+            )
             raise self._publisher.timeout_error(reason, self._stream) from None
         finally:
             for batch in list(self._flying.values()):
                 self._publisher.abandon(batch, asyncio.CancelledError())
         record = self._record
         digest = self._hash.hexdigest()
-        return Announcement(record.payload, pieces, record.piece_size, self._read, digest)
+        return Manifest(record.payload, chunks, record.piece_size, self._read, digest)
 
-    async def _send_all(self, stored: int, seal: SealPiece) -> int:
-        """Returns the number of pieces. Two are read ahead, to know which one is the last."""
+    async def _send_all(self, stored: int, seal: SealChunk) -> int:
+        """Returns the number of chunks. Two are read ahead, to know which one is the last."""
         payload = self._record.payload
         if stored:
             await self._content.reading(partial(self._skip, stored))
         self._confirmed = self._read
         number = stored
-        piece = await self._read_next()
+        chunk = await self._read_next()
         following = await self._read_next()
-        while piece:
+        while chunk:
             ahead = asyncio.ensure_future(self._read_next()) if following else None
             try:
                 number += 1
                 last = (number, self._hash.hexdigest()) if not following else (0, "")
                 async with self._stream.turn():
                     self._check()
-                    sealed = await seal(piece, piece_mark(payload, number, *last), payload, number)
-                    self._publish(number, sealed, len(piece))
-                piece, following = following, b"" if ahead is None else await ahead
+                    sealed = await seal(chunk, chunk_mark(payload, number, *last), payload, number)
+                    self._publish(number, sealed, len(chunk))
+                chunk, following = following, b"" if ahead is None else await ahead
             finally:
                 if ahead is not None and not ahead.done():
                     ahead.cancel()
         return number
 
     async def _read_next(self) -> bytes:
-        """The next piece; empty behind the end, which needs no other thread if it is known."""
+        """The next chunk; empty behind the end, which needs no other thread if it is known."""
         if self._read == self._content.size:
             return b""
         return await self._content.reading(self._next)
 
-    def _skip(self, pieces: int) -> None:
-        for _ in range(pieces):
+    def _skip(self, chunks: int) -> None:
+        for _ in range(chunks):
             self._next()
 
     def _next(self) -> bytes:
-        """The next piece, hashed. Runs in another thread."""
-        piece = self._content.read(self._record.piece_size)
-        self._hash.update(piece)
-        self._read += len(piece)
+        """The next chunk, hashed. Runs in another thread."""
+        chunk = self._content.read(self._record.piece_size)
+        self._hash.update(chunk)
+        self._read += len(chunk)
         if not self._record.note_read(self._read, self._hash):
             raise _Changed
-        return piece
+        return chunk
 
     def _publish(self, number: int, sealed: bytes, size: int) -> None:
         done = partial(self._done, number, size)
@@ -419,7 +421,7 @@ class _Upload:
             self._error = self._error or error
             return
         self._confirmed += size
-        self._patience.answered()
+        self._shared_timeout.answered()
         if self._progress is not None:
             self._progress(self._confirmed, self._content.size)
 

@@ -1,1 +1,1 @@
-"""Receiving: batches delivered, opened, shown, acknowledged."""
+"""Receiving: consumes batches, opens them, delivers their messages and acks them."""

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple, TypeAlias
 
 from ciphermq import patterns
-from ciphermq.client.payloads.headers import announcement_in
+from ciphermq.client.payloads.headers import manifest_in
 from ciphermq.errors import RouteNotAllowed, UsageError
 from ciphermq.model import bitmap, ids
 from ciphermq.model.bitmap import Bitmap
@@ -94,7 +94,7 @@ class Acceptance:
         most = self.max_size
         if most is None:
             return 0
-        if len(messages) == 1 and (manifest := announcement_in(messages.properties(0))):
+        if len(messages) == 1 and (manifest := manifest_in(messages.properties(0))):
             return int(manifest.size > most)
         if len(messages.plaintext) <= most:
             return 0

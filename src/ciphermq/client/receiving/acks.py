@@ -43,12 +43,12 @@ class DeliveryHolder(Protocol):
         """Redeliver these later (`requeue`), or dead-letter them with the reason."""
 
     def put_off(self, bits: Bitmap, *, delay: float | None, tried: bool) -> None:
-        """Redeliver these after `delay` seconds; None: after the usual time. Not `tried`: no try is
-        counted."""
+        """Redeliver these after `delay` seconds; None: after the usual time. Not `tried`: no
+        delivery attempt is counted."""
 
     def release(self, bits: Bitmap) -> None:
         """The receiver stops before these are settled: they are redelivered without counting a
-        try."""
+        delivery attempt."""
 
 
 Answer = Callable[[str, str, Payload, Mapping[str, str] | None, str | None], Any]
@@ -138,7 +138,7 @@ class BatchAcks:
             self.ack(bits)
 
     def drop(self, bits: Bitmap) -> None:
-        """These were not shown and will be redelivered."""
+        """The application has not got these, and they will be redelivered."""
         with self._flusher.lock:
             self.open &= ~bits
             self._flusher.note(self)

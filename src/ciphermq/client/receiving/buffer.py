@@ -39,7 +39,7 @@ class ReceiveBuffer:
         on_done: Callable[[int], None] | None = None,
         on_over: Callable[[], None] = lambda: None,
     ) -> None:
-        """`limit`: how many messages to show in all; then `on_over` is called.
+        """`limit`: how many messages to deliver in all; then `on_over` is called.
         `on_unflushed`, `answer`: see `AckFlusher`.
         `on_done`: as there, unless the Inbox stores payloads: then the broker has its acks already.
         """
@@ -55,12 +55,12 @@ class ReceiveBuffer:
         self._opened: list[UnsealedBatch] = []
         """Batches that the Inbox has not admitted yet."""
         self._ready: deque[Batch] = deque()
-        self._showing: Iterator[Message] = iter(())
-        self._shown_of: Batch | None = None
-        self._in_hand: Message | Batch | None = None
+        self._remaining: Iterator[Message] = iter(())
+        self._batch: Batch | None = None
+        self._current: Message | Batch | None = None
 
     def knows(self, arrival: UnsealedBatch) -> bool:
-        """Whether the Inbox will show nothing of this batch."""
+        """Whether the Inbox will deliver nothing of this batch."""
         return self._inbox is not None and self._inbox.knows(arrival)
 
     @property
@@ -68,11 +68,11 @@ class ReceiveBuffer:
         """Whether there is an Inbox."""
         return self._inbox is not None
 
-    # --- showing --------------------------------------------------------------------------------
+    # --- delivering -----------------------------------------------------------------------------
 
     @property
     def over(self) -> bool:
-        """Whether `limit` messages were shown."""
+        """Whether `limit` messages were delivered."""
         return self._left is not None and self._left <= 0
 
     @property
@@ -80,22 +80,23 @@ class ReceiveBuffer:
         """How many batches to open at a time, and no more once they have so many bytes."""
         if self._inbox is None:
             return _OPENED_TOGETHER, _SMALL
-        # An Inbox without payloads tells two deliveries of one batch apart when it has shown one.
+        # An Inbox without payloads can tell two deliveries of one batch apart only after the
+        # application has got the first.
         return (_OPENED_TOGETHER if self._inbox.store_payloads else 1), limits.PREFETCH_BYTES
 
     def next_message(self) -> Message | None:
-        """The next message to show; None: more must be opened first."""
-        while (message := self._next_shown()) is None:
-            self._shown_of = self._next_ready()
-            if self._shown_of is None:
+        """The next message to deliver; None: more must be opened first."""
+        while (message := self._next_of_batch()) is None:
+            self._batch = self._next_ready()
+            if self._batch is None:
                 return None
-            self._showing = iter(self._shown_of)
+            self._remaining = iter(self._batch)
         if self._left is not None:
             self._count(1)
         return message
 
     def next_batch(self) -> Batch | None:
-        """The next batch to show; None: more must be opened first."""
+        """The next batch to deliver; None: more must be opened first."""
         batch = self._next_ready()
         if batch is not None and self._left is not None:
             if len(batch) > self._left:
@@ -115,7 +116,7 @@ class ReceiveBuffer:
 
     def waiting(self, wake: Callable[[], None]) -> AbstractContextManager[None]:
         """During the block, `wake` is called when `next_due` may have changed: another worker or
-        another receiver has given back a pending message."""
+        another receiver has requeued a pending message."""
         return nullcontext() if self._inbox is None else self._inbox.waiting(self._queue, wake)
 
     def admit(self, arrivals: Sequence[UnsealedBatch]) -> None:
@@ -138,17 +139,17 @@ class ReceiveBuffer:
             self._ready += self._inbox.admit(arrivals, self._flusher)
         self._opened = []
 
-    def _next_shown(self) -> Message | None:
-        batch = self._shown_of
+    def _next_of_batch(self) -> Message | None:
+        batch = self._batch
         if batch is None:
             return None
         if batch.settling.delivery.lost:
-            # The rest will be redelivered: shown now, it would be shown twice.
-            batch.settling.drop(bitmap.of(message.index for message in self._showing))
-        for message in self._showing:
+            # The rest will be redelivered: the application would get it twice.
+            batch.settling.drop(bitmap.of(message.index for message in self._remaining))
+        for message in self._remaining:
             if not message.settled:
                 return message
-        self._shown_of = None
+        self._batch = None
         return None
 
     def _next_ready(self) -> Batch | None:
@@ -161,23 +162,23 @@ class ReceiveBuffer:
             batch.settling.drop(batch.settling.open)
         return None if self._inbox is None else self._inbox.take(self._queue, self._flusher)
 
-    # --- in work --------------------------------------------------------------------------------
+    # --- current --------------------------------------------------------------------------------
 
-    def hold(self, shown: Message | Batch) -> None:
+    def hold(self, current: Message | Batch) -> None:
         """A loop starts to work on this."""
-        self._in_hand = shown
+        self._current = current
 
     def finish(self) -> None:
         """The loop asks for the next one: ack this one."""
-        hand, self._in_hand = self._in_hand, None
-        if hand is not None:
-            hand.ack()
+        current, self._current = self._current, None
+        if current is not None:
+            current.ack()
 
-    def give_up(self) -> None:
+    def nack_current(self) -> None:
         """The loop was left for an unknown reason: nack what it worked on."""
-        hand, self._in_hand = self._in_hand, None
-        if hand is not None:
-            hand.nack()
+        current, self._current = self._current, None
+        if current is not None:
+            current.nack()
 
     def flush_acks(self) -> None:
         """Flush the acks to the Inbox and the broker; raises `InboxError`."""
@@ -189,17 +190,17 @@ class ReceiveBuffer:
         return self._flusher.unflushed
 
     def close(self, error: BaseException | None) -> None:
-        """The receiver ends, by `error` or in order: settle the message in work, return the
+        """The receiver ends, by `error` or in order: settle the current message, return the
         rest."""
         if isinstance(error, AlreadyDone):
             self.finish()
-        elif error is None or not _nobodys_fault(error):
-            self.give_up()
-        self._in_hand = None
+        elif error is None or not _unrelated_to_message(error):
+            self.nack_current()
+        self._current = None
         self._flusher.release()
 
 
-def _nobodys_fault(error: BaseException) -> bool:
+def _unrelated_to_message(error: BaseException) -> bool:
     """Whether a block was left for a reason unrelated to its message: it was cancelled or
     interrupted, or this machine's Inbox failed."""
     return not isinstance(error, Exception) or isinstance(error, ReceiverFault)

@@ -171,7 +171,7 @@ class QueueSubscription:
     # --- serving ----------------------------------------------------------------------------
 
     async def _serve(self) -> None:
-        backoff, token_is_away, refusals = Backoff(), False, 0
+        backoff, token_is_unavailable, refusals = Backoff(), False, 0
         try:
             while not self._stopping:
                 connection = self._context.connection.current
@@ -180,7 +180,7 @@ class QueueSubscription:
                     continue
                 try:
                     await self._consume_on(connection)
-                    self._served, token_is_away, refusals = connection, False, 0
+                    self._served, token_is_unavailable, refusals = connection, False, 0
                     backoff.reset()
                 except ConnectionLost:
                     await self._change(backoff.next())
@@ -191,9 +191,9 @@ class QueueSubscription:
                     await self._change(backoff.next())
                 except TokenAway as error:
                     # The token must sign the client's key record before it can receive.
-                    if not token_is_away:
+                    if not token_is_unavailable:
                         _token_log.warning("receiving waits for a token", reason=str(error))
-                    token_is_away = True
+                    token_is_unavailable = True
                     await self._change(limits.TOKEN_POLL)
                 except WaitTimeout as error:
                     # Without an answer the consumer's state is unknown: start again.

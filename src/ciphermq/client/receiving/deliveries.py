@@ -25,8 +25,7 @@ _NOTHING: Final = b"\0"
 """A bitmap without any message: it says only that the delivery is still wanted."""
 
 _REMEMBERED: Final = 1024
-"""For so many batches at least, acks are remembered: more than arrive while an ack is on its
-way."""
+"""For so many batches at least, acks are remembered: more than arrive while an ack is in flight."""
 
 
 def renewal_of(ack_timeout: float) -> float:
@@ -53,7 +52,7 @@ class ConsumerDeliveries:
         self.held: dict[int, BrokerDelivery] = {}
         """Unsettled deliveries by tag, oldest first."""
         self.max_tries: int | None = None
-        """The queue's limit of tries; None: not known."""
+        """The queue's limit of delivery attempts; None: not known."""
         self._ack_timeout_ms: int | None = None
         self._settled_tag = 0
         self._renewed = time.monotonic()
@@ -101,7 +100,7 @@ class ConsumerDeliveries:
             self._on_delivery(delivery)
 
     def _ack_again(self, delivery: BrokerDelivery) -> None:
-        """Ack again what this consumer has acked already: the broker's time-out came before the ack
+        """Ack again what this consumer has acked already: the broker's timeout came before the ack
         arrived, and the broker redelivered it."""
         batch = delivery.batch
         delivery.ack(self._acked.get(batch, 0) | self._acked_before.get(batch, 0))
@@ -153,7 +152,7 @@ class ConsumerDeliveries:
         for delivery in self.held.values():
             self.connection.ack(delivery.tag, _NOTHING)
             if self._ack_timeout_ms is not None and delivery.tag > self._settled_tag:
-                break  # a broker that sends its time-out knows that later ones only wait
+                break  # a broker that sends its timeout knows that later ones only wait
 
     def set_prefetch(self, prefetch: int) -> None:
         """Allow so many unacked messages."""
@@ -197,7 +196,7 @@ class BrokerDelivery:
         return not self._consumer.connection.alive
 
     async def read_piece(self, number: int) -> bytes:
-        """A piece of the payload that this delivery's message announces, sealed.
+        """A chunk of the payload whose manifest this delivery is, sealed.
 
         Raises `NotFound`, `PreconditionFailed` when the broker has taken the delivery back,
         `ConnectionLost`, `WaitTimeout`.
@@ -207,8 +206,8 @@ class BrokerDelivery:
         )
         return piece
 
-    def with_piece(self, sealed: bytes) -> BrokerDelivery:
-        """This delivery with a piece of its payload in place of its batch, for opening it."""
+    def with_chunk(self, sealed: bytes) -> BrokerDelivery:
+        """This delivery with a chunk of its payload in place of its batch, for opening it."""
         return BrokerDelivery(self._consumer, replace(self.frame, sealed=sealed))
 
     def ack(self, bits: Bitmap) -> None:
@@ -217,9 +216,9 @@ class BrokerDelivery:
         if bits:
             self.live ^= bits
             consumer = self._consumer
-            # With other deliveries in hand, more acks or credit will follow.
-            patience = limits.ACK_PATIENCE if len(consumer.held) > 1 else 0.0
-            consumer.connection.ack(self.tag, self._encoded(bits), patience=patience)
+            # With other unacked deliveries, more acks or credit will follow.
+            linger = limits.ACK_PATIENCE if len(consumer.held) > 1 else 0.0
+            consumer.connection.ack(self.tag, self._encoded(bits), patience=linger)
             consumer.acked(self.batch, bits)
             consumer.settled(self, bits.bit_count())
 

@@ -82,14 +82,14 @@ class Handling:
             message.ack()
         elif isinstance(error, Requeue) or _database_failed(error):
             message.release()
-            self._put_off(error)
+            self._pause(error)
         elif isinstance(error, ReceiverFault):
             raise error  # the Inbox failed, not the message
         else:
             _log.warning("a handler failed", message=message.id, exc_info=error)
             message.nack()
 
-    def _put_off(self, error: BaseException) -> None:
+    def _pause(self, error: BaseException) -> None:
         now = time.monotonic()
         if now < self._until:
             return  # this handler was already at work when the pause began

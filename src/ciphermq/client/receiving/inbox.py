@@ -2,8 +2,8 @@
 
 The broker delivers at least once: after a crash between its work and its ack, a receiver gets the
 message again. The Inbox remembers in a SQLite database what is done: a row for each batch with a
-bitmap, keyed by verified sender and batch id. Messages that are done are acked and counted, and not
-shown again.
+bitmap, keyed by verified sender and batch id. Messages that are done are acked and counted, and the
+application doesn't get them again.
 
 A crash could still come between the work and the note that it is done. So both are one transaction:
 the application writes its effect into the same database::
@@ -14,12 +14,12 @@ the application writes its effect into the same database::
 Either both are committed or neither is. An effect outside of that transaction (a mail, a request to
 another machine) happens at least once, with or without an Inbox.
 
-With `store_payloads`, a batch's opened payloads are committed before any of it is shown. The batch
-is then acked at once, and the broker may delete it. Pending messages are shown again after a crash,
-in order.
+With `store_payloads`, a batch's opened payloads are committed before any of it is delivered. The
+batch is then acked at once, and the broker may delete it. Pending messages are delivered again
+after a crash, in order.
 
 A hostile broker can keep a batch and deliver it again at any time, so done batches are remembered
-for ever, in some 40 bytes each (`inbox_store`). The user may set a limit: then older batches are
+forever, in some 40 bytes each (`inbox_store`). The user may set a limit: then older batches are
 refused, because they might have been done.
 """
 
@@ -59,7 +59,7 @@ _log = get_logger("client")
 
 
 class UnsealedBatch(NamedTuple):
-    """A batch that was opened and not shown yet."""
+    """A batch that was opened and not delivered yet."""
 
     messages: Messages
     origin: DeliveryInfo
@@ -104,7 +104,7 @@ class Inbox:
     ) -> None:
         self.store_payloads = store_payloads
         self.duplicates = 0
-        """Messages that were delivered again and not shown."""
+        """Messages that were filtered out as duplicates."""
         self._clock = clock
         self._lock: int | None = None
         try:
@@ -272,7 +272,7 @@ class Inbox:
         if not 0 <= self._clock() - self._pruned_at < limits.STORE_PRUNE:
             self.prune()
         admitted = []
-        # A payload that came in pieces stays with the broker until its message is done.
+        # A payload that came in chunks stays with the broker until its message is done.
         for kept, some in groupby(
             arrivals, lambda each: self.store_payloads and not each.messages.in_pieces
         ):

@@ -1,7 +1,7 @@
 """An Inbox's tables: which batches are done, and which messages of those in progress.
 
 A done batch is a row of some 40 bytes in a table without a further index, so that it can be kept
-for ever: the number of its queue and sender, its id, and a part of its digest. Ids begin with the
+forever: the number of its queue and sender, its id, and a part of its digest. Ids begin with the
 time, so the rows of one sender are written in sequence. Every other batch has a row in
 `ciphermq_inbox_batch`, with a bitmap of its messages.
 
@@ -89,7 +89,7 @@ _SECOND: Final = """
 SCHEMA: Final = (_FIRST, _SECOND)
 
 _SHORT_DIGEST: Final = 8
-"""Bytes kept of a done batch's digest: it only tells a sender's mistake from a repeat."""
+"""Bytes kept of a done batch's digest: it only tells a sender's mistake from a duplicate."""
 _DIGEST: Final = 16
 _TOGETHER: Final = 10_000
 """Rows deleted in one transaction: other processes may be waiting to write."""

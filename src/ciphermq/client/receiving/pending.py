@@ -1,7 +1,7 @@
 """Opened batches that an Inbox stores, so that the broker may delete them at once.
 
 Stored messages that are not done are pending. A receiver has them, or they wait in a heap for their
-time: at once after a crash, later after a nack. A batch that is shown on arrival is never read
+time: at once after a crash, later after a nack. A batch that is delivered on arrival is never read
 back.
 """
 
@@ -176,7 +176,7 @@ class PendingMessages:
         ):
             self._due[queue].append(_Due(0.0, seq, bitmap.decode(opened, count)))
 
-    # --- showing ----------------------------------------------------------------------------
+    # --- delivering -------------------------------------------------------------------------
 
     def next_due(self, queue: str) -> float | None:
         """When the next pending batch of `queue` is due; None while there is none."""
@@ -208,8 +208,8 @@ class PendingMessages:
         """The time on the clock for delays."""
         return self._passing()
 
-    def show_at(self, at: float, seq: int, queue: str, bits: Bitmap) -> None:
-        """No receiver has these any more: show them at `at`."""
+    def deliver_at(self, at: float, seq: int, queue: str, bits: Bitmap) -> None:
+        """No receiver has these any more: deliver them at `at`."""
         heapq.heappush(self._due[queue], _Due(at, seq, bits))
         for wake in self._wakers[queue]:
             wake()
@@ -228,8 +228,8 @@ class PendingMessages:
     def again(
         self, seq: int, origin: DeliveryInfo, bits: Bitmap, delay: float | None = None
     ) -> None:
-        """Show these again after `delay` seconds, by default after a back-off; after too many tries
-        reject them."""
+        """Deliver these again after `delay` seconds, by default after a backoff; after too many
+        attempts reject them."""
         with self._store.transaction():
             levels = self._tries(seq, origin.count)
             bitmap.raise_levels(levels, bits)
@@ -244,12 +244,12 @@ class PendingMessages:
                 continue
             backoff = min(limits.NACK_BACKOFF_FIRST * 2.0 ** (level - 1), limits.NACK_BACKOFF_MOST)
             after = backoff if delay is None else delay
-            self.show_at(self._passing() + after, seq, origin.queue, those)
+            self.deliver_at(self._passing() + after, seq, origin.queue, those)
 
     def reject(
         self, seq: int, origin: DeliveryInfo, bits: Bitmap, reason: str, detail: str
     ) -> None:
-        """Never show these again; keep them for the operator."""
+        """Never deliver these again; keep them for the operator."""
         now_ms = int(self._clock() * 1000)
         with self._store.transaction():
             plaintext = self._store.ask(
@@ -305,20 +305,20 @@ class PendingDelivery:
         """Does nothing: the Inbox has already committed them as done."""
 
     def nack(self, bits: Bitmap, *, requeue: bool, reason: str, detail: str) -> None:
-        """Show these again later, or keep them for the operator."""
+        """Deliver these again later, or keep them for the operator."""
         if requeue:
             self._kept.again(self._seq, self._origin, bits)
         else:
             self._kept.reject(self._seq, self._origin, bits, reason, detail)
 
     def put_off(self, bits: Bitmap, *, delay: float | None, tried: bool) -> None:
-        """Show these again later, with or without counting a try."""
+        """Deliver these again later, with or without counting a delivery attempt."""
         if tried:
             self._kept.again(self._seq, self._origin, bits, delay)
         else:
             at = self._kept.now() + delay if delay else 0.0
-            self._kept.show_at(at, self._seq, self._origin.queue, bits)
+            self._kept.deliver_at(at, self._seq, self._origin.queue, bits)
 
     def release(self, bits: Bitmap) -> None:
         """Leave these to the next receiver."""
-        self._kept.show_at(0.0, self._seq, self._origin.queue, bits)
+        self._kept.deliver_at(0.0, self._seq, self._origin.queue, bits)

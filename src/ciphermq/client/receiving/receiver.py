@@ -1,19 +1,7 @@
-"""Receiving: messages one by one, in batches, or by a handler; acked when they are done.
+"""The async `Receiver`: waits for deliveries, and passes their messages to the application.
 
-In a loop, asking for the next message acks the one before: its body has run to the end. Nothing
-else acks it, because a loop can't see how its body ended. A `break` may be success, and an
-exception that is caught outside of the loop looks the same. So, when the block is left::
-
-    async with client.receiver() as messages:   with a message unsettled
-        async for message in messages:          by an exception:      it is nacked
-            ...                                 by cancellation:      it is released, no try
-                                                in any other way:     it is nacked
-
-To leave early with a finished message, call `message.ack()` first, or set a `limit` beforehand.
-`batches()` does the same with whole batches. `run(handler)` acks a message when its handler
-returns, and nacks it when the handler raises.
-
-A batch that can't be opened is dead-lettered with the reason, and the next one is shown.
+`subscription` opens the batches, `buffer` keeps them until they are settled, and `handling` settles
+them by the outcome of a handler.
 """
 
 from __future__ import annotations
@@ -112,7 +100,7 @@ class Receiver:
 
     def __aiter__(self) -> Self:
         # The application left a loop and starts it again: how it left is not known.
-        self._buffer.give_up()
+        self._buffer.nack_current()
         return self
 
     async def __anext__(self) -> Message:
@@ -161,7 +149,7 @@ class Receiver:
                 `Superseded`.
             UsageError: The receiver is closed.
         """
-        self._buffer.give_up()
+        self._buffer.nack_current()
         return _Batches(self, self._buffer)
 
     async def next_batch(self) -> Batch | None:
@@ -244,7 +232,7 @@ class Receiver:
                 if (worker := asyncio.current_task()) is None or worker.cancelling():
                     raise
                 handling.failed(message, error)
-            except Exception as error:  # noqa: BLE001 - whatever it is, the next one is shown
+            except Exception as error:  # noqa: BLE001 - whatever it is, the next one is delivered
                 handling.failed(message, error)
             else:
                 handling.succeeded(message, result)

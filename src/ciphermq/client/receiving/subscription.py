@@ -100,8 +100,8 @@ class Subscription:
         """Up to `most` of the delivered batches, opened, and no more once they have `size` bytes;
         none: `wait` for some.
 
-        While a needed hardware token is away, batches that need it wait here. Raises why no more
-        deliveries will come, or another `ReceiverFault`; the batch stays here then.
+        While a needed hardware token is unavailable, batches that need it wait here. Raises why no
+        more deliveries will come, or another `ReceiverFault`; the batch stays here then.
         """
         self.start()
         # First, so that everything that happens from here on ends the next `wait`.
@@ -131,9 +131,9 @@ class Subscription:
                     arrivals.append(arrival)
         except TokenAway as away:
             self._feed.put_back(taken[-1:])
-            self._token_is_away(away)
+            self._wait_for_token(away)
         except CipherMQError:
-            # Those before can be shown. The next call raises the error again.
+            # Those before can be delivered. The next call raises the error again.
             self._feed.put_back(taken[-1:])
             if not arrivals:
                 raise
@@ -142,7 +142,7 @@ class Subscription:
             raise
         return arrivals
 
-    def _token_is_away(self, error: TokenAway) -> None:
+    def _wait_for_token(self, error: TokenAway) -> None:
         if not self._missed:
             self._missed = True
             _token_log.warning("messages wait for a token", queue=self.queue, reason=str(error))
@@ -151,7 +151,7 @@ class Subscription:
     async def wait(self, due: float | None, left: float | None, of: float | None) -> None:
         """Wait until something has come since `take`, at most `due` seconds.
 
-        Raises `WaitTimeout` after `left` seconds, the rest of the time-out `of`.
+        Raises `WaitTimeout` after `left` seconds, the rest of the timeout `of`.
         """
         if self.stopping:  # set by another thread, before `take` cleared the event
             return

@@ -1,9 +1,9 @@
 """Opens delivered batches, and decides what happens when that fails.
 
 A faulty batch is dead-lettered with the reason, and the next one is opened. A fault of this machine
-(its clock, its revocation list, a missing key) would dead-letter everything, so it is raised, and
-the queue stays as it is. A token that is away comes back by itself: `Subscription` waits for it.
-A batch is requeued while a group's record or key that it needs can't be had.
+(its clock, its CRL, a missing key) would dead-letter everything, so it is raised, and
+the queue stays as it is. A token that is unavailable comes back by itself: `Subscription` waits for
+it. A batch is requeued while a group's record or key that it needs can't be had.
 
 The broker gets only the code of a refusal. Its text may quote what is sealed, and is logged here.
 """
@@ -94,13 +94,13 @@ class Unsealer:
         self._refuse(delivery, too_large, queue, limit)
         return arrival._replace(live=delivery.live) if delivery.live else None
 
-    async def open_piece(self, delivery: BrokerDelivery, sealed: bytes, queue: str) -> OpenedBatch:
-        """Open a piece of the payload that a delivery's message announces.
+    async def open_chunk(self, delivery: BrokerDelivery, sealed: bytes, queue: str) -> OpenedBatch:
+        """Open a chunk of the payload whose manifest is in a delivery.
 
-        Raises a `BatchError` when the piece is faulty, `PreconditionFailed` when the message
+        Raises a `BatchError` when the chunk is faulty, `PreconditionFailed` when the message
         waits for another member of a group, otherwise as `open`.
         """
-        opened = await self._open_with_retries(delivery.with_piece(sealed), queue, None)
+        opened = await self._open_with_retries(delivery.with_chunk(sealed), queue, None)
         if isinstance(opened, Postponed):
             _requeue(delivery, opened)
             raise PreconditionFailed("this member lacks a key of the group")
@@ -148,7 +148,7 @@ class Unsealer:
     async def _open_with_retries(
         self, delivery: BrokerDelivery, queue: str, acceptance: Acceptance | None
     ) -> OpenedBatch | Postponed:
-        """Open it; try again if a newer key or revocation list is available. No `acceptance`: it is
+        """Open it; try again if a newer key or CRL is available. No `acceptance`: it is
         a chunk, which must be from the sender of its accepted message."""
         try:
             return await self._open(delivery, queue, acceptance)

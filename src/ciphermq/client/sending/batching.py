@@ -2,8 +2,8 @@
 
 `Batcher` is for messages that are sent one by one. A single message goes at once. Messages that
 arrive while others are unconfirmed go together, as soon as they are as many as those. A full batch
-goes whenever the window has room, and so does one with a message that takes half of it. So a few
-messages have the least delay, many cost the least work, and there is nothing to configure.
+goes whenever the window has capacity, and so does one with a message that takes half of it. So a
+few messages have the least delay, many cost the least work, and there is nothing to configure.
 `BatchSplitter` splits many messages by their sizes alone.
 """
 

@@ -99,7 +99,7 @@ class BulkSend:
             await self._batch_done.wait()
 
     async def _send(self, body: Body) -> None:
-        """Seal and send one batch, once the window has room for it."""
+        """Seal and send one batch, once the window has capacity."""
         async with self._stream.turn():
             if self._error is not None:
                 return

@@ -9,7 +9,7 @@ crash between the two. So it writes the message into the same database, in the s
 
 A relay (`Client.relay`), in this process or another, does the rest: it seals the message, commits
 the sealed bytes, sends them until they are confirmed, and deletes them. After a crash at any point
-it continues with the same bytes, which broker and receivers recognise by their id::
+it continues with the same bytes, which broker and receivers deduplicate by their id::
 
     before the sealed bytes are committed    nothing was sent; they are sealed anew
     after that, before the confirmation      the same bytes go again and are stored once
@@ -458,16 +458,17 @@ class OutboxTables:
         rows = self._store.ask("SELECT sealed FROM ciphermq_outbox_sealed WHERE seq = ?", (seq,))
         return bytes(rows[0][0])
 
-    def waiting(self, room: dict[int, int], most: int) -> list[WaitingMessages]:
-        """The messages to seal next, `most` batches in all: for each route as many as it has `room`
-        for (an unknown route: any number). The route with the oldest message comes first."""
+    def waiting(self, capacity: dict[int, int], most: int) -> list[WaitingMessages]:
+        """The messages to seal next, `most` batches in all: for each route as many as it has
+        `capacity` for (an unknown route: any number). The route with the oldest message comes
+        first."""
         found: list[WaitingMessages] = []
         heads = self._store.ask(
             "SELECT r.id, (SELECT min(seq) FROM ciphermq_outbox_waiting w WHERE w.route = r.id)"
             " AS first FROM ciphermq_outbox_route r WHERE first IS NOT NULL ORDER BY first"
         )
         for route, _ in heads:
-            batches = min(room.get(route, most), most - len(found))
+            batches = min(capacity.get(route, most), most - len(found))
             if batches > 0:
                 found += self._waiting_of(route, batches)
         return found
@@ -506,13 +507,13 @@ class OutboxTables:
                 # Delete before insert: the sealed bytes then overwrite the plaintext, and the file
                 # need not grow.
                 self._remove(waiting)
-                facts = (waiting.route, waiting.body.count, waiting.due_ms)
+                columns = (waiting.route, waiting.body.count, waiting.due_ms)
                 number = self._store.run(
                     "INSERT INTO ciphermq_outbox_sealed (route, count, due_ms, sealed)"
                     " VALUES (?, ?, ?, ?)",
-                    (*facts, data),
+                    (*columns, data),
                 ).lastrowid
-                added.append(SealedRow(int(number or 0), *facts))
+                added.append(SealedRow(int(number or 0), *columns))
             for losing in lost:
                 waiting = losing.waiting
                 self._put_aside(waiting.route, waiting.body.count, losing.code, losing.detail)

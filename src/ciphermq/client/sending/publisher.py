@@ -68,8 +68,8 @@ class PublishStream:
         """The sum of their sizes."""
 
     def turn(self) -> Self:
-        """For `async with`: waits until the window has room for one more batch. Inside the block,
-        no other caller seals or sends on this stream."""
+        """For `async with`: waits until the window has capacity for one more batch. Inside the
+        block, no other caller seals or sends on this stream."""
         return self
 
     async def __aenter__(self) -> None:
@@ -208,7 +208,7 @@ class OrderedPublisher:
     def timeout_error(
         self, reason: str, stream: PublishStream | None, *, uncertain: bool = False
     ) -> CipherMQError:
-        """The error after a time-out: `reason`, and what the caller waited for.
+        """The error after a timeout: `reason`, and what the caller waited for.
 
         It is the broker's refusal if that is the cause; otherwise, or if it is `uncertain` whether
         the message is or will be stored, `WaitTimeout`.

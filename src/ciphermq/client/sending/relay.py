@@ -5,7 +5,7 @@
     waiting rows ─ seal ─► one commit: sealed rows in, waiting rows out ─► send ─► confirmed ─► out
 
 Several batches share a commit. Confirmed batches are deleted with the next one: after a crash
-before that they are sent again, and the broker recognises them.
+before that they are sent again, and the broker deduplicates them.
 
 The database work has its own thread and its own connection, since it waits for locks and disks: an
 application that holds a transaction open in the event loop must be able to end it.
@@ -104,7 +104,7 @@ class Relay:
         self._sealer = sealer
         self._name = name
         self._path = path
-        self._patient = patient
+        self._retries_forever = patient
         self._window = window
         self._close_timeout = to_seconds(close_timeout)
         self._progress = progress
@@ -115,7 +115,7 @@ class Relay:
         self._routes: dict[int, Route] = {}
         self._streams: dict[int, PublishStream] = {}
         self._unsent: defaultdict[int, list[SealedRow]] = defaultdict(list)
-        """Sealed batches that are not on their way, by route."""
+        """Sealed batches that are not in flight, by route."""
         self._in_flight: dict[int, InFlightBatch] = {}
         self._paused: dict[int, _PausedRoute] = {}
         """Routes that failed, until one of their batches is sent again."""
@@ -242,7 +242,7 @@ class Relay:
                 if not self._closing:
                     await self._check_drained()
             except StoreError as error:
-                if not self._patient or self._closing:
+                if not self._retries_forever or self._closing:
                     raise
                 _log.error("the outbox can't be used for now", reason=str(error))
                 await self._pause(limits.OUTBOX_HOLD)
@@ -263,8 +263,12 @@ class Relay:
         return worked
 
     def _ended(self, task: asyncio.Task[None]) -> None:
-        """Log the reason: a relay that runs for ever may have no caller that waits for it."""
-        if self._patient and not task.cancelled() and (error := task.exception()) is not None:
+        """Log the reason: a relay that runs forever may have no caller that waits for it."""
+        if (
+            self._retries_forever
+            and not task.cancelled()
+            and (error := task.exception()) is not None
+        ):
             _log.error(
                 "the relay has ended: nothing is sent", outbox=str(self._path), exc_info=error
             )
@@ -319,10 +323,11 @@ class Relay:
             self._wipe_at = None if wiped else self._loop.time() + limits.OUTBOX_WIPE
 
     async def _send_sealed(self) -> bool:
-        """Send the sealed batches that the window has room for. Returns whether there were any."""
+        """Send the sealed batches that the window has capacity for. Returns whether there were
+        any."""
         sent = False
         for route, rows in list(self._unsent.items()):
-            while rows and self._room(route) > 0 and not self._closing:
+            while rows and self._capacity(route) > 0 and not self._closing:
                 first = rows[0]
                 data = await self._in_thread(self._rows.load, first.seq)
                 # An earlier batch may have been refused meanwhile, and goes first.
@@ -333,10 +338,10 @@ class Relay:
 
     async def _seal_waiting(self) -> bool:
         """Seal the next messages, commit and send them. Returns whether there were any."""
-        room = {route: self._room(route) for route in self._routes}
+        capacity = {route: self._capacity(route) for route in self._routes}
         # A batch that must be sent again goes before later ones.
-        room |= {route: 0 for route, rows in self._unsent.items() if rows}
-        waiting = await self._in_thread(self._rows.waiting, room, _BATCHES_PER_COMMIT)
+        capacity |= {route: 0 for route, rows in self._unsent.items() if rows}
+        waiting = await self._in_thread(self._rows.waiting, capacity, _BATCHES_PER_COMMIT)
         sealed: list[BatchToStore] = []
         lost: list[ExpiredMessages] = []
         for each in waiting:
@@ -369,7 +374,7 @@ class Relay:
 
     # --- sent -----------------------------------------------------------------------------------
 
-    def _room(self, route: int) -> int:
+    def _capacity(self, route: int) -> int:
         """How many batches of a route may be sent now."""
         if self._is_paused(route):
             return 0
@@ -420,7 +425,7 @@ class Relay:
                 self._publisher.abandon(batch, AfterRefusal("an earlier batch was refused"))
 
     def _refused(self) -> list[InFlightBatch]:
-        """Batches that the broker refuses for now, and that are not on their way again."""
+        """Batches that the broker refuses for now, and that are not in flight again."""
         refused = set(filter(self._publisher.refusal, self._streams.values()))
         return [
             batch
@@ -439,8 +444,9 @@ class Relay:
         return paused is not None and paused.until > self._loop.time()
 
     def _fail(self, route: int, error: CipherMQError, *, pause: bool = True) -> None:
-        """A batch of a route can't be sent: end with `error`, or (patient) continue."""
-        if not self._patient:
+        """A batch of a route can't be sent: end with `error`, or continue if the relay retries
+        forever."""
+        if not self._retries_forever:
             self._error = self._error or error
         if pause:
             self._paused[route] = _PausedRoute(self._loop.time() + limits.OUTBOX_HOLD, error)

@@ -136,9 +136,9 @@ class Sealer:
     ) -> SealedBatch:
         """Seal `body` to the `keys` of the route's receivers; `batch_id`: None for a new one.
 
-        If a token must sign and is away, waits for it up to the client's time-out for sending, then
-        raises `TokenAway`. Raises `CertificateError` or `ClockWrong` when receivers would refuse
-        what this client seals now, `BatchExpired` when these messages have expired.
+        If a token must sign and is unavailable, waits for it up to the client's timeout for
+        sending, then raises `TokenAway`. Raises `CertificateError` or `ClockWrong` when receivers
+        would refuse what this client seals now, `BatchExpired` when these messages have expired.
         """
         identity, now = self._context.identity, now_ms()
         prepared = route.prepared
@@ -160,7 +160,7 @@ class Sealer:
         return SealedBatch(batch_id, data)
 
     async def _with_token(self, seal: Callable[[], bytes]) -> bytes:
-        """Call `seal` in a thread, again and again while the token is away."""
+        """Call `seal` in a thread, again and again while the token is unavailable."""
         loop = asyncio.get_running_loop()
         deadline, warned = loop.time() + self._context.timeouts.send, False
         while True:

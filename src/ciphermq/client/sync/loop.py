@@ -103,7 +103,7 @@ class Loop:
                 "this was called in the client's own thread (by a `progress` function, or by the "
                 "garbage collector), where it would wait for itself: call it from another"
             )
-        return patiently(self.start(work))
+        return wait_for_result(self.start(work))
 
     def call(self, function: Callable[..., object], *args: object) -> None:
         """Have the loop's thread call `function` soon; does nothing once the loop has ended."""
@@ -183,7 +183,7 @@ def _threads_are_greenlets() -> bool:
     )
 
 
-def patiently(future: concurrent.futures.Future[T]) -> T:
+def wait_for_result(future: concurrent.futures.Future[T]) -> T:
     """The future's result; Ctrl-C cancels the work."""
     try:
         return future.result()

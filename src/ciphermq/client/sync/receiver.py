@@ -79,7 +79,7 @@ class Receiver:
     # --- in a loop ------------------------------------------------------------------------------
 
     def __iter__(self) -> Self:
-        self._give_up()
+        self._nack_current()
         return self
 
     def __next__(self) -> Message:
@@ -88,7 +88,7 @@ class Receiver:
         message = self.next()
         if message is None:
             raise StopIteration
-        self._hand.work = message
+        self._current.work = message
         return message
 
     def batches(self) -> Iterator[Batch]:
@@ -107,30 +107,30 @@ class Receiver:
                 `Superseded`.
             UsageError: The receiver is closed.
         """
-        self._give_up()
+        self._nack_current()
         while True:
             self._finish()
             batch = self.next_batch()
             if batch is None:
                 return
-            self._hand.work = batch
+            self._current.work = batch
             yield batch
 
     @property
-    def _hand(self) -> _ThreadMessages:
+    def _current(self) -> _ThreadMessages:
         """This thread's message: asking for more acks no other thread's."""
         try:
-            hand: _ThreadMessages = self._own.hand
+            current: _ThreadMessages = self._own.current
         except AttributeError:
-            hand = self._own.hand = _ThreadMessages(self._loop)
-        return hand
+            current = self._own.current = _ThreadMessages(self._loop)
+        return current
 
     def _finish(self) -> None:
-        if (work := self._hand.take()) is not None:
+        if (work := self._current.take()) is not None:
             work.ack()
 
-    def _give_up(self) -> None:
-        if (work := self._hand.take()) is not None:
+    def _nack_current(self) -> None:
+        if (work := self._current.take()) is not None:
             work.nack()
 
     # --- one by one -----------------------------------------------------------------------------
@@ -293,7 +293,7 @@ class Receiver:
             try:
                 with tracing.continued(message):
                     result = handler(message)
-            except Exception as error:  # noqa: BLE001 - whatever it is, the next one is shown
+            except Exception as error:  # noqa: BLE001 - whatever it is, the next one is delivered
                 handling.failed(message, error)
             else:
                 handling.succeeded(message, result)
@@ -393,7 +393,7 @@ class Receiver:
         if self._closed or self._loop.over:
             return
         self._closed = True
-        work = self._hand.take()
+        work = self._current.take()
         try:
             with self._buffer.lock:
                 if work is not None:

@@ -16,7 +16,7 @@ from ciphermq.client.sending import relay as relaying
 from ciphermq.client.sending import sender as sending
 from ciphermq.client.sending.batching import CHUNK
 from ciphermq.client.sending.bulk import Chunk, Progress
-from ciphermq.client.sync.loop import Loop, patiently, result_of
+from ciphermq.client.sync.loop import Loop, result_of, wait_for_result
 from ciphermq.errors import Refused
 from ciphermq.model.message import OutgoingMessage, Payload
 from ciphermq.quantities import Seconds
@@ -130,7 +130,7 @@ class Sender:
             outcome.cancel()
             raise
         self._put(queue, None, outcome)
-        return patiently(outcome)
+        return wait_for_result(outcome)
 
     def _put(
         self,

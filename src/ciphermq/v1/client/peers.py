@@ -224,7 +224,7 @@ class V1Peers:
 
     async def _ask(self, command: Command) -> Reply:
         """The reply to one command, on a connection of its own. Repeats the command if the broker
-        is away: all of these may be done twice."""
+        is unavailable: all of these may be done twice."""
         loop = asyncio.get_running_loop()
         deadline, backoff = loop.time() + self._context.timeouts.request, Backoff()
         lost = 0

@@ -2,7 +2,7 @@
 
 Such a message is not signed, nor bound to its id, queue or time, so anyone who may publish can
 write any. An identity opens them only if its ``identity.toml`` says so, with a key for this purpose
-only. They are shown as unverified, without a sender.
+only. They are delivered as unverified, without a sender.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""The time-out of everything that one sender's payloads wait for.
+"""The timeout of everything that one sender's payloads wait for.
 
-They share a connection, so the answer to one piece may come only after the pieces of the others.
+They share a connection, so the answer to one chunk may come only after the chunks of the others.
 An answer to any of them shows that the broker is there, and gives all of them the whole time again.
 """
 
@@ -11,8 +11,8 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
 
-class Patience:
-    """Waits end with `TimeoutError` when the broker has answered none of them for a time."""
+class SharedTimeout:
+    """Ends waits with `TimeoutError` when the broker has answered none of them for `seconds`."""
 
     def __init__(self, seconds: float) -> None:
         self.seconds = seconds
@@ -20,8 +20,9 @@ class Patience:
 
     @asynccontextmanager
     async def wait(self, unanswered: Callable[[], bool]) -> AsyncIterator[Callable[[], None]]:
-        """Limit the time of the block while something is `unanswered`, which is asked now, at each
-        answer, and when the function is called that this gives."""
+        """Time the block out while `unanswered` returns True.
+
+        That is checked now, at each answer, and when the block calls the function that it gets."""
 
         def renew() -> None:
             self._renew(timeout, unanswered)
