@@ -298,11 +298,11 @@ class Groups:
             name: The group.
 
         Returns:
-            The number of deleted messages; 0 if the queue was gone already.
+            The number of deleted messages; 0 if the queue was gone already, as it may be when the
+            request was repeated on a new connection.
 
         Raises:
             UsageError: This client doesn't own the group.
-            ConnectionLost: The connection ended before the answer. Repeat the call.
             WaitTimeout: There was no connection, or no answer, in time.
 
         Cancellation:
@@ -311,7 +311,7 @@ class Groups:
         self._check_owned(name)
         async with self._changing(name):
             try:
-                lost: int = await self._context.request(frames.Delete, queue=name)
+                lost: int = await self._context.request(frames.Delete, again=True, queue=name)
             except NotFound:
                 lost = 0
             await in_thread(self._signed.remove, name)

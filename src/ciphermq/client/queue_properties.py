@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Mapping
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
+from ciphermq.client.connection.retry import while_unavailable
 from ciphermq.client.context import ClientContext
 from ciphermq.errors import NotFound, Unavailable
 from ciphermq.model.topology import QUEUE_PROPERTIES, QueueSpec
@@ -33,7 +35,10 @@ async def update_queue(context: ClientContext, name: str, properties: Mapping[st
         raise Unavailable(
             f"this broker ({connection.hello.software}) can't update queues: upgrade it"
         )
-    await connection.request(frames.Update, queue=name, properties=in_milliseconds(properties))
+    update = partial(
+        connection.request, frames.Update, queue=name, properties=in_milliseconds(properties)
+    )
+    await while_unavailable(update, context.timeouts.request)
 
 
 async def queue_info(rows: Rows, name: str) -> dict[str, Any]:

@@ -191,7 +191,7 @@ class PayloadSender:
         expiry_ms(0, ttl)
         self.check(message)
         await self._check_broker(content.size)
-        await self._sealer.keys(self._route.to)
+        await self._sealer.keys(self._route.to, self._shared_timeout.seconds)
 
     async def _check_broker(self, size: int | None) -> None:
         connection = await self._context.connection.wait_connected(self._shared_timeout.seconds)
@@ -244,7 +244,7 @@ class PayloadSender:
         end = loop.time() + self._shared_timeout.seconds
         while True:
             try:
-                return await self._context.request(kind, again=True, **members)
+                return await self._context.request(kind, again=True, retry=False, **members)
             except Unavailable:
                 if loop.time() > end:
                     raise
@@ -267,7 +267,7 @@ class PayloadSender:
         sealed = await self._sealer.seal(
             Body.of([OutgoingMessage(chunk, {CHUNK_HEADER: mark}, None, now)]),
             route,
-            await self._sealer.keys(route.to),
+            await self._sealer.keys(route.to, self._shared_timeout.seconds),
             batch_id=naming.batch_id(payload, number, now),
         )
         return sealed.data
@@ -283,7 +283,7 @@ class PayloadSender:
         now = now_ms()
         if not record.batch_id:
             record.announce(naming.batch_id(record.payload, 0, now))
-        keys = await self._sealer.keys(self._route.to)
+        keys = await self._sealer.keys(self._route.to, self._shared_timeout.seconds)
         answer: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         async with stream.turn():
             sealed = await self._sealer.seal(

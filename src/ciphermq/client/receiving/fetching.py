@@ -30,7 +30,9 @@ async def fetch(
     Raises a `ReceiverFault` when this machine can't open them now; they return to the queue then.
     """
     connection = await context.connection.wait_connected(context.timeouts.request)
-    connection.clock.check(now_ms())
+    connection.clock.check(now_ms())  # first: a wrong clock must not date the key record
+    await context.be_registered()
+    connection = await context.connection.wait_connected(context.timeouts.request)
     await context.register(connection)
     consumer = ConsumerDeliveries(connection)
     for frame in await connection.fetch(queue, messages):

@@ -63,7 +63,7 @@ class SenderGate:
 
     async def _fetch_members(self, group: str) -> frozenset[str]:
         try:
-            record = await group_record(self._context, group)
+            record = await group_record(self._context, group, retry=False)
         except ReceiverFault:
             raise
         except CipherMQError as error:

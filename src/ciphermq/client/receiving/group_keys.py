@@ -134,7 +134,7 @@ class GroupKeys:
         identity = self._context.identity
         try:
             # Also an ended record: what was sealed while it counted may still wait.
-            record = await group_record(self._context, group, ended=True)
+            record = await group_record(self._context, group, ended=True, retry=False)
             member = record.member(identity.name)
             if member is None:
                 return _Membership(False)

@@ -103,7 +103,7 @@ class BulkSend:
         async with self._stream.turn():
             if self._error is not None:
                 return
-            keys = await self._sealer.keys(self._route.to)
+            keys = await self._sealer.keys(self._route.to, self._timeout)
             now = now_ms()
             expires_ms = expiry_ms(now, self._ttl)
             due = due_ms(now, self._delay, self._at, expires_ms)

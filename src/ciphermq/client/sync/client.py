@@ -37,9 +37,10 @@ class Client(BlockingAdministration):
     call that is waiting.
 
     A client is also closed when the program has dropped it and all its senders, receivers and
-    messages. Requests of a closed client raise `UsageError`, and any request may raise
-    `Unavailable` while the broker can't serve it. For a name that doesn't exist, a client that
-    would not be allowed to see it gets `AccessRefused` instead of `NotFound`.
+    messages. Requests of a closed client raise `UsageError`. While the broker can't serve a
+    request, it answers `Unavailable`: requests that are safe to repeat are retried and raise that
+    when their timeout ends, and the others raise it at once. For a name that doesn't exist, a
+    client that would not be allowed to see it gets `AccessRefused` instead of `NotFound`.
     """
 
     def __init__(self, loop: Loop, client: connection.Client) -> None:

@@ -169,11 +169,11 @@ class Groups:
             name: The group.
 
         Returns:
-            The number of deleted messages; 0 if the queue was gone already.
+            The number of deleted messages; 0 if the queue was gone already, as it may be when the
+            request was repeated on a new connection.
 
         Raises:
             UsageError: This client doesn't own the group.
-            ConnectionLost: The connection ended before the answer. Repeat the call.
             WaitTimeout: There was no connection, or no answer, in time.
 
         Cancellation:
