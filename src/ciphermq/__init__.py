@@ -10,7 +10,8 @@
             async for message in messages:
                 print(message.sender, message.text)
 
-`ciphermq.sync` is the same without ``async``. `ciphermq.errors` is all that can go wrong.
+`ciphermq.sync` has the blocking client, `ciphermq.errors` the exceptions, and `ciphermq.testing` a
+temporary broker for tests.
 """
 
 from __future__ import annotations

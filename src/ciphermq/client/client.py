@@ -629,8 +629,7 @@ class Client(Administration):
         Raises:
             NotFound: The exchange or the queue doesn't exist.
             AccessRefused: This client may not consume from the exchange, or has no right to the
-                queue.
-            BadRequest: `exchange` is the default exchange.
+                queue. Nobody may bind the default exchange.
             ResourceLimit: The broker has as many bindings as it allows.
             UsageError: One of `options` is invalid.
             WaitTimeout: There was no connection, or no answer, within `request_timeout`.
@@ -679,6 +678,7 @@ class Client(Administration):
             NotFound: There is no such binding, or a request that was repeated on a new connection
                 had removed it already.
             AccessRefused: This client has no right to the queue.
+            BadRequest: `exchange` is the default exchange.
             WaitTimeout: There was no connection, or no answer, within `request_timeout`.
 
         Cancellation:

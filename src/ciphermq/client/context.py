@@ -1,4 +1,4 @@
-"""What the parts of one client share: its identity, its connection and its time-outs."""
+"""What the parts of one client share: its identity, its connection and its timeouts."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ _token_log = get_logger("client.token")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClientTimeouts:
-    """Time-outs, in seconds."""
+    """Timeouts, in seconds."""
 
     connect: float = limits.CONNECT_TIMEOUT
     """For each step of making a connection: TCP, TLS, HELLO."""
@@ -97,7 +97,7 @@ class ClientContext:
     async def start(self, wait: float) -> None:
         """See `ReconnectingConnection.start`. First raises `CertificateError` when this client's
         certificate is not valid now, since the broker's refusal would say less, and a `TokenError`
-        when its token can't be used. A token that is away is only logged."""
+        when its token can't be used. An unavailable token is only logged."""
         await in_thread(self.identity.check, now_ms())
         if not self.identity.told:
             self._warn()
@@ -139,7 +139,7 @@ class ClientContext:
 
         `again`: the request may be sent twice, so it is repeated when a connection ends and, with
         `retry`, while the broker answers `Unavailable`; all within `limit` seconds (by default the
-        time-out for requests). Raises the broker's refusal, `WaitTimeout`, or (not `again`)
+        timeout for requests). Raises the broker's refusal, `WaitTimeout`, or (not `again`)
         `ConnectionLost`: then the request may have been carried out.
         """
         limit = self.timeouts.request if limit is None else limit
@@ -201,7 +201,7 @@ class ClientContext:
         )
 
     def _newest_context(self) -> ssl.SSLContext:
-        """Read for each connection: a renewed certificate or a newer list applies at once."""
+        """Read for each connection: a renewed certificate or a newer CRL applies at once."""
         self._refresh()
         return self.identity.ssl_context()
 
@@ -233,7 +233,7 @@ class ClientContext:
                 self._registered = connection
 
     async def be_registered(self) -> None:
-        """`register`, repeated as a request is, within the time-out for requests."""
+        """`register`, repeated as a request is, within the timeout for requests."""
         await self._repeat(self.register, self.timeouts.request)
 
     async def register_key(self, connection: BrokerConnection | None = None) -> bytes:

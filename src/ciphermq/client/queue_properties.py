@@ -28,7 +28,7 @@ def in_milliseconds(properties: Mapping[str, Any]) -> dict[str, Any]:
 
 
 async def update_queue(context: ClientContext, name: str, properties: Mapping[str, Any]) -> None:
-    """See `Client.update_queue`."""
+    """Send UPDATE, unless the broker is too old for it."""
     connection = await context.connection.wait_connected(context.timeouts.request)
     # An older broker would end the connection, with all that is in flight on it.
     if not connection.hello.takes_updates:
@@ -42,7 +42,7 @@ async def update_queue(context: ClientContext, name: str, properties: Mapping[st
 
 
 async def queue_info(rows: Rows, name: str) -> dict[str, Any]:
-    """See `Client.queue_info`."""
+    """Return a queue's row with its bindings, and with the defaults that the broker omits."""
     # Rows are sorted by name, so a name comes before all that begin with it.
     row = await anext(rows("queues", name), None)
     if row is None or row["name"] != name:

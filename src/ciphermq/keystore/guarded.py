@@ -26,21 +26,31 @@ V = TypeVar("V")
 
 
 class Guarded(Generic[K, V]):
-    """A map and its lock."""
+    """A map that threads share, and that can be used only under its lock.
+
+    Keep its values immutable: a value that is carried out of a block is not protected.
+
+    Args:
+        content: The initial items, which are copied.
+    """
 
     __slots__ = ("__holder", "__lock", "__map")
 
     def __init__(self, content: Mapping[K, V] | None = None) -> None:
-        """Copies `content`, so that no other reference to the map exists."""
         self.__map: dict[K, V] = dict(content or {})
         self.__lock = threading.Lock()
         self.__holder: int | None = None
 
     @contextmanager
     def lock(self) -> Iterator[View[K, V]]:
-        """Wait for the lock, and hold it to the end of the block.
+        """Wait for the lock, and hold it for a `with` block.
 
-        `RuntimeError` when this thread holds it already: it would wait for itself for ever.
+        Yields:
+            A mutable mapping. It and its iterators raise `RuntimeError` after the block, and in
+            other threads.
+
+        Raises:
+            RuntimeError: This thread holds the lock already, and would deadlock.
         """
         me = threading.get_ident()
         if self.__holder == me:
@@ -55,8 +65,13 @@ class Guarded(Generic[K, V]):
                 self.__holder = None
 
     def kept_at_forks(self) -> Self:
-        """Take the lock during each fork, so that no other thread holds it then: the child would
-        lack the thread that could release it. For objects that live as long as the process."""
+        """Take the lock during each fork, so that the child never inherits another thread's lock.
+
+        This can't be undone, so use it only for maps that live as long as the process.
+
+        Returns:
+            This map.
+        """
         os.register_at_fork(
             before=self.__hold, after_in_parent=self.__let_go, after_in_child=self.__let_go
         )

@@ -33,7 +33,16 @@ NO_PROPERTIES: Final = Properties()
 
 
 class OutgoingMessage(msgspec.Struct, frozen=True):
-    """A message that a sender wants to have sealed."""
+    """A message with its own headers, for `Sender.send_many` and `Outbox.add_many`.
+
+    Args:
+        payload: The bytes to send.
+        headers: Application headers, sealed like the payload.
+        content_type: The payload's media type. None and the empty string both mean that there is
+            none.
+        sent_ms: What the receiver sees as `Message.sent_ms`, in milliseconds since 1970. It is not
+            filled in.
+    """
 
     payload: bytes
     headers: Mapping[str, str] = NO_HEADERS

@@ -1,4 +1,4 @@
-"""`ciphermq.zmq` for an event loop, as `zmq.asyncio` is `zmq` for one.
+"""The sockets of `ciphermq.zmq` for asyncio.
 
 ::
 

@@ -16,7 +16,7 @@ from ciphermq.cli.common.values import DurationParser
 
 if TYPE_CHECKING:
     from ciphermq.client.groups import Groups
-    from ciphermq.client.identity.files import GroupFiles
+    from ciphermq.client.identity.group_files import GroupFiles
     from ciphermq.model.grouprecord import GroupRecord
 
 T = TypeVar("T")
@@ -185,7 +185,8 @@ def delete(
 
 def _files(identity: str | None, home: Path | None) -> GroupFiles:
     from ciphermq.client.identity import files
-    from ciphermq.client.identity.files import GROUPS, GroupFiles, IdentitySettings
+    from ciphermq.client.identity.files import GROUPS, IdentitySettings
+    from ciphermq.client.identity.group_files import GroupFiles
 
     path = files.find(identity, home_directory(home))
     return GroupFiles(path / GROUPS, IdentitySettings.read(path).name)

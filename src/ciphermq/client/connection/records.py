@@ -67,7 +67,7 @@ async def _fetch(
     try:
         return await in_thread(accept, record)
     except RevocationListStale:
-        # Our list has expired; the broker may have the next one.
+        # Our CRL has expired; the broker may have the next one.
         if not await context.crls.fetch():
             raise
         return await in_thread(accept, record)

@@ -22,6 +22,7 @@ import msgspec
 from ciphermq import limits
 from ciphermq.client.identity import files as layout
 from ciphermq.client.identity import sealing_keys
+from ciphermq.client.identity.group_files import GROUP_SUFFIX
 from ciphermq.errors import IdentityError, PassphraseError
 from ciphermq.keystore import formats, passphrase
 from ciphermq.keystore.armour import armour, label_of, strip_armour
@@ -55,7 +56,7 @@ _SECRET_PARTS: Final = {
     f"{layout.V1}/{PUBLIC_FILE}": limits.MAX_KEY_FILE,
 }
 _SEALING_KEY: Final = re.compile(rf"{layout.SEALING}/[0-9a-f]{{32}}\{sealing_keys.KEY_SUFFIX}")
-_GROUP: Final = re.compile(rf"{layout.GROUPS}/[A-Za-z0-9._-]{{1,64}}\{layout.GROUP_SUFFIX}")
+_GROUP: Final = re.compile(rf"{layout.GROUPS}/[A-Za-z0-9._-]{{1,64}}\{GROUP_SUFFIX}")
 _ALWAYS: Final = PUBLIC_PARTS.keys() - {layout.TLS_CERTIFICATE}
 _NEEDED: Final = {
     "certificate": _ALWAYS,

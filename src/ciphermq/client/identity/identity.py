@@ -18,7 +18,8 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from ciphermq import fips, limits
 from ciphermq.client.identity import files
-from ciphermq.client.identity.files import GroupFiles, IdentitySettings
+from ciphermq.client.identity.files import IdentitySettings
+from ciphermq.client.identity.group_files import GroupFiles
 from ciphermq.client.identity.sealing_keys import SealingKeys
 from ciphermq.client.identity.trust import TrustFile
 from ciphermq.errors import (

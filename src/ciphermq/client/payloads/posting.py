@@ -29,7 +29,7 @@ class PayloadPoster:
         self._turn = asyncio.Lock()
         self._ended = asyncio.Event()
 
-    async def wait_for_room(self, size: int) -> None:
+    async def wait_for_capacity(self, size: int) -> None:
         """Wait until a payload of `size` bytes may be sent beside the others.
 
         This has no timeout: those before have one for each chunk, and may take hours.

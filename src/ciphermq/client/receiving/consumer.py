@@ -18,10 +18,10 @@ from ciphermq import limits
 from ciphermq.client.connection.broker_connection import BrokerConnection
 from ciphermq.client.connection.reconnect import Backoff
 from ciphermq.client.context import ClientContext
+from ciphermq.client.receiving.credit import CreditWindow
 from ciphermq.client.receiving.deliveries import (
     BrokerDelivery,
     ConsumerDeliveries,
-    CreditWindow,
 )
 from ciphermq.clock import now_ms
 from ciphermq.errors import (

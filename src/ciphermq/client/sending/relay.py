@@ -75,7 +75,7 @@ class Relay:
 
     `Client.relay` makes a relay, which works in the background while its block runs. At the end of
     the block it waits up to the client's `close_timeout` for the batches in flight, and the rest
-    stays in the Outbox.
+    stays in the Outbox. An error that has ended the relay is raised there.
 
     Attributes:
         confirmed: The number of messages that the broker has confirmed since the relay began.

@@ -1,11 +1,4 @@
-"""Sending: messages are batched, sealed, published and confirmed.
-
-After most errors of `send` the message was certainly not stored: `QueueFull`, say, means that the
-queue stayed full for the whole time-out. After `WaitTimeout`, `ConnectionLost` or a cancelled
-`send` it may have been stored, or still be. Sending it again makes a new message, which the
-receiver can't tell from an intended second one. Where that matters, use the `Outbox`: it keeps the
-sealed bytes until they are confirmed, even if the application crashes.
-"""
+"""The async `Sender`: messages are batched, sealed, published and confirmed."""
 
 from __future__ import annotations
 
@@ -47,7 +40,7 @@ from ciphermq.sealing.seal import ReceiverKey
 _SURELY_LARGE: Final = limits.MAX_PLAINTEXT - HEAD_SIZE - MESSAGE_OVERHEAD
 """A larger payload doesn't fit a batch, even without headers."""
 _TOGETHER: Final = 0.05
-"""Messages of a batch whose time-outs end within so many seconds fail together. Then the batch is
+"""Messages of a batch whose timeouts end within so many seconds fail together. Then the batch is
 withdrawn, and each error can say that its message was not stored."""
 
 
@@ -62,14 +55,14 @@ class _UnconfirmedMessage(BatchItem):
         super().__init__(size, expires_ms, due_ms=due_ms)
         self.message = message
         self.deadline = deadline
-        """When its time-out ends, by the loop's clock."""
+        """When its timeout ends, by the loop's clock."""
         self.answer: asyncio.Future[str] = asyncio.get_running_loop().create_future()
-        self.batch: _BatchInWork | None = None
+        self.batch: _SharedBatch | None = None
         """None until it is sealed."""
         self.timer: asyncio.TimerHandle | None = None
 
 
-class _BatchInWork:
+class _SharedBatch:
     """Messages that are sealed or sent together."""
 
     __slots__ = ("_messages", "count", "in_flight", "waiting")
@@ -102,9 +95,16 @@ class _BatchInWork:
 
 
 class Sender:
-    """Sends messages in order to the same receivers by the same route. Made by `Client.sender`.
+    """Sends messages in order, to the same receivers by the same route.
 
-    Messages sent at the same time share batches.
+    `Client.sender` makes a sender. Concurrent messages share batches. Leaving its block closes it.
+
+    After `WaitTimeout`, `ConnectionLost` or a cancellation, a message may have been stored. Sending
+    it again makes a new message, which the receiver can't tell from an intended second one. Where
+    that matters, use an `Outbox`.
+
+    Attributes:
+        route: Internal: the receivers, the exchange and the routing key.
     """
 
     def __init__(
@@ -119,7 +119,6 @@ class Sender:
         batch_bytes: int,
         payloads: PayloadSender,
     ) -> None:
-        """See `Client.sender`."""
         self.route = route
         self._sealer = sealer
         self._publisher = publisher
@@ -132,7 +131,7 @@ class Sender:
         self._batcher: Batcher[_UnconfirmedMessage] = Batcher(self._batch_bytes)
         self._wake = asyncio.Event()
         self._stream = PublishStream(window, self._wake.set)
-        self._buffer_turn = asyncio.Lock()
+        self._buffer_lock = asyncio.Lock()
         self._message_left = asyncio.Event()
         """Set when a message has left the buffer, or needs no answer any more."""
         self._task: asyncio.Task[None] | None = None
@@ -156,15 +155,39 @@ class Sender:
         delay: Seconds | None = None,
         at: datetime | None = None,
     ) -> str:
-        """Send one message, wait until the broker has it on disk, and return the message's id.
+        """Send one message, and wait until the broker has it on disk.
 
-        A `str` is sent as UTF-8. `ttl`: seconds after which the message expires. The broker
-        delivers the message after `delay` seconds, or `at` a time. A payload that is too large for
-        a batch is sent in pieces, see `send_file`. Raises `BatchTooLarge`, a
-        `KeyRecordError` or the broker's refusal. After a temporary refusal
-        (`QueueFull`, `NoSpace`, `Unavailable`) the sender retries, and raises it when its time-out
-        ends. Without a refusal the time-out raises `WaitTimeout`. The top of this module explains
-        what each error means for the message.
+        A payload that doesn't fit a batch of about 1 MiB is sent in chunks, and later messages may
+        overtake it.
+
+        Args:
+            payload: Bytes, another buffer, or text, which is sent as UTF-8.
+            headers: Application headers, sealed like the payload.
+            content_type: The payload's media type, sealed like the payload.
+            ttl: The time to live. The default is the sender's.
+            delay: How long the broker waits before it delivers, at most 365 days.
+            at: When the broker delivers, instead of `delay`. A time without a time zone is local
+                time.
+
+        Returns:
+            The message's id.
+
+        Raises:
+            UsageError: An argument is invalid, or the sender is closed.
+            BatchTooLarge: The headers are too large.
+            KeyRecordError: A receiver's key can't be trusted; `UnknownReceiver` if it has
+                registered none. The message was not stored.
+            Refused: The broker did not store the message: `Unroutable`, `AccessRefused` or another
+                refusal. `QueueFull`, `NoSpace` and `Unavailable` are retried, and raised only when
+                the sender's timeout ends.
+            CertificateError: This client's own certificate is not valid.
+            WaitTimeout: There was no confirmation within the sender's timeout. The message may have
+                been stored.
+            ConnectionLost: The client was closed before the confirmation. The message may have been
+                stored.
+
+        Cancellation:
+            Withdraws a message that is not sealed yet. One that is may still be stored.
         """
         answer = await self.post(
             payload, headers=headers, content_type=content_type, ttl=ttl, delay=delay, at=at
@@ -181,10 +204,33 @@ class Sender:
         delay: Seconds | None = None,
         at: datetime | None = None,
     ) -> asyncio.Future[str]:
-        """The first half of `send`: waits only until there is room for the message, and returns a
-        future of its id. Cancelling the future withdraws a message that has not been sealed yet.
+        """Queue one message, and wait only while the sender's buffer is full.
 
-        Payloads that are too large for a batch have room for 16 MiB, or for one that is larger."""
+        The buffer takes 16 MiB or 65,536 messages. Payloads that don't fit a batch have another
+        16 MiB, or space for a single larger one.
+
+        Args:
+            payload: Bytes, another buffer, or text, which is sent as UTF-8.
+            headers: Application headers, sealed like the payload.
+            content_type: The payload's media type, sealed like the payload.
+            ttl: The time to live. The default is the sender's.
+            delay: How long the broker waits before it delivers, at most 365 days.
+            at: When the broker delivers, instead of `delay`. A time without a time zone is local
+                time.
+
+        Returns:
+            A future of the message's id, which fails with the errors of `send`. Cancelling it
+            withdraws a message that is not sealed yet.
+
+        Raises:
+            UsageError: An argument is invalid, or the sender is closed.
+            BatchTooLarge: The headers are too large.
+            Refused: The buffer stayed full for the sender's timeout, because of this refusal.
+            WaitTimeout: The buffer stayed full for the sender's timeout.
+
+        Cancellation:
+            The message is not queued.
+        """
         self._check_open()
         message = outgoing_message(payload, headers, content_type)
         expires_ms = expiry_ms(message.sent_ms, self._ttl if ttl is None else ttl)
@@ -194,8 +240,8 @@ class Sender:
         except BatchTooLarge:
             # Raises it again if the headers are too large.
             return await self._post_large(message, ttl, due)
-        if self._full(size) or self._buffer_turn.locked():
-            await self._wait_for_room(size)
+        if self._full(size) or self._buffer_lock.locked():
+            await self._wait_for_capacity(size)
         deadline = self._loop.time() + self._timeout
         item = _UnconfirmedMessage(message, size, expires_ms, due, deadline)
         item.timer = self._loop.call_at(item.deadline, self._expire, item)
@@ -235,12 +281,12 @@ class Sender:
             return False
         try:
             body = Body.of([item.message for item in group.items])
-            batch = _BatchInWork(group.items)
+            batch = _SharedBatch(group.items)
             sealed = await self._sealer.seal(body, self.route, keys, group.expires_ms)
         except Exception as error:  # noqa: BLE001 - as above
             _fail(group, error)
             return True
-        if batch.waiting:  # otherwise all were cancelled while the token was away
+        if batch.waiting:  # otherwise all were cancelled during the wait for a token
             self._unconfirmed += batch.count
             batch.in_flight = self._publisher.send(
                 self._stream,
@@ -271,7 +317,7 @@ class Sender:
         return self._publisher.timeout_error(reason, self._stream, uncertain=uncertain)
 
     def _batch_done(
-        self, batch: _BatchInWork, batch_id: bytes, error: BaseException | None
+        self, batch: _SharedBatch, batch_id: bytes, error: BaseException | None
     ) -> None:
         self._unconfirmed -= batch.count
         batch.done(batch_id, error)
@@ -289,7 +335,7 @@ class Sender:
         self, message: OutgoingMessage, ttl: Seconds | None, due: int
     ) -> asyncio.Future[str]:
         self._payloads.check(message)
-        await self._poster.wait_for_room(len(message.payload))
+        await self._poster.wait_for_capacity(len(message.payload))
         self._check_open()
         self._unanswered += 1
         sending = self._poster.post(message, self._ttl if ttl is None else ttl, due)
@@ -311,24 +357,47 @@ class Sender:
         delay: Seconds | None = None,
         at: datetime | None = None,
     ) -> str:
-        """Send a file of any size as one message, and return the message's id.
+        """Send a file of any size as one message, and wait until the broker has it on disk.
 
-        What doesn't fit a batch goes in pieces. The receivers get the message when the broker has
-        all of them. When a connection ends, sending goes on where it was. It also does in a later
-        call for the same unchanged file and receivers, after an error or the end of this process; a
-        file that has changed is sent from the beginning.
+        What doesn't fit a batch is sent in chunks, and is delivered when the broker has all of
+        them. The upload resumes after a reconnection. It also resumes in a later call for the same
+        unchanged path and receivers, even from a new process. The sender's timeout applies to each
+        confirmation, not to the whole file.
 
-        `file`: a path, or a file object that is open for reading bytes, such as a pipe, which no
-        later call can go on with. `ttl`: seconds that the message lives once all of it was sent.
-        `delay` and `at`: as for `send`; what takes longer to send is delivered at once.
-        `progress` is called with the bytes that the broker has, and with those of the whole, or
-        None for a file object.
+        Args:
+            file: A path, or a binary file object such as a pipe. It is read to its end, whatever
+                size it states, and a non-blocking one is waited for.
+            headers: Application headers, sealed like the payload.
+            content_type: The payload's media type, sealed like the payload.
+            ttl: The time to live, counted from the end of the upload. The default is the sender's.
+            progress: Called during a chunked upload with the bytes that the broker has, and with
+                the total, which is None for a file object.
+            delay: How long the broker waits before it delivers, counted from this call, at most 365
+                days.
+            at: When the broker delivers, instead of `delay`. A time without a time zone is local
+                time.
 
-        The source is read to its end, whatever size it states; a non-blocking one is waited for.
+        Returns:
+            The message's id.
 
-        Raises what `send` does, and `UsageError` if the file is truncated or rewritten meanwhile
-        and can't be sent again from the beginning; no message is sent then. The sender's timeout is
-        for each confirmation, not for the whole.
+        Raises:
+            UsageError: An argument is invalid, the sender is closed, the path is not a readable
+                regular file, or the file changed during the upload and can't be sent again from its
+                beginning.
+            BatchTooLarge: The headers are too large.
+            KeyRecordError: A receiver's key can't be trusted; `UnknownReceiver` if it has
+                registered none. The message was not stored.
+            Refused: The broker did not store the message: `Unroutable`, `AccessRefused` or another
+                refusal. `QueueFull`, `NoSpace` and `Unavailable` are retried, and raised only when
+                the sender's timeout ends.
+            CertificateError: This client's own certificate is not valid.
+            WaitTimeout: There was no confirmation within the sender's timeout. The message may have
+                been stored.
+            ConnectionLost: The client was closed before the confirmation. The message may have been
+                stored.
+
+        Cancellation:
+            Stops the upload. Receivers get nothing, unless the broker had all of it already.
         """
         self._check_open()
         message = outgoing_message(b"", headers, content_type)
@@ -367,11 +436,34 @@ class Sender:
         delay: Seconds | None = None,
         at: datetime | None = None,
     ) -> int:
-        """Send all of `messages` in order, wait until the broker has them, and return how many.
+        """Send many messages in order, and wait until the broker has them all on disk.
 
-        The fast way for many: nothing is kept or awaited for a single one. When a batch fails, the
-        sender takes no more from `messages`, waits for the batches already sent, and raises the
-        first error. `progress` is called with the number of messages confirmed so far.
+        This gives the most throughput, since nothing is kept for a single message. When a batch
+        fails, the sender takes no more messages, waits for the batches in flight, and raises the
+        first error. Earlier batches stay stored.
+
+        Args:
+            messages: An iterable or asynchronous iterable of payloads or `OutgoingMessage` objects.
+            ttl: The time to live of each. The default is the sender's.
+            progress: Called with the number of messages confirmed so far.
+            delay: How long the broker waits before it delivers, at most 365 days.
+            at: When the broker delivers, instead of `delay`. A time without a time zone is local
+                time.
+
+        Returns:
+            The number of messages.
+
+        Raises:
+            UsageError: An argument or a payload is invalid, or the sender is closed.
+            BatchTooLarge: A payload has more than 1 MiB, or its headers are too large.
+            KeyRecordError: A receiver's key can't be trusted.
+            Refused: The broker did not store a batch.
+            WaitTimeout: A batch was not confirmed within the sender's timeout. It may have been
+                stored.
+            ConnectionLost: The client was closed before a confirmation.
+
+        Cancellation:
+            Takes no more messages. Batches in flight may still be stored.
         """
         return await self.send_chunks(
             chunks_of(messages), ttl=ttl, progress=progress, delay=delay, at=at
@@ -387,10 +479,34 @@ class Sender:
         delay: Seconds | None = None,
         at: datetime | None = None,
     ) -> int:
-        """`send_many` for messages that come in chunks.
+        """Send messages that come in lists, as `send_many` sends single ones.
 
-        `prompt`: they are written one after the other. Then a message waits for others only while
-        more are unconfirmed, as with `send`.
+        Internal: for CipherMQ's own use.
+
+        Args:
+            chunks: The lists of payloads or `OutgoingMessage` objects.
+            ttl: The time to live of each. The default is the sender's.
+            progress: Called with the number of messages confirmed so far.
+            prompt: Don't wait for a full batch. A message then waits for others only while more are
+                unconfirmed.
+            delay: How long the broker waits before it delivers, at most 365 days.
+            at: When the broker delivers, instead of `delay`. A time without a time zone is local
+                time.
+
+        Returns:
+            The number of messages.
+
+        Raises:
+            UsageError: An argument or a payload is invalid, or the sender is closed.
+            BatchTooLarge: A payload has more than 1 MiB, or its headers are too large.
+            KeyRecordError: A receiver's key can't be trusted.
+            Refused: The broker did not store a batch.
+            WaitTimeout: A batch was not confirmed within the sender's timeout. It may have been
+                stored.
+            ConnectionLost: The client was closed before a confirmation.
+
+        Cancellation:
+            Takes no more messages. Batches in flight may still be stored.
         """
         self._check_open()
         bulk = BulkSend(
@@ -410,14 +526,22 @@ class Sender:
 
     @property
     def refusal(self) -> Refused | None:
-        """Why the broker refuses this sender's messages for now; None when it doesn't, or there is
-        no connection."""
+        """The broker's temporary refusal that holds this sender back, such as `QueueFull`.
+
+        It is None if there is no such refusal, or no connection.
+        """
         return self._publisher.refusal(self._stream) or self._key_refusal
 
     # --- end --------------------------------------------------------------------------------
 
     async def flush(self) -> None:
-        """Wait until every sent or posted message is confirmed or has failed."""
+        """Wait until every message in flight is confirmed or has failed.
+
+        A message's error is raised by its own call or future, not here.
+
+        Cancellation:
+            Ends only the wait.
+        """
         self._affinity.check()
         while self._unanswered:
             self._message_left.clear()
@@ -425,7 +549,11 @@ class Sender:
         await self._stream.wait_empty()
 
     async def close(self) -> None:
-        """Accept no more messages, and wait for those already sent."""
+        """Accept no more messages, and wait until those in flight are confirmed or have failed.
+
+        Cancellation:
+            Ends only the wait. The sender stays closed.
+        """
         self._closed = True
         await self.flush()
         if self._task is not None:
@@ -446,11 +574,10 @@ class Sender:
         if self._closed:
             raise UsageError("this sender is closed")
 
-    async def _wait_for_room(self, size: int) -> None:
-        """Wait until the buffer has room: this slows down an application that sends faster than the
-        broker stores."""
+    async def _wait_for_capacity(self, size: int) -> None:
+        """Apply backpressure to an application that sends faster than the broker stores."""
         try:
-            async with asyncio.timeout(self._timeout), self._buffer_turn:
+            async with asyncio.timeout(self._timeout), self._buffer_lock:
                 while self._full(size):
                     self._message_left.clear()
                     await self._message_left.wait()

@@ -148,9 +148,8 @@ class BlockingAdministration:
 
         Raises:
             NotFound: There is no such exchange.
-            AccessRefused: This client may not delete it.
+            AccessRefused: This client may not delete it. Nobody may delete the default exchange.
             PreconditionFailed: `if_unused` doesn't hold.
-            BadRequest: It is the default exchange.
             ConnectionLost: The connection ended before the answer. The request may have been
                 carried out.
             WaitTimeout: There was no connection, or no answer, within `request_timeout`.
@@ -174,8 +173,7 @@ class BlockingAdministration:
         Raises:
             NotFound: The exchange or the queue doesn't exist.
             AccessRefused: This client is no administrator, and lacks ownership or an access rule
-                for one of the two.
-            BadRequest: `exchange` is the default exchange.
+                for one of the two. Nobody may bind the default exchange.
             ResourceLimit: The broker has as many bindings as it allows.
             WaitTimeout: There was no connection, or no answer, within `request_timeout`.
 
@@ -196,6 +194,7 @@ class BlockingAdministration:
             NotFound: There is no such binding, or a request that was repeated on a new connection
                 had removed it already.
             AccessRefused: This client has no right to the queue. It needs none to the exchange.
+            BadRequest: `exchange` is the default exchange.
             WaitTimeout: There was no connection, or no answer, within `request_timeout`.
 
         Cancellation:
@@ -271,10 +270,11 @@ class BlockingAdministration:
             The number of moved messages.
 
         Raises:
-            NotFound: There is no such queue, or no message can go back because its queue is gone.
+            NotFound: There is no such queue, as before the first dead letter; or no message can go
+                back because its queue is gone.
             QueueFull: No message can go back because its queue is full.
             AccessRefused: This client may not redrive the queue.
-            BadRequest: The queue has no dead letters, or `messages` is below 1.
+            BadRequest: It is not a dead-letter queue, or `messages` is below 1.
             ConnectionLost: The connection ended before the answer. The request may have been
                 carried out.
             WaitTimeout: There was no connection, or no answer, within `request_timeout`.
@@ -326,8 +326,10 @@ class BlockingAdministration:
             message_id: The id that `Sender.send` returned, or the id of a CipherMQ 1.x message.
 
         Returns:
-            The broker's record of the message's batch, or of the 1.x message. None if the broker
-            doesn't know the id, or this client may not see the record.
+            The broker's record of the message's batch: `client`, `exchange`, `routing_key`,
+            `published_ms`, and how many of its `messages` were `delivered`, `acked` and `dead`,
+            each with the first and the last time. A 1.x message has a record of its own. None if
+            the broker doesn't know the id, or this client may not see the record.
 
         Raises:
             WaitTimeout: There was no connection, or no answer, within `request_timeout`.

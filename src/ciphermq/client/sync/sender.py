@@ -25,7 +25,14 @@ T = TypeVar("T")
 
 
 class Sender:
-    """See `ciphermq.client.sending.sender.Sender`."""
+    """Sends messages in order, to the same receivers by the same route.
+
+    `Client.sender` makes a sender. Concurrent messages share batches. Leaving its block closes it.
+
+    After `WaitTimeout`, `ConnectionLost` or a cancellation, a message may have been stored. Sending
+    it again makes a new message, which the receiver can't tell from an intended second one. Where
+    that matters, use an `Outbox`.
+    """
 
     def __init__(self, loop: Loop, sender: sending.Sender) -> None:
         self._loop = loop
@@ -41,7 +48,40 @@ class Sender:
         delay: Seconds | None = None,
         at: datetime | None = None,
     ) -> str:
-        """Send one message, wait until the broker has it on disk, and return the message's id."""
+        """Send one message, and wait until the broker has it on disk.
+
+        A payload that doesn't fit a batch of about 1 MiB is sent in chunks, and later messages may
+        overtake it.
+
+        Args:
+            payload: Bytes, another buffer, or text, which is sent as UTF-8.
+            headers: Application headers, sealed like the payload.
+            content_type: The payload's media type, sealed like the payload.
+            ttl: The time to live. The default is the sender's.
+            delay: How long the broker waits before it delivers, at most 365 days.
+            at: When the broker delivers, instead of `delay`. A time without a time zone is local
+                time.
+
+        Returns:
+            The message's id.
+
+        Raises:
+            UsageError: An argument is invalid, or the sender is closed.
+            BatchTooLarge: The headers are too large.
+            KeyRecordError: A receiver's key can't be trusted; `UnknownReceiver` if it has
+                registered none. The message was not stored.
+            Refused: The broker did not store the message: `Unroutable`, `AccessRefused` or another
+                refusal. `QueueFull`, `NoSpace` and `Unavailable` are retried, and raised only when
+                the sender's timeout ends.
+            CertificateError: This client's own certificate is not valid.
+            WaitTimeout: There was no confirmation within the sender's timeout. The message may have
+                been stored.
+            ConnectionLost: The client was closed before the confirmation. The message may have been
+                stored.
+
+        Cancellation:
+            Withdraws a message that is not sealed yet. One that is may still be stored.
+        """
         return self._loop.run(
             self._sender.send(
                 payload, headers=headers, content_type=content_type, ttl=ttl, delay=delay, at=at
@@ -58,8 +98,33 @@ class Sender:
         delay: Seconds | None = None,
         at: datetime | None = None,
     ) -> concurrent.futures.Future[str]:
-        """The first half of `send`: waits only until there is room for the message, and returns a
-        future of its id."""
+        """Queue one message, and wait only while the sender's buffer is full.
+
+        The buffer takes 16 MiB or 65,536 messages. Payloads that don't fit a batch have another
+        16 MiB, or space for a single larger one.
+
+        Args:
+            payload: Bytes, another buffer, or text, which is sent as UTF-8.
+            headers: Application headers, sealed like the payload.
+            content_type: The payload's media type, sealed like the payload.
+            ttl: The time to live. The default is the sender's.
+            delay: How long the broker waits before it delivers, at most 365 days.
+            at: When the broker delivers, instead of `delay`. A time without a time zone is local
+                time.
+
+        Returns:
+            A future of the message's id, which fails with the errors of `send`. Cancelling it
+            withdraws a message that is not sealed yet.
+
+        Raises:
+            UsageError: An argument is invalid, or the sender is closed.
+            BatchTooLarge: The headers are too large.
+            Refused: The buffer stayed full for the sender's timeout, because of this refusal.
+            WaitTimeout: The buffer stayed full for the sender's timeout.
+
+        Cancellation:
+            The message may have been queued.
+        """
         answer = self._loop.run(
             self._sender.post(
                 payload, headers=headers, content_type=content_type, ttl=ttl, delay=delay, at=at
@@ -82,9 +147,50 @@ class Sender:
         delay: Seconds | None = None,
         at: datetime | None = None,
     ) -> str:
-        """Send a file of any size as one message, and return the message's id; see
-        `ciphermq.client.sending.sender.Sender.send_file`. The client's own thread calls
-        `progress`."""
+        """Send a file of any size as one message, and wait until the broker has it on disk.
+
+        What doesn't fit a batch is sent in chunks, and is delivered when the broker has all of
+        them. The upload resumes after a reconnection. It also resumes in a later call for the same
+        unchanged path and receivers, even from a new process. The sender's timeout applies to each
+        confirmation, not to the whole file.
+
+        `progress` is called in the client's own thread.
+
+        Args:
+            file: A path, or a binary file object such as a pipe. It is read to its end, whatever
+                size it states, and a non-blocking one is waited for.
+            headers: Application headers, sealed like the payload.
+            content_type: The payload's media type, sealed like the payload.
+            ttl: The time to live, counted from the end of the upload. The default is the sender's.
+            progress: Called during a chunked upload with the bytes that the broker has, and with
+                the total, which is None for a file object.
+            delay: How long the broker waits before it delivers, counted from this call, at most 365
+                days.
+            at: When the broker delivers, instead of `delay`. A time without a time zone is local
+                time.
+
+        Returns:
+            The message's id.
+
+        Raises:
+            UsageError: An argument is invalid, the sender is closed, the path is not a readable
+                regular file, or the file changed during the upload and can't be sent again from its
+                beginning.
+            BatchTooLarge: The headers are too large.
+            KeyRecordError: A receiver's key can't be trusted; `UnknownReceiver` if it has
+                registered none. The message was not stored.
+            Refused: The broker did not store the message: `Unroutable`, `AccessRefused` or another
+                refusal. `QueueFull`, `NoSpace` and `Unavailable` are retried, and raised only when
+                the sender's timeout ends.
+            CertificateError: This client's own certificate is not valid.
+            WaitTimeout: There was no confirmation within the sender's timeout. The message may have
+                been stored.
+            ConnectionLost: The client was closed before the confirmation. The message may have been
+                stored.
+
+        Cancellation:
+            Stops the upload. Receivers get nothing, unless the broker had all of it already.
+        """
         return self._loop.run(
             self._sender.send_file(
                 file,
@@ -106,9 +212,36 @@ class Sender:
         delay: Seconds | None = None,
         at: datetime | None = None,
     ) -> int:
-        """Send all of `messages` in order, wait until the broker has them, and return how many.
+        """Send many messages in order, and wait until the broker has them all on disk.
 
-        `progress` is called from the client's own thread.
+        This gives the most throughput, since nothing is kept for a single message. When a batch
+        fails, the sender takes no more messages, waits for the batches in flight, and raises the
+        first error. Earlier batches stay stored.
+
+        `messages` is read in the caller's thread, and `progress` is called in the client's own.
+
+        Args:
+            messages: An iterable of payloads or `OutgoingMessage` objects.
+            ttl: The time to live of each. The default is the sender's.
+            progress: Called with the number of messages confirmed so far.
+            delay: How long the broker waits before it delivers, at most 365 days.
+            at: When the broker delivers, instead of `delay`. A time without a time zone is local
+                time.
+
+        Returns:
+            The number of messages.
+
+        Raises:
+            UsageError: An argument or a payload is invalid, or the sender is closed.
+            BatchTooLarge: A payload has more than 1 MiB, or its headers are too large.
+            KeyRecordError: A receiver's key can't be trusted.
+            Refused: The broker did not store a batch.
+            WaitTimeout: A batch was not confirmed within the sender's timeout. It may have been
+                stored.
+            ConnectionLost: The client was closed before a confirmation.
+
+        Cancellation:
+            Takes no more messages. Batches in flight may still be stored.
         """
         queue: asyncio.Queue[Chunk | None] = asyncio.Queue(1)
         outcome = self._loop.start(
@@ -147,16 +280,28 @@ class Sender:
 
     @property
     def refusal(self) -> Refused | None:
-        """Why the broker refuses this sender's messages for now; None when it doesn't, or there is
-        no connection."""
+        """The broker's temporary refusal that holds this sender back, such as `QueueFull`.
+
+        It is None if there is no such refusal, or no connection.
+        """
         return self._sender.refusal
 
     def flush(self) -> None:
-        """Wait until every posted message is confirmed or has failed."""
+        """Wait until every message in flight is confirmed or has failed.
+
+        A message's error is raised by its own call or future, not here.
+
+        Cancellation:
+            Ends only the wait.
+        """
         self._loop.run(self._sender.flush())
 
     def close(self) -> None:
-        """Accept no more messages, and wait for those already sent."""
+        """Accept no more messages, and wait until those in flight are confirmed or have failed.
+
+        Cancellation:
+            Ends only the wait. The sender stays closed.
+        """
         if not self._loop.over:
             self._loop.run(self._sender.close())
 
@@ -172,7 +317,7 @@ class Relay:
 
     `Client.relay` makes a relay, which works in the background while its block runs. At the end of
     the block it waits up to the client's `close_timeout` for the batches in flight, and the rest
-    stays in the Outbox.
+    stays in the Outbox. An error that has ended the relay is raised there.
 
     Raises:
         StoreError: On entering the block, if the Outbox can't be used or has a relay already.
