@@ -16,7 +16,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The broker at {{ $labels.instance }} serves no clients"
-          action: "`ciphermq health` says why: an expired certificate, a full disk, a long start."
+          action: "`ciphermq health` says why: an expired certificate, a full disk, RabbitMQ."
       - alert: CipherMQDiskFillsUp
         expr: ciphermq_disk_free_bytes / ciphermq_disk_bytes < 0.1
         for: 5m
@@ -31,6 +31,16 @@ groups:
         annotations:
           summary: "One in 100 writes takes over {{ $value | humanizeDuration }} at {{ $labels.instance }}"
           action: "Each confirmation waits for the disk. Look for other programs that write there."
+      - alert: CipherMQConfirmsNothing
+        # A queue that has lost its majority in RabbitMQ leaves the server connected and ready.
+        expr: >
+          increase(ciphermq_batches_confirmed_total[5m]) == 0
+          and avg_over_time((ciphermq_batches_unconfirmed > bool 0)[5m:15s]) > 0.5
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Senders wait at {{ $labels.instance }}, and nothing is confirmed"
+          action: "The disk hangs, or in a cluster most RabbitMQ nodes of a queue are down."
       - alert: CipherMQQueueWithoutConsumer
         expr: >
           ciphermq_queue_messages_ready{queue!~"dead[.].*"} > 0
@@ -69,6 +79,56 @@ groups:
         annotations:
           summary: "{{ $value | humanize }} days left at {{ $labels.instance }}: {{ $labels.what }}"
           action: "`ciphermq status` says what expires, for which clients, and which command renews it."
+
+  # Each server of a cluster reports the queues and policies of the whole cluster. Let Alertmanager
+  # group alerts without `instance` to get one notification.
+  - name: ciphermq-cluster
+    rules:
+      - alert: CipherMQPolicyLosesMessages
+        expr: ciphermq_rabbitmq_policy_hazard{effect="loss"} > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.key }} in RabbitMQ's {{ $labels.kind }} {{ $labels.policy }} can lose confirmed messages"
+          action: "Remove the key from the policy. `ciphermq config check` names the queues."
+      - alert: CipherMQPolicyInterferes
+        # The value is 0 while RabbitMQ names no queue that has the policy.
+        expr: >
+          ciphermq_rabbitmq_policy_hazard
+          unless ciphermq_rabbitmq_policy_hazard{effect="loss"} > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.key }} in RabbitMQ's {{ $labels.kind }} {{ $labels.policy }} is a risk: {{ $labels.effect }}"
+          action: "Remove the key from the policy. `ciphermq config check` says what it does."
+      - alert: CipherMQPoliciesUnreadable
+        expr: ciphermq_rabbitmq_policies_readable == 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The server at {{ $labels.instance }} can't read RabbitMQ's policies"
+          action: "A policy that loses messages would go unnoticed. `ciphermq config check` says why."
+      - alert: CipherMQQueueRecreated
+        # A server repairs at its start, too. `increase` doesn't count what is in the first scrape,
+        # nor a restart after which the counter has the same value.
+        expr: >
+          increase(ciphermq_queues_recreated_total[1h]) > 0
+          or (ciphermq_queues_recreated_total > 0 and ciphermq_uptime_seconds < 3600)
+        labels: {severity: critical}
+        annotations:
+          summary: "A queue was gone from RabbitMQ, and its messages are lost"
+          action: "The log of {{ $labels.instance }} names it. Find who deleted it, or a policy with `expires`."
+      - alert: CipherMQSilentReplica
+        expr: increase(ciphermq_silent_replicas_total[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "A RabbitMQ node did not deliver a queue to {{ $labels.instance }}"
+          action: "The server's log names the node. Free space on its disk, and restart it."
+      - alert: CipherMQDatabaseUnavailable
+        expr: ciphermq_database_available == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "PostgreSQL is unreachable or read-only for {{ $labels.instance }}"
+          action: "New keys, declarations and large payloads wait. Start it, or promote a standby."
 
   - name: ciphermq-proxy
     rules:

@@ -81,6 +81,80 @@ tests:
           - {labels: '{alertname="CipherMQDeadLetters"}', value: 2}
           - {labels: '{alertname="CipherMQCertificateEnds"}', value: 2}
 
+  - name: a cluster that is well, or well again
+    interval: 1m
+    input_series:
+      - series: ciphermq_uptime_seconds{instance="a"}
+        values: 0+60x130
+      - series: ciphermq_queues_recreated_total{instance="a"}
+        values: 0x9 1x120
+      - series: ciphermq_silent_replicas_total{instance="a"}
+        values: 0x9 1x120
+      # A failover of PostgreSQL, and a restart of the node with the management API.
+      - series: ciphermq_database_available{instance="a"}
+        values: 1x99 0 1x30
+      - series: ciphermq_rabbitmq_policies_readable{instance="a"}
+        values: 1x94 0x5 1x30
+      - series: ciphermq_batches_confirmed_total{instance="busy"}
+        values: 0+9x130
+      - series: ciphermq_batches_unconfirmed{instance="busy"}
+        values: 5x130
+      # A scrape happens to see the first publish after a pause.
+      - series: ciphermq_batches_confirmed_total{instance="idle"}
+        values: 7x99 8x30
+      - series: ciphermq_batches_unconfirmed{instance="idle"}
+        values: 0x98 1 0x30
+    promql_expr_test:
+      - expr: count(count_over_time(ALERTS{alertstate="firing"}[45m])) or vector(0)
+        eval_time: 120m
+        exp_samples: [{labels: "{}", value: 0}]
+
+  - name: everything that can go wrong with a cluster
+    interval: 1m
+    input_series:
+      - series: ciphermq_rabbitmq_policy_hazard{instance="a", key="expires", effect="loss"}
+        values: 4x130
+      - series: ciphermq_rabbitmq_policy_hazard{instance="a", key="overflow", effect="loss"}
+        values: 0x130
+      - series: ciphermq_rabbitmq_policy_hazard{instance="a", key="max-length", effect="disruption"}
+        values: 4x130
+      - series: ciphermq_rabbitmq_policies_readable{instance="a"}
+        values: 1x99 0x30
+      - series: ciphermq_database_available{instance="a"}
+        values: 1x116 0x10
+      - series: ciphermq_silent_replicas_total{instance="a"}
+        values: 0x99 1x30
+      # Each publish is refused after its timeout, and the client sends it again.
+      - series: ciphermq_batches_confirmed_total{instance="a"}
+        values: 0+9x109 981x20
+      - series: ciphermq_batches_unconfirmed{instance="a"}
+        values: 0x109 1 1 0 1 1 1 1 0 1 1 1
+      - series: ciphermq_queues_recreated_total{instance="a"}
+        values: 0x99 1x30
+      - series: ciphermq_uptime_seconds{instance="a"}
+        values: 0+60x130
+      # These repair before their first scrape.
+      - series: ciphermq_queues_recreated_total{instance="new"}
+        values: _x100 1x30
+      - series: ciphermq_uptime_seconds{instance="new"}
+        values: _x100 5+60x30
+      - series: ciphermq_queues_recreated_total{instance="restarted"}
+        values: 1x130
+      - series: ciphermq_uptime_seconds{instance="restarted"}
+        values: 0+60x99 5+60x30
+    promql_expr_test:
+      - expr: count by (alertname, key) (ALERTS{alertstate="firing"})
+        eval_time: 120m
+        exp_samples:
+          - {labels: '{alertname="CipherMQPolicyLosesMessages", key="expires"}', value: 1}
+          - {labels: '{alertname="CipherMQPolicyInterferes", key="overflow"}', value: 1}
+          - {labels: '{alertname="CipherMQPolicyInterferes", key="max-length"}', value: 1}
+          - {labels: '{alertname="CipherMQPoliciesUnreadable"}', value: 1}
+          - {labels: '{alertname="CipherMQDatabaseUnavailable"}', value: 1}
+          - {labels: '{alertname="CipherMQSilentReplica"}', value: 1}
+          - {labels: '{alertname="CipherMQConfirmsNothing"}', value: 1}
+          - {labels: '{alertname="CipherMQQueueRecreated"}', value: 3}
+
   - name: a proxy
     interval: 1m
     input_series:

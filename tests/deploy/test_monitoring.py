@@ -8,6 +8,7 @@ import subprocess
 from pathlib import Path
 
 import httpx
+import pytest
 
 from ciphermq import sync
 from ciphermq.cli.demo.processes import free_port
@@ -61,6 +62,52 @@ def test_what_wakes_an_operator() -> None:
     words = [program("promtool"), "test", "rules", str(Path(__file__).with_name("alerts.yaml"))]
     made = subprocess.run(words, capture_output=True, text=True, check=False)
     assert made.returncode == 0, made.stdout + made.stderr
+
+
+CLUSTERS = {
+    # Of a cluster's 100 and 20 batches in RabbitMQ, a1 has counted 100 and a2 a moment earlier 90.
+    "a1": (100 + 5, 100, "a"),
+    "a2": (90 + 2, 90, "a"),
+    "b1": (20, 20, "b"),
+    "b2": (20, 20, "b"),
+}
+BROKERS = {"x": (1000, 0, ""), "y": (3000, 0, "")}
+
+
+@pytest.mark.parametrize(
+    ("servers", "total"), [(CLUSTERS, 127), (BROKERS, 4000), (CLUSTERS | BROKERS, 4127)]
+)
+def test_the_dashboard_counts_each_message_once(
+    tmp_path: Path, servers: dict[str, tuple[int, int, str]], total: int
+) -> None:
+    parts = {"messages_ready": "rabbitmq_ready_batches", "dead_letters": "rabbitmq_dead_batches"}
+    series = {}
+    for name, (seen, shared, cluster) in servers.items():
+        for whole, part in parts.items():
+            series[f'ciphermq_{whole}{{instance="{name}"}}'] = seen
+            if cluster:
+                series[f'ciphermq_{part}{{instance="{name}", cluster_id="{cluster}"}}'] = shared
+    queries = [query for query in dashboard() if any(f"ciphermq_{x}{{" in query for x in parts)]
+    assert len(queries) == 3
+    test = {
+        "interval": "1m",
+        "input_series": [{"series": key, "values": str(value)} for key, value in series.items()],
+        "promql_expr_test": [
+            {"expr": query, "eval_time": "0m", "exp_samples": [{"labels": "{}", "value": total}]}
+            for query in queries
+        ],
+    }
+    (tmp_path / "test.yaml").write_text(json.dumps({"tests": [test]}))
+    words = [program("promtool"), "test", "rules", str(tmp_path / "test.yaml")]
+    made = subprocess.run(words, capture_output=True, text=True, check=False)
+    assert made.returncode == 0, made.stdout + made.stderr
+
+
+def test_the_manual_lists_every_alert() -> None:
+    page = (DEPLOY.parent / "docs/guides/monitoring.md").read_text()
+    assert set(re.findall(r"alert: (\w+)", RULES.read_text())) == set(
+        re.findall(r"`(CipherMQ\w+)`", page)
+    )
 
 
 def test_prometheus_reads_a_broker_and_answers_every_query(tmp_path: Path) -> None:

@@ -25,6 +25,7 @@ from ciphermq.model.payload import parse_queue
 from ciphermq.model.topology import QueueInfo
 from ciphermq.net.acceptor import ConnectionAcceptor
 from ciphermq.server.client_certificates import MonitoredClient, first_expiry_ms
+from ciphermq.server.cluster_monitor import ClusterMonitor
 from ciphermq.server.context import ServerContext
 from ciphermq.server.engine.interface import Disk
 from ciphermq.telemetry import Histogram
@@ -59,7 +60,7 @@ FAMILIES: Final[tuple[Family, ...]] = (
     Family("oldest_ready_seconds", "gauge", "How long the first in any queue waits; 0: none does"),
     Family("batches_confirmed", "counter", "Publishes that were confirmed"),
     Family("batches_refused", "counter", "Publishes that were refused"),
-    Family("batches_unconfirmed", "gauge", "Publishes that wait for the disk"),
+    Family("batches_unconfirmed", "gauge", "Publishes that wait for the disk, or for RabbitMQ"),
     Family("connections", "gauge", "Connections, with those in their handshake"),
     Family("connections_accepted", "counter", "Connections that were accepted"),
     Family("consumers", "gauge", "Consumers of all queues"),
@@ -102,6 +103,31 @@ FAMILIES: Final[tuple[Family, ...]] = (
         "counter",
         "Queues that a RabbitMQ node did not deliver: the log names it",
     ),
+    Family("queues_recreated", "counter", "Queues that RabbitMQ had lost, with their messages"),
+    Family(
+        "rabbitmq_ready_batches",
+        "gauge",
+        "The part of `ciphermq_messages_ready` that is in RabbitMQ, and that each server counts",
+        ("cluster_id",),
+    ),
+    Family(
+        "rabbitmq_dead_batches",
+        "gauge",
+        "The part of `ciphermq_dead_letters` that is in RabbitMQ, and that each server counts",
+        ("cluster_id",),
+    ),
+    Family(
+        "rabbitmq_policies_readable",
+        "gauge",
+        "1 if the last attempt to read them succeeded; absent without `engine.management_urls`",
+    ),
+    Family(
+        "rabbitmq_policy_hazard",
+        "gauge",
+        "A series for each harmful key of a policy: the queues and exchanges that have it now",
+        ("kind", "policy", "key", "effect"),
+    ),
+    Family("database_available", "gauge", "0 while PostgreSQL is unreachable or read-only"),
     Family("disk_bytes", "gauge", "Size of the journal's file system"),
     Family("disk_free_bytes", "gauge", "What of it is free"),
     Family("resident_bytes", "gauge", "Memory of the process"),
@@ -138,17 +164,20 @@ class BrokerFacts(NamedTuple):
     lines_dropped: int
     uptime: float
     ready: bool
+    cluster: ClusterMonitor | None = None
 
 
 async def page(facts: BrokerFacts, *, names: bool) -> bytes:
     """Return the whole page; `names` adds metrics by the names of queues and clients."""
-    queues = _Queues(facts.services.now_ms(), names=names)
+    queues = _Queues(facts.services.now_ms(), facts.cluster, names=names)
     engine = facts.services.engine
     waiting = iter(engine.queue_names())
     while some := list(islice(waiting, limits.HTTP_METRIC_SLICE)):
         queues.add([info for name in some if (info := engine.queue(name)) is not None])
         await asyncio.sleep(0)
     values = {**dict(_values(facts)), **_certificates(facts, names=names), **queues.sums()}
+    if facts.cluster is not None:
+        values |= facts.cluster.metrics()
     parts = [render(PREFIX, FAMILIES, values)]
     for part in queues.text():
         parts.append(part)
@@ -163,7 +192,9 @@ class _Queues:
     for each line.
     """
 
-    def __init__(self, now_ms: int, *, names: bool) -> None:
+    def __init__(self, now_ms: int, cluster: ClusterMonitor | None, *, names: bool) -> None:
+        self._cluster = cluster
+        self._shared_ready = self._shared_dead = 0
         self._now_ms = now_ms
         self._left = limits.HTTP_METRIC_QUEUES if names else 0
         self._ready = self._delayed = self._unacked = self._dead = self._count = 0
@@ -181,9 +212,12 @@ class _Queues:
         for info in queues:
             self._unacked += info.messages_unacked
             self._delayed += info.messages_delayed
+            shared = 0 if self._cluster is None else self._cluster.shared_batches(info.spec.name)
             if info.spec.name.startswith(DEAD_PREFIX):
+                self._shared_dead += shared
                 self._dead += info.messages_ready
             else:
+                self._shared_ready += shared
                 self._ready += info.messages_ready
                 if 0 < info.oldest_ms < self._oldest_ms:
                     self._oldest_ms = info.oldest_ms
@@ -211,7 +245,7 @@ class _Queues:
 
     def sums(self) -> dict[str, Values]:
         """Return the sums over all queues, named or not."""
-        return {
+        sums: dict[str, Values] = {
             "queues": [((), self._count)],
             "messages_ready": [((), self._ready)],
             "messages_delayed": [((), self._delayed)],
@@ -219,6 +253,11 @@ class _Queues:
             "dead_letters": [((), self._dead)],
             "oldest_ready_seconds": [((), (self._now_ms - self._oldest_ms) / 1000)],
         }
+        if self._cluster is not None:
+            labels = (self._cluster.cluster_id,)
+            sums["rabbitmq_ready_batches"] = [(labels, self._shared_ready)]
+            sums["rabbitmq_dead_batches"] = [(labels, self._shared_dead)]
+        return sums
 
     def text(self) -> Iterator[bytes]:
         """Iterate over the text of the lines, one family at a time."""
@@ -247,6 +286,8 @@ def _values(facts: BrokerFacts) -> Iterator[tuple[str, Values | Histogram]]:
     yield "cpu_seconds", [(("user",), times.user), (("system",), times.system)]
     if engine.sync_times is not None:
         yield "journal_sync_seconds", engine.sync_times
+    if (available := services.catalog.stats().get("available")) is not None:
+        yield "database_available", [((), float(available))]
     if facts.disk is not None:
         yield "disk_bytes", [((), facts.disk.size)]
         yield "disk_free_bytes", [((), facts.disk.free)]
@@ -273,6 +314,7 @@ def _values(facts: BrokerFacts) -> Iterator[tuple[str, Values | Histogram]]:
         "payload_bytes": _number(stats, "payload_bytes"),
         "payloads_abandoned": _number(stats, "payloads_abandoned"),
         "silent_replicas": _number(stats, "silent_replicas"),
+        "queues_recreated": _number(stats, "queues_recreated"),
         "journal_bytes": _number(stats, "journal_size"),
         "journal_live_bytes": _number(stats, "journal_live"),
         "journal_pending_bytes": engine.pending_bytes,

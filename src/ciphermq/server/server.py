@@ -26,6 +26,7 @@ from ciphermq.server.access.reload import AccessReloader, describe
 from ciphermq.server.catalog.interface import Catalog
 from ciphermq.server.catalog.revocations import PostgresRevocations
 from ciphermq.server.client_session import ClientSession
+from ciphermq.server.cluster_monitor import ClusterMonitor
 from ciphermq.server.context import Backpressure, ServerContext
 from ciphermq.server.crl_intake import CrlIntake
 from ciphermq.server.engine.interface import Engine
@@ -104,6 +105,7 @@ class Server:
         move: EngineMove | None = None,
         revocations: PostgresRevocations | None = None,
         takes_crls: bool = False,
+        cluster: ClusterMonitor | None = None,
     ) -> None:
         """Read the certificates; raise `IdentityError` or `ConfigError` that names what is wrong.
 
@@ -113,12 +115,14 @@ class Server:
         `move`: brings the messages of another engine.
         `revocations`: where the server shares revocation lists with others.
         `takes_crls`: whether clients may hand it a newer CRL.
+        `cluster`: watches the cluster that has the engine's queues.
         """
         if settings.one_x.enabled:
             fips.refuse("CipherMQ 1.x ([one_x] enabled)")
         self._settings = settings
         self._engine = engine
         self._catalog = catalog
+        self._cluster = cluster
         self.move = move
         self._now_ms = now_ms
         self._log_stats = log_stats or dict
@@ -176,6 +180,7 @@ class Server:
             log_stats=self._log_stats,
             broker=lambda: self.where,
             not_serving=self._not_serving,
+            cluster=cluster,
         )
         self.where: HostPort = settings.server.address
         """The bound address; before the server listens, the configured one."""
@@ -322,6 +327,8 @@ class Server:
         ]
         if self._sharing is not None:
             self._watchers.append(loop.create_task(self._sharing.watch()))
+        if self._cluster is not None:
+            self._watchers.append(loop.create_task(self._cluster.watch()))
 
     def _record_start(self, where: HostPort) -> None:
         settings = self._settings
@@ -499,9 +506,11 @@ class Server:
             **self.acceptor.counters.snapshot(),
             **context.counters.snapshot(),
         }
-        expiring = [*tls_state.warnings(now_ms), *self.web.client_certificates.warnings()]
+        faults = [*tls_state.warnings(now_ms), *self.web.client_certificates.warnings()]
+        if self._cluster is not None:
+            faults += self._cluster.warnings()
         warnings: dict[str, int | float | str] = {
-            str(number): each for number, each in enumerate(expiring, 1)
+            str(number): each for number, each in enumerate(faults, 1)
         }
         return {
             "server": server,

@@ -25,6 +25,7 @@ from ciphermq.net.address import HostPort, format_address
 from ciphermq.server import metrics
 from ciphermq.server.access.policy import BROKER, Action
 from ciphermq.server.client_certificates import ClientCertificates
+from ciphermq.server.cluster_monitor import ClusterMonitor
 from ciphermq.server.context import ServerContext
 from ciphermq.server.engine.interface import Disk
 from ciphermq.server.page.page import BrokerPage
@@ -55,6 +56,7 @@ class Web:
         log_stats: Callable[[], Mapping[str, int]],
         broker: Callable[[], HostPort],
         not_serving: Callable[[], str | None],
+        cluster: ClusterMonitor | None = None,
     ) -> None:
         """`broker` returns the address for clients; `not_serving` why none are served, or None."""
         self._settings = settings
@@ -64,13 +66,20 @@ class Web:
         self._log_stats = log_stats
         self._broker = broker
         self._not_serving = not_serving
+        self._cluster = cluster
         self._started_ms = services.now_ms()
         self._server: HttpServer | None = None
         self._looking: asyncio.Task[Disk | None] | None = None
         self.client_certificates = ClientCertificates(services, trust)
         reception.on_client(self.client_certificates.connected)
         self._page = BrokerPage(
-            services, reception, trust, self.client_certificates, self._disk, self._why_not_ready
+            services,
+            reception,
+            trust,
+            self.client_certificates,
+            self._disk,
+            self._why_not_ready,
+            cluster,
         )
         self._logins = Logins(services.now_ms, self._is_administrator, services.audit)
         self._site = Site(
@@ -194,5 +203,6 @@ class Web:
             lines_dropped=self._log_stats().get("lines_dropped", 0),
             uptime=(services.now_ms() - self._started_ms) / 1000,
             ready=why is None and self._why_unfit(disk) is None,
+            cluster=self._cluster,
         )
         return Response(await metrics.page(facts, names=self._settings.names), MEDIA_TYPE)

@@ -32,6 +32,12 @@ def rabbitmq_warnings(settings: ServerSettings) -> Iterator[str]:
             "path can read its password and the metadata, and drop or replay batches; set "
             "engine.tls = true, with the nodes' TLS port (usually 5671)"
         )
+    if engine.kind == "rabbitmq" and (exposed := engine.unencrypted_management_urls()):
+        yield (
+            f"RabbitMQ's management API at {', '.join(exposed)} is reached over a network without "
+            "TLS: anyone on the path can read the password; write https:// in "
+            "engine.management_urls, with the API's TLS port (usually 15671)"
+        )
 
 
 def postgresql_warnings(settings: ServerSettings, environment: Mapping[str, str]) -> Iterator[str]:

@@ -3,21 +3,31 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated, Final, Literal
+from typing import Annotated, Final, Literal, Self
+from urllib.parse import urlsplit
 
 from pydantic import (
+    AfterValidator,
     BeforeValidator,
     Field,
     PlainSerializer,
     PlainValidator,
     SecretStr,
     field_validator,
+    model_validator,
 )
 from pydantic_settings import NoDecode
 
 from ciphermq.errors import ConfigError
 from ciphermq.settings.section import Section, none_when_empty, secret_of
-from ciphermq.settings.values import Address, SecondsValue, parse_address, parse_names
+from ciphermq.settings.values import (
+    Address,
+    SecondsValue,
+    is_host,
+    is_loopback,
+    parse_address,
+    parse_names,
+)
 
 _AMQP_PORT: Final = 5672
 
@@ -27,6 +37,27 @@ _Node = Annotated[
     PlainSerializer(str, return_type=str),
 ]
 _Nodes = Annotated[tuple[_Node, ...], NoDecode, BeforeValidator(parse_names)]
+
+
+def _management_url(text: str) -> str:
+    """Return the URL of a management API without ``/api``; it may be copied from a browser."""
+    if "@" in text:
+        raise ValueError("leave out user and password: engine.user and engine.password are used")
+    try:
+        url = urlsplit(text.strip())
+        valid = url.scheme in {"http", "https"} and is_host(url.hostname or "") and url.port != 0
+    except ValueError:
+        valid = False
+    if not valid or url.query or not url.path.isprintable():
+        raise ValueError("must be like https://HOST:15671")
+    return f"{url.scheme}://{url.netloc}{url.path.rstrip('/').removesuffix('/api')}"
+
+
+_ManagementUrls = Annotated[
+    tuple[Annotated[str, AfterValidator(_management_url)], ...],
+    NoDecode,
+    BeforeValidator(parse_names),
+]
 
 
 class EngineSection(Section):
@@ -69,10 +100,33 @@ class EngineSection(Section):
         description="seconds within which RabbitMQ must confirm a batch, 1 to 600; then the sender "
         "is told to try again",
     )
+    management_urls: _ManagementUrls = Field(
+        default=(),
+        description='a list of URLs of the nodes\' management API, such as ["https://mq1:15671"], '
+        "at which the server looks for policies that can lose messages; the user needs the tag "
+        "management",
+    )
 
     _absent = field_validator("password", "password_path", "ca_cert_path", mode="before")(
         none_when_empty
     )
+
+    @model_validator(mode="after")
+    def _keeps_password_secret(self) -> Self:
+        if self.tls and (exposed := self.unencrypted_management_urls()):
+            raise ValueError(
+                f"management_urls has {exposed[0]}, which would get the password without TLS "
+                "although tls is true: write https://, usually with the port 15671"
+            )
+        return self
+
+    def unencrypted_management_urls(self) -> list[str]:
+        """The management URLs that are reached over a network without TLS."""
+        return [
+            url
+            for url in self.management_urls
+            if url.startswith("http:") and not is_loopback(urlsplit(url).hostname or "")
+        ]
 
     def secret(self) -> str:
         """The password, from the setting or its file; `ConfigError` when there is none."""

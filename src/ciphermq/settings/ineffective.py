@@ -121,7 +121,8 @@ def _engine(engine: EngineSection, *, has_database: bool) -> Iterator[str]:
             why = 'the queues are in the journal; for RabbitMQ set engine.kind = "rabbitmq"'
             yield from _unused("engine", engine, why)
         return
-    if engine.ca_cert_path is not None and not engine.tls:
+    https = any(url.startswith("https:") for url in engine.management_urls)
+    if engine.ca_cert_path is not None and not engine.tls and not https:
         yield from _no_effect("engine", ["ca_cert_path"], "engine.tls is false")
     right, wrong = (_AMQPS_PORT, _AMQP_PORT) if engine.tls else (_AMQP_PORT, _AMQPS_PORT)
     for node in engine.addresses:

@@ -367,7 +367,7 @@ def find_line(text: str, location: list[str]) -> int | None:
 
 def _shown(key: str, fault: ErrorDetails) -> str:
     """The value as it is written in the configuration, but never one that may be a secret."""
-    if _SECRET.search(key) or re.search(r"://[^/]*@", str(fault["input"])):
+    if _SECRET.search(key) or re.search(r":.*@", str(fault["input"])):
         return "(not shown)"
     value = fault["input"]
     shown = f'"{value}"' if isinstance(value, str) else str(value)

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import os
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated, NamedTuple
 
 import typer
 
 from ciphermq.cli.broker.server import ConfigOption
-from ciphermq.cli.common.options import HomeOption, JsonOption, home_directory
+from ciphermq.cli.common.options import HomeOption, JsonOption, home_directory, run
 from ciphermq.cli.common.output import print_json, printable
-from ciphermq.errors import ConfigError
+from ciphermq.errors import ClusterError, ConfigError
+
+if TYPE_CHECKING:
+    from ciphermq.settings.engine import EngineSection
 
 
 def check(
@@ -23,9 +26,9 @@ def check(
 ) -> None:
     """Check whether a server would start with this configuration and this environment.
 
-    Reads the files that it names too, but connects to nothing and opens no journal. Warns of
-    settings that can have no effect, and if RabbitMQ or PostgreSQL is reached over a network
-    without verified TLS.
+    Reads the files that it names too, and opens no journal. Warns of settings that can have no
+    effect, and if RabbitMQ or PostgreSQL is reached over a network without verified TLS. Connects
+    only to engine.management_urls, to warn of RabbitMQ's policies that can lose messages.
     """
     from ciphermq.cli.broker.serve import check_dates, cluster_options
     from ciphermq.net.address import ZMQ_SCHEME
@@ -38,13 +41,16 @@ def check(
     settings = load_server_settings(path)
     check_files(settings, path)
     check_dates(settings)
+    policies = None
     if settings.engine.kind == "rabbitmq":
         cluster_options(settings.engine)
+        policies = _check_policies(settings.engine)
     catalog = configured_catalog(settings, make_key=False).stats()["kind"]
     warnings = [
         *rabbitmq_warnings(settings),
         *postgresql_warnings(settings, os.environ),
         *ineffective_settings(settings, os.environ),
+        *(policies.warnings if policies else ()),
     ]
     if strict and (faults := [*warnings, *settings.left_out]):
         raise ConfigError(f"{path}: {'. '.join(faults)}")
@@ -58,6 +64,8 @@ def check(
             "zmq_address": over_zmq,
             "one_x": settings.one_x.enabled,
         }
+        if policies is not None:
+            found["policies_checked"] = policies.checked
         warnings += settings.left_out
         print_json(found | ({"warnings": warnings} if warnings else {}))
         return
@@ -66,8 +74,11 @@ def check(
     where = " and ".join(filter(None, (str(settings.server.address), over_zmq)))
     queues = ", queues in RabbitMQ" if settings.engine.kind == "rabbitmq" else ""
     typer.echo(f"{path} is good: {where}, catalog in {catalog}{queues}")
-    if queues:
-        typer.echo("It was not tried whether RabbitMQ and PostgreSQL let the server in.")
+    if policies is not None:
+        typer.echo(
+            "It was not tried whether RabbitMQ and PostgreSQL let the server in. "
+            f"{policies.summary}."
+        )
     if settings.server.connection_type is not None:
         typer.echo(
             "It is a configuration of CipherMQ 1.x, so 1.x clients can connect, also with TLS "
@@ -76,6 +87,30 @@ def check(
         )
     for sentence in settings.left_out:
         typer.echo(sentence)
+
+
+class _PolicyCheck(NamedTuple):
+    checked: bool
+    summary: str
+    warnings: list[str]
+
+
+def _check_policies(engine: EngineSection) -> _PolicyCheck:
+    """Missing access is no warning: ``--strict`` must go on accepting such a configuration."""
+    from ciphermq.server.engine.rabbitmq.management import configured_api
+    from ciphermq.server.engine.rabbitmq.monitor import POLICIES_NOT_CHECKED, POLICIES_UNREADABLE
+    from ciphermq.server.engine.rabbitmq.policies import read_hazards
+
+    api = configured_api(engine)
+    if api is None:
+        return _PolicyCheck(False, POLICIES_NOT_CHECKED, [])
+    try:
+        warnings = [str(each) for each in run(read_hazards(api))]
+    except ClusterError as error:
+        failure = f"{POLICIES_UNREADABLE}: {error}"
+        return _PolicyCheck(False, "RabbitMQ's policies were not checked", [failure])
+    verdict = "see the warnings" if warnings else "none is harmful"
+    return _PolicyCheck(True, f"RabbitMQ's policies were checked: {verdict}", warnings)
 
 
 def show(config: ConfigOption = None, home: HomeOption = None, as_json: JsonOption = False) -> None:

@@ -11,6 +11,7 @@ from ciphermq.http.site import Act, Chart, Figure, History, MakeView, PageView
 from ciphermq.model.topology import QueueInfo
 from ciphermq.net.acceptor import ConnectionAcceptor
 from ciphermq.server.client_certificates import ClientCertificates
+from ciphermq.server.cluster_monitor import ClusterMonitor
 from ciphermq.server.context import ServerContext
 from ciphermq.server.engine.interface import Disk
 from ciphermq.server.page import clients, exchanges
@@ -44,6 +45,7 @@ class BrokerPage:
         certificates: ClientCertificates,
         disk: Callable[[], Awaitable[Disk | None]],
         not_ready: Callable[[], Awaitable[str | None]],
+        cluster: ClusterMonitor | None = None,
     ) -> None:
         """`disk` returns the disk's state, `not_ready` why clients are not served."""
         self._context = context
@@ -52,6 +54,7 @@ class BrokerPage:
         self._certificates = certificates
         self._disk = disk
         self._not_ready = not_ready
+        self._cluster = cluster
         self.history = History(self._look)
         self._queues = queues = QueueViews(context, self.history)
         self.views: Mapping[str, tuple[str, MakeView]] = {
@@ -69,8 +72,12 @@ class BrokerPage:
 
     async def _look(self) -> Mapping[str, float]:
         await self._queues.samples.sample()
-        stats = self._context.engine.stats()
-        return {name: float(stats.get(name, 0)) for name in (*_RATES.values(), *_LENGTHS.values())}
+        engine = self._context.engine
+        stats = engine.stats()
+        found = {name: float(stats.get(name, 0)) for name in (*_RATES.values(), *_LENGTHS.values())}
+        if self._cluster is not None:
+            found["messages"] += sum(map(self._cluster.shared_batches, engine.queue_names()))
+        return found
 
     async def _overview(self, _: Mapping[str, str]) -> PageView:
         engine = self._context.engine
@@ -104,6 +111,15 @@ class BrokerPage:
         await self._certificates.refresh()
         expiring = [*self._trust.current.warnings(now_ms), *self._certificates.warnings()]
         warnings += [f"{each[0].upper()}{each[1:]}." for each in expiring]
+        if self._cluster is not None:
+            warnings += [f"{each}." for each in self._cluster.warnings()]
+        if self._context.catalog.stats().get("available") == 0:
+            warnings.append("PostgreSQL is unreachable or read-only: the log has the reason.")
+        if recreated := self._context.engine.stats().get("queues_recreated"):
+            warnings.append(
+                f"Queues that were gone from RabbitMQ and have lost their messages: {recreated}. "
+                "The log names them."
+            )
         if disk is not None and not disk.full and disk.free < disk.size * _LITTLE:
             warnings.append(f"{disk.free / disk.size:.0%} of the journal's disk is free.")
         abandoned = [
