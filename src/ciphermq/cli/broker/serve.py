@@ -25,6 +25,7 @@ from ciphermq.server.broker import BrokerLimits
 from ciphermq.server.catalog import Catalog, PostgresCatalog, SqliteCatalog
 from ciphermq.server.catalog.configured import configured_catalog
 from ciphermq.server.catalog.topology import PostgresTopology
+from ciphermq.server.cluster_monitor import ClusterMonitor
 from ciphermq.server.engine.embedded import EmbeddedEngine, EmbeddedOptions, StoreOptions
 from ciphermq.server.engine.embedded.journal_store import SpaceLender
 from ciphermq.server.engine.interface import Engine
@@ -295,9 +296,11 @@ def assemble(settings: ServerSettings, logs: Logging | None, config: Path | None
     moves = note is not None and note.under_way and note.target == settings.engine.kind
     engine: Engine = embedded
     move: EngineMove | None = None
+    monitor: ClusterMonitor | None = None
     if settings.engine.kind == "rabbitmq":
         may_return = moves or (note is not None and note.has_moved_back)
         engine = cluster = _rabbit_engine(settings.engine, catalog, broker, may_return=may_return)
+        monitor = _rabbit_monitor(settings.engine, catalog, cluster)
         if note is not None and moves:
             move = _move_to_cluster(settings, file, note, catalog, embedded, cluster)
     elif note is not None and moves:
@@ -311,6 +314,7 @@ def assemble(settings: ServerSettings, logs: Logging | None, config: Path | None
         config=config,
         move=move,
         takes_crls=True,
+        cluster=monitor,
         revocations=(
             catalog.revocations
             if isinstance(catalog, PostgresCatalog) and _shares_lists(settings)
@@ -370,6 +374,16 @@ def _rabbit_engine(
     from ciphermq.server.engine.rabbitmq import RabbitEngine
 
     return RabbitEngine(options, _shared_by_servers(catalog), limits=broker, may_return=may_return)
+
+
+def _rabbit_monitor(
+    section: EngineSection, catalog: Catalog, engine: RabbitEngine
+) -> ClusterMonitor:
+    """Return what reports the cluster's policies and its backlog."""
+    from ciphermq.server.engine.rabbitmq.management import configured_api
+    from ciphermq.server.engine.rabbitmq.monitor import RabbitMonitor
+
+    return RabbitMonitor(engine.backlog, configured_api(section), lambda: catalog.identity)
 
 
 def cluster_options(section: EngineSection) -> ClusterOptions:
