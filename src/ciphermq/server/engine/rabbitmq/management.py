@@ -50,7 +50,7 @@ class ManagementApi:
                 found = msgspec.json.decode(body, type=list[kind])  # type: ignore[valid-type]
             except ClusterError as error:
                 reasons.append(f"{url}: {error}")
-            except msgspec.DecodeError:
+            except (msgspec.DecodeError, UnicodeDecodeError):
                 reasons.append(f"{url}: the answer is not a list of {resource}")
             else:
                 self._urls.sort(key=url.__ne__)  # the next request doesn't wait for a dead node
