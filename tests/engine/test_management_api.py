@@ -135,8 +135,11 @@ async def test_the_node_that_answers_is_asked_first_from_then_on() -> None:
 
 async def test_a_hazard_is_reported_although_the_queues_cannot_be_listed() -> None:
     policies = b'[{"name": "p", "pattern": "", "definition": {"expires": 1}}]'
-    async with site(answer(policies), answer(), answer(status=500)) as (url, _):
-        assert [each.key for each in await read_hazards(api(url))] == ["expires"]
+    async with site(*[answer(policies), answer(), answer(status=500)] * 2) as (url, _):
+        (found,) = await read_hazards(api(url))
+        assert (found.key, found.in_force) == ("expires", ())
+        before = [found._replace(in_force=("q",))]
+        assert await read_hazards(api(url), before) == before
 
 
 # --- settings -----------------------------------------------------------------------------------

@@ -249,7 +249,7 @@ async def test_a_running_server_reports_policies_and_its_backlog(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     monkeypatch.setattr(monitor, "_POLICY_INTERVAL", 0.3)
-    caplog.set_level(logging.DEBUG)
+    caplog.set_level(logging.DEBUG, "ciphermq")
     await postgres.execute("CREATE DATABASE monitored")
     login = {"host": "127.0.0.1", "port": postgres.port, "user": USER, "password": PASSWORD}
     configure(
@@ -271,7 +271,7 @@ async def test_a_running_server_reports_policies_and_its_backlog(
 
         async def told() -> tuple[str, str, str]:
             overview = (await page.get("/view/overview")).text
-            return caplog.text, overview, str(server.status().get("warnings"))
+            return caplog.text, overview, " ".join(server.status().get("warnings", {}).values())
 
         engine = server.context.engine
         await engine.declare_queue(QueueSpec("q"))
@@ -285,12 +285,13 @@ async def test_a_running_server_reports_policies_and_its_backlog(
 
         set_policy(vhost, "p", {"overflow": "drop-head"}, pattern="^q$")
         await eventually(metrics, lambda found: found.get(hazard) == 1)
-        assert all("drop-head" in text for text in await told())
+        await eventually(told, lambda texts: all("drop-head" in each for each in texts))
 
         set_tags(vhost, "")
         found = await eventually(metrics, lambda found: found[readable] == 0)
-        assert hazard in found, "a failure to read doesn't end the alert"
-        assert all(monitor.POLICIES_UNREADABLE in text for text in await told())
+        assert found[hazard] == 1, "a failure to read doesn't end the alert"
+        unreadable = monitor.POLICIES_UNREADABLE
+        await eventually(told, lambda texts: all(unreadable in each for each in texts))
         assert (await page.get("/health/ready")).status_code == 200
 
         vhost.node.api("DELETE", f"policies/{vhost.quoted}/p")

@@ -64,8 +64,7 @@ class RabbitMonitor:
         return {
             "rabbitmq_policies_readable": [((), self._failure is None)],
             "rabbitmq_policy_hazard": [
-                ((each.kind, each.policy.name, each.key, each.effect.value), len(each.in_force))
-                for each in self._hazards
+                ((*each.identity, each.effect.value), len(each.in_force)) for each in self._hazards
             ],
         }
 
@@ -81,7 +80,7 @@ class RabbitMonitor:
     async def _check(self, api: ManagementApi) -> None:
         """Read the policies. After a failure the known hazards stay, so that their alerts do."""
         try:
-            self._hazards = await read_hazards(api)
+            self._hazards = await read_hazards(api, self._hazards)
         except Exception as error:  # noqa: BLE001  (a watcher that died would report all as well)
             expected = isinstance(error, ClusterError)
             reason = str(error) if expected else type(error).__name__
@@ -99,7 +98,7 @@ class RabbitMonitor:
         """Log each hazard when it is new, when it comes into force, and every day."""
         before, self._logged, now = self._logged, {}, time.monotonic()
         for hazard in self._hazards:
-            key = hazard.kind, hazard.policy.name, hazard.key, bool(hazard.in_force)
+            key = *hazard.identity, bool(hazard.in_force)
             if key not in before or now - before[key] >= limits.DAY:
                 _log.warning(str(hazard))
                 before[key] = now

@@ -149,6 +149,11 @@ class PolicyHazard(NamedTuple):
     in_force: tuple[str, ...] = ()
     """The quorum queues and exchanges to which RabbitMQ says that it applies the key."""
 
+    @property
+    def identity(self) -> tuple[str, str, str]:
+        """Kind, policy name and key: what tells it from other hazards."""
+        return self.kind, self.policy.name, self.key
+
     def __str__(self) -> str:
         policy = self.policy
         where = f"It applies to names that match {policy.pattern!r}, now or once they are declared"
@@ -163,8 +168,13 @@ class PolicyHazard(NamedTuple):
         )
 
 
-async def read_hazards(api: ManagementApi) -> list[PolicyHazard]:
-    """Return the harmful keys of the virtual host's policies. Raises `ClusterError`."""
+async def read_hazards(
+    api: ManagementApi, before: Sequence[PolicyHazard] = ()
+) -> list[PolicyHazard]:
+    """Return the harmful keys of the virtual host's policies. Raises `ClusterError`.
+
+    `before`: the last result, which says where they are in force if RabbitMQ doesn't now.
+    """
     found = [
         *find_hazards("policy", await api.read("policies", RabbitPolicy)),
         *find_hazards("operator_policy", await api.read("operator-policies", RabbitPolicy)),
@@ -176,7 +186,8 @@ async def read_hazards(api: ManagementApi) -> list[PolicyHazard]:
         queues = await api.read("queues", PolicyTarget, columns)
         exchanges = await api.read("exchanges", PolicyTarget, columns)
     except ClusterError:  # a listing that takes too long must not hide what was found
-        return found
+        known = {each.identity: each.in_force for each in before}
+        return [each._replace(in_force=known.get(each.identity, ())) for each in found]
     # The servers use none of RabbitMQ's own exchanges that a policy can affect.
     exchanges = [each for each in exchanges if each.name and not each.name.startswith("amq.")]
     return [locate(hazard, queues, exchanges) for hazard in found]
