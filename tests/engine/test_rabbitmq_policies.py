@@ -282,6 +282,7 @@ async def test_a_running_server_reports_policies_and_its_backlog(
         cluster_id = server.context.catalog.identity[-8:]
         assert found[f'ciphermq_rabbitmq_ready_batches{{cluster_id="{cluster_id}"}}'] == 1
         assert found["ciphermq_queues_recreated_total"] == 0
+        await eventually(metrics, lambda found: found["ciphermq_database_available"] == 1)
 
         set_policy(vhost, "p", {"overflow": "drop-head"}, pattern="^q$")
         await eventually(metrics, lambda found: found.get(hazard) == 1)

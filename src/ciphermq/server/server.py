@@ -198,7 +198,6 @@ class Server:
         self._failure: asyncio.Future[None] | None = None
         self._reminder: asyncio.TimerHandle | None = None
         self._watchers: list[asyncio.Task[None]] = []
-        self._reloads: set[asyncio.Task[None]] = set()
         self._serving = False
         self._stopped = False
 
@@ -222,7 +221,7 @@ class Server:
         engine, catalog = self._engine, self._catalog
         engine.on_failure(self._failed)
         engine.on_event(catalog.note_event, published=False)  # `note_published` says more
-        engine.on_group_change(self._reload_groups)
+        engine.on_group_change(self.context.keys.note_change)
         engine.clock.on_change(self._follow_clock)
         engine.clock.pause_expiry()
         engine.guard_dead_letters(self.context.dead_letters.allows)
@@ -263,17 +262,6 @@ class Server:
         for session in list(self.context.sessions):
             if isinstance(session, Session):  # clients of 1.x are told no time
                 session.follow_clock()
-
-    def _reload_groups(self, group: str) -> None:
-        """Learn of a group that has changed at another server; its former members lose access."""
-
-        async def reload() -> None:
-            await self.context.keys.reload_groups(group)
-            await self.context.end_forbidden_consumers()
-
-        task = asyncio.get_running_loop().create_task(reload())
-        self._reloads.add(task)
-        task.add_done_callback(self._reloads.discard)
 
     async def _start_parts(self) -> HostPort:
         catalog, engine, move = self._catalog, self._engine, self.move
@@ -317,6 +305,7 @@ class Server:
         loop = asyncio.get_running_loop()
         self._watchers = [
             loop.create_task(self._engine.clock.watch()),
+            loop.create_task(self.context.keys.watch(self.context.end_forbidden_consumers)),
             loop.create_task(self._tls.watch(seconds, self._recheck_sessions)),
             loop.create_task(
                 self._access_rules.watch(seconds, self.context.end_forbidden_consumers)
@@ -436,6 +425,8 @@ class Server:
 
     async def _recheck_sessions(self) -> None:
         """End the connections whose certificates are not accepted with the new files."""
+        if self._serving:  # the engine has started
+            self.context.keys.announce_crl()
         self.web.end_logins()
         before, now = self._tls.previous, self._tls.current
         # Check issuers only if an authority was removed: verifying a signature takes many times as

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from ciphermq.settings.server import ServerSettings
-from ciphermq.settings.values import is_host, is_loopback
+from ciphermq.settings.values import is_loopback
 
 _LIBPQ_VARIABLES: Final = ("PGSSLMODE", "PGSSLROOTCERT", "PGREQUIRESSL")
 """Variables with which other PostgreSQL clients are told to use TLS. The server passes its own TLS
@@ -45,13 +45,11 @@ def postgresql_warnings(settings: ServerSettings, environment: Mapping[str, str]
     database = settings.database
     if database is None or database.local or database.verified:
         return
-    # A URL in the place of the host may have a password in it.
-    where = f" at {database.host}" if is_host(database.host) else ""
     how = "without TLS" if database.tls == "off" else "without verifying its certificate"
     ignored = [name for name in _LIBPQ_VARIABLES if environment.get(name)]
     yield (
-        f"PostgreSQL{where} is reached over a network {how}: anyone on the path can pose as the "
-        'database, and read or change the catalog; set database.tls = "verify", and '
-        "database.ca_cert_path unless the system trusts its CA"
+        f"PostgreSQL at {database.where} is reached over a network {how}: anyone on the path can "
+        'pose as the database, and read or change the catalog; set database.tls = "verify", '
+        "and database.ca_cert_path unless the system trusts its CA"
         + (f" (the server ignores {' and '.join(ignored)})" if ignored else "")
     )

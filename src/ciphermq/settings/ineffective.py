@@ -144,11 +144,11 @@ def _database(database: DatabaseSection) -> Iterator[str]:
         keys += ["tls"] if database.tls == "verify" else []
         yield from _no_effect("database", keys, "a Unix socket has no TLS")
         return
-    if not is_host(database.host):
+    if not all(is_host(each.host) for each in database.hosts):
         # The value is not shown: a URL may have a password in it.
         yield (
-            "database.host can't be reached: it takes one host name or address, without a scheme, "
-            "a port or brackets"
+            "database.host can't be reached: it takes HOST, HOST:PORT or [IPV6]:PORT, or several "
+            "with commas, and no URL"
         )
     if database.ca_cert_path is not None and not database.verified:
         why = f'database.tls is "{database.tls}"; set it to "verify"'
