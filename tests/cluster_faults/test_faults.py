@@ -14,6 +14,7 @@ import pytest
 
 from cluster_faults.kinds import KINDS
 from cluster_faults.run import KindResult, Result, plan
+from cluster_faults.steps import Step, read_steps
 from support.postgres import required_binaries
 from support.rabbitmq import require_rabbitmq
 
@@ -48,6 +49,13 @@ def test_nothing_is_lost_by_a_cut_network_a_full_disk_and_restarts(tmp_path: Pat
     assert found["faults"] == 4
     assert found["held"]
     assert found["received"] >= found["confirmed"] > 100
+
+
+def test_the_steps_of_a_batch_are_found_among_a_servers_other_lines(tmp_path: Path) -> None:
+    steps = [Step(1.5, "ab", "published to 'bob' at <127.0.0.1:5672>"), Step(2.0, "cd", "other")]
+    log = tmp_path / "server.log"
+    log.write_text("\n".join(["10:00:00 warning  batch ab", *(each.line() for each in steps)]))
+    assert list(read_steps(log, {"ab"})) == steps[:1]
 
 
 def test_a_seed_repeats_the_faults() -> None:
