@@ -14,6 +14,7 @@ from typing import Any, get_args
 
 import typer
 import typer.main
+from api_reference import api_page
 from limit_reference import limits_section
 
 from ciphermq import errors, limits
@@ -518,6 +519,7 @@ queues.
 
 
 PAGES = {
+    "reference/api.md": lambda: api_page(NOTICE),
     "reference/cli.md": command_page,
     "reference/settings.md": settings_page,
     "reference/errors.md": error_page,

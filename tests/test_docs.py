@@ -153,6 +153,7 @@ def test_tests_that_a_page_names_exist(page: Path) -> None:
 @pytest.mark.parametrize(
     "name",
     [
+        "reference/api.md",
         "reference/cli.md",
         "reference/settings.md",
         "reference/errors.md",
