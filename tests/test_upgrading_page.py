@@ -49,3 +49,12 @@ def test_the_command_prints_the_version_of_the_table(capsys: pytest.CaptureFixtu
 
 def test_the_package_is_built_with_the_version_that_it_reports() -> None:
     assert tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"] == __version__
+
+
+def test_other_written_pages_name_no_old_release() -> None:
+    generated = {*DOCS.glob("reference/*.md")} - {DOCS / "reference/speed.md"}
+    pages = {*ROOT.glob("*.md"), *DOCS.rglob("*.md")} - generated - {PAGE}
+    rows = re.findall(r"^\| (\S+) \| `([0-9a-f]{7})", section(PAGE, "Releases"), re.MULTILINE)
+    names = [name for row in rows for name in row]
+    assert names
+    assert [(page.name, name) for page in pages for name in names if name in page.read_text()] == []
