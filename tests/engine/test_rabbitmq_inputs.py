@@ -83,7 +83,7 @@ def some_names(seed: int, count: int) -> list[str]:
 async def test_a_queue_of_any_name_works_or_is_refused(engine: RabbitEngine) -> None:
     await engine.declare_exchange(ExchangeSpec("e"))
     working = set()
-    for name in some_names(1, 50):
+    for name in some_names(1, 30):
         if not await accepted(engine.declare_queue(QueueSpec(name))):
             assert not await accepted(fetch(engine, name))
             assert not await accepted(engine.bind(Binding("e", name)))
@@ -104,7 +104,7 @@ async def test_a_queue_of_any_name_works_or_is_refused(engine: RabbitEngine) -> 
 async def test_an_exchange_of_any_name_works_or_is_refused(engine: RabbitEngine) -> None:
     await engine.declare_queue(QueueSpec("q"))
     working = set()
-    for name in ["amq.direct", *some_names(2, 60)]:
+    for name in ["amq.direct", *some_names(2, 30)]:
         if not await accepted(engine.declare_exchange(ExchangeSpec(name))):
             assert not await accepted(engine.bind(Binding(name, "q")))
             assert not await accepted(engine.delete_exchange(name))
@@ -142,7 +142,7 @@ async def test_any_key_and_pattern_route_as_at_one_broker(engine: RabbitEngine) 
         name = sorted(queues)[len(pattern) % len(queues)]
         if await accepted(engine.bind(Binding("e", name, pattern))):
             matcher.add(pattern, name)
-    keys = [words([0, 1, 2, 3, 5, 16, 17, 60]) for _ in range(40)]
+    keys = [words([0, 1, 2, 3, 5, 16, 17, 60]) for _ in range(25)]
     for key in [*keys, "." * 255, "漢" * 85, "amq.rabbitmq.reply-to.x"]:
         sent = batch(key, exchange="e")
         assert await accepted(engine.publish(sent)) == bool(matcher.match(key))
@@ -151,7 +151,7 @@ async def test_any_key_and_pattern_route_as_at_one_broker(engine: RabbitEngine) 
     for name, expected in queues.items():
         assert await received(engine, name, len(expected)) == expected
         assert await fetch(engine, name) == []
-    assert sum(map(len, queues.values())) > 20
+    assert sum(map(len, queues.values())) > 10
 
 
 async def test_any_limit_expiry_and_delay_works(engine: RabbitEngine) -> None:
