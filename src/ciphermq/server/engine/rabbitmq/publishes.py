@@ -78,6 +78,9 @@ class ClientPublishes:
         """In the order in which they came."""
         self._refused: dict[_Key, dict[str, str]] = {}
         """For those behind a refused batch, or refused themselves: its queues, and the reason."""
+        self._sends = 0
+        self._last_confirmed: dict[tuple[str, ...], tuple[int, str]] = {}
+        """For the routes in `_last`: the number of the latest confirmed send, and its batch."""
         self._last: dict[tuple[str, ...], str] = {}
         """The id of the last batch from each client to the same queues."""
         self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
@@ -191,7 +194,9 @@ class ClientPublishes:
         after = self._last.pop(route, "")
         self._last[route] = batch
         if len(self._last) > _MOST_ROUTES:
-            del self._last[next(iter(self._last))]
+            del self._last[oldest := next(iter(self._last))]
+            self._last_confirmed.pop(oldest, None)
+        number = self._sends = self._sends + 1
         key, queues = (client, header.batch_id), self._broker.state.queues
         targets = [queues[name] for name in names if name in queues]
         updated = [queue for queue in targets if self._limits.applies_to(queue)]
@@ -223,9 +228,14 @@ class ClientPublishes:
         except Refused as error:
             if isinstance(error, _FOR_NOW):
                 self._refuse_behind(key, dict.fromkeys(names, str(error)))
-            # The client sends it again, and perhaps earlier ones before it. Those must not name it.
-            self._last.pop(route, None)
+            # The client sends it again, and perhaps earlier ones before it. Those must not name it,
+            # but they must still wait for what was confirmed before.
+            if route in self._last:
+                earlier, confirmed = self._last_confirmed.get(route, (0, ""))
+                self._last[route] = confirmed if earlier < number else ""
             raise
+        if route in self._last and number > self._last_confirmed.get(route, (0, ""))[0]:
+            self._last_confirmed[route] = number, batch
 
     def _refuse_behind(self, key: _Key, queues: dict[str, str]) -> None:
         """Let no later batch of the client overtake one that it will send again."""
