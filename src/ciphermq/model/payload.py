@@ -62,7 +62,7 @@ def announced_by(batch: int) -> int:
 
 def may_announce(batch: int) -> bool:
     """Whether a batch with this id may announce a payload. So may one in 4,093 others of clients
-    up to commit 4deef4c, and none of newer ones."""
+    of 2.0.0a1, and none of newer ones."""
     return (
         batch >> ids.INDEX_BITS & _NUMBERS
     ) % ids.PAYLOAD_DIVISOR == batch >> _HIGH_SHIFT & _HIGH

@@ -9,6 +9,7 @@ import asyncio
 import os
 import signal
 
+from ciphermq.server.engine.rabbitmq import publisher
 from ciphermq.server.move.progress import MoveProgress
 
 
@@ -37,3 +38,6 @@ class InterruptingCounter:
 
 
 MoveProgress.moved = InterruptingCounter(*os.environ["INTERRUPT_MOVE"].split())
+
+# This module takes the place of the one that `support.rabbitmq.be_patient` puts on the PYTHONPATH.
+publisher._SILENCE = float(os.environ.get("PUBLISHER_SILENCE", publisher._SILENCE))
