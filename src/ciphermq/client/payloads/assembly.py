@@ -21,7 +21,7 @@ from typing import Final, Protocol
 
 from ciphermq import limits
 from ciphermq.client.payloads.content import FEW_BYTES
-from ciphermq.client.payloads.headers import Manifest
+from ciphermq.client.payloads.headers import PayloadManifest
 from ciphermq.errors import StoreError
 from ciphermq.keystore import disk
 from ciphermq.net.threads import in_background
@@ -60,7 +60,7 @@ class MemoryAssembly:
 
     resumed = False
 
-    def __init__(self, manifest: Manifest) -> None:
+    def __init__(self, manifest: PayloadManifest) -> None:
         self._manifest = manifest
         self.quick = manifest.size <= FEW_BYTES
         self.restart()
@@ -93,7 +93,7 @@ class FileAssembly:
 
     quick = False
 
-    def __init__(self, directory: Path, sender: str, manifest: Manifest) -> None:
+    def __init__(self, directory: Path, sender: str, manifest: PayloadManifest) -> None:
         """Open the file of that payload in `directory`, or make it. Reads what it has already.
 
         Raises `StoreError` when the directory can't be used.

@@ -25,7 +25,7 @@ _MANIFEST: Final = re.compile(
 )
 
 
-class Manifest(NamedTuple):
+class PayloadManifest(NamedTuple):
     """What the message says about its payload."""
 
     id: int
@@ -45,7 +45,7 @@ class Manifest(NamedTuple):
         return OutgoingMessage(b"", {**headers, PAYLOAD_HEADER: value}, content_type, sent_ms)
 
 
-def manifest_in(properties: Properties) -> Manifest | None:
+def manifest_in(properties: Properties) -> PayloadManifest | None:
     """The manifest in a message's properties; None when it has its content itself. `BodyRefused`
     for a manifest that is not well formed."""
     if (value := properties.headers.get(PAYLOAD_HEADER)) is None:
@@ -53,7 +53,9 @@ def manifest_in(properties: Properties) -> Manifest | None:
     found = _MANIFEST.fullmatch(value)
     if found is None:
         raise BodyRefused(f"the header {PAYLOAD_HEADER} is not well formed: {value[:120]!r}")
-    manifest = Manifest(int(found[1], 16), int(found[2]), int(found[3]), int(found[4]), found[5])
+    manifest = PayloadManifest(
+        int(found[1], 16), int(found[2]), int(found[3]), int(found[4]), found[5]
+    )
     full = (manifest.chunks - 1) * manifest.chunk_size
     if not full < manifest.size <= full + manifest.chunk_size:
         raise BodyRefused(f"the header {PAYLOAD_HEADER} contradicts itself: {value!r}")

@@ -24,7 +24,7 @@ from ciphermq.client.payloads.fetched import FetchedPayload
 from ciphermq.client.payloads.headers import (
     CHUNK_HEADER,
     PAYLOAD_HEADER,
-    Manifest,
+    PayloadManifest,
     chunk_mark,
     manifest_in,
 )
@@ -76,7 +76,7 @@ class ArrivalQueue:
         self._arrived: deque[UnsealedBatch] = deque()
         self._fetched: UnsealedBatch | None = None
         """The first of `_arrived`, with its payload."""
-        self._kept: tuple[tuple[str | None, Manifest], Assembly] | None = None
+        self._kept: tuple[tuple[str | None, PayloadManifest], Assembly] | None = None
         """The current payload, in case it comes again on another connection."""
         self.fetching = False
         """Whether a payload is being fetched."""
@@ -217,7 +217,7 @@ class ArrivalQueue:
             return arrival._replace(messages=messages, delivery=FileDelivery(delivery, parts))
         return arrival._replace(messages=messages)
 
-    async def _parts(self, sender: str, manifest: Manifest) -> Assembly:
+    async def _parts(self, sender: str, manifest: PayloadManifest) -> Assembly:
         if self._kept is not None and self._kept[0] == (sender, manifest):
             return self._kept[1]
         self.drop()
@@ -234,7 +234,7 @@ class ArrivalQueue:
         delivery: BrokerDelivery,
         queue: str,
         sender: str,
-        manifest: Manifest,
+        manifest: PayloadManifest,
         parts: Assembly,
     ) -> None:
         reading: deque[asyncio.Task[bytes]] = deque()
@@ -281,7 +281,7 @@ class ArrivalQueue:
         queue: str,
         sealed: bytes,
         sender: str,
-        manifest: Manifest,
+        manifest: PayloadManifest,
         number: int,
     ) -> bytes:
         while True:

@@ -17,7 +17,7 @@ from typing import Any, Final
 from ciphermq import limits
 from ciphermq.client.context import ClientContext
 from ciphermq.client.payloads.content import Content, FileContent
-from ciphermq.client.payloads.headers import CHUNK_HEADER, Manifest, chunk_mark
+from ciphermq.client.payloads.headers import CHUNK_HEADER, PayloadManifest, chunk_mark
 from ciphermq.client.payloads.record import UploadRecord, open_record
 from ciphermq.client.payloads.shared_timeout import SharedTimeout
 from ciphermq.client.sending.batching import expiry_ms
@@ -82,7 +82,7 @@ class PayloadSender:
 
     def check(self, message: OutgoingMessage) -> None:
         """Raise `BatchTooLarge` when the message's headers leave no space for the manifest."""
-        encoded_size(Manifest(0, 1, 1, 1, "0" * 64).message(*_properties(message)))
+        encoded_size(PayloadManifest(0, 1, 1, 1, "0" * 64).message(*_properties(message)))
 
     async def send_file(
         self,
@@ -344,7 +344,7 @@ class _Upload:
         self._error: BaseException | None = None
         self._wait_longer: Callable[[], None] = lambda: None
 
-    async def run(self, stored: int, seal: SealChunk) -> Manifest:
+    async def run(self, stored: int, seal: SealChunk) -> PayloadManifest:
         """Send all chunks after the first `stored`, and wait until they are confirmed."""
         try:
             async with self._shared_timeout.wait(lambda: self._stream.unconfirmed > 0) as renew:
@@ -362,7 +362,7 @@ class _Upload:
                 self._publisher.abandon(batch, asyncio.CancelledError())
         record = self._record
         digest = self._hash.hexdigest()
-        return Manifest(record.payload, chunks, record.piece_size, self._read, digest)
+        return PayloadManifest(record.payload, chunks, record.piece_size, self._read, digest)
 
     async def _send_all(self, stored: int, seal: SealChunk) -> int:
         """Returns the number of chunks. Two are read ahead, to know which one is the last."""
