@@ -54,6 +54,17 @@ def test_the_age_by_counts_alone(counts: list[tuple[int, int]], since: int) -> N
     assert ObservedQueue(*counts).since == since
 
 
+def test_a_new_queue_counts_from_its_declaration_and_not_from_its_first_count() -> None:
+    queue = ObservedQueue()
+    for second in (5, 10):
+        queue.now_ms = second * 1000
+        queue.backlog.listed(["old"])
+    queue.now_ms = 60_000
+    for name in ("old", "q"):
+        queue.backlog.counted(name, 1)
+    assert (queue.since, queue.backlog.since_ms("old")) == (10, 60_000)
+
+
 def test_a_server_that_starts_or_reconnects_learns_the_age() -> None:
     old, new = ObservedQueue((5, 0), (10, 0), (900, 1)), ObservedQueue((900, 1))
     new.tell(old)

@@ -4,7 +4,7 @@ AMQP shows a message only by delivering it, which raises its delivery count and 
 the age is derived from what the servers see anyway. A queue is first in, first out, which gives two
 times before which its first batch did not arrive:
 
-1. the last time at which the queue was counted as empty, or purged;
+1. the last time at which the queue was counted as empty, was purged, or did not exist yet;
 2. the arrival of the last batch that left it, to a consumer or because it expired.
 
 The age is counted from the later one, so it is an upper bound. The bound is tight where it matters:
@@ -68,6 +68,8 @@ class Backlog:
     def __init__(self, time_of_day: Callable[[], int]) -> None:
         self._now_ms = time_of_day
         self._queues: dict[str, _Waiting] = {}
+        self._listed_ms = 0
+        """When the queues were last listed. One that was not among them is newer."""
         self._must_request = True
 
     def batches(self, name: str) -> int:
@@ -84,6 +86,11 @@ class Backlog:
         return queue.not_before_ms or queue.first_seen_ms
 
     # --- what this server sees ----------------------------------------------------------------
+
+    def listed(self, names: Iterable[str]) -> None:
+        """Record which queues exist, and forget all others."""
+        self._queues = {name: self._queue(name) for name in names}
+        self._listed_ms = self._now_ms()
 
     def counted(self, name: str, batches: int) -> None:
         """Record a count of the batches that wait in a queue."""
@@ -108,7 +115,9 @@ class Backlog:
         self._queues[name] = _Waiting(self.batches(name), self._now_ms(), unshared=True)
 
     def _queue(self, name: str) -> _Waiting:
-        return self._queues.get(name) or self._queues.setdefault(name, _Waiting())
+        if name not in self._queues:
+            self._queues[name] = _Waiting(not_before_ms=self._listed_ms)
+        return self._queues[name]
 
     def _parse_last_taken(self, queue: _Waiting) -> None:
         properties, queue.last_taken = queue.last_taken, None
@@ -154,10 +163,9 @@ class Backlog:
         return due
 
     async def share(self, names: Callable[[], Iterable[str]], send: Callable[[str], None]) -> None:
-        """Send the notices, and forget the queues that are not among `names`, until cancelled."""
+        """Follow which queues exist, and send the notices, until cancelled."""
         while True:
-            await asyncio.sleep(_SHARE_INTERVAL)
-            for name in self._queues.keys() - set(names()):
-                del self._queues[name]
+            self.listed(names())
             for notice in self.notices():
                 send(notice)
+            await asyncio.sleep(_SHARE_INTERVAL)
