@@ -73,6 +73,7 @@ async def two(
 ) -> AsyncIterator[TwoEngines]:
     monkeypatch.setattr(claims, "_BEAT", 0.05)
     monkeypatch.setattr(claims, "_MISSED", 10**6)
+    monkeypatch.setattr(claims, "_ANSWER_TIMEOUT", 600.0)
     monkeypatch.setattr(intake, "_HELD", 0.1)
     monkeypatch.setattr("ciphermq.server.engine.rabbitmq.reader._WARY", 0.0)
     async with AsyncExitStack() as stack:
@@ -160,6 +161,19 @@ async def test_another_server_waits_for_the_report_of_a_timeout(two: TwoEngines)
     await two.first.ack(slow, delivery.tag, None)
     await until(lambda: len(reader._unacked) == 2, "the end of the parked one")
     assert len(other.got) == 2
+
+
+async def test_a_server_that_does_not_answer_holds_nothing_up_for_ever(
+    two: TwoEngines, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await publish(two.first, batch(), returned := batch())
+    await two.take(two.first)
+    monkeypatch.setattr(two.first._intake.timeouts, "hear", lambda _: None)
+    monkeypatch.setattr(claims, "_ANSWER_TIMEOUT", 0.2)
+    await until(lambda: two.second._intake.timeouts._claims.is_slow("q"), "a report")
+    assert len(await two.second.peek("q", batches=1)) == 1  # so it is redelivered
+    _, delivery = await two.take(two.second, "other")
+    assert (delivery.batch_id, delivery.redelivered) == (returned.header.batch_id, True)
 
 
 async def test_only_the_rest_comes_when_the_slow_client_leaves(two: TwoEngines) -> None:

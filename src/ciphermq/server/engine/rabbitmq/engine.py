@@ -237,7 +237,6 @@ class RabbitEngine:
             self._broker,
             self._store,
             self._topology,
-            self._declarations,
             self._publisher,
             self._intake,
             self._payloads,

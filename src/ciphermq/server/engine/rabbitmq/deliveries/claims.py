@@ -35,6 +35,8 @@ _BEAT: Final = 1.0
 _MISSED: Final = 5
 """Beats without a report after which a server counts as gone. After a crash, the batches of its
 slow queues wait for so long."""
+_ANSWER_TIMEOUT: Final = 30.0
+"""Seconds to wait for a server that reports and does not answer: it may get no notices."""
 _MOST_DONE: Final = 50_000
 """Settled batches that are remembered until RabbitMQ delivers them again, in some 7 MB."""
 
@@ -132,7 +134,9 @@ class ServerClaims:
         self._open[number] = queue, answered
         self._due.set()
         try:
-            await answered.wait()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_ANSWER_TIMEOUT):
+                    await answered.wait()
         finally:
             del self._open[number]
 

@@ -25,7 +25,7 @@ from ciphermq.server.broker.queues import Queue, QueueEntry
 from ciphermq.server.engine.clock import BrokerClock
 from ciphermq.server.engine.interface import Sealed
 from ciphermq.server.engine.rabbitmq import messages
-from ciphermq.server.engine.rabbitmq.declarations import DUE, EXPIRED, Declarations
+from ciphermq.server.engine.rabbitmq.declarations import DUE, EXPIRED
 from ciphermq.server.engine.rabbitmq.deliveries.delivered import DeliveredBatches
 from ciphermq.server.engine.rabbitmq.deliveries.intake import DeliveryIntake
 from ciphermq.server.engine.rabbitmq.messages import BatchState
@@ -64,7 +64,6 @@ class Returns:
         broker: Broker,
         store: DeliveredBatches,
         topology: ClusterTopology,
-        declarations: Declarations,
         publisher: ConfirmedPublisher,
         intake: DeliveryIntake,
         payloads: AnnouncedPayloads,
@@ -74,7 +73,6 @@ class Returns:
         self._broker = broker
         self._store = store
         self._topology = topology
-        self._declarations = declarations
         self._publisher = publisher
         self._intake = intake
         self._payloads = payloads
@@ -161,7 +159,7 @@ class Returns:
             # RabbitMQ. It is the source's: the target's may be another client's.
             source = self._broker.state.queues.get(entry.dead.queue if entry.dead else "", queue)
             dead = source if source.is_dead else self._broker.topology.dead_queue(source)
-            await until_done(lambda: self._declarations.queue(dead.spec))
+            await until_done(lambda: self._topology.redeclare_dead(dead))
             await until_done(lambda: self._send_to(dead, entry))
         self._intake.remove(entry)
 
