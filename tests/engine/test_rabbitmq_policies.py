@@ -281,6 +281,7 @@ async def test_a_running_server_reports_policies_and_its_backlog(
         assert not [name for name in found if "hazard" in name]
         cluster_id = server.context.catalog.identity[-8:]
         assert found[f'ciphermq_rabbitmq_ready_batches{{cluster_id="{cluster_id}"}}'] == 1
+        assert found[f'ciphermq_rabbitmq_dead_batches{{cluster_id="{cluster_id}"}}'] == 0
         assert found["ciphermq_queues_recreated_total"] == 0
         await eventually(metrics, lambda found: found["ciphermq_database_available"] == 1)
 
