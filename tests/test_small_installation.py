@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
-from support.background import background_broker
-from support.deployment import make_deployment
+from ciphermq.testing import TemporaryBroker
 
 _WITHOUT_THE_REST = """\
 import re, sys
@@ -50,10 +48,9 @@ def run(code: str, *arguments: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-def test_it_sends_and_receives(tmp_path: Path) -> None:
-    deployment = make_deployment(tmp_path, ["bob"])
-    with background_broker(deployment) as broker:
-        done = run(_TALK, broker.url, str(deployment.load("bob").path))
+def test_it_sends_and_receives() -> None:
+    with TemporaryBroker() as broker:
+        done = run(_TALK, broker.url, str(broker.identity("bob")))
     assert (done.stdout, done.returncode) == ("['hello']\n", 0), done.stderr
 
 
