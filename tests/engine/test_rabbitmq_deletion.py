@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 
 import pytest
 from engine_kit import batch, consume, fetch
@@ -178,35 +178,26 @@ async def test_a_batch_that_is_confirmed_after_the_check_keeps_its_queue(
     assert first.stats()["queues_recreated"] == second.stats()["queues_recreated"] == 0
 
 
-async def test_a_sender_that_races_with_the_deletion_loses_nothing(
+async def test_senders_are_refused_during_a_deletion_and_go_on_if_it_fails(
     first: RabbitEngine, second: RabbitEngine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    delete = first._declarations.delete_queue
+    monkeypatch.setattr("ciphermq.server.engine.rabbitmq.fence._LONGEST", 3600.0)
+    await first.declare_queue(QueueSpec("q"))
+    await second._topology.learn()
 
-    async def race(name: str, pause: float) -> None:
-        await first.declare_queue(QueueSpec(name))
-        await second._topology.learn()
-        deleting, sent, confirmed = asyncio.Event(), batch(name), False
-
-        async def delete_later(name: str) -> int:
-            deleting.set()
-            return await delete(name)
-
-        monkeypatch.setattr(first._declarations, "delete_queue", delete_later)
-        deletion = asyncio.create_task(first.delete_queue(name, if_empty=True))
-        await deleting.wait()
+    async def publish_and_fail(name: str) -> int:
         await eventually(lambda: name in second._fence._ends)
-        await asyncio.sleep(pause)
-        with suppress(Unroutable):
-            await send(second, sent)
-            confirmed = True
-        (outcome,) = await asyncio.gather(deletion, return_exceptions=True)
-        assert outcome == 0 or isinstance(outcome, PreconditionFailed)
-        if confirmed:
-            assert await received(first, name) == [sent.header.batch_id]
+        for engine in first, second:
+            with pytest.raises(Unavailable):
+                await engine.publish(batch())
+        raise Unavailable("RabbitMQ does not answer")
 
-    for number, pause in enumerate((0, 0.001, 0.002, 0.004, 0.008)):
-        await race(f"q{number}", pause)
+    monkeypatch.setattr(first._declarations, "delete_queue", publish_and_fail)
+    with pytest.raises(Unavailable):
+        await first.delete_queue("q", if_empty=True)
+    sent = batch()
+    await send(second, sent)
+    assert await received(first, "q") == [sent.header.batch_id]
 
 
 async def test_a_confirm_that_comes_during_a_deletion_is_not_passed_on(

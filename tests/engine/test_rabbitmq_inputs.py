@@ -8,16 +8,19 @@ from contextlib import suppress
 
 import pytest
 from engine_kit import batch, consume, fetch
-from rabbitmq_kit import blue, postgres, rabbitmq, rabbitmq_shared, topology, vhost
+from rabbitmq_kit import blue, options, postgres, rabbitmq, rabbitmq_shared, topology, vhost
 from servers_kit import eventually, first, received, send
 
 from ciphermq import limits
 from ciphermq.clock import now_ms
-from ciphermq.errors import BadRequest, NotFound, ResourceLimit, Unroutable
+from ciphermq.errors import BadRequest, NotFound, PreconditionFailed, ResourceLimit, Unroutable
 from ciphermq.model.envelope import MAX_TIME_MS
 from ciphermq.model.topology import Binding, ExchangeSpec, ExchangeType, QueueSpec
 from ciphermq.server.broker.exchanges import TopicMatcher
+from ciphermq.server.catalog.topology import PostgresTopology
 from ciphermq.server.engine.rabbitmq import RabbitEngine, names
+from ciphermq.server.move.check import check_cluster
+from ciphermq.server.move.contents import JournalContents
 from support.rabbitmq import Vhost
 
 __all__ = ["blue", "first", "postgres", "rabbitmq", "rabbitmq_shared", "topology", "vhost"]
@@ -183,3 +186,16 @@ async def test_more_queue_names_than_fit_a_header_are_refused(engine: RabbitEngi
         with pytest.raises(ResourceLimit):
             await engine._publishes.publish(batch(due_ms=due_ms), many)
         await engine._publishes.publish(batch(due_ms=due_ms), many[: names._MAX_LISTED // 255])
+
+
+async def test_a_move_names_what_a_cluster_cannot_take_before_it_begins(
+    vhost: Vhost, topology: PostgresTopology
+) -> None:
+    contents = JournalContents(
+        [QueueSpec("bob.größe"), QueueSpec("q")],
+        [ExchangeSpec("e", ExchangeType.TOPIC), ExchangeSpec("amq.mine")],
+        [Binding("e", "q", "#.#.#.#.#")],
+    )
+    with pytest.raises(PreconditionFailed) as refusal:
+        await check_cluster(options(vhost), topology._pool._database, contents)
+    assert all(each in str(refusal.value) for each in ("bob.größe", "amq.mine", "#.#.#.#.#"))

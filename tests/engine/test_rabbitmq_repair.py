@@ -15,7 +15,7 @@ from ciphermq.clock import now_ms
 from ciphermq.errors import ClusterError, PreconditionFailed, ResourceLimit, Unroutable
 from ciphermq.model.topology import Binding, ExchangeSpec, ExchangeType, QueueSpec
 from ciphermq.server.catalog.topology import PostgresTopology
-from ciphermq.server.engine.rabbitmq import RabbitEngine, declarations, notices
+from ciphermq.server.engine.rabbitmq import RabbitEngine, declarations, notices, repair
 from ciphermq.server.engine.rabbitmq.declarations import DUE, EXPIRED
 from support.rabbitmq import Vhost
 
@@ -36,6 +36,7 @@ __all__ = [
 def frequent_checks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(declarations, "_ROUND", 0.2)
     monkeypatch.setattr(notices, "_CHECK", 0.2)
+    monkeypatch.setattr(repair, "_ROUND", 3600.0)  # tests ask for these themselves
 
 
 def recreated(*engines: RabbitEngine) -> int:
@@ -152,8 +153,12 @@ async def test_the_servers_own_queues_and_notices_are_repaired(
     await send(first, delayed)
     assert await received(first, "q") == [delayed.header.batch_id]
     assert await received(first, "dead.short") == [expired.header.batch_id]
-    first.tell_servers("team")
-    await eventually(lambda: "team" in groups)
+
+    def is_heard() -> bool:
+        first.tell_servers("team")
+        return "team" in groups
+
+    await eventually(is_heard)
 
 
 async def test_a_server_that_starts_on_a_rebuilt_cluster_declares_everything(
