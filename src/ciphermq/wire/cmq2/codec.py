@@ -75,6 +75,7 @@ def _encode_confirm(frame: ConfirmFrame) -> list[Buffer]:
 
 
 def encode_deliver(frame: DeliverFrame, flags: int = 0) -> list[Buffer]:
+    """Encode a DELIVER; with `REPEAT` in `flags`, without its batch."""
     bitmap, dead, sealed = frame.bitmap, frame.dead, b"" if flags & REPEAT else frame.sealed
     length = 1 + _DELIVER.size + 4 + len(bitmap) + len(dead) + len(sealed)
     head = _HEAD_DELIVER.pack(
