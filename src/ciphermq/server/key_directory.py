@@ -218,11 +218,6 @@ class KeyDirectory:
             )
         return news
 
-    async def reload_groups(self, group: str) -> None:
-        """Read a group's record again, because another server has stored it; empty: of all."""
-        with suppress(CatalogError):
-            await self._read(group)
-
     # --- groups -------------------------------------------------------------------------------
 
     async def load_groups(self) -> None:
