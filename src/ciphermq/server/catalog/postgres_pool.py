@@ -55,6 +55,8 @@ _SESSION: Final = {
     "enable_seqscan": "off",
     "enable_hashjoin": "off",
     "enable_mergejoin": "off",
+    # The cost that these add to an unavoidable scan would have the statement compiled each time.
+    "jit": "off",
     # Set regardless of the server's default, because confirmed data must survive a crash.
     "synchronous_commit": "on",
 }

@@ -88,14 +88,22 @@ class PayloadPublishes:
         return _info(await available(self._store.declare(name, self._clock())), client)
 
     async def begun(self, prefix: str) -> list[QueueInfo]:
-        """Return the payloads whose queues' names begin so."""
+        """Return the payloads whose queues' names begin so.
+
+        Without the database, only the look-up of one payload fails, and a listing has none. Clients
+        list queues to find any queue's properties, as Celery does at each declaration.
+        """
         if (exact := naming.parse_queue(prefix)) is not None:
             found = await available(self._store.find(prefix))
             alive = found is not None and found.state < PayloadState.ENDED
             return [_info(found, exact[0])] if found is not None and alive else []
+        try:
+            begun = await available(self._store.begun(prefix))
+        except Unavailable:
+            return []
         return [
             _info(each, client[0])
-            for each in await available(self._store.begun(prefix))
+            for each in begun
             if (client := naming.parse_queue(each.name)) is not None
         ]
 
