@@ -116,6 +116,17 @@ async def test_no_batch_overtakes_those_whose_queue_is_looked_up(
     assert (await receive(engine, 3)).ids() == [each.header.batch_id for each in sent]
 
 
+async def test_credit_that_comes_before_the_acks_brings_more(engine: RabbitEngine) -> None:
+    await engine.declare_queue(QueueSpec("q"))
+    number, consumer = await consume(engine, credit=1)
+    consumer.on_delivery = lambda _: asyncio.get_running_loop().call_soon(
+        engine.add_credit, number, 1
+    )
+    await publish(engine, *(sent := [batch() for _ in range(6)]))
+    await until(lambda: len(consumer.got) == 6, "all of them, though none is acknowledged")
+    assert consumer.ids() == [each.header.batch_id for each in sent]
+
+
 # --- consumers of lost channels -----------------------------------------------------------------
 
 
@@ -155,6 +166,32 @@ async def test_batches_wait_for_those_that_a_former_consumer_has(
     await asyncio.sleep(1.5)
     await former.close()
     await until(lambda: len(consumer.got) > count, "all of them")
+    assert consumer.ids()[1:] == [each.header.batch_id for each in sent]
+
+
+async def test_a_batch_that_its_client_sends_again_waits_for_the_confirmed_ones(
+    engine: RabbitEngine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """So it is when a queue has no majority for longer than a publish may take."""
+    monkeypatch.setattr(intake, "_HELD", 3600.0)
+    consumer, reader = await lose_channel(engine, 10)
+    take, came = reader._on_message, []
+    reader._on_message = lambda _, each: came.append(each)
+    sent = [batch(), batch()]
+    await publish(engine, sent[0])
+
+    async def time_out(*_: object, **__: object) -> None:
+        raise Unavailable("no confirm")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(engine._publisher, "publish", time_out)
+        with pytest.raises(Unavailable):
+            await engine.publish(sent[1])
+    await publish(engine, sent[1])
+    await until(lambda: len(came) == 2, "both")
+    for each in reversed(came):
+        take(reader, each)
+    await until(lambda: len(consumer.got) == 3, "both")
     assert consumer.ids()[1:] == [each.header.batch_id for each in sent]
 
 

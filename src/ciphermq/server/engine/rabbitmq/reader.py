@@ -307,7 +307,8 @@ class QueueReader:
         if self._stopped:
             return 0
         consumers, most = self.queue.consumers, _MOST_PREFETCHED
-        credit = sum(consumer.most_credit for consumer in consumers)
+        # A client may grant credit before it acknowledges, as one with an Inbox does.
+        credit = sum(max(each.most_credit, each.credit + len(each.held)) for each in consumers)
         waiting = len(self.queue.parked) + (0 if self.order is None else len(self.order))
         if consumers.only_v1:
             # What they have had before costs them no credit, and they can't take sealed messages.
