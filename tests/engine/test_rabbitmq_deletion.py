@@ -14,6 +14,7 @@ from servers_kit import eventually, first, received, running, second, send
 from ciphermq.errors import NotFound, PreconditionFailed, Unavailable, Unroutable
 from ciphermq.model.ids import reply_queue
 from ciphermq.model.topology import Binding, ExchangeSpec, QueueSpec
+from ciphermq.server.broker.queues import Queue
 from ciphermq.server.catalog.topology import PostgresTopology
 from ciphermq.server.engine.rabbitmq import RabbitEngine, deletion, probe
 from ciphermq.server.engine.rabbitmq.declarations import EXPIRED
@@ -251,3 +252,27 @@ async def test_a_slow_leader_hides_no_server_from_a_move(
             assert await cluster.servers() == 1
     finally:
         await cluster.stop()
+
+
+@pytest.mark.usefixtures("long_wait")
+async def test_a_queue_is_empty_after_a_rejection_whose_dead_letter_was_slow(
+    first: RabbitEngine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its reader must not leave before it can acknowledge the original."""
+    await first.declare_queue(QueueSpec("q"))
+    await send(first, batch())
+    owner, may_go_on, declare = object(), asyncio.Event(), first._topology.declare_dead
+    (got,) = await first.fetch("q", client="r", owner=owner, messages=1)
+
+    async def declare_late(queue: Queue) -> None:
+        await may_go_on.wait()
+        await declare(queue)
+
+    monkeypatch.setattr(first._topology, "declare_dead", declare_late)
+    moved = first.nack(owner, got.tag, None, requeue=False)
+    (reader,) = first._readers.of("q")
+    has_left = await first._give_back(reader)
+    may_go_on.set()
+    await moved
+    assert not has_left
+    assert await first.delete_queue("q", if_empty=True) == 0

@@ -100,11 +100,12 @@ async def test_every_use_of_a_missing_queue_repairs_it(
 async def test_a_consumer_goes_on_and_a_delayed_batch_and_a_dead_letter_arrive(
     first: RabbitEngine, operator: AbstractChannel
 ) -> None:
+    only_on_use(first)
     for name in "q", "dead.q", "later":
         await first.declare_queue(QueueSpec(name))
     _, consumer = await consume(first)
     await eventually(lambda: first._consumers_here("q") == 1)
-    for name in "q", "later":
+    for name in "q", "dead.q", "later":
         await operator.queue_delete(name)
 
     delayed, rejected = batch("later", due_ms=now_ms() + 1800), batch()
@@ -112,7 +113,7 @@ async def test_a_consumer_goes_on_and_a_delayed_batch_and_a_dead_letter_arrive(
     await send(first, rejected)
     await eventually(lambda: bool(consumer.got))
     await first.nack(consumer, consumer.got[0].tag, None, requeue=False)
-    await eventually(lambda: recreated(first) == 2)
+    await eventually(lambda: recreated(first) == 3)
     assert await received(first, "dead.q") == [rejected.header.batch_id]
     assert await received(first, "later") == [delayed.header.batch_id]
     assert not consumer.ended

@@ -598,7 +598,9 @@ class RabbitEngine:
     async def _give_back(self, reader: QueueReader) -> bool:
         """Return a reader's messages that no client has; close it when none is left."""
         await self._return_ready(reader)
-        if reader.queue.messages or len(reader.queue.consumers):
+        # A settled batch's ack may still wait for PostgreSQL, or for its dead letter's confirm.
+        settling = reader.oldest() is not None and not reader.parked
+        if reader.queue.messages or len(reader.queue.consumers) or settling:
             return False
         self._remove_reader(reader)
         return True
