@@ -22,7 +22,7 @@ from ciphermq.net.zmq import connection as zmq_connection
 from ciphermq.net.zmq import socket_io
 from ciphermq.net.zmq.connection import ZmqTlsConnection
 from ciphermq.net.zmq.listener import ZmqListener
-from ciphermq.net.zmq.socket_io import ZmqReader
+from ciphermq.net.zmq.reader import ZmqReader
 from ciphermq.wire.cmq2.codec import encode
 from ciphermq.wire.cmq2.frames import Hello, Ping
 from ciphermq.wire.cmq2.rules import Role

@@ -27,7 +27,7 @@ from ciphermq.errors import (
     WaitTimeout,
 )
 from ciphermq.pki.names import client_id_of
-from ciphermq.wire.tlszmq import blocks
+from ciphermq.wire.tlszmq import blocks, large_messages
 from ciphermq.wire.tlszmq import limits as zmq_limits
 from ciphermq.wire.tlszmq.blocks import ALPN, PartsReader
 from ciphermq.wire.tlszmq.dealer import ZMQ_IDLE, ZMQ_KEEPALIVE, ZMQ_RETIRE, DealerMachine, Timeouts
@@ -120,13 +120,13 @@ def test_parts_come_out_as_they_went_in(sent: list[list[bytes]], cut: int, room:
     waiting = SendQueue()
     for parts in sent:
         waiting.put(parts)
-    data = b"".join(waiting.pieces()) if sent else b""
+    data = b"".join(waiting.chunks()) if sent else b""
     assert not waiting.messages
     reader = PartsReader(memoryview(bytearray(room)), zmq_limits.MAX_ZMQ_MESSAGE)
     found = []
     at = 0
     while at < len(data):
-        target = reader.room()
+        target = reader.free_space()
         piece = data[at : at + min(cut, len(target))]
         target[: len(piece)] = piece
         found += reader.filled(len(piece))
@@ -143,7 +143,7 @@ def test_a_large_message_in_any_cut(data: st.DataObject, lengths: list[int]) -> 
     reader = PartsReader(memoryview(bytearray(5000)), zmq_limits.MAX_ZMQ_MESSAGE)
     found, at = [], 0
     while at < len(stream):
-        room = reader.room()
+        room = reader.free_space()
         assert len(room)
         size = min(len(room), len(stream) - at, data.draw(st.sampled_from([1, 7, 4999, 40_000])))
         room[:size] = stream[at : at + size]
@@ -165,7 +165,7 @@ def test_what_is_announced_is_not_held_before_it_comes() -> None:
             block = struct.pack(">IB", size, blocks.SMALL)
         else:
             block = struct.pack(">IBHI", size + 6, blocks.LARGE, 1, size)
-        reader.room()[: len(block)] = block
+        reader.free_space()[: len(block)] = block
         assert reader.filled(len(block)) == []
         assert reader.mid_block
         readers.append(reader)
@@ -174,7 +174,7 @@ def test_what_is_announced_is_not_held_before_it_comes() -> None:
 
 def feed(data: bytes) -> list[list[bytes]]:
     reader = PartsReader(memoryview(bytearray(4000)), 4000)
-    reader.room()[: len(data)] = data
+    reader.free_space()[: len(data)] = data
     return reader.filled(len(data))
 
 
@@ -209,9 +209,9 @@ def test_half_a_large_message_is_collected_without_a_word() -> None:
     """As when its connection is lost. Before 3.13 Python says what it ignores only with -X dev."""
     program = """
 import gc
-from ciphermq.wire.tlszmq.blocks import untouched
+from ciphermq.wire.tlszmq.large_messages import lazy_buffer
 
-cycle = [untouched(100_000).getbuffer()]
+cycle = [lazy_buffer(100_000).getbuffer()]
 cycle.append(cycle)
 del cycle
 gc.collect()
@@ -225,9 +225,9 @@ gc.collect()
 def test_room_for_a_large_message_on_every_python(
     crashes: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(blocks, "_CRASHES", crashes)
+    monkeypatch.setattr(large_messages, "_CRASHES", crashes)
     for size in (0, 1, 100_000):
-        room = blocks.untouched(size)
+        room = large_messages.lazy_buffer(size)
         view = room.getbuffer()
         assert view == bytes(size)
         view[:] = b"x" * size

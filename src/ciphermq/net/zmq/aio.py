@@ -18,18 +18,8 @@ import zmq
 from ciphermq import limits
 from ciphermq.errors import UsageError
 from ciphermq.net.forking import leave_to_parent, why_closed
-from ciphermq.net.zmq.socket_io import (
-    DealerIO,
-    DealerSessions,
-    End,
-    RouterSessions,
-    configure,
-    dealer_machine,
-    has_input,
-    new_socket,
-    size_buffer,
-    socket_type,
-)
+from ciphermq.net.zmq.sessions import DealerSessions, RouterSessions, dealer_machine, socket_type
+from ciphermq.net.zmq.socket_io import DealerIO, End, configure, has_input, new_socket, size_buffer
 from ciphermq.telemetry.logger import get_logger
 from ciphermq.wire.tlszmq import limits as zmq_limits
 from ciphermq.wire.tlszmq.blocks import Parts
@@ -37,9 +27,9 @@ from ciphermq.wire.tlszmq.dealer import Timeouts
 from ciphermq.wire.tlszmq.packet import Buffer, PacketKind
 from ciphermq.wire.tlszmq.router import OnEnd, Peer, SessionLimits
 
-_MOST_PUT_OFF: Final = 20
-"""Most postponed time checks in a row, so that neither a flood of messages nor a loop that is
-always late postpones them for ever."""
+_MAX_POSTPONED: Final = 20
+"""Maximum consecutive postponements of the timeout checks, so that neither a flood of messages nor
+a lagging loop postpones them forever."""
 
 _log = get_logger("net.zmq")
 
@@ -64,8 +54,8 @@ class _LoopSocket:
         the acknowledgements."""
         self._closed = False
         self._fault: zmq.ZMQError | None = None
-        self._fault_told = False
-        self._put_off = 0
+        self._fault_raised = False
+        self._postponed = 0
         self._descriptor = int(self.socket.fd)
         self._loop.add_reader(self._descriptor, self._look)
         self._tick_again()
@@ -135,7 +125,7 @@ class _LoopSocket:
         finally:
             self.close()
         if error is None:
-            self._raise_untold()
+            self._raise_unreported()
 
     async def drain(self) -> None:
         """Wait up to two seconds until ZeroMQ has all sent messages.
@@ -152,9 +142,10 @@ class _LoopSocket:
                 while self._end.pending() and not self._closed:
                     await self._wait()
 
-    def _raise_untold(self) -> None:
-        """Raise the error that ended the socket or its session, if no call has raised it."""
-        if self._fault is not None and not self._fault_told:
+    def _raise_unreported(self) -> None:
+        """Raise the error that ended the socket or its session, unless a call has already raised
+        it."""
+        if self._fault is not None and not self._fault_raised:
             self._check_open()
 
     def _warn_of_unsent(self) -> None:
@@ -172,7 +163,7 @@ class _LoopSocket:
         self._wake()
 
     def _break(self, fault: zmq.ZMQError) -> None:
-        """ZeroMQ's context or socket was closed elsewhere: no message can come any more."""
+        """Shut down because ZeroMQ's context or socket was closed elsewhere."""
         if not self._closed:
             self._closed = True
             self._fault = fault
@@ -181,10 +172,11 @@ class _LoopSocket:
 
     # --- the socket -----------------------------------------------------------------------------
 
-    def _comes_in(self) -> bool:
-        """Whether to read more messages: not while too many wait for the application.
+    def _may_read(self) -> bool:
+        """Whether to read more messages. Backpressure stops reading while too many wait for the
+        application.
 
-        Messages and acknowledgements come in one stream: to get the acknowledgements, a sender that
+        Messages and acknowledgements share one stream. To get the acknowledgements, a sender that
         does not receive would have to store any number of messages.
         """
         return len(self._end.machine.inbox) < zmq_limits.ZMQ_INBOX
@@ -194,8 +186,8 @@ class _LoopSocket:
         if self._closed:
             return
         try:
-            if not self._comes_in():
-                self._more()  # or its descriptor would stay readable
+            if not self._may_read():
+                self._more()  # otherwise its descriptor would stay readable
                 return
             if self._end.take_in() == zmq_limits.ZMQ_TAKE:
                 self._look_soon()
@@ -220,19 +212,19 @@ class _LoopSocket:
             return
         try:
             self._end.push()
-            # Sending may also have cleared the signal that a message has come.
+            # Sending may have cleared the descriptor's edge-triggered signal for a new message.
             if self._more():
                 self._look_soon()
         except zmq.ZMQError as fault:
             self._break(fault)
 
     def _push_on(self) -> None:
-        """Send what has gathered."""
+        """Send the queued messages."""
         self._push()
         self._behind = self._end.pending()
 
     async def _catch_up(self) -> None:
-        """Let the loop read what has come, and run other tasks."""
+        """Yield to the loop, so that it reads incoming messages and runs other tasks."""
         self._check_open()
         if self._behind:
             self._behind = False
@@ -249,18 +241,18 @@ class _LoopSocket:
         late = self._loop.time() - self._tick_due > zmq_limits.ZMQ_TICK
         self._tick_again()
         try:
-            if self._comes_in():
+            if self._may_read():
                 if late:
                     self._end.catch_up()
                 else:
-                    self._end.take_in()  # the rest later: other tasks need the loop too
-            # A peer whose messages are unread here is not silent. If the loop was held up, they may
-            # still be in the network: ZeroMQ reads ahead only so far.
-            if self._comes_in():
-                if (late or self._more()) and self._put_off < _MOST_PUT_OFF:
-                    self._put_off += 1
+                    self._end.take_in()  # read the rest later: other tasks need the loop
+            # Don't time out a peer whose messages are merely unread. If the loop was blocked, they
+            # may still be in the network, because ZeroMQ's read-ahead is limited.
+            if self._may_read():
+                if (late or self._more()) and self._postponed < _MAX_POSTPONED:
+                    self._postponed += 1
                 else:
-                    self._put_off = 0
+                    self._postponed = 0
                     self._end.tick()
         except zmq.ZMQError as fault:
             self._break(fault)
@@ -281,14 +273,14 @@ class _LoopSocket:
         self._check_open()
 
     async def _wait(self) -> None:
-        """As `_change`, also when the socket is closed."""
+        """Wait like `_change`, but don't raise if the socket is closed."""
         waiter: asyncio.Future[None] = self._loop.create_future()
         self._waiters.append(waiter)
         await waiter
 
     def _check_open(self) -> None:
         if self._fault is not None:
-            self._fault_told = True
+            self._fault_raised = True
             raise self._fault
         if self._closed:
             raise UsageError(why_closed(self._process))
@@ -336,7 +328,7 @@ class TlsDealer(DealerSessions, _LoopSocket):
     ) -> None:
         self._machine = dealer_machine(tls, self._KIND, server_name, bare=bare, times=times)
         self._inbox = self._machine.inbox
-        self._told = ""
+        self._last_raised = ""
         super().__init__(
             socket_type(self._KIND), context, lambda sock: DealerIO(sock, self._machine)
         )
@@ -376,7 +368,7 @@ class TlsDealer(DealerSessions, _LoopSocket):
         if self._closed or self._behind or machine.error is not None:
             await self._catch_up()
             self._raise_error()
-        self._told = ""
+        self._last_raised = ""
         while machine.full:
             self._push()
             if machine.full:
@@ -435,7 +427,7 @@ class TlsDealer(DealerSessions, _LoopSocket):
                 self._push()
                 try:
                     await self._change()
-                except asyncio.CancelledError:  # usually by a time-out
+                except asyncio.CancelledError:  # usually by a timeout
                     machine.timed_out()
                     raise
         return inbox.popleft()
@@ -459,15 +451,15 @@ class TlsDealer(DealerSessions, _LoopSocket):
         return parts[0] if len(parts) == 1 else b"".join(parts)
 
     def _raise_error(self) -> None:
-        self._told = ""
+        self._last_raised = ""
         if self._machine.error is not None:
-            self._told = str(self._machine.error)
+            self._last_raised = str(self._machine.error)
             self._machine.raise_error()
 
-    def _raise_untold(self) -> None:
-        super()._raise_untold()
-        # The last messages may have been tried again, and failed for the same reason.
-        if str(self._machine.error) != self._told:
+    def _raise_unreported(self) -> None:
+        super()._raise_unreported()
+        # The last messages may have been retried, and failed for the same reason.
+        if str(self._machine.error) != self._last_raised:
             self._machine.raise_at_end()
 
 

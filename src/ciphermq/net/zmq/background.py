@@ -2,9 +2,9 @@
 
 The application's threads send and receive; the background thread does what can't wait for them. It
 sends small messages after a millisecond if no others have come to share their TLS write. A few
-times a second, unless the application has done so, it also reads the socket and checks the time
-limits. So a server stays available to other clients while it works on a request, and a client that
-only sends learns that its session has ended.
+times a second, unless the application has done so, it also reads the socket and checks the
+timeouts. So a server stays available to other clients while it works on a request, and a client
+that only sends learns that its session has ended.
 
 The thread holds the socket's lock and a reference to the socket only while it works. An unused
 socket can therefore be garbage-collected, with a `ResourceWarning`, and its thread ends.
@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import select
 import threading
 import time
 import warnings
@@ -27,19 +26,20 @@ import zmq
 
 from ciphermq.errors import UsageError
 from ciphermq.net.forking import leave_to_parent, why_closed
-from ciphermq.net.zmq.socket_io import End, configure, has_input, new_socket
+from ciphermq.net.zmq.lock import SocketLock
+from ciphermq.net.zmq.socket_io import End, configure, new_socket
 from ciphermq.telemetry.logger import get_logger
 from ciphermq.wire.tlszmq import limits
 
 _log = get_logger("net.zmq")
 
 _SLOWEST: Final = 0.05
-"""Longest time in seconds between the thread's attempts to send."""
+"""Maximum interval in seconds between the thread's attempts to send."""
 
 _NO_TAIL: Final = -1
 
 _Pause = tuple[threading.Event, float]
-"""The event that the thread waits for, and for how many seconds at most."""
+"""The event that the thread waits for, and the timeout in seconds."""
 
 
 class BackgroundSocket(ABC):
@@ -65,7 +65,7 @@ class BackgroundSocket(ABC):
         self._tail_from = _NO_TAIL
         self._tail_delay = limits.ZMQ_TAIL_DELAY
         self._retries_slowly = False
-        """Whether the thread tries seldom, because its last attempt could not send everything."""
+        """Whether the thread has backed off, because its last attempt could not send everything."""
         self._woken = threading.Event()
         self._thread: threading.Thread | None = None
         self._closed = threading.Event()
@@ -89,16 +89,17 @@ class BackgroundSocket(ABC):
         try:
             warnings.warn(f"unclosed {self!r}", ResourceWarning, stacklevel=2, source=self)
         finally:
-            with contextlib.suppress(Exception):  # much is gone when the interpreter exits
+            with contextlib.suppress(Exception):  # modules may be gone at interpreter exit
                 self._shut(0.0)
 
     # --- with the lock held -------------------------------------------------------------------
 
     @abstractmethod
-    def _keeps_up(self) -> bool:
-        """Whether to read more messages: not while too many wait for the application."""
+    def _may_read(self) -> bool:
+        """Whether to read more messages. Backpressure stops reading while too many wait for the
+        application."""
 
-    def _rests(self) -> bool:
+    def _is_idle(self) -> bool:
         """Whether the thread has nothing to do until the application's next call."""
         return False
 
@@ -117,12 +118,12 @@ class BackgroundSocket(ABC):
         self._pushed = time.monotonic()
 
     def _look(self, now: float) -> bool:
-        """Read messages, check the time limits, and send what both require; returns whether
-        anything was read."""
+        """Read messages, check the timeouts, and send what results. Return whether anything was
+        read."""
         self._ticked = now
-        # Read first: a peer whose messages are unread is not silent.
+        # Read first, so that a peer whose messages are merely unread doesn't time out.
         came = self._end.catch_up()
-        if self._keeps_up():  # otherwise this side has stopped reading
+        if self._may_read():  # otherwise this side has stopped reading
             self._end.tick()
         self._push()
         return came
@@ -145,13 +146,13 @@ class BackgroundSocket(ABC):
 
     # --- the background thread ----------------------------------------------------------------
 
-    def _turn(self) -> _Pause | None:
-        """One step of the thread; returns what it waits for next, or None at its end."""
+    def _run_step(self) -> _Pause | None:
+        """Run one step of the thread. Return what it waits for next, or None when it should end."""
         if self._closed.is_set():
             return None
         if self._send_due.is_set():
             return self._push_tail()
-        if time.monotonic() - self._ticked >= limits.ZMQ_TICK and not self._rests():
+        if time.monotonic() - self._ticked >= limits.ZMQ_TICK and not self._is_idle():
             with self._socket_lock:
                 if self._closed.is_set():
                     return None
@@ -199,7 +200,7 @@ def _run(of: weakref.ref[BackgroundSocket]) -> None:
         if kept is None:
             return
         try:
-            pause = kept._turn()  # noqa: SLF001 - the same module
+            pause = kept._run_step()  # noqa: SLF001 - the same module
         except zmq.ZMQError as error:
             # The context was terminated: the application's next call raises the error.
             _log.debug("the thread of a ZeroMQ socket ends", error=str(error))
@@ -209,100 +210,3 @@ def _run(of: weakref.ref[BackgroundSocket]) -> None:
             return
         event, delay = pause
         event.wait(delay)
-
-
-# A socket's lock, which a thread that waits for messages releases when another needs it.
-#
-# A ZeroMQ socket is for one thread at a time, so the receiving thread holds the lock while it
-# waits. It polls the socket and a pipe; a thread that wants to send writes to the pipe to request
-# the lock. If several threads wait for messages, one has the lock and the others queue. These send
-# no request before their time-out, or they would wake each other for ever.
-
-
-_MOST_ASKED: Final = 4096
-
-
-class SocketLock:
-    """The lock of one socket. Take `lock` directly if it is free; else call `enter`."""
-
-    def __init__(self, sock: zmq.Socket[bytes]) -> None:
-        self._sock = sock
-        self.forget()
-        self._asked, self._ask = os.pipe()
-        for end in (self._asked, self._ask):
-            os.set_blocking(end, False)
-        self._poll = select.poll()  # gevent's, where it replaces the standard library's
-        self._poll.register(self._asked, select.POLLIN)
-        self._poll.register(int(sock.fd), select.POLLIN)
-
-    def forget(self) -> None:
-        """Make new locks: in a forked child, the parent's threads may have held the old ones."""
-        self.lock = threading.Lock()
-        self._asks = threading.Lock()
-        """Held by a thread from its request for the lock until it has it."""
-        self._line = threading.Lock()
-        """Held by the first thread in the queue of those that wait for messages."""
-
-    def __del__(self) -> None:
-        for end in (getattr(self, "_asked", None), getattr(self, "_ask", None)):
-            if end is not None:
-                os.close(end)
-
-    def __enter__(self) -> None:
-        if not self.lock.acquire(blocking=False):
-            self.enter()
-
-    def __exit__(self, *_: object) -> None:
-        self.lock.release()
-
-    def enter(self) -> None:
-        """Take the lock; a thread that holds it while it waits for messages releases it."""
-        with self._asks:
-            self.ring()
-            self.lock.acquire()
-
-    def ring(self) -> None:
-        """Wake the thread that waits for messages with the lock."""
-        with contextlib.suppress(BlockingIOError):  # the pipe is full of requests
-            os.write(self._ask, b"?")
-
-    # --- with the lock held -------------------------------------------------------------------
-
-    @property
-    def asked(self) -> bool:
-        return self._asks.locked()
-
-    @property
-    def line(self) -> bool:
-        """Whether another thread waits for messages."""
-        return self._line.locked()
-
-    def wait(self, milliseconds: int) -> None:
-        """Wait until a message may have come, or another thread requests the lock."""
-        # The descriptor signals only changes since the last check of the events.
-        if has_input(self._sock):
-            return
-        for descriptor, _ in self._poll.poll(milliseconds):
-            if descriptor == self._asked:
-                os.read(self._asked, _MOST_ASKED)
-
-    def give_way(self, timeout: float | None) -> None:
-        """Release the lock for other threads, and take it again: in turn, or after `timeout`
-        seconds."""
-        patience = -1.0 if timeout is None else max(0.0, timeout)
-        self.lock.release()
-        taken = False
-        try:
-            if self._line.acquire(timeout=patience):
-                try:
-                    with self._asks:
-                        pass  # the thread that requested the lock has it now
-                    taken = self.lock.acquire(timeout=patience)
-                finally:
-                    self._line.release()
-            if not taken:
-                self.enter()
-                taken = True
-        finally:
-            if not taken:
-                self.lock.acquire()

@@ -1,4 +1,12 @@
-"""`TlsDealer`, `TlsReq` and `TlsRouter` for threads, and their common part."""
+"""`TlsDealer`, `TlsReq` and `TlsRouter` for threads, and their common part.
+
+Small messages share a TLS write. A message after a pause is sent at once. Those that follow wait
+until there are 64 KiB, for `flush`, for the next `recv`, or for a millisecond, after which the
+background thread (`background`) sends them. That thread also reads messages while the application
+is busy.
+
+Any thread may use a socket at any time; see `lock`.
+"""
 
 from __future__ import annotations
 
@@ -16,15 +24,8 @@ import zmq
 from ciphermq import limits
 from ciphermq.errors import CipherMQError, ConnectionLost, WaitTimeout
 from ciphermq.net.zmq.background import BackgroundSocket
-from ciphermq.net.zmq.socket_io import (
-    DealerIO,
-    DealerSessions,
-    End,
-    RouterSessions,
-    dealer_machine,
-    size_buffer,
-    socket_type,
-)
+from ciphermq.net.zmq.sessions import DealerSessions, RouterSessions, dealer_machine, socket_type
+from ciphermq.net.zmq.socket_io import DealerIO, End, size_buffer
 from ciphermq.quantities import Seconds, to_seconds
 from ciphermq.telemetry.logger import get_logger
 from ciphermq.wire.tlszmq import limits as zmq_limits
@@ -184,7 +185,8 @@ class BlockingSocket(BackgroundSocket):
                 self._send_soon()
 
     def _tail(self) -> None:
-        """Decide about the first message since the last write: send it now, or with others?"""
+        """Send the first message since the last write at once, or leave it to be coalesced with
+        later ones."""
         self._check_open()
         answers, self._answers = self._answers, False
         if answers or time.monotonic() - self._pushed > zmq_limits.ZMQ_TAIL_DELAY:
@@ -200,8 +202,8 @@ class BlockingSocket(BackgroundSocket):
     def _wait(
         self, over: Callable[[], bool], timeout: float | None, late: Callable[[], str]
     ) -> None:
-        """Send and read until `over` returns True; `WaitTimeout` with the text from `late` after
-        `timeout` seconds."""
+        """Send and read until `over` returns True. After `timeout` seconds, raise `WaitTimeout`
+        with the text that `late` returns."""
         deadline = None if timeout is None else time.monotonic() + timeout
         in_time = True
         thread = threading.get_ident()
@@ -220,14 +222,14 @@ class BlockingSocket(BackgroundSocket):
                 self._close_now(within)
 
     def _step(self, deadline: float | None) -> bool:
-        """Check the time limits, then wait a little for messages. The caller has checked that it
-        must wait, and has sent what it can. Returns False at the deadline: everything that came in
-        time has been read, and the caller checks once more.
+        """Check the timeouts, then wait a little for messages. The caller has checked that it must
+        wait, and has sent what it can. Returns False at the deadline: everything that came in time
+        has been read, and the caller checks once more.
 
         A thread that wants to send gets the lock at once; one that waits for messages gets it after
         this thread's wait.
         """
-        if self._thread is None:  # sessions need it while the application does other things
+        if self._thread is None:  # it keeps sessions alive between calls
             self._start_thread()
         now = time.monotonic()
         # The caller may be waiting for a message that has just been read.
@@ -245,17 +247,10 @@ class BlockingSocket(BackgroundSocket):
             lock.wait(max(1, int(wait * 1000)))
             self._end.take_one()
         if (lock.asked or lock.line) and not closing:
-            lock.give_way(None if deadline is None else deadline - time.monotonic())
+            lock.yield_lock(None if deadline is None else deadline - time.monotonic())
         # The next message is probably an answer, so it should not wait.
         self._answers = True
         return True
-
-
-# Small messages share a TLS write. A message after a pause is sent at once. Those that follow wait
-# until there are 64 KiB, for `flush`, for the next `recv`, or for a millisecond: then the
-# background thread (`background`) sends them. It also reads messages while the application is busy.
-#
-# Any thread may use a socket at any time: see `lock`.
 
 
 class TlsDealer(DealerSessions, BlockingSocket):
@@ -335,7 +330,7 @@ class TlsDealer(DealerSessions, BlockingSocket):
             self._socket_lock.enter()
         try:
             if self._full or machine.error is not None:
-                self._wait_for_room(to_seconds(timeout))
+                self._wait_for_capacity(to_seconds(timeout))
             if size := machine.send(parts):
                 if size < zmq_limits.ZMQ_COALESCE:
                     self._tail()
@@ -406,16 +401,16 @@ class TlsDealer(DealerSessions, BlockingSocket):
 
     # --- with the lock held -------------------------------------------------------------------
 
-    def _wait_for_room(self, timeout: float | None) -> None:
+    def _wait_for_capacity(self, timeout: float | None) -> None:
         machine = self._machine
         self._check_open()
         self._raise_error()
         self._push_on()
         late = f"the server at {machine.where} did not read what was sent in time"
-        self._wait(self._has_room, timeout, lambda: late)
+        self._wait(self._has_capacity, timeout, lambda: late)
         self._full = False
 
-    def _has_room(self) -> bool:
+    def _has_capacity(self) -> bool:
         self._raise_error()
         self._push()  # an acknowledgement may have opened the window
         return not self._machine.full
@@ -424,7 +419,7 @@ class TlsDealer(DealerSessions, BlockingSocket):
         with self._socket_lock:
             self._check_open()
             self._machine.open()
-            self._wait(self._has_come, timeout, self._late)
+            self._wait(self._has_message, timeout, self._late)
             return self._found.pop()
 
     def _late(self) -> str:
@@ -432,14 +427,14 @@ class TlsDealer(DealerSessions, BlockingSocket):
         machine.timed_out()
         return f"nothing came from the server at {machine.where} in time{machine.hint}"
 
-    def _has_come(self) -> bool:
+    def _has_message(self) -> bool:
         if take_first(self._inbox, self._found):
             return True
         self._raise_error()
         self._machine.take()
         return False
 
-    def _keeps_up(self) -> bool:
+    def _may_read(self) -> bool:
         return len(self._inbox) < zmq_limits.ZMQ_INBOX
 
     def _raise_at_end(self) -> None:
@@ -478,8 +473,8 @@ class TlsReq(TlsDealer):
 
     _KIND = PacketKind.REQUEST
 
-    def _rests(self) -> bool:
-        # A session between two requests is not needed; the next request reports if none can begin.
+    def _is_idle(self) -> bool:
+        # No session is needed between requests. The next request reports it if none can begin.
         return not self._end.pending()
 
 
@@ -586,7 +581,7 @@ class TlsRouter(RouterSessions, BlockingSocket):
             self._socket_lock.enter()
         try:
             if peer.full:
-                self._wait_for_room(peer, to_seconds(timeout))
+                self._wait_for_capacity(peer, to_seconds(timeout))
             try:
                 size = self._machine.send(peer, parts)
             except ConnectionLost:
@@ -659,15 +654,15 @@ class TlsRouter(RouterSessions, BlockingSocket):
 
     # --- with the lock held -------------------------------------------------------------------
 
-    def _wait_for_room(self, peer: Peer, timeout: float | None) -> None:
+    def _wait_for_capacity(self, peer: Peer, timeout: float | None) -> None:
         self._push_on()
         late = f"{peer!r} did not read what was sent in time"
 
-        def has_room() -> bool:
+        def has_capacity() -> bool:
             self._push()  # an acknowledgement may have opened the window
             return not peer.full
 
-        self._wait(has_room, timeout, lambda: late)
+        self._wait(has_capacity, timeout, lambda: late)
 
     def _wait_for_message(self, timeout: float | None) -> tuple[Peer, Parts]:
         with self._socket_lock:
@@ -677,10 +672,10 @@ class TlsRouter(RouterSessions, BlockingSocket):
             # client sends. So up to two windows of a client may be stored here.
             if not self._inbox:
                 self._machine.take()
-            self._wait(self._has_come, timeout, lambda: "nothing came from any client in time")
+            self._wait(self._has_message, timeout, lambda: "nothing came from any client in time")
             return self._found.pop()
 
-    def _has_come(self) -> bool:
+    def _has_message(self) -> bool:
         machine = self._machine
         if not self._inbox:
             self._inbox, machine.inbox = machine.inbox, self._inbox
@@ -688,7 +683,7 @@ class TlsRouter(RouterSessions, BlockingSocket):
                 machine.take()
         return take_first(self._inbox, self._found)
 
-    def _keeps_up(self) -> bool:
+    def _may_read(self) -> bool:
         return len(self._machine.inbox) < zmq_limits.ZMQ_INBOX
 
     def _forget_all(self) -> tuple[int, str]:

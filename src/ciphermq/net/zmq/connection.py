@@ -1,6 +1,6 @@
 """A connection over ZeroMQ: a `FrameConnection` uses its `TlsSession` as it uses TCP.
 
-Written bytes wait here until the session's window has room, and count as sent once the peer has
+Written bytes wait here until the session's window has capacity, and count as sent once the peer has
 acknowledged them. Messages that a paused handler does not read are not acknowledged, which closes
 the peer's window, as in TCP.
 """
@@ -26,7 +26,8 @@ from ciphermq.net import address
 from ciphermq.net.address import HostPort
 from ciphermq.net.options import LinkOptions
 from ciphermq.net.tls_connection import ReadBuffers, TlsConnection
-from ciphermq.net.zmq.socket_io import ZmqReader, configure, new_socket, new_token, size_buffer
+from ciphermq.net.zmq.reader import ZmqReader
+from ciphermq.net.zmq.socket_io import configure, new_socket, new_token, size_buffer
 from ciphermq.wire.cmq2.rules import Role
 from ciphermq.wire.tls import CHUNK, TlsPump
 from ciphermq.wire.tlszmq import limits
@@ -53,8 +54,8 @@ class ZmqTlsConnection(TlsConnection):
         options: LinkOptions | None = None,
         buffers: ReadBuffers | None = None,
     ) -> None:
-        """`send` sends a ZeroMQ message and raises ZeroMQ's errors; `before`: the frames before
-        each header."""
+        """`send` sends a ZeroMQ message and raises ZeroMQ's errors. `before` holds the frames that
+        precede each header."""
         super().__init__(pump, role, on_secure, on_failed, options, buffers)
         self.peer = peer
         self.session = TlsSession(
@@ -208,7 +209,7 @@ class ZmqTlsConnection(TlsConnection):
         if self._finishing:  # after a bad record nothing can be encrypted
             return
         session, plain = self.session, self._plain
-        while session.room and plain and not self._stuck:
+        while session.has_capacity and plain and not self._stuck:
             size = 0
             while plain and size < limits.ZMQ_PACKET:
                 part = plain.popleft()
@@ -298,7 +299,7 @@ class _Dealer:
         try:
             _, head, body = parse(frames)
         except RemoteProtocolError:
-            return  # not TLS over ZeroMQ: the handshake's time-out reports it
+            return  # not TLS over ZeroMQ; the handshake will time out
         connection = self.connection
         if connection is not None and head.token == connection.session.token:
             connection.receive(head, body)

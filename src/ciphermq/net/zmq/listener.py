@@ -17,7 +17,8 @@ from ciphermq.net.listener import ConnectionAcceptor
 from ciphermq.net.options import LinkOptions
 from ciphermq.net.tls_connection import ReadBuffers, TlsConnection
 from ciphermq.net.zmq.connection import ZmqTlsConnection
-from ciphermq.net.zmq.socket_io import ZmqReader, configure, size_buffer
+from ciphermq.net.zmq.reader import ZmqReader
+from ciphermq.net.zmq.socket_io import configure, size_buffer
 from ciphermq.telemetry.logger import get_logger
 from ciphermq.wire.cmq2.rules import Role
 from ciphermq.wire.tls import TlsPump
@@ -108,7 +109,7 @@ class ZmqListener:
             await asyncio.to_thread(context.term)
 
     def _broken(self, error: zmq.ZMQError) -> None:
-        """ZeroMQ itself has failed: no message can come or go any more."""
+        """Fail all connections, because ZeroMQ itself has failed."""
         _log.error(
             f"the server has lost its ZeroMQ socket, and must be started again: {error}",
             connections=len(self._connections),
@@ -158,7 +159,7 @@ class ZmqListener:
         connection = ZmqTlsConnection(
             TlsPump(context),
             token,
-            self._send_hard,
+            self._send_or_raise,
             partial(self._on_secure, key, context),
             partial(self._failed, key),
             role=Role.SERVER,
@@ -192,14 +193,14 @@ class ZmqListener:
 
     # --- sending ----------------------------------------------------------------------------
 
-    def _send_hard(self, frames: list[Buffer]) -> None:
+    def _send_or_raise(self, frames: list[Buffer]) -> None:
         if self._reader is not None:
             self._reader.send(frames)
 
     def _send(self, frames: list[Buffer]) -> None:
         """Send a message, or drop it if ZeroMQ's queue is full."""
         try:
-            self._send_hard(frames)
+            self._send_or_raise(frames)
         except zmq.ZMQError:
             self._acceptor.counters.add("zmq_dropped")
 

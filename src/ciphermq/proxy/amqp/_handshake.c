@@ -1,4 +1,4 @@
-/* Takes a client's StartOk apart, as `read_start_ok` in handshake.py does, at a tenth of its cost.
+/* Takes a client's StartOk apart, as `read_start_ok` in properties.py does, at a tenth of its cost.
 
    The bytes are a stranger's. What is not well formed is left to that function, which says what is
    wrong. Nothing is allocated that has not come: each length is compared with what is there. */

@@ -19,12 +19,7 @@ application gets.
 
 from __future__ import annotations
 
-import contextlib
-import io
-import itertools
-import mmap
 import struct
-import sys
 from collections.abc import Iterator, Sequence
 from typing import Annotated, Final, NamedTuple
 
@@ -33,6 +28,14 @@ import msgspec
 from ciphermq.errors import FrameTooLarge, MalformedFrame, UnknownFrame
 from ciphermq.limits import KIB
 from ciphermq.wire.tlszmq import limits
+from ciphermq.wire.tlszmq.large_messages import (
+    COUNT_SIZE,
+    LargeReader,
+    chunks_of,
+    index_of,
+    index_size,
+    lazy_buffer,
+)
 from ciphermq.wire.tlszmq.packet import TOKEN_SIZE, Buffer
 
 ALPN: Final = "tlszmq/1"
@@ -74,10 +77,10 @@ def small(messages: Sequence[Sequence[Buffer]]) -> Buffer:
 
 
 def large(parts: Sequence[Buffer]) -> Iterator[Buffer]:
-    """A block of one large message, in pieces for one TLS write each."""
+    """A block of one large message, in chunks of one TLS write each."""
     index = index_of(parts)
     yield _BLOCK.pack(len(index) + sum(map(len, parts)), LARGE) + index
-    yield from pieces_of(parts)
+    yield from chunks_of(parts)
 
 
 class Replaced(NamedTuple):
@@ -94,7 +97,8 @@ def replaces(old: Replaced) -> bytes:
 
 
 class PartsReader:
-    """Splits a stream of plaintext into blocks and messages: write into `room`, then call `filled`.
+    """Splits a stream of plaintext into blocks and messages: write into `free_space`, then call
+    `filled`.
 
     Raises `MalformedFrame`, `UnknownFrame` or `FrameTooLarge` (`most`: bytes of a block).
     """
@@ -121,16 +125,16 @@ class PartsReader:
         """Size in bytes of the large message that is arriving."""
         return 0 if self._large is None else self._large.size
 
-    def room(self) -> memoryview:
-        """Buffer for the next plaintext; never empty."""
+    def free_space(self) -> memoryview:
+        """Return the buffer for the next plaintext, which is never empty."""
         if self._large is not None:
-            return self._large.room()
+            return self._large.free_space()
         if self._size:
             return self._block[self._have :]
         return self._scratch
 
     def filled(self, size: int) -> list[Parts]:
-        """`size` bytes were written into `room`; returns the messages that they complete."""
+        """`size` bytes were written into `free_space`; returns the messages that they complete."""
         if self._large is not None:
             parts = self._large.filled(size)
             if parts is None:
@@ -169,7 +173,7 @@ class PartsReader:
 
     def _await(self, start: memoryview, size: int) -> None:
         """Copy the start of an incomplete block into a buffer of `size` bytes."""
-        self._block = untouched(size).getbuffer()  # bytearray(size) takes all memory at once
+        self._block = lazy_buffer(size).getbuffer()  # bytearray(size) would commit all the memory
         self._block[: len(start)] = start
         self._size = size
         self._have = len(start)
@@ -207,147 +211,3 @@ class PartsReader:
             self.replaced = Replaced(*_REPLACED.unpack(body))
             return []
         raise UnknownFrame(f"a block of the type {kind} with {len(body)} bytes is not known here")
-
-
-# --- large messages ---
-
-
-_COUNT: Final = struct.Struct(">H")
-COUNT_SIZE: Final = _COUNT.size
-
-_ALONE: Final = 32 * KIB
-"""Smallest size of a part with a buffer of its own. Shorter parts share one."""
-
-
-def index_of(parts: Sequence[Buffer]) -> bytes:
-    """The index of a message."""
-    return _COUNT.pack(len(parts)) + b"".join(len(part).to_bytes(4, "big") for part in parts)
-
-
-def pieces_of(parts: Sequence[Buffer]) -> Iterator[Buffer]:
-    """All parts, in pieces for one TLS write each."""
-    for part in parts:
-        if len(part) <= limits.ZMQ_PIECE:
-            yield part
-        else:
-            view = memoryview(part)
-            for at in range(0, len(view), limits.ZMQ_PIECE):
-                yield view[at : at + limits.ZMQ_PIECE]
-
-
-class _Room(io.BytesIO):
-    """A buffer that the garbage collector can free in one cycle with its views.
-
-    The collector closes a file before it releases the file's views. `BytesIO` refuses that, and
-    Python 3.13 and later print an error for a large message whose connection was lost.
-    """
-
-    __slots__ = ()
-
-    def close(self) -> None:
-        with contextlib.suppress(BufferError):
-            super().close()
-
-
-class _CopiedRoom:
-    """The same for Python 3.12.0 and 3.12.1, whose collector crashes on a `BytesIO` in such a
-    cycle. `getvalue` returns a copy."""
-
-    __slots__ = ("_memory", "_size")
-
-    def __init__(self, size: int) -> None:
-        self._size = size
-        self._memory = mmap.mmap(-1, max(1, size))
-
-    def getbuffer(self) -> memoryview:
-        return memoryview(self._memory)[: self._size]
-
-    def getvalue(self) -> bytes:
-        return self._memory[: self._size]
-
-
-_CRASHES: Final = 0x030C0000 <= sys.hexversion < 0x030C0200
-
-
-def untouched(size: int) -> _Room | _CopiedRoom:
-    """A buffer for the `size` bytes that a peer has announced. The system provides memory only for
-    what is written. `getvalue` does not copy."""
-    return _CopiedRoom(size) if _CRASHES else _Room(bytes(size))
-
-
-def index_size(start: Buffer) -> int:
-    """The size of the index that begins with `start`; `MalformedFrame` when the number of parts is
-    not allowed."""
-    (count,) = _COUNT.unpack_from(start)
-    if not 1 <= count <= limits.MAX_PARTS:
-        raise MalformedFrame(f"a large message of {count} parts: 1 to {limits.MAX_PARTS} may be")
-    return COUNT_SIZE + 4 * int(count)
-
-
-class LargeReader:
-    """Reads one large message, part by part."""
-
-    __slots__ = ("_at", "_file", "_lengths", "_parts", "_size", "_together", "_view", "size")
-
-    def __init__(self, index: Buffer, size: int) -> None:
-        """`index`: the whole index; `size`: bytes of all parts, from the block's header.
-        `MalformedFrame` when the two don't agree."""
-        count = (len(index) - COUNT_SIZE) // 4
-        lengths = struct.unpack_from(f">{count}I", index, COUNT_SIZE)
-        if sum(lengths) != size:
-            raise MalformedFrame(
-                f"a large message of {size} bytes whose parts have {sum(lengths)} by its index"
-            )
-        self.size = size
-        self._parts: list[bytes] = []
-        self._lengths = lengths
-        self._together = 0
-        self._next()
-
-    def room(self) -> memoryview:
-        """Buffer for the next bytes; empty once the message is complete."""
-        return self._view[self._at :]
-
-    def filled(self, size: int) -> list[bytes] | None:
-        """`size` bytes were written into `room`; returns the message's parts once all have
-        arrived."""
-        self._at += size
-        while self._at == self._size:
-            self._view.release()
-            self._keep(self._file.getvalue())
-            if len(self._parts) == len(self._lengths):
-                return self._parts
-            self._next()
-        return None
-
-    def take(self, data: memoryview) -> tuple[list[bytes] | None, int]:
-        """Copy the message's bytes from `data`; returns its parts if it is complete, and the number
-        of bytes used."""
-        at = 0
-        while True:
-            room = self.room()
-            size = min(len(room), len(data) - at)
-            room[:size] = data[at : at + size]
-            at += size
-            found = self.filled(size)
-            if found is not None or at == len(data):
-                return found, at
-
-    def _next(self) -> None:
-        """Prepare a buffer for the next part, or for all short parts up to the next long one."""
-        ahead = self._lengths[len(self._parts) :]
-        short = list(itertools.takewhile(lambda length: length < _ALONE, ahead))
-        self._together = len(short)
-        self._size = sum(short) if short else ahead[0]
-        self._file = untouched(self._size)
-        self._view = self._file.getbuffer()
-        self._at = 0
-
-    def _keep(self, data: bytes) -> None:
-        if not self._together:
-            self._parts.append(data)
-            return
-        at = 0
-        for length in self._lengths[len(self._parts) :][: self._together]:
-            self._parts.append(data[at : at + length])
-            at += length

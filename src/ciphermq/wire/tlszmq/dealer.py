@@ -34,13 +34,13 @@ from ciphermq.wire.tlszmq.endpoint import SendQueue, TlsEndpoint, check_bare
 from ciphermq.wire.tlszmq.packet import Buffer, PacketKind, parse
 from ciphermq.wire.tlszmq.session import TlsSession, check_context
 
-_FIRST_TRY: Final = 1.0
-"""Seconds for the first handshake with a server that is one of several. A working server answers
-within half of it."""
+_FIRST_HANDSHAKE_TIMEOUT: Final = 1.0
+"""Timeout of the first handshake when there are several servers. A working server answers in half
+this time."""
 
 
 ZMQ_KEEPALIVE: Final = 20.0
-"""Silence until a side sends a keepalive. After three unanswered ones the session is lost."""
+"""Idle time before a side sends a keepalive. The session is lost after three unanswered ones."""
 
 ZMQ_IDLE: Final = 300.0
 """A server drops a session that sends nothing for this long. Its client makes a new one."""
@@ -113,18 +113,19 @@ class DealerMachine:
         """Number of servers that the socket connects to. With several, a handshake has less
         time."""
         self.moves = 0
-        """Number of sessions begun because the one before had failed, and so with another
+        """Number of failovers: sessions begun because the previous one failed, with the next
         server."""
         self._failed = False
-        self._tries = 0
-        """Failed handshakes in a row."""
+        self._attempts = 0
+        """Consecutive failed handshakes."""
         self._trying_from: float | None = None
-        """When the first of these began."""
+        """When the first of those handshakes began."""
         self._context = context
         self._kind = kind
         self._strict = kind is not PacketKind.DATA
-        """Whether it is a REQ, where requests and answers take turns. Every `send` asks, and Python
-        3.11 takes as long to look up an enum's member as to queue a message."""
+        """Whether this is a REQ, which alternates requests and answers. It is cached because every
+        `send` checks it, and in Python 3.11 an enum member lookup costs as much as queuing a
+        message."""
         self._server_name = server_name
         self._new_token = new_token
         self._times = times or Timeouts()
@@ -139,11 +140,11 @@ class DealerMachine:
         self._holds = False
         """Whether messages wait for the next session."""
         self._expecting = False
-        self._impatient = False
+        self._timed_out = False
         self.error: CipherMQError | None = None
         """Why a session ended, until `raise_error`."""
         self._harmless = False
-        """Whether that can't have lost any message."""
+        """Whether the session ended without losing any message."""
         self._alerts: list[list[Buffer]] = []
         self._scratch = memoryview(bytearray(limits.NETWORK_BUFFER))
 
@@ -181,7 +182,7 @@ class DealerMachine:
 
     @property
     def hint(self) -> str:
-        """What to add to a time-out's message while there is no session."""
+        """Text to append to a timeout's message while there is no session."""
         return "" if self.established else ", nor a TLS handshake: is a TlsRouter there?"
 
     @property
@@ -200,17 +201,17 @@ class DealerMachine:
         return self._current.session.pump.version if self._current else ""
 
     def send(self, parts: Sequence[Buffer]) -> int:
-        """Queue a message; returns the same as `SendQueue.put`. A REQ's must be answered before the
-        next."""
+        """Queue a message, and return what `SendQueue.put` returns. A REQ must receive its answer
+        before it sends again."""
         if not self._strict:
             return self.waiting.put(parts)
         if self._kind is PacketKind.BARE:
             check_bare(parts)
         if self._expecting or self.inbox:
-            if not self._impatient:
+            if not self._timed_out:
                 raise UsageError("a REQ socket has to receive its answer before it sends again")
-            self._give_request_up()
-        self._impatient = False
+            self._abandon_request()
+        self._timed_out = False
         size = self.waiting.put(parts)
         self._expecting = True
         return size
@@ -218,10 +219,11 @@ class DealerMachine:
     def timed_out(self) -> None:
         """The application has stopped waiting for a message. A REQ may send its next request
         then."""
-        self._impatient = True
+        self._timed_out = True
 
-    def _give_request_up(self) -> None:
-        """This also ends the session: a late answer must not be taken for the next one."""
+    def _abandon_request(self) -> None:
+        """Abandon the request, and end the session, so that a late answer can't be mistaken for the
+        next one."""
         if self._expecting and self._current is not None:
             self._forget(self._current)
             self._failed = True
@@ -255,13 +257,13 @@ class DealerMachine:
             raise error
 
     def raise_at_end(self) -> None:
-        """As `raise_error`, when the application closes the socket: it is no error then that the
-        server ended the session in order and had taken all messages."""
+        """Like `raise_error`, for when the application closes the socket. It is then no error if
+        the server ended the session gracefully after acknowledging all messages."""
         if not self._harmless:
             self.raise_error()
 
     def take(self) -> None:
-        """The application has taken all of `inbox`."""
+        """Note that the application has consumed all of `inbox`."""
         for endpoint in self._live.values():
             endpoint.session.take()
 
@@ -272,7 +274,7 @@ class DealerMachine:
             return
         for endpoint in self._live.values():
             if endpoint.session.established:
-                yield from endpoint.farewell()
+                yield from endpoint.closing_messages()
 
     # --- for the socket -----------------------------------------------------------------------
 
@@ -298,7 +300,7 @@ class DealerMachine:
             found = endpoint.receive(head, body, now)
             if not known and session.established:
                 self._check_protocol(session)
-                self._tries, self._trying_from = 0, None
+                self._attempts, self._trying_from = 0, None
             self.inbox += found
         except TransportError as error:
             self._ended(endpoint, error, now)
@@ -309,20 +311,20 @@ class DealerMachine:
             self._ended(endpoint, ConnectionLost(f"{self._who} ended this session"), now)
 
     def tick(self, now: float) -> Iterator[list[Buffer]]:
-        """Check the time limits; yields the messages to send because of them."""
+        """Check the timeouts, and yield any messages that result."""
         if not self.inbox:
             self.take()
         current = self._current
         if current is not None and not current.session.established:
-            self._look_at_handshake(current, now)
+            self._check_handshake(current, now)
         if self._next is not None and not self._next.session.confirmed:
-            self._look_at_handshake(self._next, now)
+            self._check_handshake(self._next, now)
         for token in [token for token, until in self._retired.items() if now > until]:
             self._let_go(self._live[token])
         current = self._current
         if current is not None and current.session.established and not self._strict:
             current.session.tell_soon()
-            yield from self._look_at_silence(current, now)
+            yield from self._check_keepalive(current, now)
 
     def outgoing(self, now: float) -> Iterator[list[Buffer]]:
         if self._alerts:
@@ -350,7 +352,7 @@ class DealerMachine:
         if self._next is not None:
             yield from self._next.outgoing(more=False)
             if self._next.session.confirmed and not current.mid_message:
-                self._turn_over(current, self._next, now)
+                self._switch_session(current, self._next, now)
                 current, self._next = self._next, None
         for endpoint in list(self._live.values()):
             yield from endpoint.outgoing(more=endpoint is current and self._may_begin)
@@ -367,8 +369,8 @@ class DealerMachine:
 
     @property
     def _may_begin(self) -> bool:
-        """Whether the current session may begin a new message: not while the next session waits to
-        take over, or is to show whether the server still has this one."""
+        """Whether the current session may begin a new message. It may not while the next session
+        waits to take over, or while that is testing whether the server still has this one."""
         return self._next is None or not (self._holds or self._next.session.confirmed)
 
     def _answered_with_nothing(self, body: Sequence[Buffer]) -> bool:
@@ -407,13 +409,14 @@ class DealerMachine:
             )
 
     def _replace(self, current: TlsEndpoint, now: float) -> None:
-        """The session's keys have encrypted enough."""
+        """Begin to replace a session whose keys have reached their usage limit, or that may be
+        stale."""
         if not self._strict:
             self._next = self._begin(now)
         elif not self._expecting or self.waiting.messages:  # between two requests
             self._forget(current)
 
-    def _turn_over(self, old: TlsEndpoint, new: TlsEndpoint, now: float) -> None:
+    def _switch_session(self, old: TlsEndpoint, new: TlsEndpoint, now: float) -> None:
         new.replaces(old.session)
         self._retired[old.session.token] = now + self._times.retire
         self._current = new
@@ -438,10 +441,10 @@ class DealerMachine:
             )
 
     def _ended(self, endpoint: TlsEndpoint, error: TransportError, now: float) -> None:
-        """A session has failed."""
+        """Handle a session that has failed or ended."""
         mattered = endpoint is self._current
         # Messages lost at the end of a replaced session are reported too.
-        told = mattered or (endpoint.session.token in self._retired and endpoint.session.error)
+        report = mattered or (endpoint.session.token in self._retired and endpoint.session.error)
         # The alert with the reason; a REQ can't send it. Nothing else can be encrypted any more.
         if not self._strict and (alert := endpoint.session.alert()) is not None:
             self._alerts.append(alert)
@@ -456,7 +459,7 @@ class DealerMachine:
             self._back_off(now, was_good)
             self._current, self._next = self._next, None
             self._failed = self._current is None
-        if told:
+        if report:
             self.error = error
             unsent = self.waiting.messages or endpoint.mid_message or endpoint.session.untaken
             self._harmless = endpoint.session.error is None and not unsent
@@ -475,16 +478,16 @@ class DealerMachine:
             self._current = None
 
     @property
-    def _patience(self) -> float:
-        """Seconds for a handshake. With several servers the limit is short at first, and doubles
-        each time none of them has answered."""
+    def _handshake_timeout(self) -> float:
+        """The handshake timeout. With several servers it is short at first, and doubles each time
+        none of them has answered."""
         if self.servers == 1:
             return self._times.handshake
-        rounds = min(self._tries // self.servers, 16)
-        return min(self._times.handshake, _FIRST_TRY * (1 << rounds))
+        rounds = min(self._attempts // self.servers, 16)
+        return min(self._times.handshake, _FIRST_HANDSHAKE_TIMEOUT * (1 << rounds))
 
-    def _look_at_handshake(self, endpoint: TlsEndpoint, now: float) -> None:
-        if now - endpoint.session.began <= self._patience:
+    def _check_handshake(self, endpoint: TlsEndpoint, now: float) -> None:
+        if now - endpoint.session.began <= self._handshake_timeout:
             return
         self._forget(endpoint)
         self._back_off(now, was_good=False)
@@ -492,8 +495,8 @@ class DealerMachine:
             self._next = None
             return
         self._failed = True
-        self._tries += 1
-        if self._tries % self.servers:
+        self._attempts += 1
+        if self._attempts % self.servers:
             self._not_before = now  # try the next server at once
         since = self._trying_from or endpoint.session.began
         if self._strict and now - since > self._times.handshake:
@@ -503,7 +506,7 @@ class DealerMachine:
                 f"{self._who} did not finish the handshake within {self._times.handshake:g} s"
             )
 
-    def _look_at_silence(self, endpoint: TlsEndpoint, now: float) -> Iterator[list[Buffer]]:
+    def _check_keepalive(self, endpoint: TlsEndpoint, now: float) -> Iterator[list[Buffer]]:
         session, interval = endpoint.session, self._times.keepalive
         silent = now - session.heard
         asked = self._asked > session.heard and now - self._asked > interval

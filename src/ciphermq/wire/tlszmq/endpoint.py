@@ -31,14 +31,14 @@ class SendQueue:
         self.size = 0
         """Approximate size in bytes."""
         self._next_call = 0
-        """Size at which the caller has to think about sending next."""
+        """The size at which `put` next prompts the caller to send."""
         self._large = False
 
     def put(self, parts: Sequence[Buffer]) -> int:
         """Add a message. `UsageError` when it is invalid.
 
-        Returns the new size when the caller has to think about sending: after the first message,
-        and whenever `limits.ZMQ_COALESCE` more bytes have gathered. Otherwise returns 0.
+        Returns the new size when the caller should consider sending: after the first message, and
+        whenever `limits.ZMQ_COALESCE` more bytes are queued. Otherwise returns 0.
         """
         message: Message
         if len(parts) == 1 and type(parts[0]) is bytes:
@@ -79,19 +79,20 @@ class SendQueue:
         self._next_call = 0
         return messages
 
-    def pieces(self) -> Iterator[Buffer]:
-        """Remove all messages, and yield them as blocks, in pieces for one TLS write each."""
+    def chunks(self) -> Iterator[Buffer]:
+        """Remove all messages, and yield them as blocks, in chunks of one TLS write each."""
         large = self._large
         messages = self.take()
         if not large and len(messages) <= blocks.SMALL_MOST:
             yield from _cut(blocks.small(messages))
             return
-        for _, pieces in _blocks(messages):
-            yield from pieces
+        for _, chunks in _blocks(messages):
+            yield from chunks
 
 
 MAX_ZMQ_BARE: Final = limits.MAX_ZMQ_FRAME - 64 * KIB
-"""A message of the bare protocol, which is one frame. TLS adds 22 bytes to every 16 KiB."""
+"""Maximum size of a message in the bare protocol, which is one frame. TLS adds 22 bytes to every 16
+KiB."""
 
 
 def check_bare(parts: Sequence[Buffer]) -> None:
@@ -116,7 +117,7 @@ def _own(part: Buffer) -> bytes:
 
 
 def _blocks(messages: list[Message]) -> Iterator[tuple[list[Message], Iterator[Buffer]]]:
-    """The messages of each block, and its pieces."""
+    """Yield the messages of each block, and its chunks."""
     run: list[Message] = []
     for message in messages:
         if sum(map(len, message)) < blocks.LARGE_FROM:
@@ -137,26 +138,26 @@ def _small_blocks(
 
 
 def _cut(block: Buffer) -> Iterator[Buffer]:
-    if len(block) <= limits.ZMQ_PIECE:
+    if len(block) <= limits.ZMQ_CHUNK:
         yield block
         return
     view = memoryview(block)
-    for at in range(0, len(view), limits.ZMQ_PIECE):
-        yield view[at : at + limits.ZMQ_PIECE]
+    for at in range(0, len(view), limits.ZMQ_CHUNK):
+        yield view[at : at + limits.ZMQ_CHUNK]
 
 
 ZMQ_PACKET_OF_CLIENT: Final = MIB
-"""`ZMQ_PACKET` of a client with `ZMQ_BUSY` bytes on the way. Each ZeroMQ message wakes four
-threads, so fewer are faster. A server has too many sessions for it: OpenSSL keeps memory for the
-largest write of each."""
+"""Packet size of a client with at least `ZMQ_BUSY` bytes in flight. Each ZeroMQ message wakes four
+threads, so fewer are faster. A server has too many sessions for this size, because OpenSSL keeps
+memory for each session's largest write."""
 
 ZMQ_PACKET_MESSAGES: Final = 524_288
-"""Messages in one ZeroMQ message, more than our side ever sends. An empty message takes three bytes
-in TLS and over a hundred in memory."""
+"""Maximum application messages in one ZeroMQ message, which is more than CipherMQ ever sends. An
+empty message takes three bytes in TLS and over a hundred in memory."""
 
 ZMQ_BUSY: Final = 2 * MIB
-"""With fewer bytes on the way, the receiver would wait for the end of a large ZeroMQ message with
-nothing to do."""
+"""Bytes in flight from which a client sends larger packets. With fewer, the receiver would sit idle
+until a large packet has arrived."""
 
 
 class TlsEndpoint:
@@ -170,7 +171,7 @@ class TlsEndpoint:
         """Messages that did not fit into the socket's queue."""
         self._reader = PartsReader(scratch, limits.MAX_ZMQ_MESSAGE + 5 * limits.MAX_PARTS)
         self._scratch = scratch
-        self._pieces: deque[Buffer] = deque()
+        self._chunks: deque[Buffer] = deque()
         self._begun: list[Message] = []
         self._bare = session.kind is PacketKind.BARE
         client = session.role is Role.CLIENT
@@ -179,7 +180,7 @@ class TlsEndpoint:
     @property
     def mid_message(self) -> bool:
         """Whether a message is partly encrypted."""
-        return bool(self._pieces)
+        return bool(self._chunks)
 
     @property
     def announced(self) -> int:
@@ -191,7 +192,7 @@ class TlsEndpoint:
         """Whether there may be something to send besides `waiting`: for the handshake, a partly
         encrypted message, or the session itself."""
         session = self.session
-        return not session.established or bool(self._pieces) or session.due
+        return not session.established or bool(self._chunks) or session.due
 
     def take_replaced(self) -> Replaced | None:
         """The session that this one replaces, as the peer named it; returned once."""
@@ -207,9 +208,9 @@ class TlsEndpoint:
             return []
         found: list[Parts] = []
         for data in body:
-            for at in range(0, len(data), limits.ZMQ_PIECE):
+            for at in range(0, len(data), limits.ZMQ_CHUNK):
                 session.feed(
-                    data if len(data) <= limits.ZMQ_PIECE else data[at : at + limits.ZMQ_PIECE]
+                    data if len(data) <= limits.ZMQ_CHUNK else data[at : at + limits.ZMQ_CHUNK]
                 )
                 if session.established or session.do_handshake():
                     self._drain(found)
@@ -223,13 +224,13 @@ class TlsEndpoint:
             while size := session.fill(self._scratch):
                 found.append([bytes(self._scratch[:size])])
             return
-        room = reader.room()
+        buffer = reader.free_space()
         try:
-            while size := session.fill(room):
+            while size := session.fill(buffer):
                 found += reader.filled(size)
-                if size < len(room) and session.pump.error is None:
+                if size < len(buffer) and session.pump.error is None:
                     return  # all data is decrypted, and there is no error to raise
-                room = reader.room()
+                buffer = reader.free_space()
         except RemoteProtocolError as error:
             raise self._broken(str(error)) from error
 
@@ -245,7 +246,7 @@ class TlsEndpoint:
         self.session.write(blocks.replaces(Replaced(old.token, old.sent)))
         self.session.gather()
 
-    def farewell(self) -> list[list[Buffer]]:
+    def closing_messages(self) -> list[list[Buffer]]:
         """The last messages of the session: those in `stuck`, then close_notify. Nothing can be
         encrypted afterwards."""
         stuck, self.stuck = self.stuck, []
@@ -255,8 +256,8 @@ class TlsEndpoint:
 
     def unfinished(self) -> list[Message]:
         """The messages that are not completely encrypted, for another session."""
-        left, found = len(self._pieces), list[Message]()
-        sizes = [(block, sum(1 for _ in pieces)) for block, pieces in _blocks(self._begun)]
+        left, found = len(self._chunks), list[Message]()
+        sizes = [(block, sum(1 for _ in chunks)) for block, chunks in _blocks(self._begun)]
         for block, size in reversed(sizes):
             if left <= 0:
                 break
@@ -269,25 +270,25 @@ class TlsEndpoint:
         session = self.session
         if session.strict:
             self._encrypt(more=more, size=limits.ZMQ_PACKET)
-            while self._pieces:  # one ZeroMQ message of any size, in frames of limited size
+            while self._chunks:  # one ZeroMQ message of any size, in frames of limited size
                 session.gather()
                 self._encrypt(more=False, size=limits.ZMQ_PACKET)
             if (message := session.message()) is not None:
                 yield message
             return
         while True:
-            if session.room:
-                # With much data under way, the peer need not begin decrypting this soon.
+            if session.has_capacity:
+                # With much data in flight, the peer doesn't need this packet soon.
                 busy = session.untaken >= ZMQ_BUSY
                 self._encrypt(more=more, size=self._large_packet if busy else limits.ZMQ_PACKET)
             if (message := session.message()) is None:
                 return
             yield message
-            if not (self._pieces or (more and self.waiting.messages)):
+            if not (self._chunks or (more and self.waiting.messages)):
                 return
 
     def _encrypt(self, *, more: bool, size: int) -> None:
-        session, pieces = self.session, self._pieces
+        session, chunks = self.session, self._chunks
         if not session.established:
             return
         if self._bare:
@@ -295,13 +296,13 @@ class TlsEndpoint:
                 session.write(data)
             return
         while size > 0:
-            if not pieces:
+            if not chunks:
                 if not (more and self.waiting.messages):
                     return
                 self._begun = self.waiting.messages
-                pieces.extend(self.waiting.pieces())
-            piece = pieces.popleft()
-            session.write(piece)
-            size -= len(piece)
-            if not pieces:
+                chunks.extend(self.waiting.chunks())
+            chunk = chunks.popleft()
+            session.write(chunk)
+            size -= len(chunk)
+            if not chunks:
                 self._begun = []

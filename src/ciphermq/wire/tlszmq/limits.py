@@ -7,37 +7,37 @@ from typing import Final
 from ciphermq.limits import KIB, MIB
 
 ZMQ_PACKET: Final = 256 * KIB
-"""Bytes of a ZeroMQ message, about. At this size encryption costs much more than ZeroMQ's own
+"""Approximate size of a ZeroMQ message. At this size encryption costs much more than ZeroMQ's own
 queues."""
 
-ZMQ_PIECE: Final = 256 * KIB
-"""Bytes of one TLS write or read. OpenSSL's memory for the session grows to as much."""
+ZMQ_CHUNK: Final = 256 * KIB
+"""Maximum size of one TLS write or read. OpenSSL's buffers for the session grow to this size."""
 
 MAX_ZMQ_FRAME: Final = 4 * MIB
 """A ZeroMQ socket disconnects a peer that sends a larger frame. A long answer to a REQ comes in
 several frames."""
 
 MAX_PARTS: Final = 4096
-"""Parts of one message."""
+"""Maximum parts of one message."""
 
 MAX_ZMQ_MESSAGE: Final = 64 * MIB
-"""All parts of one message. Both sides have it in memory as a whole."""
+"""Maximum size of a message with all its parts. Both sides hold it in memory as a whole."""
 
 MAX_ZMQ_WAITING: Final = 8 * MIB
-"""Bytes that wait in a socket because the window is full. Above it `send` blocks, as ZeroMQ's does
-at its high-water mark."""
+"""Bytes that may queue in a socket while the window is full. Above this `send` blocks, as ZeroMQ's
+does at its high-water mark."""
 
 ZMQ_COALESCE: Final = 64 * KIB
-"""Small messages that share a TLS write: four full records."""
+"""Bytes of small messages that share a TLS write: four full records."""
 
 ZMQ_TAIL_DELAY: Final = 0.001
 """How long a small message waits for others to share its TLS write."""
 
 ZMQ_TAKE: Final = 64
-"""ZeroMQ messages that are read at a time, before the application gets their content."""
+"""ZeroMQ messages read in one batch, before the application gets their content."""
 
 ZMQ_INBOX: Final = 65_536
-"""Messages that wait for an asyncio application. Above it the socket is not read."""
+"""Received messages that may wait for the application. Above this the socket is not read."""
 
 ZMQ_TICK: Final = 0.25
-"""How often a socket checks its time-outs."""
+"""How often a socket checks its timeouts."""

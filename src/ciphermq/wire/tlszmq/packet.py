@@ -14,7 +14,7 @@
     body        the rest of that frame and any number of frames: joined, the TLS bytes of a DATA
                 or REQUEST, or the reason of a RESET
 
-The header is not protected, as TCP's is not. An attacker who can change it can end or delay a
+Like TCP's header, this one is not protected. An attacker who can change it can end or delay a
 session, as by dropping messages, but can't insert data.
 
 A message whose frame after the delimiter does not begin with the mark is `BARE`: that one frame is
@@ -84,11 +84,11 @@ class Packet(NamedTuple):
 
 
 MAX_HOPS: Final = 16
-"""Frames of a routing envelope. More devices than that are a loop."""
+"""Maximum frames in a routing envelope. More hops than this indicate a loop."""
 
 MAX_HOP_SIZE: Final = 255
-"""Bytes of each such frame. ZeroMQ's routing ids have no more, and a server keeps them before it
-knows the client."""
+"""Maximum size of a frame in a routing envelope. ZeroMQ's routing ids are no longer, and a server
+stores them before the client is authenticated."""
 
 
 def parse(frames: Sequence[Buffer]) -> Packet:

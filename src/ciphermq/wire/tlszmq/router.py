@@ -50,11 +50,12 @@ _CLIENT_HELLO = 1
 
 
 MAX_ZMQ_LARGE: Final = 256 * limits.MIB
-"""Large messages that one client has begun to send, in all its sessions. Their memory is allocated
-at the beginning, so a client that never finishes them could otherwise take any amount."""
+"""Total size of one client's incomplete large messages, across its sessions. Their memory is
+allocated up front, so a client that never finishes them could otherwise take any amount."""
 
 MAX_ZMQ_SESSIONS: Final = 10_000
-"""Each has TLS buffers of about 40 kB, or up to 600 kB after large messages."""
+"""Maximum sessions of a router. Each has TLS buffers of about 40 kB, or up to 600 kB after large
+messages."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -141,8 +142,8 @@ class _Entry:
 OnEnd = Callable[[Peer | None, CipherMQError | None], None]
 
 
-ZMQ_OWED: Final = 12
-"""A session of a REQ socket may be silent this many times as long, while its server works on the
+ZMQ_REQ_IDLE_FACTOR: Final = 12
+"""Factor by which the idle timeout of a REQ session is extended while the server works on the
 answer."""
 
 
@@ -161,7 +162,7 @@ class RouterMachine:
     ) -> None:
         """`identify` returns the client id of a certificate (DER), or raises; `bare` admits clients
         of the bare protocol. `on_end` is called for every session that ends without being replaced,
-        with its peer and the reason (None: in order). It must return at once, raise nothing, and
+        with its peer and the reason (None: graceful). It must return at once, raise nothing, and
         not call the router, which is busy. `UsageError` when `context` is not a server's."""
         check_context(context)
         self.inbox: deque[tuple[Peer, Parts]] = deque()
@@ -212,8 +213,8 @@ class RouterMachine:
         return any(entry.speaker.stuck for entry in self._dirty)
 
     def send(self, peer: Peer, parts: Sequence[Buffer]) -> int:
-        """Queue a message; returns the same as `SendQueue.put`. Raises `ConnectionLost` when the
-        peer has ended."""
+        """Queue a message, and return what `SendQueue.put` returns. Raises `ConnectionLost` when
+        the peer has ended."""
         entry = peer.entry
         if entry is None:
             raise ConnectionLost(f"nothing can be sent to {peer!r}: {peer.error or 'it has left'}")
@@ -234,16 +235,16 @@ class RouterMachine:
         self._context = context
 
     def end(self, peer: Peer, reason: str) -> None:
-        """End `peer`'s session in order, with `reason` for `on_end` and `peer.error`. Queued
+        """End `peer`'s session gracefully, with `reason` for `on_end` and `peer.error`. Queued
         messages are not sent. Does nothing when the peer has ended already."""
         entry = peer.entry
         if entry is None:
             return
-        self._now += entry.speaker.farewell()
+        self._now += entry.speaker.closing_messages()
         self._leave(entry, ConnectionLost(reason))
 
     def take(self) -> None:
-        """The application has taken all of `inbox`."""
+        """Note that the application has consumed all of `inbox`."""
         for entry in self._untaken:
             session = entry.speaker.session
             session.take()
@@ -257,7 +258,7 @@ class RouterMachine:
             self.take()
         for entry in list(self._entries.values()):
             if not entry.speaker.session.strict and entry.peer is not None:
-                yield from entry.speaker.farewell()
+                yield from entry.speaker.closing_messages()
             self._drop(entry)
 
     # --- for the socket -----------------------------------------------------------------------
@@ -301,15 +302,15 @@ class RouterMachine:
                 ConnectionLost(f"the client at {session.where} is a REQ, and did not wait")
             )
         if entry.peer is None and session.established:
-            self._welcome(entry)
+            self._identify_client(entry)
         if (replaced := speaker.take_replaced()) is not None:
-            self._turn_over(entry, replaced)
+            self._switch_session(entry, replaced)
         if entry.announced != speaker.announced and entry.peer is not None:
             self._count_large(entry, entry.peer.client, speaker.announced)
         return found
 
     def outgoing(self) -> Iterator[tuple[Peer | None, list[Buffer]]]:
-        """ZeroMQ messages to send now. The caller returns those that can't be sent yet:
+        """Yield the ZeroMQ messages to send now. The caller passes any that it can't send yet to
         `put_back`."""
         while self._now:
             yield None, self._now.popleft()
@@ -327,7 +328,7 @@ class RouterMachine:
                     yield entry.peer, message
                     if speaker.stuck or entry.key not in self._entries:
                         break
-            if (speaker.stuck or not speaker.session.room) and entry.key in self._entries:
+            if (speaker.stuck or not speaker.session.has_capacity) and entry.key in self._entries:
                 self._dirty[entry] = None
 
     def put_back(self, peer: Peer | None, message: list[Buffer]) -> None:
@@ -341,7 +342,7 @@ class RouterMachine:
             self._leave(entry, ConnectionLost(f"ZeroMQ has no connection to {peer!r} any more"))
 
     def tick(self, now: float) -> None:
-        """Check the time limits."""
+        """Check the timeouts."""
         if not self.inbox:
             self.take()
         for entry in list(self._entries.values()):
@@ -355,7 +356,9 @@ class RouterMachine:
                         f"{self._times.handshake:g} s"
                     ),
                 )
-            elif now - session.heard > self._times.idle * (ZMQ_OWED if session.owes else 1):
+            elif now - session.heard > self._times.idle * (
+                ZMQ_REQ_IDLE_FACTOR if session.owes else 1
+            ):
                 silent = now - session.heard
                 self._leave(entry, ConnectionLost(f"nothing came for {silent:.0f} s"))
             elif session.records >= 2 * self._times.tls_records:
@@ -370,7 +373,7 @@ class RouterMachine:
     # --- sessions -----------------------------------------------------------------------------
 
     def _entry(self, packet: Packet, now: float) -> _Entry | None:
-        """The session of a message, begun if the message may begin one."""
+        """Return a packet's session, and begin a new one if the packet may open one."""
         envelope, head, body = packet
         key = (envelope, head.token)
         entry = self._entries.get(key)
@@ -418,7 +421,7 @@ class RouterMachine:
         self._entries[key] = self._handshakes[key] = entry
         return entry
 
-    def _welcome(self, entry: _Entry) -> None:
+    def _identify_client(self, entry: _Entry) -> None:
         """The handshake is over: identify the client."""
         session = entry.speaker.session
         pump = session.pump
@@ -459,7 +462,7 @@ class RouterMachine:
             for key, entry in self._entries.items()
         )
 
-    def _turn_over(self, entry: _Entry, replaced: Replaced) -> None:
+    def _switch_session(self, entry: _Entry, replaced: Replaced) -> None:
         """Let a session replace another of the same client: both must have the same certificate and
         routing envelope. The client says so once, before anything else. `ConnectionLost` when the
         last messages of the old session were lost."""
@@ -480,7 +483,7 @@ class RouterMachine:
         # The application never saw the new peer, which ends with the old session.
         old.peer, new.entry = new, None
         # The last messages of the old session go before those of the new one.
-        entry.speaker.stuck[:0] = old.speaker.farewell()
+        entry.speaker.stuck[:0] = old.speaker.closing_messages()
         self._dirty[entry] = None
         self._drop(old)
 

@@ -2,13 +2,13 @@
 
 ZeroMQ keeps the order of messages on a path, but silently drops some: when a socket's queue is
 full, a device fails, or a connection breaks. TLS tolerates no gap. So messages are numbered: a
-repeated one is dropped, and a missing one ends the session with an error. Messages without data say
+duplicate is dropped, and a missing one ends the session with an error. Messages without data say
 how many were sent, so that a missing last message is noticed too.
 
 A window keeps the queues on the way from filling up: each side may have only so many messages and
-bytes under way until the other acknowledges them. The acknowledgement is in the header of every
+bytes in flight until the other acknowledges them. The acknowledgement is in the header of every
 message. A side sends it in a message of its own when half of the window's bytes, or a quarter of
-its messages, are used: this wakes the sender, which has the other half to go on with.
+its messages, are used: this wakes the sender, which has the other half to continue with.
 
 A REQ socket must get exactly one answer for each of its messages. The server's session collects its
 data until an answer is due, and sends an empty answer if it has none.
@@ -34,12 +34,12 @@ _JOINED: Final = 16 * KIB
 them."""
 
 _REASON: Final = 200
-"""Most characters of a RESET's reason: anyone could have sent it."""
+"""Maximum characters kept of a RESET's reason, which is unauthenticated."""
 
 
 def check_context(context: ssl.SSLContext, server_name: str | None = None) -> None:
-    """`UsageError` when no session can begin with these. Called early, because an error in an event
-    loop would not reach the application."""
+    """Raise `UsageError` if no session can begin with this context and server name. Called early,
+    because an error in an event loop would not reach the application."""
     try:
         TlsPump(context, server_name=server_name)
     except (ssl.SSLError, ValueError) as error:
@@ -49,12 +49,12 @@ def check_context(context: ssl.SSLContext, server_name: str | None = None) -> No
 
 
 ZMQ_WINDOW: Final = 8 * MIB
-"""Bytes of a session that are on the way and not yet processed by the peer. It keeps a fast network
-busy, and a peer that processes nothing costs this much memory."""
+"""Bytes in flight per session that the peer has not processed yet. The window keeps a fast network
+busy, and bounds the memory that a stalled peer costs."""
 
 ZMQ_WINDOW_MESSAGES: Final = 256
-"""The same in ZeroMQ messages. A ROUTER drops messages silently above its high-water mark, which is
-1000 for each peer by default."""
+"""The window in ZeroMQ messages. A ROUTER silently drops messages above its high-water mark, which
+is 1000 for each peer by default."""
 
 
 class TlsSession:
@@ -71,12 +71,12 @@ class TlsSession:
         before: Sequence[bytes] = (DELIMITER,),
         now: float,
     ) -> None:
-        """`kind` of the messages with its data: DATA, REQUEST or BARE; `where` the peer is, for
-        errors; `before`: the frames before the header of all its messages."""
+        """`kind` is the kind of its data messages: DATA, REQUEST or BARE. `where` names the peer in
+        errors. `before` holds the frames that precede the header of all its messages."""
         self.pump = pump
         self.kind = kind
         self.strict = kind is not PacketKind.DATA
-        """Whether one side is a REQ socket, where requests and answers take turns."""
+        """Whether one side is a REQ socket, which alternates requests and answers."""
         self.token = token
         self.role = role
         self.where = where
@@ -93,12 +93,12 @@ class TlsSession:
         self._chunks: list[bytes] = []
         self._out = 0
         self._sizes: deque[int] = deque()
-        self._under_way = 0
+        self._in_flight = 0
         self._in = 0
         self._processed = 0
-        self._told = 0
+        self._reported = 0
         self._fresh = 0
-        self._untold = 0
+        self._unreported_bytes = 0
         self._owed = 0
         self._answer_ping = False
 
@@ -110,14 +110,14 @@ class TlsSession:
         return self.pump.established
 
     @property
-    def room(self) -> bool:
-        """Whether the window has room for more."""
-        return self._under_way < ZMQ_WINDOW and len(self._sizes) < ZMQ_WINDOW_MESSAGES
+    def has_capacity(self) -> bool:
+        """Whether the send window has capacity left."""
+        return self._in_flight < ZMQ_WINDOW and len(self._sizes) < ZMQ_WINDOW_MESSAGES
 
     @property
     def untaken(self) -> int:
         """Bytes sent that the peer has not acknowledged."""
-        return self._under_way
+        return self._in_flight
 
     @property
     def sent(self) -> int:
@@ -131,8 +131,8 @@ class TlsSession:
 
     @property
     def owes(self) -> int:
-        """Number of answers that the peer, a REQ socket, waits for: at most one if it is a real
-        one."""
+        """Number of answers that the peer, a REQ socket, is waiting for. A real REQ waits for at
+        most one."""
         return self._owed
 
     @property
@@ -175,7 +175,7 @@ class TlsSession:
         return True
 
     def check_number(self, number: int) -> None:
-        """`ConnectionLost` when the peer has sent `number` messages, and fewer have come."""
+        """Raise `ConnectionLost` if the peer has sent `number` messages and fewer have arrived."""
         if number > self._in:
             raise self.fail(
                 ConnectionLost(
@@ -186,7 +186,7 @@ class TlsSession:
 
     def _acknowledge(self, processed: int) -> None:
         while self._sizes and self.acknowledged < processed:
-            self._under_way -= self._sizes.popleft()
+            self._in_flight -= self._sizes.popleft()
 
     def feed(self, data: Buffer) -> None:
         """Process TLS bytes of the last accepted message. An empty answer has none."""
@@ -203,24 +203,24 @@ class TlsSession:
             self.gather()
         return done
 
-    def fill(self, room: memoryview) -> int:
-        """Decrypt into `room`, as much as there is and fits."""
+    def fill(self, buffer: memoryview) -> int:
+        """Decrypt into `buffer`, as much as there is and fits."""
         try:
-            return self.pump.fill(room)
+            return self.pump.fill(buffer)
         except ssl.SSLError as error:
             self.gather()
             raise self.fail(tls_errors.explain(error, self.role.peer, self.where)) from error
 
     def take(self) -> None:
-        """All messages received so far are processed."""
+        """Mark all messages received so far as processed."""
         self._processed = self._in
-        self._untold += self._fresh
+        self._unreported_bytes += self._fresh
         self._fresh = 0
 
     def take_one(self, size: int) -> None:
-        """One more message, which had `size` TLS bytes, is processed."""
+        """Mark one more message, of `size` TLS bytes, as processed."""
         self._processed += 1
-        self._untold += size
+        self._unreported_bytes += size
         self._fresh -= size
 
     # --- outgoing -----------------------------------------------------------------------------
@@ -235,7 +235,7 @@ class TlsSession:
         self.gather()
 
     def ask(self) -> list[Buffer]:
-        """A message that asks whether the peer is there."""
+        """Return a PING message."""
         return [
             *self.before,
             PacketHeader(PacketKind.PING, self.token, self._out, self._tell()).encode(),
@@ -248,7 +248,7 @@ class TlsSession:
         return self.error
 
     def reset(self, body: Iterable[Buffer]) -> TransportError:
-        """The peer has no such session."""
+        """Handle a RESET from a peer that has no such session; return the resulting error."""
         reason = bytes(next(iter(body), b""))[: 4 * _REASON].decode(errors="replace")[:_REASON]
         said = "".join(char if char.isprintable() else "?" for char in reason)
         return self.fail(
@@ -283,17 +283,17 @@ class TlsSession:
         return (
             bool(self._chunks)
             or self._answer_ping
-            or self._untold >= ZMQ_WINDOW // 2
-            or self._processed - self._told >= ZMQ_WINDOW_MESSAGES // 4
+            or self._unreported_bytes >= ZMQ_WINDOW // 2
+            or self._processed - self._reported >= ZMQ_WINDOW_MESSAGES // 4
         )
 
     def greet(self) -> None:
-        """Send any message soon: it confirms the session."""
+        """Schedule an ACK, which confirms the session to the peer."""
         self._answer_ping = True
 
     def tell_soon(self) -> None:
-        """Acknowledge soon, however little it is."""
-        self._answer_ping |= self._processed > self._told
+        """Schedule an acknowledgement of whatever has been processed, however little."""
+        self._answer_ping |= self._processed > self._reported
 
     def alert(self) -> list[Buffer] | None:
         """The message with TLS's alert; None if there is none, or it can't be sent now."""
@@ -302,7 +302,7 @@ class TlsSession:
 
     def tell(self) -> list[Buffer] | None:
         """An acknowledgement, if one is outstanding."""
-        return self._ack_message() if self._processed > self._told else None
+        return self._ack_message() if self._processed > self._reported else None
 
     def answer(self) -> list[Buffer]:
         """The answer for a REQ socket when there is no data for it."""
@@ -321,8 +321,8 @@ class TlsSession:
         ]
 
     def _tell(self) -> int:
-        self._told = self._processed
-        self._untold = 0
+        self._reported = self._processed
+        self._unreported_bytes = 0
         return self._processed
 
     def _data(self) -> list[Buffer]:
@@ -333,11 +333,11 @@ class TlsSession:
             return [*self.before, chunks[0] if len(chunks) == 1 else b"".join(chunks)]
         number, size = self._out, sum(map(len, chunks))
         self._out += 1
-        if self.strict:  # taking turns limits what is under way
+        if self.strict:  # alternation already limits what is in flight
             self._processed = self._in
         else:
             self._sizes.append(size)
-            self._under_way += size
+            self._in_flight += size
         head = PacketHeader(self.kind, self.token, number, self._tell()).encode()
         at = small = 0
         while at < len(chunks) and small + len(chunks[at]) < _JOINED:

@@ -6,10 +6,10 @@ import os
 
 import pytest
 
-from ciphermq.net.zmq.socket_io import ZMQ_TURN, ZMQ_TURN_FROM, ZMQ_TURNS_LEFT_OUT, CpuYield
+from ciphermq.net.zmq.cpu_yield import ZMQ_SLOW_YIELD, ZMQ_YIELD_FROM, ZMQ_YIELDS_SKIPPED, CpuYield
 
-LARGE = [b"head", bytes(ZMQ_TURN_FROM)]
-SMALL = [b"head", bytes(ZMQ_TURN_FROM - 1)]
+LARGE = [b"head", bytes(ZMQ_YIELD_FROM)]
+SMALL = [b"head", bytes(ZMQ_YIELD_FROM - 1)]
 A_DAY = 100_000
 """Packets."""
 
@@ -31,11 +31,11 @@ class Processor:
 
 
 def test_after_every_large_packet_and_no_other() -> None:
-    processor = Processor(ZMQ_TURN / 2)
+    processor = Processor(ZMQ_SLOW_YIELD / 2)
     turns = CpuYield(processor.step_back, processor.clock)
     for count in range(100):
-        turns.give(SMALL)
-        turns.give(LARGE)
+        turns.after_send(SMALL)
+        turns.after_send(LARGE)
         assert processor.turns == count + 1
 
 
@@ -43,7 +43,7 @@ def test_seldom_where_others_take_it() -> None:
     processor = Processor(0.004)
     turns = CpuYield(processor.step_back, processor.clock)
     for _ in range(A_DAY):
-        turns.give(LARGE)
+        turns.after_send(LARGE)
     assert A_DAY / 257 <= processor.turns < A_DAY / 250
 
 
@@ -51,13 +51,13 @@ def test_always_again_once_they_have_gone() -> None:
     processor = Processor(0.004)
     turns = CpuYield(processor.step_back, processor.clock)
     for _ in range(A_DAY):
-        turns.give(LARGE)
+        turns.after_send(LARGE)
     processor.takes = 0.0
-    for _ in range(ZMQ_TURNS_LEFT_OUT + 1):
-        turns.give(LARGE)
+    for _ in range(ZMQ_YIELDS_SKIPPED + 1):
+        turns.after_send(LARGE)
     given = processor.turns
     for _ in range(100):
-        turns.give(LARGE)
+        turns.after_send(LARGE)
     assert processor.turns == given + 100
 
 
@@ -65,7 +65,7 @@ def test_a_turn_is_the_systems(monkeypatch: pytest.MonkeyPatch) -> None:
     yields: list[None] = []
     monkeypatch.setattr(os, "sched_yield", lambda: yields.append(None), raising=False)
     turns = CpuYield()
-    turns.give(SMALL)
+    turns.after_send(SMALL)
     assert yields == []
-    turns.give(LARGE)
+    turns.after_send(LARGE)
     assert yields == [None]

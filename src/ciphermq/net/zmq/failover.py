@@ -1,0 +1,53 @@
+"""Failover between the servers of a client socket."""
+
+from __future__ import annotations
+
+import errno
+from collections import deque
+from collections.abc import Callable
+
+import zmq
+
+
+class ServerAddresses:
+    """The addresses of a client's servers. Its socket is connected to one at a time.
+
+    ZeroMQ distributes messages over all connections of a socket, but a TLS session is with one
+    server. So the socket connects to the next address only when a session has failed.
+    """
+
+    def __init__(self, sock: zmq.Socket[bytes], connect: Callable[[str], None]) -> None:
+        """`connect` connects the socket to one address."""
+        self._sock = sock
+        self._connect = connect
+        self._addresses: deque[str] = deque()
+
+    def __len__(self) -> int:
+        """The number of servers; 1 also for a socket that was bound."""
+        return max(1, len(self._addresses))
+
+    def add(self, address: str) -> None:
+        """Connect to the first address; keep others in reserve. Raises `zmq.ZMQError` for an
+        invalid address."""
+        if address in self._addresses:
+            return
+        self._connect(address)
+        if self._addresses:
+            self._sock.disconnect(address)
+        self._addresses.append(address)
+
+    def rotate(self, *, afresh: bool) -> bool:
+        """Switch to the next address; return whether the connection has changed. If there is only
+        one address, `afresh` reconnects to it, so that no old message can arrive."""
+        addresses = self._addresses
+        if not addresses or not (afresh or len(addresses) > 1):
+            return False
+        try:
+            self._sock.disconnect(addresses[0])
+        except zmq.ZMQError as error:
+            if error.errno != errno.ENOENT:
+                raise
+            return False  # the application has disconnected it, and manages the connection itself
+        addresses.rotate(-1)
+        self._connect(addresses[0])
+        return True
