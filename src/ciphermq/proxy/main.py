@@ -36,7 +36,7 @@ DESCRIPTION = """An AMQP 0.9.1 proxy: routes each virtual host to its broker or 
 It is configured by a file (--config), while it runs by ciphermq-proxy-ctl (begin with HELP), or,
 with --listen-port, --destination-dns and --destination-port, to send every virtual host to one
 place. `ciphermq-proxy demo` shows how two proxies encrypt what a Celery application sends.
-SIGTERM ends it in order, SIGHUP reloads the file, SIGUSR2 replaces it by a new process
+SIGTERM stops it gracefully, SIGHUP reloads the file, SIGUSR2 replaces it by a new process
 without an interruption."""
 
 _AMQPPROX_CONTROL = Path("/tmp") / "amqpprox"  # noqa: S108  (its scripts look for it there)

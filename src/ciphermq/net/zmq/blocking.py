@@ -541,7 +541,7 @@ class TlsRouter(RouterSessions, BlockingSocket):
             self._client_names.tls = tls
 
     def end(self, peer: Peer, reason: str = "the application has ended its session") -> None:
-        """End a peer's session in order, unless it has ended.
+        """End a peer's session gracefully, unless it has ended.
 
         Queued messages to the peer are dropped, and received ones can still be read. The peer may
         begin a new session, if the TLS context admits it.

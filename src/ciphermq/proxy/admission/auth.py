@@ -193,8 +193,8 @@ class Authenticator:
                 request = self._client.stream("POST", self._url, content=question, headers=headers)
                 async with request as response:
                     body = b""
-                    async for piece in response.aiter_bytes():
-                        body += piece
+                    async for chunk in response.aiter_bytes():
+                        body += chunk
                         if len(body) > PROXY_AUTH_ANSWER:
                             raise ProxyError(f"the answer of {where} is too long")
         except TimeoutError as error:

@@ -1,6 +1,6 @@
 /* Takes a client's StartOk apart, as `read_start_ok` in properties.py does, at a tenth of its cost.
 
-   The bytes are a stranger's. What is not well formed is left to that function, which says what is
+   The bytes are untrusted. What is not well formed is left to that function, which says what is
    wrong. Nothing is allocated that has not come: each length is compared with what is there. */
 
 #define Py_LIMITED_API 0x030B0000 /* one build for Python 3.11 and all later ones */

@@ -19,9 +19,6 @@ from ciphermq.proxy import compiled, limits
 from ciphermq.proxy.amqp import methods
 from ciphermq.proxy.amqp.fast_scan import BODY, HEADER, HEARTBEAT, METHOD
 from ciphermq.proxy.amqp.frames import CLASS_CONNECTION, Frame, FrameReader
-from ciphermq.proxy.amqp.properties import FIXED_FIELDS, LONG_FIELDS, Field, fields
-
-__all__ = ["FIXED_FIELDS", "LONG_FIELDS", "Field", "fields"]
 
 
 class AmqpRole(Enum):

@@ -71,7 +71,9 @@ def parser() -> argparse.ArgumentParser:
             help="AMQP address to move messages by (amqps://HOST:PORT with TLS), instead of the "
             "farm's backends",
         )
-    made.add_argument("--ca", metavar="FILE", type=Path, help="authority of both, for https, amqps")
+    made.add_argument(
+        "--ca", metavar="FILE", type=Path, help="CA of both sides, for https and amqps"
+    )
     made.add_argument(
         "--leave-behind",
         action="store_true",

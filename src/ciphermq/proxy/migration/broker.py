@@ -177,9 +177,9 @@ def _properties(connection: Json) -> Json:
     return found if isinstance(found, dict) else {}
 
 
-def trust(authority: Path | None) -> ssl.SSLContext:
+def trust(ca_file: Path | None) -> ssl.SSLContext:
     """The TLS context for management APIs and AMQP ports."""
     try:
-        return client_context(authority)
+        return client_context(ca_file)
     except (OSError, ssl.SSLError) as error:
-        raise ConfigError(f"{authority}: no certificates can be read from it: {error}") from error
+        raise ConfigError(f"{ca_file}: no certificates can be read from it: {error}") from error

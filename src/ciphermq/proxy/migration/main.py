@@ -123,7 +123,7 @@ class _Command:
             await self._begin_next(known, logins)
 
     def _undoes(self, known: MoveRecord) -> bool:
-        """Whether to undo the move that is under way. With `--back`, a move back continues."""
+        """Whether to undo the move in progress. With `--back`, a move back continues."""
         to = self._args.to
         if self._args.back or to in {known.source.name, known.target.name}:
             return not known.back if self._args.back else bool(to == known.source.name)

@@ -558,7 +558,7 @@ class GracefulClose:
 
         client                     proxy                      broker
            │ ◄────────── Close ───── │                           │      between two frames
-           │ ─ frames under way ───► │ ─── forwarded ──────────► │
+           │ ─ frames in flight ───► │ ─── forwarded ──────────► │
            │ ──────── CloseOk ─────► │                           │
                                      │ ──────── Close ─────────► │      it has received all frames
                                      │ ◄─────── CloseOk ──────── │

@@ -84,7 +84,7 @@ class Peer:
         client: The client id in its certificate; None without one.
         certificate: Its certificate in DER; empty without one.
         envelope: The ZeroMQ route to it: a frame for each hop.
-        error: Why its session has ended; None while it is connected, or after it left in order.
+        error: Why its session has ended; None while it is connected, or after a graceful end.
         entry: Internal: the router's record of its session.
         token: Internal: not used.
     """
@@ -101,7 +101,7 @@ class Peer:
         self.entry: _Entry | None = None
         """The router's record of its session."""
         self.error: CipherMQError | None = None
-        """Why it has ended; None while it is connected, or when it ended in order."""
+        """Why it has ended; None while it is connected, or after a graceful end."""
 
     @property
     def alive(self) -> bool:
