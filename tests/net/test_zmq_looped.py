@@ -116,9 +116,8 @@ async def test_nobody_is_silent_whose_words_are_here(
         for dealer in dealers:
             dealer.send(b"second")
             dealer.flush()
-        time.sleep(
-            2 * zmq_limits.ZMQ_TICK
-        )  # the loop is held up, until it has to look at its clocks
+        # Block the loop until it has to check its timeouts.
+        time.sleep(2 * zmq_limits.ZMQ_TICK)
         ahead = 2 * ZMQ_IDLE
         got = 0
         while got < MANY and not ended:
