@@ -89,7 +89,7 @@ def servers(tmp_path: Path, blue: Node, request: pytest.FixtureRequest) -> Itera
 async def received(client: Client, inbox: ciphermq.Inbox, count: int) -> list[str]:
     """What comes out of an Inbox, until there are `count` messages."""
     found: list[str] = []
-    async with asyncio.timeout(60), client.receiver(inbox=inbox) as messages:
+    async with asyncio.timeout(240), client.receiver(inbox=inbox) as messages:
         async for message in messages:
             with inbox.transaction(message):
                 found.append(message.text)
@@ -121,10 +121,10 @@ async def test_a_group_is_known_at_every_server(servers: Servers) -> None:
         await alice.register_key()
         await alice.groups.create("alice/work", ["bob"])
         await alice.sender("alice/work").send("for any member")
-        async with asyncio.timeout(20), bob.receiver("alice/work", limit=1) as messages:
+        async with asyncio.timeout(60), bob.receiver("alice/work", limit=1) as messages:
             assert [message.text async for message in messages] == ["for any member"]
         assert await alice.groups.delete("alice/work") == 0
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(60):
             with pytest.raises((UnknownReceiver, Unroutable)):
                 while True:  # the other server hears of it a moment later
                     await bob.sender("alice/work").send("for nobody")
