@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -10,10 +9,29 @@ from typing import Any
 
 import pytest
 
-from ciphermq.cli.common import deployment as real
 from ciphermq.client import Client, connect
 from support.broker import Broker, running_broker
 from support.deployment import Deployment, make_deployment
+from support.engines import (
+    Engine,
+    blue,
+    cluster_database,
+    engine,
+    pytest_configure,
+    pytest_generate_tests,
+    rabbitmq,
+    rabbitmq_shared,
+)
+
+__all__ = [
+    "blue",
+    "cluster_database",
+    "engine",
+    "pytest_configure",
+    "pytest_generate_tests",
+    "rabbitmq",
+    "rabbitmq_shared",
+]
 
 Join = Callable[..., Awaitable[Client]]
 
@@ -27,15 +45,13 @@ def template(tmp_path_factory: pytest.TempPathFactory) -> Deployment:
 @pytest.fixture
 def deployment(template: Deployment, tmp_path: Path) -> Deployment:
     """Clients alice and bob, and the administrator. Making it costs more than copying it."""
-    made = real.Deployment(tmp_path / "deployment")
-    shutil.copytree(template.home, made.home)
-    return Deployment(made, made.open_authority(None), template.suite)
+    return template.copy(tmp_path / "deployment")
 
 
 @pytest.fixture
-async def broker(deployment: Deployment) -> AsyncIterator[Broker]:
+async def broker(deployment: Deployment, engine: Engine) -> AsyncIterator[Broker]:
     """It runs."""
-    async with running_broker(deployment) as broker:
+    async with running_broker(deployment, on=engine) as broker:
         yield broker
 
 

@@ -19,15 +19,27 @@ from ciphermq.model.message import Payload
 from ciphermq.server.engine.embedded import engine
 from support.broker import Broker
 from support.deployment import Deployment
+from support.engines import client_only
+
+pytestmark = pytest.mark.both_engines
 
 NOW = 1_700_000_000_000
 BEFORE = datetime(2020, 1, 1, tzinfo=UTC)
 
 
-async def received(client: Client, count: int) -> list[tuple[str, float]]:
-    """The texts of messages, and how many seconds after its sending each came."""
-    async with client.receiver(limit=count, timeout=20) as messages:
-        return [(each.text, time.time() - each.sent_ms / 1000) async for each in messages]
+async def received(broker: Broker, client: Client, *texts: str) -> dict[str, float]:
+    """Receive these texts, in this order; return how many seconds after its sending each came."""
+    found: dict[str, float] = {}
+    async with client.receiver(timeout=60) as messages:
+        async for each in messages:
+            assert each.text not in found or broker.differs("delayed messages")
+            found.setdefault(each.text, time.time() - each.sent_ms / 1000)
+            if len(found) == len(texts):
+                each.ack()
+                break
+    assert set(found) == set(texts)
+    assert tuple(found) == texts or broker.differs("delayed messages")
+    return found
 
 
 # --- which time -----------------------------------------------------------------------------------
@@ -85,18 +97,13 @@ async def test_a_delay_outlives_the_broker(alice: Client, bob: Client, broker: B
     later = sender.send("later" * 300_000, delay=2)  # in pieces
     soon = sender.send("at a time", at=datetime.now(UTC) + timedelta(seconds=1.5))
     await asyncio.gather(later, soon, sender.send("now"), sender.send("past", at=BEFORE))
-    assert broker.queue("bob") == (2, 0)
+    if not broker.differs("delayed messages"):
+        await broker.holds("bob", 2, 0)
     await broker.crash()
     await broker.start()
-    (now, past, soon_came, later_came) = await received(bob, 4)
-    assert (now[0], past[0], soon_came[0], later_came[0]) == (
-        "now",
-        "past",
-        "at a time",
-        "later" * 300_000,
-    )
-    assert soon_came[1] >= 1.4
-    assert later_came[1] >= 2
+    found = await received(broker, bob, "now", "past", "at a time", "later" * 300_000)
+    assert found["at a time"] >= 1.4
+    assert found["later" * 300_000] >= 2
 
 
 async def test_many_and_without_async(
@@ -113,11 +120,10 @@ async def test_many_and_without_async(
             sender.send_many(["e"], delay=0.5)
 
     await asyncio.to_thread(send)
-    found = await received(bob, 5)
-    assert [text for text, _ in found] == list("abcde")
-    assert min(seconds for _, seconds in found) >= 0.4
+    assert min((await received(broker, bob, *"abcde")).values()) >= 0.4
 
 
+@client_only
 async def test_an_older_broker_is_not_asked(
     deployment: Deployment, broker: Broker, alice: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -134,7 +140,7 @@ async def test_an_older_broker_is_not_asked(
         with pytest.raises(Unavailable, match="older version, which can't delay"):
             await attempt
     await sender.send("and the rest goes on")
-    assert broker.queue("alice") == (1, 0)
+    await broker.holds("alice", 1, 0)
 
 
 async def test_the_broker_checks_times_itself(
@@ -153,7 +159,9 @@ async def test_the_broker_checks_times_itself(
 # --- the Outbox -----------------------------------------------------------------------------------
 
 
-async def test_an_outbox_keeps_the_delay(alice: Client, bob: Client, tmp_path: Path) -> None:
+async def test_an_outbox_keeps_the_delay(
+    broker: Broker, alice: Client, bob: Client, tmp_path: Path
+) -> None:
     messages: list[Payload] = ["b", "c"]
     with Outbox(tmp_path / "outbox") as outbox:
         outbox.add("later", to="bob", delay=1)
@@ -161,13 +169,12 @@ async def test_an_outbox_keeps_the_delay(alice: Client, bob: Client, tmp_path: P
         with pytest.raises(UsageError, match="not -1"):
             outbox.add("never", to="bob", delay=-1)
         assert await alice.drain(outbox) == 3
-    found = await received(bob, 3)
-    assert [text for text, _ in found] == ["b", "c", "later"]
-    assert found[2][1] >= 0.9
+    assert (await received(broker, bob, "b", "c", "later"))["later"] >= 0.9
 
 
+@client_only
 async def test_an_outbox_of_an_older_version_goes_on(
-    alice: Client, bob: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    broker: Broker, alice: Client, bob: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = tmp_path / "outbox"
     with monkeypatch.context() as older:
@@ -187,4 +194,4 @@ async def test_an_outbox_of_an_older_version_goes_on(
     with Outbox(path) as outbox:
         outbox.add("new", to="bob", delay=0.1)
         assert await alice.drain(outbox) == 2
-    assert [text for text, _ in await received(bob, 2)] == ["from before", "new"]
+    await received(broker, bob, "from before", "new")

@@ -10,7 +10,10 @@ import pytest
 from ciphermq.client import Client
 from ciphermq.errors import WaitTimeout
 from support.broker import Broker
+from support.engines import short_timeouts
 from support.lossy_proxy import LossyProxy
+
+pytestmark = pytest.mark.both_engines
 
 Join = Callable[..., Awaitable[Client]]
 
@@ -29,10 +32,11 @@ async def test_what_a_cancelled_fetch_took_returns_to_the_queue(
         await fetching
     for number in range(3):
         assert [message.payload for message in await bob.fetch()] == [b"%d" % number]
-    assert broker.queue("bob") == (0, 3)
+    await broker.holds("bob", 0, 3)
     assert bob.connections == 1
 
 
+@short_timeouts
 async def test_a_fetch_behind_an_unanswered_one_does_not_wait_for_ever(
     broker: Broker, bob: Client, join: Join
 ) -> None:

@@ -37,7 +37,10 @@ from ciphermq.sealing.groups import GroupKey, wrap
 from ciphermq.sealing.seal import ReceiverKey
 from support.broker import Broker
 from support.deployment import Deployment
+from support.engines import client_only
 from support.groups import altered
+
+pytestmark = pytest.mark.both_engines
 
 Join = Callable[..., Awaitable[Client]]
 GROUP = "alice/jobs"
@@ -59,7 +62,7 @@ async def shop(deployment: Deployment, join: Join) -> Client:
     return await join("shop")
 
 
-async def some(client: Client, count: int, queue: str = GROUP, timeout: float = 20.0) -> list[str]:
+async def some(client: Client, count: int, queue: str = GROUP, timeout: float = 60.0) -> list[str]:
     """The next messages of the queue, acknowledged."""
     async with client.receiver(queue, limit=count, timeout=timeout) as messages:
         return [message.text async for message in messages]
@@ -96,7 +99,7 @@ async def test_two_members_share_a_queue_and_one_is_killed(
         for session in list(broker.server.context.sessions):
             if session.client == "carol":
                 session.connection.abort()
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(60):
             while len(got) < 20:
                 message = await second.next()
                 assert message is not None
@@ -119,6 +122,7 @@ async def test_a_member_added_later_opens_what_waited(
     assert await some(carol, 2) == ["to the first key", "to the second"]
 
 
+@client_only
 async def test_the_owner_s_own_client_uses_the_new_key_at_once(alice: Client, bob: Client) -> None:
     await alice.groups.create(GROUP, ["bob"])
     (old,) = await alice._sealer.keys([GROUP])
@@ -144,8 +148,11 @@ async def test_a_removed_member(
     shop._key_cache.discard(GROUP)
     # An exchange, or a hostile broker, can still bring it the messages.
     await shop.sender(GROUP, queue="bob").send("after")
-    with pytest.raises(WaitTimeout):
-        await some(bob, 1, "bob", timeout=2)
+    async with bob.receiver("bob") as messages:
+        waiting = asyncio.create_task(messages.next())
+        await broker.reaches("dead.bob", 1, 0)
+        messages.stop()
+        assert await waiting is None
     (row,) = await bob.peek("dead.bob")
     assert row["dead"]["reason"] == "not-for-this-receiver"
     # Added again, it has the key, too. It doesn't ask for the record twice in a second.
@@ -162,15 +169,19 @@ async def test_what_a_removed_member_has_fetched(
     await shop.sender(GROUP).send("an order")
     (fetched,) = await bob.fetch(GROUP)
     await alice.groups.remove(GROUP, "bob")
-    assert broker.queue(GROUP) == (1, 0)
+    await broker.holds(GROUP, 1, 0)
     fetched.ack()
     await broker.until(lambda broker: broker.server.context.counters["acks"] == 1)
-    (message,) = await alice.fetch(GROUP)
+    while not (messages := await alice.fetch(GROUP)):
+        assert broker.differs("`fetch`")
+        await asyncio.sleep(0.05)
+    (message,) = messages
     assert message.text == "an order"
     message.ack()
-    await broker.until(lambda broker: broker.queue(GROUP) == (0, 0))
+    await broker.reaches(GROUP, 0, 0)
 
 
+@client_only
 async def test_what_a_hostile_broker_serves_is_refused(
     broker: Broker,
     alice: Client,
@@ -227,12 +238,12 @@ async def test_members_answer_requests_and_strangers_do_not(
     receiver = bob.receiver(GROUP)
     task = asyncio.create_task(receiver.run(answer))
     for _ in range(2):
-        reply = await shop.request(GROUP, "?", timeout=20)
+        reply = await shop.request(GROUP, "?", timeout=60)
         assert (reply.sender, reply.text) == ("bob", "done")
     receiver.stop()
     await task
     # One that was added after the request's record counts as well.
-    asking = asyncio.create_task(shop.request(GROUP, "?", timeout=20))
+    asking = asyncio.create_task(shop.request(GROUP, "?", timeout=60))
     await alice.groups.add(GROUP, "carol")
     async with carol.receiver(GROUP, limit=1) as messages:
         async for message in messages:
@@ -260,13 +271,14 @@ async def test_inbox_and_outbox(
     with Outbox(place / "out") as outbox, Inbox(place / "in") as inbox:
         outbox.add("kept", to=GROUP)
         assert await shop.drain(outbox, limit=20) == 1
-        async with bob.receiver(GROUP, inbox=inbox, limit=1, timeout=20) as messages:
+        async with bob.receiver(GROUP, inbox=inbox, limit=1, timeout=60) as messages:
             assert [message.text async for message in messages] == ["kept"]
 
 
 # --- keys that are missing ------------------------------------------------------------------------
 
 
+@pytest.mark.differs("delivery attempts")
 async def test_a_key_that_a_sender_invented(
     broker: Broker,
     alice: Client,
@@ -293,7 +305,7 @@ async def test_a_key_that_a_sender_invented(
     while redeliveries <= limits.MAX_TRIES:
         with pytest.raises(WaitTimeout):
             await some(bob, 1, timeout=1)
-        await broker.until(lambda broker: broker.queue(GROUP) == (1, 0))
+        await broker.reaches(GROUP, 1, 0)
         (row,) = await alice.peek(GROUP)
         redeliveries = row["redeliveries"]
     # A record that was made long after the batch proves that there was no such key.
@@ -305,6 +317,7 @@ async def test_a_key_that_a_sender_invented(
     assert row["dead"]["reason"] == "unknown-key"
 
 
+@pytest.mark.embedded_only("deletes a row of the SQLite catalog")
 async def test_a_member_without_a_valid_key_record(
     deployment: Deployment, broker: Broker, alice: Client, bob: Client, carol: Client, shop: Client
 ) -> None:
@@ -321,6 +334,7 @@ async def test_a_member_without_a_valid_key_record(
     assert await some(bob, 1) == ["waits for bob"]
 
 
+@client_only
 async def test_in_fips_mode(
     deployment: Deployment, join: Join, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -335,6 +349,7 @@ async def test_in_fips_mode(
     assert await some(dave, 1, "carol/jobs") == ["approved"]
 
 
+@client_only
 async def test_a_group_changes_over_to_fips_mode(
     deployment: Deployment,
     alice: Client,
@@ -416,6 +431,7 @@ async def test_two_copies_of_the_owner(
     assert (await alice.groups.show(GROUP)).clients == ("alice", "carol")
 
 
+@client_only
 async def test_records_are_renewed_in_time(
     deployment: Deployment,
     broker: Broker,
@@ -447,6 +463,7 @@ async def test_records_are_renewed_in_time(
 
 
 @pytest.mark.parametrize("hidden", [False, True])
+@client_only
 async def test_a_certificate_that_a_member_had_is_revoked(
     deployment: Deployment,
     broker: Broker,
@@ -484,6 +501,7 @@ async def test_a_certificate_that_a_member_had_is_revoked(
     assert (await alice.groups.renew(GROUP)).key_id == third.key_id
 
 
+@client_only
 async def test_an_ended_record(
     broker: Broker, alice: Client, bob: Client, shop: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -499,6 +517,7 @@ async def test_an_ended_record(
     assert await some(bob, 1) == ["in time"]
 
 
+@client_only
 async def test_a_short_connection_renews_what_is_due(
     deployment: Deployment, alice: Client, bob: Client, join: Join
 ) -> None:
@@ -516,7 +535,7 @@ async def test_a_deleted_group(broker: Broker, alice: Client, bob: Client, shop:
     assert await alice.groups.delete(GROUP) == 1
     assert await alice.groups.names() == []
     with pytest.raises(CipherMQError, match="no inbox"):
-        await shop.sender(GROUP, timeout=1).send("?")
+        await shop.sender(GROUP).send("?")
     shop._key_cache.discard(GROUP)
     with pytest.raises(UnknownReceiver):
         await shop.sender(GROUP).send("?")

@@ -23,13 +23,12 @@ from ciphermq.errors import (
 from support.broker import Broker, running_broker
 from support.cutting import cutting
 from support.deployment import Deployment
+from support.engines import Engine, client_only, short_timeouts
+
+pytestmark = pytest.mark.both_engines
 
 MIB = 1 << 20
 Read = Callable[[object, int, int], Awaitable[bytes]]
-
-
-def payload_queues(broker: Broker) -> list[str]:
-    return [name for name in broker.engine.queue_names() if "/payload-" in name]
 
 
 async def test_one_of_several_workers_gets_all_of_it(
@@ -55,9 +54,10 @@ async def test_one_of_several_workers_gets_all_of_it(
     await asyncio.gather(*map(sender.send, payloads))
     await asyncio.gather(*running)
     assert sorted(got) == sorted(payloads)
-    await broker.until(lambda broker: not payload_queues(broker))
+    await broker.until_payloads(0)
 
 
+@pytest.mark.embedded_only("shortens the embedded engine's idle timeout")
 async def test_an_unfinished_one_goes_and_its_sender_hears_of_it(
     broker: Broker,
     alice: Client,
@@ -74,11 +74,11 @@ async def test_an_unfinished_one_goes_and_its_sender_hears_of_it(
     await half.wait()
     sending.cancel()
     await asyncio.wait([sending])
-    assert len(payload_queues(broker)) == 1
+    assert len(await broker.payloads()) == 1
     payloads = broker.engine._broker.state.payloads
     payloads._idle_ms = 0
     broker.engine._dispatch.wake()
-    await broker.until(lambda broker: not payload_queues(broker))
+    await broker.until_payloads(0)
     assert "its sender did not finish it" in caplog.text
     assert broker.engine.stats()["payloads_abandoned"] == 1
     payloads._idle_ms = 1_000_000
@@ -92,16 +92,17 @@ async def test_bytes_that_are_given_up_leave_nothing(
     broker: Broker, alice: Client, bob: Client
 ) -> None:
     sending = asyncio.create_task(alice.sender("bob").send(bytes(40 * MIB)))
-    await broker.until(lambda broker: bool(payload_queues(broker)))
+    await broker.until_payloads(1)
     sending.cancel()
     await asyncio.wait([sending])
     assert sending.cancelled()
-    await broker.until(lambda broker: not payload_queues(broker))
+    await broker.until_payloads(0)
     with pytest.raises(UnknownReceiver):
         await alice.sender("nobody").send(bytes(2 * MIB))
-    await broker.until(lambda broker: not payload_queues(broker))
+    await broker.until_payloads(0)
 
 
+@short_timeouts
 async def test_payloads_that_share_a_slow_line_wait_for_each_other(
     broker: Broker, deployment: Deployment, bob: Client
 ) -> None:
@@ -110,9 +111,10 @@ async def test_payloads_that_share_a_slow_line_wait_for_each_other(
         cutting(broker.port) as line,
         connect(f"cmq://127.0.0.1:{line.port}", identity=deployment.load("alice")) as alice,
     ):
-        sender = alice.sender("bob", timeout=1)
-        await sender.send(payload)
-        line.bytes_per_second = 8 * MIB
+        await alice.sender("bob").send(payload)
+        # All of them take twice the timeout, and a chunk a tenth of it.
+        sender = alice.sender("bob", timeout=5)
+        line.bytes_per_second = 2 * MIB
         await asyncio.gather(*(sender.send(payload) for _ in range(10)))
     assert len(await bob.fetch(messages=11)) == 11
 
@@ -131,6 +133,7 @@ def cut_short(read: Read) -> Read:
 @pytest.mark.parametrize(
     ("lie", "reason"), [(another_number, "payload-incomplete"), (cut_short, "malformed-batch")]
 )
+@client_only
 async def test_a_broker_can_not_mix_up_pieces(
     broker: Broker,
     alice: Client,
@@ -144,11 +147,12 @@ async def test_a_broker_can_not_mix_up_pieces(
     monkeypatch.setattr(broker.engine, "read", lie(broker.engine.read))
     async with bob.receiver(limit=1) as messages:
         assert [message.text async for message in messages] == ["behind"]
-    await broker.until(lambda broker: broker.queue("dead.bob") == (1, 0))
+    await broker.reaches("dead.bob", 1, 0)
     (dead,) = await bob.peek("dead.bob")
     assert dead["dead"]["reason"] == reason
 
 
+@client_only
 async def test_a_broker_that_can_not_read_now_is_asked_again(
     broker: Broker, alice: Client, bob: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -182,7 +186,7 @@ async def test_what_a_broker_takes_back_meanwhile_is_fetched_again(
 
     monkeypatch.setattr(broker.engine, "read", take_back)
     await alice.sender("bob").send(payload := os.urandom(3 * MIB))
-    async with asyncio.timeout(20), bob.receiver(limit=1) as messages:
+    async with asyncio.timeout(60), bob.receiver(limit=1) as messages:
         assert [message.payload == payload async for message in messages] == [True]
 
 
@@ -191,15 +195,17 @@ async def test_what_has_no_pieces_is_a_dead_letter(
 ) -> None:
     sender = alice.sender("bob")
     await sender.send(bytes(2 * MIB))
-    await alice.delete_queue(*payload_queues(broker))
+    await alice.delete_queue(*await broker.payloads())
     # A piece that a broker delivers as a message looks like this one.
     await sender.send("part", headers={"ciphermq-piece": "0123456789abcdef.1"})
     await sender.send("no number", headers={"ciphermq-payload": "0"})
     await sender.send("whole")
     async with bob.receiver(limit=1) as messages:
         assert [message.text async for message in messages] == ["whole"]
-    await broker.until(lambda broker: broker.queue("dead.bob") == (3, 0))
+    await broker.reaches("dead.bob", 3, 0)
     reasons = [each["dead"]["reason"] for each in await bob.peek("dead.bob")]
+    if broker.differs("dead letters"):
+        reasons.sort(reverse=True)
     assert reasons == ["payload-incomplete", "payload-incomplete", "body-refused"]
 
 
@@ -213,7 +219,7 @@ async def test_a_receiver_can_be_stopped_in_the_middle(
         await broker.until(lambda _: receiver.fetching and any((tmp_path / "to").glob("*")))
         receiver.stop()
         assert await coming is None
-    assert broker.queue("bob") == (1, 0)
+    await broker.holds("bob", 1, 0)
     async with bob.receiver(max_payload=0, directory=tmp_path / "to") as messages:
         message = await anext(messages)
         assert message.file is not None
@@ -233,11 +239,11 @@ async def test_a_sender_that_was_killed_at_its_end_sends_nothing_twice(
     (message,) = await bob.fetch()
     assert message.payload == first
     message.ack()
-    await broker.until(lambda broker: not payload_queues(broker))
+    await broker.until_payloads(0)
     while await alice.trace(sent) is None:  # the broker writes metadata a moment later
         await asyncio.sleep(0.05)
     assert await sender.send_file(file) == sent
-    assert broker.queue("bob") == (0, 0)
+    await broker.holds("bob", 0, 0)
     file.write_bytes(second := os.urandom(2 * MIB))
     assert await sender.send_file(file) != sent
     file.write_bytes(third := os.urandom(3 * MIB))
@@ -260,10 +266,11 @@ async def test_a_refusal_comes_before_the_first_piece(
             await sender.send_file(tmp_path / "file", progress=lambda sent, _: told.append(sent))
         with pytest.raises(error):
             await sender.send(bytes(2 * MIB))
-    assert (told, payload_queues(broker)) == ([], [])
+    assert (told, await broker.payloads()) == ([], [])
     assert not any((alice.identity.path / "uploads").iterdir())
 
 
+@client_only
 async def test_a_file_that_nobody_can_go_on_with_leaves_nothing(
     broker: Broker, alice: Client, bob: Client, tmp_path: Path
 ) -> None:
@@ -277,7 +284,7 @@ async def test_a_file_that_nobody_can_go_on_with_leaves_nothing(
     sending.cancel()
     await asyncio.wait([sending])
     assert sending.cancelled()
-    await broker.until(lambda broker: not payload_queues(broker))
+    await broker.until_payloads(0)
 
 
 async def test_the_next_member_of_a_group_gets_all_of_it(
@@ -292,20 +299,21 @@ async def test_the_next_member_of_a_group_gets_all_of_it(
     # She has not acknowledged it.
     async with bob.receiver("alice/scans", limit=1) as messages:
         assert [message.payload async for message in messages] == [data]
-    await broker.until(lambda broker: not payload_queues(broker))
+    await broker.until_payloads(0)
 
 
 async def test_an_expired_one_waits_in_the_dead_letters(
     broker: Broker, alice: Client, bob: Client
 ) -> None:
-    await alice.sender("bob", ttl=0.5).send(bytes(2 * MIB))
-    await broker.until(lambda broker: broker.queue("dead.bob") == (1, 0))
+    await bob.update_queue("bob", ttl_ms=1)
+    await alice.sender("bob").send(bytes(2 * MIB))
+    await broker.reaches("dead.bob", 1, 0)
     while not (dead := await bob.peek("dead.bob")):  # until it is on the disk
         await asyncio.sleep(0.01)
     assert dead[0]["dead"]["reason"] == "expired"
-    assert len(payload_queues(broker)) == 1
+    assert len(await broker.payloads()) == 1
     await bob.purge("dead.bob")
-    await broker.until(lambda broker: not payload_queues(broker))
+    await broker.until_payloads(0)
 
 
 async def test_a_stream_that_breaks_leaves_nothing(
@@ -319,13 +327,13 @@ async def test_a_stream_that_breaks_leaves_nothing(
 
     with pytest.raises(OSError, match="torn"):
         await alice.sender("bob").send_file(Broken(bytes(3 * MIB)))
-    await broker.until(lambda broker: not payload_queues(broker))
-    assert broker.queue("bob") == (0, 0)
+    await broker.until_payloads(0)
+    await broker.holds("bob", 0, 0)
 
 
-async def test_a_broker_has_a_limit(deployment: Deployment) -> None:
+async def test_a_broker_has_a_limit(deployment: Deployment, engine: Engine) -> None:
     async with (
-        running_broker(deployment, limits={"max_payload_mb": 2}) as broker,
+        running_broker(deployment, on=engine, limits={"max_payload_mb": 2}) as broker,
         connect(broker.url, identity=deployment.load("alice")) as alice,
     ):
         await alice.register_key()
@@ -334,6 +342,6 @@ async def test_a_broker_has_a_limit(deployment: Deployment) -> None:
             await sender.send(bytes(2 * MIB + 1))
         with pytest.raises(BatchTooLarge, match="larger than 2097152 bytes"):
             await sender.send_file(io.BytesIO(bytes(4 * MIB)))
-        await broker.until(lambda broker: not payload_queues(broker))
+        await broker.until_payloads(0)
         await sender.send(bytes(2 * MIB))
-        assert broker.queue("alice") == (1, 0)
+        await broker.holds("alice", 1, 0)

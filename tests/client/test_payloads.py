@@ -14,19 +14,17 @@ from ciphermq.client import Client, Inbox
 from ciphermq.client.payloads import assembly
 from ciphermq.errors import BatchTooLarge, UsageError
 from support.broker import Broker
+from support.engines import client_only
+
+pytestmark = pytest.mark.both_engines
 
 MIB = 1 << 20
 PIECE = limits.PAYLOAD_PIECE
 
 
-def pieces(broker: Broker) -> list[str]:
-    """The queues with pieces."""
-    return [name for name in broker.engine.queue_names() if "/payload-" in name]
-
-
 async def until_larger(directory: Path, size: int) -> list[Path]:
     """The files of a directory, as soon as they have more than `size` bytes."""
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(60):
         while sum(each.stat().st_size for each in directory.glob("*")) <= size:
             await asyncio.sleep(0.005)
     return list(directory.iterdir())
@@ -43,9 +41,10 @@ async def test_send_takes_any_size(broker: Broker, alice: Client, bob: Client) -
         assert (dict(message.headers), message.content_type) == ({"for": "archive"}, "image/tiff")
         assert (message.file, message.sender, message.verified) == (None, "alice", True)
         assert (await anext(messages)).text == "next"
-    await broker.until(lambda broker: not pieces(broker))
+    await broker.until_payloads(0)
 
 
+@pytest.mark.embedded_only("counts the journal's reads")
 async def test_a_few_pieces_are_delivered_from_memory(
     broker: Broker, alice: Client, bob: Client
 ) -> None:
@@ -55,6 +54,7 @@ async def test_a_few_pieces_are_delivered_from_memory(
     assert broker.engine.stats()["payloads_read"] == 0
 
 
+@client_only
 async def test_post_waits_when_much_is_on_its_way(
     broker: Broker, alice: Client, bob: Client
 ) -> None:
@@ -81,7 +81,7 @@ async def test_payloads_that_are_sent_together_keep_their_order(
     assert [message.payload[0] for message in shown] == [0, 2, 3, 4]
     for message in shown:
         message.ack()
-    await broker.until(lambda broker: not pieces(broker))
+    await broker.until_payloads(0)
 
 
 async def test_a_file_arrives_as_a_file(
@@ -108,6 +108,7 @@ async def test_a_file_arrives_as_a_file(
     assert not any((alice.identity.path / "uploads").iterdir())
 
 
+@client_only
 async def test_what_others_have_done_does_not_stay(
     broker: Broker, alice: Client, bob: Client, tmp_path: Path
 ) -> None:
@@ -125,6 +126,7 @@ async def test_what_others_have_done_does_not_stay(
     assert theirs.exists()
 
 
+@client_only
 async def test_what_fits_a_batch_is_an_ordinary_message(
     broker: Broker, alice: Client, bob: Client, tmp_path: Path
 ) -> None:
@@ -136,10 +138,11 @@ async def test_what_fits_a_batch_is_an_ordinary_message(
         await sender.send_file(tmp_path / "none")
     with pytest.raises(UsageError, match="no regular file"):
         await sender.send_file("/dev/null")
-    assert broker.queue("bob") == (2, 0)
+    await broker.holds("bob", 2, 0)
     assert [each.payload for each in await bob.fetch(messages=2)] == [b"small", b"stream"]
 
 
+@client_only
 async def test_a_stream_has_any_length(broker: Broker, alice: Client, bob: Client) -> None:
     data = os.urandom(2 * MIB)
     await alice.sender("bob").send_file(io.BytesIO(data))
@@ -187,7 +190,7 @@ async def test_the_broker_may_restart_at_any_time(
     await broker.crash()
     await broker.start()
     await sending
-    assert len(pieces(broker)) == 1
+    assert len(await broker.payloads()) == 1
     await broker.restart()
     async with bob.receiver(max_payload=1) as messages:
         message = await anext(messages)
@@ -215,7 +218,7 @@ async def test_an_inbox_shows_it_once(
                 message.ack()
                 following = asyncio.ensure_future(anext(messages))
                 # The first one comes again, and is acked without being shown.
-                await broker.until(lambda broker: not pieces(broker))
+                await broker.until_payloads(0)
                 assert not following.done()
                 following.cancel()
 
@@ -227,7 +230,7 @@ async def test_dead_letters_keep_their_payload(
     async with bob.receiver(limit=1) as messages:
         async for message in messages:
             message.reject("unreadable")
-    await broker.until(lambda broker: broker.queue("dead.bob") == (1, 0))
+    await broker.reaches("dead.bob", 1, 0)
     await broker.restart()
     assert await bob.redrive("dead.bob") == 1
     (message,) = await bob.fetch()
@@ -247,11 +250,12 @@ async def test_each_queue_has_the_whole(broker: Broker, alice: Client, bob: Clie
     message.ack()
     async with alice.receiver("print", limit=1) as messages:
         async for message in messages:
-            assert len(pieces(broker)) == 1
+            assert len(await broker.payloads()) == 1
             assert message.payload == data
-    await broker.until(lambda broker: not pieces(broker))
+    await broker.until_payloads(0)
 
 
+@client_only
 async def test_what_a_broker_does_not_take_is_refused_at_once(
     broker: Broker, alice: Client, bob: Client
 ) -> None:

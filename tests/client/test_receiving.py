@@ -30,6 +30,9 @@ from ciphermq.sealing.seal import ReceiverKey, seal
 from ciphermq.server.engine.interface import PublishRequest
 from support.broker import Broker
 from support.deployment import Deployment
+from support.engines import client_only, short_timeouts
+
+pytestmark = pytest.mark.both_engines
 
 Join = Callable[..., Awaitable[Client]]
 
@@ -42,10 +45,6 @@ async def five(alice: Client, bob: Client) -> list[bytes]:
     return payloads
 
 
-def empty(broker: Broker) -> bool:
-    return broker.queue("bob") == (0, 0)
-
-
 # --- what counts as done ------------------------------------------------------------------------
 
 
@@ -54,7 +53,7 @@ async def test_asking_for_the_next_acks_the_one_before(
 ) -> None:
     async with bob.receiver(limit=5) as messages:
         assert [message.payload async for message in messages] == five
-    assert empty(broker)
+    await broker.holds("bob", 0, 0)
 
 
 async def test_an_exception_nacks_the_one_in_hand_and_gives_the_rest_back(
@@ -65,9 +64,11 @@ async def test_an_exception_nacks_the_one_in_hand_and_gives_the_rest_back(
             async for message in messages:
                 if message.payload == b"2":
                     raise ValueError("can't do 2")
-    assert broker.queue("bob") == (3, 0)
-    async with bob.receiver(limit=3, timeout=10) as messages:
+    await broker.holds("bob", 3, 0)
+    async with bob.receiver(limit=3, timeout=60) as messages:
         found = [(each.payload, each.redelivered, each.redeliveries) async for each in messages]
+    if broker.differs("retries"):
+        found.sort(key=lambda each: each[0] == b"2")
     # What was nacked waits a while.
     assert found == [(payload, True, 1) for payload in (b"3", b"4", b"2")]
 
@@ -77,7 +78,7 @@ async def test_a_message_is_given_back_without_a_try_or_for_a_while(
 ) -> None:
     await bob.declare_queue("once", max_tries=1)
     await alice.sender("bob", queue="once").send_many([b"0", b"1", b"2"])
-    async with bob.receiver("once", timeout=10) as receiver:
+    async with bob.receiver("once", timeout=60) as receiver:
         for _ in range(3):
             zero = await receiver.next()
             assert zero is not None
@@ -97,17 +98,17 @@ async def test_a_message_is_given_back_without_a_try_or_for_a_while(
                 each.release()
         with pytest.raises(UsageError, match="can't be put off for -1 s"):
             zero.release(-1)
-    assert broker.queue("once") == (3, 0)
+    await broker.holds("once", 3, 0)
 
 
 async def test_a_nack_may_say_when_to_come_again(
-    broker: Broker, bob: Client, five: list[bytes]
+    bob: Client, five: list[bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    loop = asyncio.get_running_loop()
-    async with bob.receiver(timeout=10) as receiver:
+    monkeypatch.setattr(limits, "NACK_BACKOFF_FIRST", 3600)
+    monkeypatch.setattr(limits, "NACK_BACKOFF_MOST", 3600)
+    async with bob.receiver(timeout=60) as receiver:
         batch = await receiver.next_batch()
         assert batch is not None
-        began = loop.time()
         batch[0].nack(0.1)
         batch.nack(delay=0)
         for payloads in ([b"1", b"2", b"3", b"4"], [b"0"]):
@@ -115,7 +116,6 @@ async def test_a_nack_may_say_when_to_come_again(
             assert again is not None
             assert (again.payloads, again.redeliveries) == (payloads, 1)
             again.ack()
-        assert loop.time() - began < 1  # the usual back-off
 
 
 async def test_leaving_early_nacks_the_one_in_hand(
@@ -125,9 +125,10 @@ async def test_leaving_early_nacks_the_one_in_hand(
         async for message in messages:
             if message.payload == b"1":
                 break
-    assert broker.queue("bob") == (4, 0)
+    await broker.holds("bob", 4, 0)
 
 
+@client_only
 async def test_leaving_early_after_an_ack_leaves_nothing_in_hand(
     broker: Broker, bob: Client, five: list[bytes]
 ) -> None:
@@ -136,14 +137,14 @@ async def test_leaving_early_after_an_ack_leaves_nothing_in_hand(
             if message.payload == b"1":
                 message.ack()
                 break
-    assert broker.queue("bob") == (3, 0)
+    await broker.holds("bob", 3, 0)
 
 
 async def test_an_exception_that_is_caught_outside_of_the_loop_is_not_success(
     broker: Broker, bob: Client, five: list[bytes]
 ) -> None:
     seen = []
-    async with bob.receiver(timeout=5) as messages:
+    async with bob.receiver(timeout=60) as messages:
         while len(seen) < 6:
             try:
                 async for message in messages:
@@ -156,7 +157,7 @@ async def test_an_exception_that_is_caught_outside_of_the_loop_is_not_success(
             except ValueError:
                 pass
     assert seen == [b"0", b"1", b"2", b"3", b"4", b"0"]
-    assert empty(broker)
+    await broker.holds("bob", 0, 0)
 
 
 async def test_cancelling_gives_back_without_counting_a_try(broker: Broker, bob: Client) -> None:
@@ -175,20 +176,20 @@ async def test_cancelling_gives_back_without_counting_a_try(broker: Broker, bob:
     await shown.wait()
     task.cancel()
     await asyncio.gather(task, return_exceptions=True)
-    assert broker.queue("work") == (2, 0)
+    await broker.holds("work", 2, 0)
     with pytest.raises(ValueError, match="this counts"):
-        async with bob.receiver("work", timeout=10) as messages:
+        async with bob.receiver("work", timeout=60) as messages:
             async for message in messages:
                 assert message.payload == b"1"
                 raise ValueError("this counts")
-    assert broker.queue("work") == (1, 0)
-    assert broker.queue("dead.work") == (1, 0)
+    await broker.holds("work", 1, 0)
+    await broker.holds("dead.work", 1, 0)
 
 
 async def test_messages_can_be_settled_in_any_order(
     broker: Broker, bob: Client, five: list[bytes]
 ) -> None:
-    async with bob.receiver(timeout=10) as messages:
+    async with bob.receiver(timeout=60) as messages:
         found = [await messages.next() for _ in range(5)]
         zero, one, two, three, four = [message for message in found if message is not None]
         three.ack()
@@ -198,9 +199,9 @@ async def test_messages_can_be_settled_in_any_order(
         zero.ack()
         zero.ack()
         assert [m.settled for m in (zero, one, two, three, four)] == [True, True, False, True, True]
-    assert broker.queue("bob") == (2, 0)
-    assert broker.queue("dead.bob") == (1, 0)
-    async with bob.receiver("dead.bob", limit=1, timeout=10) as dead:
+    await broker.holds("bob", 2, 0)
+    await broker.holds("dead.bob", 1, 0)
+    async with bob.receiver("dead.bob", limit=1, timeout=60) as dead:
         async for message in dead:
             assert message.payload == b"1"
             assert message.dead is not None
@@ -212,7 +213,7 @@ async def test_batches_are_shown_and_settled_whole(
     broker: Broker, alice: Client, bob: Client, five: list[bytes]
 ) -> None:
     await alice.sender("bob").send_many([b"5", b"6"])
-    async with bob.receiver(limit=7, timeout=10) as receiver:
+    async with bob.receiver(limit=7, timeout=60) as receiver:
         seen = []
         async for batch in receiver.batches():
             assert batch.sender == "alice"
@@ -223,13 +224,13 @@ async def test_batches_are_shown_and_settled_whole(
             assert batch[0].id == batch.id
             seen.append(batch.payloads)
     assert seen == [five, [b"5", b"6"]]
-    assert empty(broker)
+    await broker.holds("bob", 0, 0)
 
 
 async def test_what_is_left_of_a_batch_is_settled_with_it(
     broker: Broker, bob: Client, five: list[bytes]
 ) -> None:
-    async with bob.receiver(timeout=10) as receiver:
+    async with bob.receiver(timeout=60) as receiver:
         batch = await receiver.next_batch()
         assert batch is not None
         batch[0].ack()
@@ -237,42 +238,42 @@ async def test_what_is_left_of_a_batch_is_settled_with_it(
         batch.reject()
         assert len(batch) == 5
         assert await receiver.next() is not None, "the nacked one, after a while"
-    assert broker.queue("dead.bob") == (3, 0)
+    await broker.holds("dead.bob", 3, 0)
 
 
 async def test_a_limit_shows_no_more_and_gives_back_the_rest(
     broker: Broker, bob: Client, five: list[bytes]
 ) -> None:
-    async with bob.receiver(limit=2, timeout=10) as messages:
+    async with bob.receiver(limit=2, timeout=60) as messages:
         assert [message.payload async for message in messages] == five[:2]
-    assert broker.queue("bob") == (3, 0)
-    async with bob.receiver(limit=2, timeout=10) as messages:
+    await broker.holds("bob", 3, 0)
+    async with bob.receiver(limit=2, timeout=60) as messages:
         assert [batch.payloads async for batch in messages.batches()] == [five[2:4]]
-    assert broker.queue("bob") == (1, 0)
+    await broker.holds("bob", 1, 0)
 
 
 async def test_while_nothing_comes_what_is_done_is_told(
     broker: Broker, bob: Client, five: list[bytes]
 ) -> None:
-    async with bob.receiver(timeout=10) as messages:
+    async with bob.receiver(timeout=60) as messages:
         held = [await messages.next() for _ in range(5)]
         for message in held[:3]:
             assert message is not None
             message.ack()
         # One of its batch is still open: the timer tells of the rest.
-        await broker.until(lambda broker: broker.queue("bob") == (0, 2))
+        await broker.reaches("bob", 0, 2)
 
 
 async def test_the_client_ends_its_receivers(
     broker: Broker, join: Join, bob: Client, five: list[bytes]
 ) -> None:
     other = await join("bob")
-    messages = other.receiver(timeout=10)
+    messages = other.receiver(timeout=60)
     async for message in messages:
         message.ack()
         break
     await other.close()
-    assert broker.queue("bob") == (4, 0)
+    await broker.holds("bob", 4, 0)
     with pytest.raises(UsageError, match="this receiver is closed"):
         await messages.next()
 
@@ -294,13 +295,13 @@ async def test_a_handler_gets_each_message_until_it_is_stopped(
 
     await receiver.run(handle)
     assert seen == five
-    assert empty(broker)
+    await broker.holds("bob", 0, 0)
 
 
 async def test_a_handler_that_fails_gets_the_message_again(
     broker: Broker, bob: Client, five: list[bytes]
 ) -> None:
-    receiver = bob.receiver(timeout=10)
+    receiver = bob.receiver(timeout=60)
     seen: list[bytes] = []
 
     def handle(message: Message) -> None:
@@ -312,9 +313,10 @@ async def test_a_handler_that_fails_gets_the_message_again(
 
     await receiver.run(handle)
     assert seen == [*five, b"2"]
-    assert empty(broker)
+    await broker.holds("bob", 0, 0)
 
 
+@client_only
 async def test_several_handlers_work_at_once(
     broker: Broker, bob: Client, five: list[bytes]
 ) -> None:
@@ -331,10 +333,10 @@ async def test_several_handlers_work_at_once(
         await all_three.wait()
         at_once -= 1
 
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(60):
         await receiver.run(handle, concurrency=3)
     assert most == 3
-    assert empty(broker)
+    await broker.holds("bob", 0, 0)
 
 
 async def test_stopping_lets_handlers_finish_and_cancelling_does_not(
@@ -354,19 +356,20 @@ async def test_stopping_lets_handlers_finish_and_cancelling_does_not(
     receiver.stop()
     await task
     assert done == five[:1]
-    assert broker.queue("bob") == (4, 0)
+    await broker.holds("bob", 4, 0)
     started.clear()
     task = asyncio.create_task(bob.receiver().run(handle))
     await started.wait()
     task.cancel()
     await asyncio.gather(task, return_exceptions=True)
     assert done == five[:1]
-    assert broker.queue("bob") == (4, 0)
+    await broker.holds("bob", 4, 0)
 
 
 # --- what comes, and who gets it ---------------------------------------------------------------
 
 
+@client_only
 async def test_nothing_comes_within_the_time_out(bob: Client) -> None:
     with pytest.raises(WaitTimeout, match=r"no message came in queue 'bob' within 0\.1 s.*is up"):
         async with bob.receiver(timeout=0.1) as messages:
@@ -378,16 +381,16 @@ async def test_more_than_the_prefetch_comes_in_the_end(
 ) -> None:
     payloads = [b"%d" % number for number in range(700)]
     await alice.sender("bob", batch_bytes=200).send_many(payloads)
-    async with bob.receiver(prefetch=10, limit=700, timeout=10) as messages:
+    async with bob.receiver(prefetch=10, limit=700, timeout=60) as messages:
         found = []
         async for message in messages:
-            assert broker.queue("bob")[1] <= 20
+            assert broker.engine.queue("bob").messages_unacked <= 20
             found.append(message.payload)
     assert found == payloads
 
 
 async def test_messages_that_come_are_shown_at_once(alice: Client, bob: Client) -> None:
-    async with bob.receiver(limit=20, timeout=10) as messages:
+    async with bob.receiver(limit=20, timeout=60) as messages:
         sender = alice.sender("bob")
         await sender.send(b"0")
         async for message in messages:
@@ -408,7 +411,7 @@ async def test_competing_receivers_share_a_queue(
     other = await join("bob")
     seen: list[bytes] = []
     both = asyncio.Barrier(2)
-    receivers = [client.receiver("work", prefetch=8, timeout=20) for client in (bob, other)]
+    receivers = [client.receiver("work", prefetch=8, timeout=60) for client in (bob, other)]
 
     async def work(receiver: Receiver) -> int:
         """Each has its first message before either takes a second."""
@@ -432,10 +435,10 @@ async def test_competing_receivers_share_a_queue(
 async def test_a_receiver_takes_over_from_one_of_its_name(
     bob: Client, join: Join, five: list[bytes]
 ) -> None:
-    first = bob.receiver(name="worker", timeout=10)
+    first = bob.receiver(name="worker", timeout=60)
     assert await first.next() is not None
     other = await join("bob")
-    async with other.receiver(name="worker", limit=5, timeout=10) as second:
+    async with other.receiver(name="worker", limit=5, timeout=60) as second:
         found = [message.payload async for message in second]
     assert found == five
     with pytest.raises(Superseded, match="worker"):
@@ -445,13 +448,13 @@ async def test_a_receiver_takes_over_from_one_of_its_name(
 
 async def test_a_queue_that_is_not_there(bob: Client) -> None:
     with pytest.raises(AccessRefused, match="nowhere"):
-        async with bob.receiver("nowhere", timeout=10) as messages:
+        async with bob.receiver("nowhere", timeout=60) as messages:
             await messages.next()
 
 
 async def test_a_queue_that_goes_away(broker: Broker, bob: Client) -> None:
     await bob.declare_queue("work")
-    async with bob.receiver("work", timeout=10) as messages:
+    async with bob.receiver("work", timeout=60) as messages:
         waiting = asyncio.create_task(messages.next())
         await broker.until(lambda broker: broker.consumers == 1)
         await bob.delete_queue("work")
@@ -459,12 +462,13 @@ async def test_a_queue_that_goes_away(broker: Broker, bob: Client) -> None:
             await waiting
 
 
+@short_timeouts
 async def test_work_that_takes_long_can_be_renewed(
     broker: Broker, alice: Client, bob: Client
 ) -> None:
     await bob.declare_queue("slow", ack_timeout_ms=2000)
     await bob.sender("bob", queue="slow").send_many([b"a", b"b"])
-    async with bob.receiver("slow", timeout=10) as messages:
+    async with bob.receiver("slow", timeout=60) as messages:
         message = await messages.next()
         assert message is not None
         for _ in range(15):
@@ -478,7 +482,7 @@ async def test_fetching_takes_what_is_there(broker: Broker, bob: Client, five: l
     assert await bob.fetch("bob", 3) != []
     messages = await bob.fetch()
     assert messages == []
-    assert broker.queue("bob") == (0, 5)
+    await broker.holds("bob", 0, 5)
 
 
 async def test_fetched_messages_are_settled_one_by_one(
@@ -490,8 +494,8 @@ async def test_fetched_messages_are_settled_one_by_one(
         message.ack()
     messages[3].reject()
     messages[4].nack()
-    await broker.until(lambda broker: broker.queue("bob") == (1, 0))
-    assert broker.queue("dead.bob") == (1, 0)
+    await broker.reaches("bob", 1, 0)
+    await broker.holds("dead.bob", 1, 0)
 
 
 # --- what can't be opened -----------------------------------------------------------------------
@@ -503,10 +507,10 @@ async def test_a_batch_for_somebody_else_blocks_nobody(
     await alice.register_key()
     await alice.sender("alice", queue="bob").send(b"not for bob")
     await alice.sender("bob").send(b"for bob")
-    async with bob.receiver(limit=1, timeout=10) as messages:
+    async with bob.receiver(limit=1, timeout=60) as messages:
         assert [message.payload async for message in messages] == [b"for bob"]
         assert messages.refused == 1
-    await broker.until(lambda broker: broker.queue("dead.bob") == (1, 0))
+    await broker.reaches("dead.bob", 1, 0)
     (row,) = await bob.peek("dead.bob")
     assert row["dead"]["reason"] == "not-for-this-receiver"
     assert "detail" not in row["dead"]
@@ -523,12 +527,12 @@ async def test_a_missing_key_stops_the_receiver_and_leaves_the_queue(
     content = key_file.read_bytes()
     key_file.unlink()
     with pytest.raises(KeyMissing, match="restore it from a backup"):
-        async with bob.receiver(timeout=10) as messages:
+        async with bob.receiver(timeout=60) as messages:
             await messages.next()
-    assert broker.queue("bob") == (5, 0)
+    await broker.holds("bob", 5, 0)
     key_file.write_bytes(content)
     key_file.chmod(0o600)
-    async with bob.receiver(limit=5, timeout=10) as messages:
+    async with bob.receiver(limit=5, timeout=60) as messages:
         assert [message.payload async for message in messages] == five
 
 
@@ -551,31 +555,35 @@ async def test_an_invented_key_blames_the_batch_and_not_the_receiver(
     header = read_header(invented)
     await broker.engine.publish(PublishRequest(client="alice", header=header, sealed=invented))
     await alice.sender("bob").send(b"genuine")
-    async with bob.receiver(limit=1, timeout=10) as messages:
+    async with bob.receiver(limit=1, timeout=60) as messages:
         assert [message.payload async for message in messages] == [b"genuine"]
+    await broker.reaches("dead.bob", 1, 0)
     (row,) = await bob.peek("dead.bob")
     assert row["dead"]["reason"] == "unknown-key"
 
 
+@client_only
 async def test_a_key_that_another_process_took_into_use_is_found(
     alice: Client, bob: Client, join: Join
 ) -> None:
     other = await join("bob")
-    async with bob.receiver(limit=1, timeout=10) as messages:
+    async with bob.receiver(limit=1, timeout=60) as messages:
         await other.rotate_key()
         await alice.sender("bob").send(b"to the new key")
         assert [message.payload async for message in messages] == [b"to the new key"]
 
 
+@client_only
 async def test_what_was_sealed_to_a_former_key_is_still_opened(alice: Client, bob: Client) -> None:
     sender = alice.sender("bob")
     await sender.send(b"before")
     await bob.rotate_key()
     await sender.send(b"after, with the key that alice remembers")
-    async with bob.receiver(limit=2, timeout=10) as messages:
+    async with bob.receiver(limit=2, timeout=60) as messages:
         assert len([message async for message in messages]) == 2
 
 
+@client_only
 async def test_wrong_calls_are_told(bob: Client) -> None:
     with pytest.raises(UsageError):
         bob.receiver(prefetch=0)
@@ -586,6 +594,7 @@ async def test_wrong_calls_are_told(bob: Client) -> None:
     assert limits.DEFAULT_PREFETCH > 1
 
 
+@client_only
 async def test_who_waits_does_not_wait_for_acks_that_nobody_tells(
     monkeypatch: pytest.MonkeyPatch, alice: Client, bob: Client, tmp_path: Path
 ) -> None:
@@ -604,11 +613,12 @@ async def test_who_waits_does_not_wait_for_acks_that_nobody_tells(
             if len(found) == 5:
                 receiver.stop()
 
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(60):
             await receiver.run(handle, concurrency=2)
     assert found == [b"0", b"1", b"2", b"3", b"4"]
 
 
+@client_only
 async def test_a_receiver_that_can_not_be_closed_leaves_the_rest_in_order(
     monkeypatch: pytest.MonkeyPatch, alice: Client, bob: Client, join: Join, tmp_path: Path
 ) -> None:
@@ -616,7 +626,7 @@ async def test_a_receiver_that_can_not_be_closed_leaves_the_rest_in_order(
     await alice.sender("bob").send(b"x")
     client = await join("bob")
     with Inbox(tmp_path / "inbox.db") as inbox:
-        receiver = client.receiver(inbox=inbox, timeout=10)
+        receiver = client.receiver(inbox=inbox, timeout=60)
         message = await receiver.next()
         assert message is not None
         message.ack()
@@ -641,11 +651,11 @@ async def test_the_broker_delivers_while_an_inbox_has_not_committed(
     await sender.send(b"1")
     await sender.send(b"2")
     with Inbox(tmp_path / "inbox.db") as inbox:
-        async with bob.receiver(inbox=inbox, prefetch=1, timeout=10) as messages:
+        async with bob.receiver(inbox=inbox, prefetch=1, timeout=60) as messages:
             first = await messages.next()
             assert first is not None
             first.ack()
-            async with asyncio.timeout(10):
+            async with asyncio.timeout(60):
                 while not messages._source._feed._buffer:
                     await asyncio.sleep(0.001)
             second = await messages.next()
@@ -667,6 +677,7 @@ async def test_a_deleted_inbox_is_made_again_by_its_owner(
     assert message.payload == b"x"
 
 
+@client_only
 async def test_a_transaction_leaves_the_prefetch_as_it_was(
     monkeypatch: pytest.MonkeyPatch, alice: Client, bob: Client, tmp_path: Path
 ) -> None:
@@ -676,7 +687,7 @@ async def test_a_transaction_leaves_the_prefetch_as_it_was(
     for _ in range(8):
         await sender.send(b"x")
     with Inbox(tmp_path / "inbox.db") as inbox:
-        async with bob.receiver(inbox=inbox, prefetch=1, timeout=10) as messages:
+        async with bob.receiver(inbox=inbox, prefetch=1, timeout=60) as messages:
             for _ in range(5):
                 message = await messages.next()
                 assert message is not None

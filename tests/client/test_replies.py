@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 
@@ -18,6 +17,9 @@ from ciphermq.model.topology import QueueSpec
 from support.background import background_broker
 from support.broker import Broker
 from support.deployment import Deployment
+from support.engines import client_only, short_timeouts
+
+pytestmark = pytest.mark.both_engines
 
 Join = Callable[..., Awaitable[Client]]
 
@@ -46,7 +48,7 @@ def reply_queues(broker: Broker) -> list[str]:
 
 async def test_a_reply_comes_sealed_and_signed(broker: Broker, alice: Client, bob: Client) -> None:
     async with answering(bob, echo):
-        reply = await alice.request("bob", "hello", timeout=20, headers={"a": "b"})
+        reply = await alice.request("bob", "hello", timeout=60, headers={"a": "b"})
     assert (reply.sender, reply.verified, reply.text) == ("bob", True, "hello")
     assert (reply.headers["of"], reply.content_type) == ("hello", "text/x")
     assert not reply.wants_reply
@@ -60,10 +62,10 @@ async def test_a_reply_comes_sealed_and_signed(broker: Broker, alice: Client, bo
 
 async def test_hundreds_at_once_share_batches(broker: Broker, alice: Client, bob: Client) -> None:
     async with answering(bob, echo):
-        await alice.request("bob", "first", timeout=20)
+        await alice.request("bob", "first", timeout=60)
         before = broker.counter("publishes")
         replies = await asyncio.gather(
-            *(alice.request("bob", str(number), timeout=20) for number in range(400))
+            *(alice.request("bob", str(number), timeout=60) for number in range(400))
         )
     assert [int(reply.text) for reply in replies] == list(range(400))
     assert broker.counter("publishes") - before < 40
@@ -84,20 +86,29 @@ async def test_only_the_client_that_was_asked_answers(
         await message.reply("bob's second")
 
     async with answering(bob, tell_carol):
-        assert (await alice.request("bob", "?", timeout=20)).text == "bob's"
-        assert (await alice.request("bob", "?", timeout=20)).text == "bob's"
+        assert (await alice.request("bob", "?", timeout=60)).text == "bob's"
+        assert (await alice.request("bob", "?", timeout=60)).text == "bob's"
 
 
+@short_timeouts
 async def test_no_reply_in_time(broker: Broker, alice: Client, bob: Client) -> None:
     with pytest.raises(WaitTimeout, match=r"no reply from 'bob' within 0\.5 s: the broker has the"):
         await alice.request("bob", "?", timeout=0.5)
-    (late,) = await bob.fetch()
-    # It comes too late, which is not the fault of the client that answers.
+    assert len(await bob.fetch()) == 1
+
+
+async def test_a_late_reply_is_no_error(alice: Client, bob: Client) -> None:
+    asking = asyncio.create_task(alice.request("bob", "?", timeout=60))
+    async with bob.receiver(limit=1, timeout=60) as messages:
+        (late,) = [message async for message in messages]
+    asking.cancel()
+    await asyncio.wait([asking])
     assert await late.reply("late") is not None
     await alice.close()
     assert await late.reply("later") is None
 
 
+@pytest.mark.differs("`max_messages`")
 async def test_an_inbox_that_stays_full_is_the_reason(
     broker: Broker, alice: Client, bob: Client
 ) -> None:
@@ -110,11 +121,12 @@ async def test_an_inbox_that_stays_full_is_the_reason(
         await alice.request("bob", "?", timeout=1)
 
 
+@short_timeouts
 async def test_a_broker_that_is_away_is_the_reason(
     broker: Broker, alice: Client, bob: Client
 ) -> None:
     async with answering(bob, echo):
-        await alice.request("bob", "?", timeout=20)
+        await alice.request("bob", "?", timeout=60)
     await broker.stop()
     with pytest.raises(WaitTimeout, match=r"was not confirmed; there has been no connection"):
         await alice.request("bob", "?", timeout=0.5)
@@ -124,11 +136,12 @@ async def test_dead_letters_go_after_their_reply_queue(
     broker: Broker, alice: Client, bob: Client
 ) -> None:
     async with answering(bob, echo):
-        await alice.request("bob", "1", timeout=20)
+        await alice.request("bob", "1", timeout=60)
         (queue,) = reply_queues(broker)
         await bob.sender("bob", queue=queue).send("not for alice")
-        assert (await alice.request("bob", "2", timeout=20)).text == "2"
+        assert (await alice.request("bob", "2", timeout=60)).text == "2"
         await broker.until(lambda broker: reply_queues(broker) == [queue, f"dead.{queue}"])
+        await broker.reaches(f"dead.{queue}", 1, 0)
     await alice.close()
     assert reply_queues(broker) == [f"dead.{queue}"]
     await broker.server.context.reply_queues.prune(broker.engine)
@@ -140,12 +153,13 @@ async def test_nobody_declares_the_reply_queue_of_another(bob: Client) -> None:
         await bob.declare_queue(ids.reply_queue("alice", "0" * 24))
 
 
+@client_only
 async def test_what_can_not_be_asked(alice: Client) -> None:
     for to, seconds in (("bob", 0.0), ("bob", float("inf")), ("b b", 1.0)):
         with pytest.raises(UsageError):
             await alice.request(to, "?", timeout=seconds)
     with pytest.raises(UnknownReceiver):
-        await alice.request("nobody", "?", timeout=20)
+        await alice.request("nobody", "?", timeout=60)
 
 
 async def test_a_reply_survives_lost_connections(
@@ -157,26 +171,26 @@ async def test_a_reply_survives_lost_connections(
         await message.reply("here")
 
     async with answering(bob, cut_and_answer):
-        assert (await alice.request("bob", "?", timeout=30)).text == "here"
+        assert (await alice.request("bob", "?", timeout=60)).text == "here"
 
 
 async def test_a_deleted_reply_queue_is_made_anew(
     broker: Broker, alice: Client, bob: Client
 ) -> None:
     async with answering(bob, echo):
-        await alice.request("bob", "1", timeout=20)
+        await alice.request("bob", "1", timeout=60)
         (queue,) = reply_queues(broker)
         await alice.delete_queue(queue)
         await broker.until(lambda broker: reply_queues(broker) == [queue])
-        assert (await alice.request("bob", "2", timeout=20)).text == "2"
+        assert (await alice.request("bob", "2", timeout=60)).text == "2"
 
 
 async def test_reply_queues_of_the_dead_are_deleted(
     broker: Broker, alice: Client, bob: Client
 ) -> None:
     context = broker.server.context
-    with contextlib.suppress(WaitTimeout):
-        await alice.request("bob", "?", timeout=0.5)
+    async with answering(bob, echo):
+        await alice.request("bob", "?", timeout=60)
     (queue,) = reply_queues(broker)
     left = ids.reply_queue("alice", "0" * 24)
     await alice.declare_queue(left)
@@ -186,6 +200,7 @@ async def test_reply_queues_of_the_dead_are_deleted(
     assert reply_queues(broker) == [queue]
 
 
+@short_timeouts
 def test_without_async(deployment: Deployment) -> None:
     with (
         background_broker(deployment) as broker,

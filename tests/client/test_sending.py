@@ -27,14 +27,17 @@ from ciphermq.model.message import OutgoingMessage
 from ciphermq.wire.cmq2.frames import Hello
 from support.broker import Broker
 from support.deployment import Deployment, now_ms
+from support.engines import client_only, short_timeouts
 from support.lossy_proxy import LossyProxy
+
+pytestmark = pytest.mark.both_engines
 
 Join = Callable[..., Awaitable[Client]]
 
 
 async def received(client: Client, count: int, queue: str | None = None) -> list[bytes]:
     payloads: list[bytes] = []
-    async with client.receiver(queue, limit=count, timeout=10) as messages:
+    async with client.receiver(queue, limit=count, timeout=60) as messages:
         async for message in messages:
             payloads.append(message.payload)
     return payloads
@@ -48,7 +51,7 @@ async def test_a_message_arrives_as_it_was_sent(alice: Client, bob: Client) -> N
     message_id = await alice.sender("bob").send(
         "naïve ☃", headers={"kind": "test", "empty": ""}, content_type="text/plain"
     )
-    async with bob.receiver(limit=1, timeout=10) as messages:
+    async with bob.receiver(limit=1, timeout=60) as messages:
         async for message in messages:
             assert message.id == message_id
             assert message.payload == "naïve ☃".encode()
@@ -66,6 +69,7 @@ async def test_a_message_arrives_as_it_was_sent(alice: Client, bob: Client) -> N
 
 
 @pytest.mark.parametrize("payload", [b"", bytearray(b"ab"), memoryview(b"xabx")[1:3], "ab"])
+@client_only
 async def test_payloads_are_any_bytes_or_text(
     alice: Client, bob: Client, payload: bytes | str
 ) -> None:
@@ -145,6 +149,7 @@ async def test_a_mebibyte_fits_a_batch_with_all_headers(
     assert (message.payload, message.headers) == (large, headers)
 
 
+@client_only
 async def test_an_older_broker_gets_only_what_it_takes(
     broker: Broker, alice: Client, bob: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -166,6 +171,7 @@ async def test_an_older_broker_gets_only_what_it_takes(
 # --- many ---------------------------------------------------------------------------------------
 
 
+@client_only
 async def test_many_messages_of_all_kinds(broker: Broker, alice: Client, bob: Client) -> None:
     told: list[int] = []
     messages = [b"one", "two", bytearray(b"three"), OutgoingMessage(b"four", {"n": "4"})]
@@ -187,6 +193,7 @@ async def test_many_are_cut_into_batches_by_size(
     assert await received(bob, 3000) == payloads
 
 
+@client_only
 async def test_many_come_from_an_asynchronous_source(alice: Client, bob: Client) -> None:
     async def source() -> AsyncIterator[bytes]:
         for number in range(2500):
@@ -199,10 +206,11 @@ async def test_many_come_from_an_asynchronous_source(alice: Client, bob: Client)
 
 
 @pytest.mark.parametrize("prompt", [False, True])
+@client_only
 async def test_one_message_does_not_wait_for_the_end_of_many(
     alice: Client, bob: Client, prompt: bool
 ) -> None:
-    sender = alice.sender("bob", timeout=20)
+    sender = alice.sender("bob", timeout=60)
     sent = False
 
     async def endless() -> AsyncIterator[bytes]:
@@ -227,10 +235,12 @@ async def test_one_message_does_not_wait_for_the_end_of_many(
         await many
 
 
+@client_only
 async def test_none_are_many_too(alice: Client) -> None:
     assert await alice.sender("bob").send_many([]) == 0
 
 
+@client_only
 async def test_when_the_source_fails_what_went_before_counts(alice: Client, bob: Client) -> None:
     def source() -> Iterator[bytes]:
         yield from (b"x" * 1000 for _ in range(2048))
@@ -243,6 +253,7 @@ async def test_when_the_source_fails_what_went_before_counts(alice: Client, bob:
     assert len(await received(bob, told[-1])) == told[-1]
 
 
+@client_only
 async def test_the_one_that_is_too_large_is_named(alice: Client, bob: Client) -> None:
     payloads = [b"x"] * 1500 + [b"x" * limits.MAX_PLAINTEXT]
     with pytest.raises(BatchTooLarge, match="message 1501: "):
@@ -295,7 +306,7 @@ async def test_what_comes_while_a_batch_is_under_way_goes_together(
             proxy.answers = True
 
         assert await alice.sender("bob").send_chunks(source(), prompt=True) == 2501
-    async with bob.receiver(limit=2502, timeout=10) as messages:
+    async with bob.receiver(limit=2502, timeout=60) as messages:
         found = [
             (ids.parse_message_id(message.id)[0], message.payload) async for message in messages
         ]
@@ -306,6 +317,7 @@ async def test_what_comes_while_a_batch_is_under_way_goes_together(
     assert sizes == [1, 1, *(2**power for power in range(11)), 453]
 
 
+@client_only
 async def test_a_refusal_is_raised_while_the_source_waits(alice: Client, bob: Client) -> None:
     closed = False
 
@@ -349,6 +361,7 @@ async def test_what_came_before_the_source_failed_is_sent(
 # --- what can't be sent -------------------------------------------------------------------------
 
 
+@client_only
 async def test_a_message_that_is_too_large_is_refused_before_anything_else(alice: Client) -> None:
     with pytest.raises(BatchTooLarge, match="at most"):
         await alice.sender("nobody").send_many([b"x" * limits.MAX_PLAINTEXT])
@@ -366,7 +379,7 @@ async def test_a_receiver_is_known_once_it_receives(alice: Client, join: Join) -
     sender = alice.sender("bob")
     with pytest.raises(UnknownReceiver):
         await sender.send(b"x")
-    async with bob.receiver(limit=1, timeout=10) as messages:
+    async with bob.receiver(limit=1, timeout=60) as messages:
         while True:
             try:
                 await sender.send(b"now")
@@ -396,6 +409,7 @@ async def test_a_full_queue_is_waited_for(broker: Broker, alice: Client, bob: Cl
     await sending
 
 
+@pytest.mark.differs("`max_messages`")
 async def test_a_full_queue_holds_nobody_else_up(alice: Client, bob: Client) -> None:
     await bob.declare_queue("small", max_messages=1)
     small = alice.sender("bob", queue="small", timeout=0.72)  # between two tries, most likely
@@ -412,6 +426,7 @@ async def test_a_full_queue_holds_nobody_else_up(alice: Client, bob: Client) -> 
     assert await bob.purge("small") == 1
 
 
+@pytest.mark.differs("`max_messages`")
 async def test_what_is_still_sent_for_others_is_not_called_refused(
     broker: Broker, alice: Client, bob: Client
 ) -> None:
@@ -428,6 +443,7 @@ async def test_what_is_still_sent_for_others_is_not_called_refused(
     assert await received(bob, 2, "small") == [b"impatient", b"patient"]
 
 
+@pytest.mark.differs("`max_messages`")
 async def test_what_is_refused_together_is_withdrawn_together(
     broker: Broker, alice: Client, bob: Client
 ) -> None:
@@ -443,6 +459,7 @@ async def test_what_is_refused_together_is_withdrawn_together(
     assert await received(bob, 1, "small") == [b"new"]
 
 
+@client_only
 async def test_wrong_calls_are_told(alice: Client) -> None:
     sender = alice.sender("bob")
     with pytest.raises(UsageError, match="bytes or text, not int"):
@@ -466,6 +483,7 @@ async def test_wrong_calls_are_told(alice: Client) -> None:
         await sender.send_many([b"x"])
 
 
+@client_only
 async def test_who_nobody_would_believe_is_told_so(
     deployment: Deployment, bob: Client, join: Join
 ) -> None:
@@ -480,6 +498,7 @@ async def test_who_nobody_would_believe_is_told_so(
         identity.check(after)
 
 
+@client_only
 async def test_a_wrong_clock_is_found_out_before_anything_is_sealed(
     broker: Broker, alice: Client, bob: Client, join: Join
 ) -> None:
@@ -497,6 +516,7 @@ async def test_a_wrong_clock_is_found_out_before_anything_is_sealed(
 # --- waiting ------------------------------------------------------------------------------------
 
 
+@short_timeouts
 async def test_a_broker_that_says_nothing_is_waited_for_so_long(
     broker: Broker, bob: Client, join: Join
 ) -> None:
@@ -511,6 +531,7 @@ async def test_a_broker_that_says_nothing_is_waited_for_so_long(
             await sender.send_many([b"c"])
 
 
+@short_timeouts
 async def test_without_a_connection_the_error_says_since_when_and_why(
     broker: Broker, bob: Client, join: Join
 ) -> None:
@@ -527,6 +548,7 @@ async def test_without_a_connection_the_error_says_since_when_and_why(
     await broker.start()
 
 
+@client_only
 async def test_who_sends_faster_than_the_broker_stores_must_wait(
     broker: Broker, bob: Client, join: Join
 ) -> None:
@@ -552,9 +574,10 @@ async def test_who_sends_faster_than_the_broker_stores_must_wait(
         proxy.cut()
         await posting
         await asyncio.gather(*posted)
-    assert broker.queue("bob") == (51, 0)
+    await broker.holds("bob", 51, 0)
 
 
+@client_only
 async def test_a_cancelled_send_is_withdrawn_while_it_is_not_sealed(
     broker: Broker, bob: Client, join: Join
 ) -> None:
@@ -586,6 +609,7 @@ async def test_flush_and_close_wait_for_what_was_posted(alice: Client, bob: Clie
     assert len(await received(bob, 101)) == 101
 
 
+@client_only
 async def test_senders_and_receivers_that_are_done_are_not_kept(alice: Client, bob: Client) -> None:
     """`client.sender("bob").send(...)` for each of a service's requests."""
     await alice.sender("bob").send(b"0")
@@ -598,11 +622,11 @@ async def test_senders_and_receivers_that_are_done_are_not_kept(alice: Client, b
     await alice.sender("bob").post(b"last")
     del sender
     for _ in range(5):
-        async with bob.receiver(limit=1, timeout=10) as receiver:
+        async with bob.receiver(limit=1, timeout=60) as receiver:
             made.add(receiver)
             await anext(receiver)
     receiver = bob.receiver()
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(60):
         while len(asyncio.all_tasks()) > tasks:
             await asyncio.sleep(0.01)
         while made:
@@ -610,9 +634,10 @@ async def test_senders_and_receivers_that_are_done_are_not_kept(alice: Client, b
             await asyncio.sleep(0.01)
 
 
+@client_only
 async def test_what_a_forgotten_sender_has_posted_is_sent(alice: Client, bob: Client) -> None:
     answers = [await alice.sender("bob").post(b"%d" % number) for number in range(5)]
     gc.collect()
     await asyncio.gather(*answers)
-    async with bob.receiver(limit=5, timeout=10) as messages:
+    async with bob.receiver(limit=5, timeout=60) as messages:
         assert {message.payload async for message in messages} == {b"0", b"1", b"2", b"3", b"4"}

@@ -13,6 +13,9 @@ from ciphermq.client import Client, Message, Receiver
 from support.background import background_broker
 from support.broker import Broker
 from support.deployment import Deployment
+from support.engines import Engine, client_only
+
+pytestmark = pytest.mark.both_engines
 
 Join = Callable[..., Awaitable[Client]]
 
@@ -30,7 +33,7 @@ async def publish(client: Client, *keys: str, exchange: str = "orders") -> None:
 async def take(receiver: Receiver, count: int, *, ack: bool = True) -> list[Message]:
     found = []
     for _ in range(count):
-        found.append(await asyncio.wait_for(receiver.next(), 20))
+        found.append(await asyncio.wait_for(receiver.next(), 60))
         if ack:
             found[-1].ack()
     return found
@@ -57,7 +60,7 @@ async def test_each_gets_its_own_in_order(broker: Broker, bob: Client, prefetch:
         ["eu.fr 3"],
         ["a 0", "eu.de 1"],
     ]
-    await broker.until(lambda _: broker.queue("bob") == (0, 0))
+    await broker.reaches("bob", 0, 0)
 
 
 @pytest.mark.usefixtures("orders")
@@ -71,6 +74,7 @@ async def test_a_subscription_that_nobody_reads_takes_nothing(bob: Client) -> No
 
 @pytest.mark.usefixtures("orders")
 @pytest.mark.parametrize("limit", [1, None])
+@client_only
 async def test_one_that_has_finished_holds_nothing_up(bob: Client, limit: int | None) -> None:
     one = await bob.subscribe("orders", "eu.#", limit=limit, prefetch=2)
     rest = await bob.subscribe("orders", "us.#", prefetch=4)
@@ -84,6 +88,7 @@ async def test_one_that_has_finished_holds_nothing_up(bob: Client, limit: int | 
 
 
 @pytest.mark.usefixtures("orders")
+@client_only
 async def test_a_later_one_takes_over_what_was_prefetched(broker: Broker, bob: Client) -> None:
     eu, us = [await bob.subscribe("orders", key) for key in ("eu.#", "us.#")]
     await publish(bob, "eu.de", "us.ny", "eu.de", "us.ny")
@@ -110,7 +115,7 @@ async def test_closing_one_requeues_its_own_and_leaves_the_others_in_flight(
         assert caplog.text.count("routing_key=eu.#") == 1
         for message in in_flight if acked else ():
             message.ack()
-    assert broker.queue("bob") == (0 if acked else 4, 0)
+    await broker.holds("bob", 0 if acked else 4, 0)
     await broker.until(lambda _: broker.consumers == 0)
 
 
@@ -119,13 +124,14 @@ async def test_they_go_on_after_a_lost_connection(broker: Broker, bob: Client) -
     eu, us = [await bob.subscribe("orders", key) for key in ("eu.#", "us.#")]
     async with eu, us:
         await publish(bob, "us.ny", "us.ny", "eu.de", "eu.de")
-        await broker.until(lambda _: broker.queue("bob") == (0, 4))
+        await broker.reaches("bob", 0, 4)
         broker.cut()
         await broker.until(lambda _: bob.connections == 2)
         assert sorted(texts(await take(eu, 2))) == ["eu.de 2", "eu.de 3"]
         assert sorted(texts(await take(us, 2))) == ["us.ny 0", "us.ny 1"]
 
 
+@client_only
 async def test_the_key_is_registered_before_a_subscription_of_another_queue_returns(
     alice: Client, bob: Client
 ) -> None:
@@ -135,13 +141,13 @@ async def test_the_key_is_registered_before_a_subscription_of_another_queue_retu
     assert (await bob.key_record("alice")).client == "alice"
 
 
-def test_without_async(deployment: Deployment) -> None:
+def test_without_async(deployment: Deployment, engine: Engine) -> None:
     with (
-        background_broker(deployment) as broker,
+        background_broker(deployment, on=engine) as broker,
         sync.connect(broker.url, identity=deployment.load("bob")) as bob,
     ):
         bob.declare_exchange("orders", "topic")
-        eu, us = (bob.subscribe("orders", key, limit=3, timeout=20) for key in ("eu.#", "us.#"))
+        eu, us = (bob.subscribe("orders", key, limit=3, timeout=60) for key in ("eu.#", "us.#"))
         with eu, us, ThreadPoolExecutor(2) as pool:
             read = [pool.submit(lambda r=r: [m.routing_key for m in r]) for r in (eu, us)]
             for key in ["eu.de"] * 3 + ["us.ny"] * 3:

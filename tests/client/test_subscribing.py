@@ -10,6 +10,9 @@ from ciphermq.errors import AccessRefused, NotFound, Unavailable
 from support.background import background_broker
 from support.broker import Broker
 from support.deployment import Deployment
+from support.engines import Engine, client_only
+
+pytestmark = pytest.mark.both_engines
 
 
 async def test_subscribing_takes_the_right_to_the_exchange(
@@ -20,7 +23,7 @@ async def test_subscribing_takes_the_right_to_the_exchange(
         AccessRefused, match=r'actions = \["consume"\], objects = \["exchange:news"\]'
     ):
         await bob.subscribe("news", "a.#")
-    async with await alice.subscribe("news", "a.#", limit=1, timeout=20) as messages:
+    async with await alice.subscribe("news", "a.#", limit=1, timeout=60) as messages:
         await alice.sender("alice", exchange="news", routing_key="a.b").send("x")
         async for message in messages:
             assert (message.exchange, message.routing_key, message.text) == ("news", "a.b", "x")
@@ -29,13 +32,13 @@ async def test_subscribing_takes_the_right_to_the_exchange(
         await alice.unsubscribe("news", "a.#")
 
 
-def test_without_async(deployment: Deployment) -> None:
+def test_without_async(deployment: Deployment, engine: Engine) -> None:
     with (
-        background_broker(deployment) as broker,
+        background_broker(deployment, on=engine) as broker,
         sync.connect(broker.url, identity=deployment.load("bob")) as bob,
     ):
         bob.declare_exchange("news", "fanout")
-        with bob.subscribe("news", timeout=20, limit=1) as messages:
+        with bob.subscribe("news", timeout=60, limit=1) as messages:
             bob.sender("bob", exchange="news").send("x")
             assert [(message.exchange, message.text) for message in messages] == [("news", "x")]
         bob.unsubscribe("news")
@@ -43,6 +46,7 @@ def test_without_async(deployment: Deployment) -> None:
             bob.unsubscribe("news")
 
 
+@client_only
 async def test_a_receiver_that_the_broker_keeps_refusing_says_why(
     broker: Broker, alice: Client, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

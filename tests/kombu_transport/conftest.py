@@ -1,8 +1,9 @@
-"""A broker for each test file, and Kombu connections to it. Tests keep apart by their prefixes."""
+"""A broker for each test, and Kombu connections to it."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -14,22 +15,47 @@ from ciphermq.settings import AccessRule
 from support.background import background_broker
 from support.broker import Broker
 from support.deployment import Deployment, make_deployment
+from support.engines import (
+    Engine,
+    blue,
+    cluster_database,
+    engine,
+    pytest_configure,
+    pytest_generate_tests,
+    rabbitmq,
+    rabbitmq_shared,
+)
 from support.kombu_connections import Connect
 
+__all__ = [
+    "blue",
+    "cluster_database",
+    "engine",
+    "pytest_configure",
+    "pytest_generate_tests",
+    "rabbitmq",
+    "rabbitmq_shared",
+]
 
-@pytest.fixture(scope="module")
-def deployment(tmp_path_factory: pytest.TempPathFactory) -> Deployment:
+
+@pytest.fixture(scope="session")
+def template(tmp_path_factory: pytest.TempPathFactory) -> Deployment:
     return make_deployment(tmp_path_factory.mktemp("kombu"), ["shop", "bob", "web", "worker"])
 
 
-@pytest.fixture(scope="module")
-def broker(deployment: Deployment) -> Iterator[Broker]:
+@pytest.fixture
+def deployment(template: Deployment, tmp_path: Path) -> Deployment:
+    return template.copy(tmp_path / "deployment")
+
+
+@pytest.fixture
+def broker(deployment: Deployment, engine: Engine) -> Iterator[Broker]:
     rule = AccessRule(
         clients=("web", "worker"),
         actions=("publish", "consume", "configure"),
         objects=("queue:shared.*", "exchange:shared.*"),
     )
-    with background_broker(deployment, access={"rules": (rule,)}) as broker:
+    with background_broker(deployment, on=engine, access={"rules": (rule,)}) as broker:
         yield broker
 
 

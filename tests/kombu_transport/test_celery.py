@@ -8,20 +8,27 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
 from support.background import background_broker
+from support.broker import Broker
 from support.deployment import make_deployment
+from support.engines import Engine
 from support.pages import DOCS
 
-pytestmark = [pytest.mark.crash, pytest.mark.slow]
+pytestmark = [
+    pytest.mark.both_engines,
+    pytest.mark.crash,
+    pytest.mark.slow,
+    pytest.mark.timeout(400),
+]
 
 SECRET = "the argument that nobody else may read"
-SOON = 60.0
+SOON = 180.0
 
 TASKS, CALLS = re.findall(
     r"^```python\n(.*?)^```$", (DOCS / "guides/celery.md").read_text(), re.M | re.S
@@ -57,7 +64,7 @@ FIRST_CALLS = """
 import sys
 from tasks import app, bill, send
 
-while len(app.control.ping(timeout=0.5, limit=2)) < 2:
+while len(app.control.ping(timeout=5, limit=2)) < 2:
     pass  # both workers must have a part
 sent = [send.delay(number, sys.argv[1]) for number in range(20)]
 billed = [bill.apply_async((number,), countdown=1) for number in range(3)]
@@ -68,14 +75,15 @@ LAST_CALLS = """
 print(sum(result.get(timeout=60) for result in sent))
 print([result.get(timeout=60) for result in billed])
 print(expired.get(timeout=60, propagate=False), expired.state)
-print(len(app.control.ping(timeout=10, limit=1)), app.control.purge())
+print(len(app.control.ping(timeout=60, limit=1)), app.control.purge())
 """
 
 
 class Workers:
     """Processes of one application, each with those of its pool."""
 
-    def __init__(self, directory: Path, environment: dict[str, str]) -> None:
+    def __init__(self, directory: Path, environment: dict[str, str], broker: Broker) -> None:
+        self.broker = broker
         self.directory = directory
         self.environment = environment
         self.running: list[subprocess.Popen[bytes]] = []
@@ -108,27 +116,34 @@ class Workers:
 
     def begun(self, tasks: int, worker: subprocess.Popen[bytes] | None = None) -> list[list[str]]:
         """Wait until so many tasks have begun, perhaps in that worker; return their notes."""
+
+        def begun() -> list[list[str]]:
+            notes = [note for note in self.notes() if note[0].startswith("begun")]
+            return [note for note in notes if worker is None or note[2] == str(worker.pid)]
+
+        self.until(lambda: len(begun()) >= tasks)
+        return begun()
+
+    def log(self, name: str) -> str:
+        return (self.directory / f"{name}.log").read_text()
+
+    def until(self, condition: Callable[[], bool]) -> None:
         deadline = time.monotonic() + SOON
-        while True:
-            begun = [note for note in self.notes() if note[0].startswith("begun")]
-            if worker is not None:
-                begun = [note for note in begun if note[2] == str(worker.pid)]
-            if len(begun) >= tasks:
-                return begun
-            assert time.monotonic() < deadline, (self.directory / "first.log").read_text()
-            time.sleep(0.01)
+        while not condition():
+            assert time.monotonic() < deadline, self.log("first")
+            time.sleep(0.02)
 
 
 @pytest.fixture
-def workers(tmp_path: Path) -> Iterator[Workers]:
+def workers(tmp_path: Path, engine: Engine) -> Iterator[Workers]:
     deployment = make_deployment(tmp_path / "deployment", ["shop"])
-    with background_broker(deployment) as broker:
+    with background_broker(deployment, on=engine) as broker:
         environment = {
             **os.environ,
             "CIPHERMQ_HOME": str(deployment.home),
             "CIPHERMQ_URL": broker.url,
         }
-        workers = Workers(tmp_path, environment)
+        workers = Workers(tmp_path, environment, broker)
         yield workers
         for worker in list(workers.running):
             workers.kill(worker)
@@ -137,6 +152,8 @@ def workers(tmp_path: Path) -> Iterator[Workers]:
 def test_no_task_is_lost_with_its_worker(workers: Workers, tmp_path: Path) -> None:
     (tmp_path / "tasks.py").write_text(TASKS + MORE_TASKS)
     first, second = workers.start("first"), workers.start("second")
+    for name in ("first", "second"):
+        workers.until(lambda name=name: " ready." in workers.log(name))
     client = subprocess.Popen(
         [sys.executable, "-c", FIRST_CALLS + CALLS + LAST_CALLS, SECRET],
         cwd=tmp_path,
@@ -161,6 +178,6 @@ def test_no_task_is_lost_with_its_worker(workers: Workers, tmp_path: Path) -> No
     assert len(workers.begun(20)) > 20  # what was killed has begun again
     second.send_signal(signal.SIGTERM)
     assert second.wait(SOON) == 0
-    stored = [path for path in (tmp_path / "deployment").rglob("*") if path.is_file()]
-    assert any("segment" in path.name for path in stored)
-    assert not [path for path in stored if SECRET.encode() in path.read_bytes()]
+    stored = workers.broker.stored()
+    assert b"bills" in stored
+    assert SECRET.encode() not in stored

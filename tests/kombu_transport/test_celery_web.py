@@ -9,6 +9,7 @@ import httpx
 import pytest
 
 from ciphermq.cli.demo.processes import free_port
+from support.background import background_broker
 from support.broker import Broker
 from support.celery_apps import Application, application
 from support.deployment import Deployment
@@ -47,6 +48,18 @@ async def view(number: int):
     add.apply_async((0, 0), ignore_result=True)  # in the event loop, as many programs do
     return {"sum": await run_in_threadpool(lambda: add.delay(number, 1).get(timeout=60))}
 """
+
+
+@pytest.fixture(scope="module")
+def deployment(template: Deployment, tmp_path_factory: pytest.TempPathFactory) -> Deployment:
+    return template.copy(tmp_path_factory.mktemp("shop") / "deployment")
+
+
+@pytest.fixture(scope="module")
+def broker(deployment: Deployment) -> Iterator[Broker]:
+    """One broker, and one worker, for all web servers."""
+    with background_broker(deployment) as broker:
+        yield broker
 
 
 @pytest.fixture(scope="module")

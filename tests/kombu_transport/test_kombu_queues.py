@@ -12,7 +12,10 @@ from kombu.common import Broadcast
 
 from ciphermq.errors import AccessRefused, Unroutable, UsageError
 from support.broker import Broker
+from support.engines import client_only
 from support.kombu_connections import SOON, Connect, drained, wait_until
+
+pytestmark = pytest.mark.both_engines
 
 
 @pytest.mark.parametrize("auto_delete", [False, True])
@@ -27,7 +30,10 @@ def test_a_declaration_counts_messages_and_consumers(
     def counts() -> set[tuple[int, int]]:
         return {queue(monitor).queue_declare(passive=passive)[1:] for passive in (True, False)}
 
-    assert counts() == {(5, 0)}
+    if broker.differs("a queue's counts"):
+        wait_until(lambda: counts() == {(5, 0)})
+    else:
+        assert counts() == {(5, 0)}
     with Consumer(connection, [queue], on_message=print, prefetch_count=2):
         wait_until(lambda: counts() == {(3, 1)})
 
@@ -50,6 +56,7 @@ def test_arguments_become_the_queues_properties(
 
 
 @pytest.mark.parametrize("limit", [0, 10**18])
+@client_only
 def test_a_limit_that_no_queue_can_have_is_logged(
     connect: Connect, caplog: pytest.LogCaptureFixture, limit: int
 ) -> None:
@@ -88,6 +95,7 @@ def test_an_expired_message_follows_the_dead_letter_exchange(
         ({"exchange": Exchange("a", arguments={"alternate-exchange": "b"})}, "alternate-exchange"),
     ],
 )
+@client_only
 def test_an_argument_without_effect_is_logged_once(
     connect: Connect, caplog: pytest.LogCaptureFixture, options: dict[str, Any], named: str
 ) -> None:
@@ -108,6 +116,7 @@ def test_an_existing_queue_keeps_its_properties(
         Queue("q", queue_arguments={"x-message-ttl": "soon"})(connect(path="existing")).declare()
 
 
+@client_only
 def test_events_for_a_killed_monitor_do_not_expire_into_dead_letters(
     connect: Connect, broker: Broker
 ) -> None:
@@ -184,12 +193,13 @@ def test_a_full_channel_asks_for_no_more(connect: Connect, broker: Broker) -> No
     with Consumer(connection, queues, on_message=lambda _: None, prefetch_count=1):
         connection.drain_events(timeout=SOON)
         filled(connection, second=3)
-        wait_until(lambda: broker.queue("paused.second") == (3, 0))
+        broker.run(broker.reaches("paused.second", 3, 0))
         with pytest.raises(TimeoutError):
             connection.drain_events(timeout=0.6)
         assert broker.engine.queue("paused.second").given <= 1
 
 
+@client_only
 def test_no_queue_is_starved(connect: Connect) -> None:
     connection = connect(path="fair")
     queues = filled(connection, a=12, b=12, c=12)

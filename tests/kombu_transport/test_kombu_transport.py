@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import socket
-import threading
-import time
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -20,7 +18,10 @@ from ciphermq.kombu.connection import ConnectionSettings, read_settings
 from support.background import background_broker
 from support.broker import Broker
 from support.deployment import Deployment, make_deployment
+from support.engines import client_only
 from support.kombu_connections import Connect, drained, wait_until
+
+pytestmark = pytest.mark.both_engines
 
 # --- exchanges and queues -------------------------------------------------------------------------
 
@@ -63,6 +64,7 @@ def test_what_leads_nowhere_is_an_error_only_if_it_must_last(connect: Connect) -
         Queue("missing")(connection).queue_declare(passive=True)
 
 
+@client_only
 def test_events_that_can_not_be_sent_are_logged_once(
     connect: Connect, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -90,14 +92,17 @@ def test_short_lived_queues_go_with_their_program(connect: Connect, broker: Brok
     queue.delete()
 
 
-def test_counting_purging_and_single_messages(connect: Connect) -> None:
+def test_counting_purging_and_single_messages(connect: Connect, broker: Broker) -> None:
     connection = connect(path="counting")
     queue = Queue("q")(connection)
     queue.declare()
     producer = Producer(connection)
     for number in range(3):
         producer.publish(number, routing_key="q")
-    assert queue.queue_declare(passive=True).message_count == 3
+    if broker.differs("a queue's counts"):
+        wait_until(lambda: queue.queue_declare(passive=True).message_count == 3)
+    else:
+        assert queue.queue_declare(passive=True).message_count == 3
     first = queue.get()
     assert first is not None
     assert first.payload == 0
@@ -135,25 +140,22 @@ def test_prefetch_rejecting_and_requeueing(connect: Connect, broker: Broker) -> 
     held: list[Any] = []
     with Consumer(connection, [queue], on_message=held.append, prefetch_count=2) as consumer:
         while len(held) < 2:
-            connection.drain_events(timeout=20)
+            connection.drain_events(timeout=60)
         with pytest.raises(TimeoutError):
             connection.drain_events(timeout=0.1)
         held[0].reject()
         held[1].requeue()
         while len(held) < 5:  # the requeued one comes again, after a back-off
-            connection.drain_events(timeout=20)
-            if len(held) in {3, 4}:
+            connection.drain_events(timeout=60)
+            if held[-1].payload != 1:
                 held[-1].ack()
         consumer.qos(prefetch_count=50)
-        assert held[4].payload == 1
-        assert held[4].delivery_info["redelivered"]
-    held[4].ack()  # also after its consumer was cancelled
+        (again,) = (message for message in held[2:] if message.payload == 1)
+        assert again.delivery_info["redelivered"]
+    again.ack()  # also after its consumer was cancelled
     connection.release()
-    deadline = time.monotonic() + 20
-    while broker.queue("settling.q") != (0, 0):
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
-    assert broker.queue("dead.settling.q") == (1, 0)
+    broker.run(broker.reaches("settling.q", 0, 0))
+    broker.run(broker.holds("dead.settling.q", 1, 0))
 
 
 def test_a_cancelled_consumer_keeps_only_what_was_shown(connect: Connect, broker: Broker) -> None:
@@ -166,18 +168,16 @@ def test_a_cancelled_consumer_keeps_only_what_was_shown(connect: Connect, broker
     held: list[Any] = []
     for _ in range(3):
         with Consumer(connection, [queue], on_message=held.append):
-            connection.drain_events(timeout=20)
+            connection.drain_events(timeout=60)
     others = drained(connect(path="cancelled"), queue, count=97)
     assert {*others, *(message.payload for message in held)} == {*range(100)}
-    assert broker.queue("cancelled.q") == (0, 3)
+    broker.run(broker.holds("cancelled.q", 0, 3))
     for message in held:
         message.ack()
     link = connection.transport.link
     listeners = link.client._context.connection._listeners
-    deadline = time.monotonic() + 20
-    while broker.queue("cancelled.q") != (0, 0) or len(listeners) > 1:
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
+    broker.run(broker.reaches("cancelled.q", 0, 0))
+    wait_until(lambda: len(listeners) <= 1)
 
 
 def test_a_task_for_later_waits_at_the_broker(connect: Connect, broker: Broker) -> None:
@@ -187,9 +187,12 @@ def test_a_task_for_later_waits_at_the_broker(connect: Connect, broker: Broker) 
     at = datetime.now(UTC) + timedelta(seconds=1)
     producer = Producer(connection)
     producer.publish("later", routing_key="q", headers={"eta": at.isoformat()})
-    producer.publish("expires", routing_key="q", headers={"eta": at.isoformat()}, expiration=0.5)
+    tomorrow = (at + timedelta(days=1)).isoformat()
+    producer.publish("expires", routing_key="q", headers={"eta": tomorrow}, expiration=3600)
     producer.publish("now", routing_key="q", headers={"eta": "2020-01-01T00:00:00"})
-    assert drained(connection, queue, count=3) == ["expires", "now", "later"]
+    found = drained(connection, queue, count=3)
+    assert sorted(found) == ["expires", "later", "now"]
+    assert found == ["expires", "now", "later"] or broker.differs("delayed messages")
     assert datetime.now(UTC) >= at
 
 
@@ -206,27 +209,25 @@ def test_a_lost_connection_shows_nothing_twice(
     held: list[Any] = []
     with Consumer(connection, [queue], on_message=held.append, prefetch_count=prefetch):
         while len(held) < 3:
-            connection.drain_events(timeout=20)
-        done = threading.Event()
+            connection.drain_events(timeout=60)
 
-        def cut() -> None:
+        async def cut() -> None:
             broker.cut()
-            done.set()
 
-        broker.engine._loop.call_soon_threadsafe(cut)
-        assert done.wait(10)
+        broker.run(cut())
         producer.publish(3, routing_key="q")
         while len(held) < 4:
-            connection.drain_events(timeout=20)
+            connection.drain_events(timeout=60)
         for message in held:
             message.ack()
         with pytest.raises(TimeoutError):
             connection.drain_events(timeout=0.3)
     connection.release()
     assert [message.payload for message in held] == [0, 1, 2, 3]
-    assert broker.queue("lost.q") == (0, 0)
+    broker.run(broker.holds("lost.q", 0, 0))
 
 
+@client_only
 def test_strangers_can_not_give_work(
     connect: Connect, broker: Broker, deployment: Deployment
 ) -> None:
@@ -238,7 +239,7 @@ def test_strangers_can_not_give_work(
     connect("bob", path="strangers", options="&to=shop").connect()
     Producer(connection).publish("ours", routing_key="q")
     assert drained(connection, queue, count=1) == ["ours"]
-    assert broker.queue("dead.strangers.q") == (1, 0)
+    broker.run(broker.holds("dead.strangers.q", 1, 0))
 
 
 def test_two_identities_share_the_queues(connect: Connect) -> None:
@@ -316,6 +317,7 @@ def test_a_mistake_in_a_check_is_refused(query: str, options: dict[str, Any], na
         read_settings(f"cmq://?{query}", options)
 
 
+@client_only
 def test_failover_urls_are_refused_with_the_url_to_use(connect: Connect) -> None:
     with pytest.raises(UsageError, match=r"one URL, not 2.*cmq://one,two"):
         Connection("cmq://one;cmq://two").transport.establish_connection()

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
 from ciphermq.net.options import LinkOptions
-from support.broker import Broker, running_broker
+from support.broker import TIMEOUT, Broker, running_broker
 from support.deployment import Deployment
 
 
@@ -19,10 +19,11 @@ def background_broker(
     *,
     options: LinkOptions | None = None,
     zmq: bool = False,
+    on: Callable[..., Broker] = Broker,
     **sections: Mapping[str, Any],
 ) -> Iterator[Broker]:
     """The broker of `deployment`, running until the block ends. `sections`: settings over its
-    own; `zmq`: it listens over ZeroMQ too."""
+    own; `zmq`: it listens over ZeroMQ too; `on`: see `support.engines`."""
     started = threading.Event()
     found: list[Broker] = []
     loop = asyncio.new_event_loop()
@@ -30,7 +31,7 @@ def background_broker(
 
     async def live() -> None:
         try:
-            async with running_broker(deployment, options, zmq=zmq, **sections) as broker:
+            async with running_broker(deployment, options, zmq=zmq, on=on, **sections) as broker:
                 found.append(broker)
                 started.set()
                 await stop.wait()
@@ -40,9 +41,9 @@ def background_broker(
     thread = threading.Thread(target=loop.run_until_complete, args=(live(),))
     thread.start()
     try:
-        started.wait(30)
+        started.wait(TIMEOUT)
         yield found[0]
     finally:
         loop.call_soon_threadsafe(stop.set)
-        thread.join(30)
+        thread.join(TIMEOUT)
         loop.close()

@@ -13,9 +13,9 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
 from contextlib import asynccontextmanager
-from typing import Any
+from typing import Any, TypeVar
 
 from ciphermq import limits
 from ciphermq.cli.demo.processes import free_port
@@ -28,6 +28,11 @@ from ciphermq.server.engine.embedded import EmbeddedEngine, EmbeddedOptions, Sto
 from ciphermq.server.server import Server
 from ciphermq.settings import load_server_settings
 from support.deployment import Deployment
+
+T = TypeVar("T")
+
+TIMEOUT = 60.0
+"""Seconds that a test waits for what must happen. Only a failing test waits that long."""
 
 
 class Broker:
@@ -87,11 +92,9 @@ class Broker:
         storage = self.settings.storage
         storage.directory.mkdir(parents=True, exist_ok=True)
         key = AtRestKey.load(storage.at_rest_key_path)
-        store = StoreOptions(reserve=int(storage.reserve_mb * limits.MIB))
         bounds = BrokerLimits(max_payload=int(self.settings.limits.max_payload_mb * limits.MIB))
-        options = EmbeddedOptions(broker=bounds, store=store)
-        self.engine = EmbeddedEngine(storage.journal_directory, options=options)
-        self.catalog = SqliteCatalog(storage.catalog_path, key)
+        self._loop = asyncio.get_running_loop()
+        self._make_storage(key, bounds)
         self.server = Server(
             self.settings,
             self.engine,
@@ -102,6 +105,14 @@ class Broker:
             takes_crls=self.takes_crls,
         )
         await self.server.start()
+
+    def _make_storage(self, key: AtRestKey, bounds: BrokerLimits) -> None:
+        """Set `engine` and `catalog`."""
+        storage = self.settings.storage
+        store = StoreOptions(reserve=int(storage.reserve_mb * limits.MIB))
+        options = EmbeddedOptions(broker=bounds, store=store)
+        self.engine = EmbeddedEngine(storage.journal_directory, options=options)
+        self.catalog = SqliteCatalog(storage.catalog_path, key)
 
     async def stop(self) -> None:
         """End in order. Idempotent."""
@@ -126,12 +137,43 @@ class Broker:
         info = self.engine.queue(name)
         return (info.messages_ready, info.messages_unacked) if info is not None else (-1, -1)
 
+    async def holds(self, name: str, ready: int, unacked: int) -> None:
+        """Assert that a queue has so many messages now."""
+        assert self.queue(name) == (ready, unacked), f"{name!r} has {self.queue(name)}"
+
+    async def reaches(self, name: str, ready: int, unacked: int) -> None:
+        """Wait until a queue has so many messages."""
+        await self.until(lambda _: self.queue(name) == (ready, unacked))
+
+    async def payloads(self) -> list[str]:
+        """The names of the large payloads whose chunks it stores."""
+        return [name for name in self.engine.queue_names() if "/payload-" in name]
+
+    async def until_payloads(self, count: int) -> None:
+        """Wait until it stores the chunks of so many large payloads."""
+        async with asyncio.timeout(TIMEOUT):
+            while len(await self.payloads()) != count:
+                await asyncio.sleep(0.01)
+
+    def stored(self) -> bytes:
+        """The bytes of the files in which its messages are."""
+        files = self.settings.storage.directory.rglob("*")
+        return b"".join(path.read_bytes() for path in files if path.is_file())
+
+    def differs(self, row: str) -> bool:
+        """Whether this row of "What differs from one broker", in the cluster's page, applies."""
+        return False
+
+    def run(self, work: Coroutine[Any, Any, T]) -> T:
+        """Await `work` in the broker's event loop, from another thread."""
+        return asyncio.run_coroutine_threadsafe(work, self._loop).result()
+
     @property
     def consumers(self) -> int:
         """How many there are, of all queues."""
         return int(self.engine.stats()["consumers"])
 
-    async def until(self, condition: Callable[[Broker], bool], seconds: float = 10.0) -> None:
+    async def until(self, condition: Callable[[Broker], bool], seconds: float = TIMEOUT) -> None:
         """Wait until `condition` holds of it; fails the test when it doesn't in time."""
         deadline = asyncio.get_running_loop().time() + seconds
         while not condition(self):
@@ -151,10 +193,12 @@ async def running_broker(
     *,
     zmq: bool = False,
     rereads: bool = False,
+    on: Callable[..., Broker] = Broker,
     **sections: Mapping[str, Any],
 ) -> AsyncIterator[Broker]:
-    """A broker that is ready, stopped at the end of the block."""
-    broker = Broker(deployment, options, sections, zmq=zmq, rereads=rereads)
+    """A broker that is ready, stopped at the end of the block. `on`: the fixture `engine`,
+    see `support.engines`."""
+    broker = on(deployment, options, sections, zmq=zmq, rereads=rereads)
     await broker.start()
     try:
         yield broker

@@ -8,6 +8,7 @@
 
 from __future__ import annotations
 
+import shutil
 import time
 from collections.abc import Iterable, Sequence
 from pathlib import Path
@@ -40,6 +41,12 @@ class Deployment:
         self.config = made.config
         self.authority = authority
         self.suite = suite
+
+    def copy(self, home: Path) -> Deployment:
+        """A copy in the directory `home`. That costs less than a new deployment."""
+        made = real.Deployment(home)
+        shutil.copytree(self.home, made.home)
+        return Deployment(made, made.open_authority(None), self.suite)
 
     def identity(self, name: str) -> Path:
         """The identity's directory; "admin" is the administrator's."""
