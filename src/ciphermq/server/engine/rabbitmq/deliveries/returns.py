@@ -79,6 +79,7 @@ class Returns:
         self._clock = clock
         self._tasks = tasks
         self._copies = 0
+        self._sending_back: dict[QueueEntry, asyncio.Task[None]] = {}
         self._server = secrets.token_hex(4)
         """In the ids of copies, so that none is taken for the message that it replaces."""
         self._moved = False
@@ -228,6 +229,8 @@ class Returns:
 
     def send_back(self, entry: QueueEntry, name: str) -> Awaitable[None]:
         """Publish a batch as it is now to the queue where it came from, instead of the original."""
+        if (sending := self._sending_back.get(entry)) is not None:
+            return asyncio.shield(sending)  # one in back-off still looks as if nobody had it
         bits = entry.ready
         entry.held |= bits  # at once: nobody may get it while it is published
 
@@ -240,9 +243,12 @@ class Returns:
                     self._broker.state.put_back(entry, bits, self._clock.steady())
             else:
                 # A client may have it by now, when its back-off was over: then it comes twice.
-                self._intake.remove(entry)
+                if entry.live:
+                    self._intake.remove(entry)
 
-        return self._tasks.track(send())
+        task = self._sending_back[entry] = self._tasks.track(send())
+        task.add_done_callback(lambda _: self._sending_back.pop(entry))
+        return task
 
     # --- what RabbitMQ forgets ----------------------------------------------------------------
 
