@@ -103,7 +103,9 @@ def test_only_the_newest_result_queues_are_kept_alive(
     connect: Connect, broker: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("ciphermq.kombu.keepalive._MOST", 2)
-    connection, before = connect(path="kept"), set(broker.engine.queue_names())
+    connection = connect(path="kept")
+    connection.connect()  # which makes the client's inbox
+    before = set(broker.engine.queue_names())
     names: list[str] = []
     for queue in (Queue("x", exclusive=True), *(Queue(name, auto_delete=True) for name in "abac")):
         queue(connection).declare()
