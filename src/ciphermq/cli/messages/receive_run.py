@@ -301,11 +301,10 @@ async def _wait_unless_idle(
     step = idle / _IDLE_STEPS
     idle_steps = 0
     while idle_steps < _IDLE_STEPS:
-        was_idle = receiver.source.idle
         done, _ = await asyncio.wait(tasks, timeout=step, return_when=asyncio.FIRST_COMPLETED)
         if done:
             return
-        idle_steps = idle_steps + 1 if was_idle and receiver.source.idle else 0
+        idle_steps = idle_steps + 1 if receiver.source.idle else 0
 
 
 _MOST: Final = 64
