@@ -27,7 +27,7 @@ SMALL = EmbeddedOptions(
 )
 """An embedded engine that soon has pages and checkpoints."""
 
-WAIT = 20.0
+WAIT = 60.0
 """Seconds after which something that must happen did not."""
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from typing import Any
 
 import pytest
 from engine_kit import batch, consume, fetch
@@ -13,7 +14,7 @@ from servers_kit import eventually, first, received, running, second, send
 
 from ciphermq.errors import NotFound, PreconditionFailed, Unavailable, Unroutable
 from ciphermq.model.ids import reply_queue
-from ciphermq.model.topology import Binding, ExchangeSpec, QueueSpec
+from ciphermq.model.topology import Binding, ExchangeSpec, ExchangeType, QueueSpec
 from ciphermq.server.broker.queues import Queue
 from ciphermq.server.catalog.topology import PostgresTopology
 from ciphermq.server.engine.rabbitmq import RabbitEngine, deletion, probe
@@ -187,7 +188,7 @@ async def test_senders_are_refused_during_a_deletion_and_go_on_if_it_fails(
     await second._topology.learn()
 
     async def publish_and_fail(name: str) -> int:
-        await eventually(lambda: name in second._fence._ends)
+        await eventually(lambda: name in second._fence._running)
         for engine in first, second:
             with pytest.raises(Unavailable):
                 await engine.publish(batch())
@@ -210,7 +211,7 @@ async def test_a_confirm_that_comes_during_a_deletion_is_not_passed_on(
 
     async def confirm_after_the_deletion(*_: object, **__: object) -> None:
         await first.delete_queue("q", if_empty=True)
-        await eventually(lambda: not second.queues())
+        await eventually(lambda: "q" in second._fence._ended and not second.queues())
 
     monkeypatch.setattr(second._publisher, "publish", confirm_after_the_deletion)
     with pytest.raises(Unavailable):
@@ -276,3 +277,58 @@ async def test_a_queue_is_empty_after_a_rejection_whose_dead_letter_was_slow(
     await moved
     assert not has_left
     assert await first.delete_queue("q", if_empty=True) == 0
+
+
+async def test_a_consumer_that_begins_during_the_deletion_keeps_its_queue(
+    first: RabbitEngine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("ciphermq.server.engine.rabbitmq.reader._LINGER", 3600.0)
+
+    async def consume_meanwhile(name: str, **_: bool) -> None:
+        await consume(first, name)
+
+    monkeypatch.setattr(first._deletion, "_wait_for_consumers", consume_meanwhile)
+    for name, if_empty in ("a", False), ("b", True):
+        await first.declare_queue(QueueSpec(name))
+        assert await fetch(first, name) == []  # leaves a reader, which the deletion pauses
+        with pytest.raises(PreconditionFailed):
+            await first.delete_queue(name, if_empty=if_empty, if_unused=True)
+    assert len(first.queues()) == 2
+
+
+@pytest.mark.parametrize("is_deleted", [True, False])
+async def test_a_deletion_duplicates_nothing_for_other_subscribers(
+    first: RabbitEngine, second: RabbitEngine, monkeypatch: pytest.MonkeyPatch, *, is_deleted: bool
+) -> None:
+    await first.declare_exchange(ExchangeSpec("e", ExchangeType.FANOUT))
+    for name in "keep", "temporary":
+        await first.declare_queue(QueueSpec(name))
+        await first.bind(Binding("e", name))
+    await second._topology.learn()
+    publish, sent = second._publisher.publish, batch("", exchange="e")
+
+    async def publish_during_a_deletion(*args: Any, **options: Any) -> None:
+        monkeypatch.setattr(second._publisher, "publish", publish)
+        options["check"] = None  # it was on its way before
+        if is_deleted:
+            await first.delete_queue("temporary", if_empty=True)
+            await eventually(lambda: "temporary" in second._fence._ended)
+            await publish(*args, **options)
+            return
+        async with first._fence.around("temporary"):
+            await eventually(lambda: "temporary" in second._fence._running)
+            await publish(*args, **options)
+
+    monkeypatch.setattr(second._publisher, "publish", publish_during_a_deletion)
+    await second.publish(sent)
+    assert await first._declarations.exact_counts("keep") == (1, 0)
+
+
+async def test_a_deletion_does_not_wait_for_ever_behind_others(
+    first: RabbitEngine, topology: PostgresTopology, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await first.declare_queue(QueueSpec("q"))
+    monkeypatch.setattr(topology.locks, "_connections", asyncio.Semaphore(0))
+    monkeypatch.setattr("ciphermq.server.catalog.topology_locks._BUSY_TIMEOUT", 0.01)
+    with pytest.raises(Unavailable):
+        await first.delete_queue("q")

@@ -11,12 +11,15 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, Protocol, TypeVar
 
-from ciphermq.errors import Refused
+from ciphermq.errors import Refused, Unavailable
 from ciphermq.model.topology import Binding, ExchangeSpec, QueueSpec
 from ciphermq.server.catalog.postgres_pool import PostgresPool
 
 T = TypeVar("T")
 Spec = TypeVar("Spec", QueueSpec, ExchangeSpec)
+
+_BUSY_TIMEOUT: Final = 30.0
+"""Seconds to wait for a connection while other work waits for RabbitMQ."""
 
 # "NO KEY" lets other servers add rows that refer to this one meanwhile.
 _QUEUE: Final = "SELECT settings FROM ciphermq_queues WHERE name = $1 FOR NO KEY UPDATE"
@@ -110,8 +113,17 @@ class TopologyLocks:
             except Refused as refusal:  # the pool would take it for a broken connection
                 return refusal
 
-        async with self._connections:
+        try:
+            async with asyncio.timeout(_BUSY_TIMEOUT):
+                await self._connections.acquire()
+        except TimeoutError:
+            raise Unavailable(
+                "other deletions or repairs of queues still wait for RabbitMQ; try again"
+            ) from None
+        try:
             outcome = await self._pool.ask(run)
+        finally:
+            self._connections.release()
         if isinstance(outcome, Refused):
             raise outcome
         return outcome

@@ -26,7 +26,7 @@ from ciphermq.server.engine.rabbitmq import messages
 from ciphermq.server.engine.rabbitmq.connections import FAILURES
 from ciphermq.server.engine.rabbitmq.declarations import Declarations
 from ciphermq.server.engine.rabbitmq.deliveries.returns import Returns
-from ciphermq.server.engine.rabbitmq.fence import DeletionFence
+from ciphermq.server.engine.rabbitmq.fence import DeletionFence, DeletionOutcome
 from ciphermq.server.engine.rabbitmq.probe import ExactCounts, QueueProbe
 from ciphermq.server.engine.rabbitmq.publisher import ConfirmedPublisher
 from ciphermq.server.engine.rabbitmq.reader import QueueReaders
@@ -87,9 +87,13 @@ class ConditionalDeletion:
             if if_empty:
                 await self._delete_empty(queue, if_unused=if_unused)
                 return 0
-            if consumers := (await self._declarations.exact_counts(name)).consumers:
-                raise _in_use(name, consumers)
-            return await self._topology.delete_queue(queue)
+            return await self._topology.delete_queue(queue, partial(self._require_unused, name))
+
+    async def _require_unused(self, name: str) -> None:
+        if consumers := (await self._declarations.exact_counts(name)).consumers:
+            raise _in_use(name, consumers)
+        # RabbitMQ doesn't know a consumer that has begun at a paused reader.
+        self._check_here(name, if_empty=False, if_unused=True)
 
     def _check_here(self, name: str, *, if_empty: bool, if_unused: bool) -> None:
         here = [reader.queue for reader in self._readers.of(name)]
@@ -132,13 +136,16 @@ class ConditionalDeletion:
             async with self._declarations.probe(name) as probe:
                 _require_empty(name, await probe.counts(), if_unused=if_unused)
                 # Only now: a refusal is not to disturb senders.
-                await fence.enter_async_context(self._fence.around(name))
+                deletion = await fence.enter_async_context(self._fence.around(name))
                 _require_empty(name, await probe.counts(), if_unused=if_unused)
+                self._check_here(name, if_empty=True, if_unused=if_unused)
+                deletion.outcome = DeletionOutcome.UNKNOWN
                 await self._delete_behind(probe, name, late)
             if late:
                 # Still under the lock, or another server would report the queue as lost.
                 await self._declarations.queue(spec)
                 raise _not_empty(name, len(late))
+            deletion.outcome = DeletionOutcome.DELETED
 
         async with fence:
             try:

@@ -224,7 +224,7 @@ class ClientPublishes:
                 if updated
                 else None,
             )
-            self._fence.check(names, began)
+            await self._fence.check_confirm(names, began, needs_all=not header.exchange)
         except Refused as error:
             if isinstance(error, _FOR_NOW):
                 self._refuse_behind(key, dict.fromkeys(names, str(error)))
@@ -244,7 +244,7 @@ class ClientPublishes:
                 self._refused.setdefault(each, {}).update(queues)
 
     def _check_turn(self, key: _Key, names: list[str]) -> None:
-        self._fence.check(names, time.monotonic())
+        self._fence.check(names)
         refused = self._refused.get(key, {})
         for name in refused.keys() & names:
             raise AfterRefusal(f"this batch must not overtake a refused one ({refused[name]})")

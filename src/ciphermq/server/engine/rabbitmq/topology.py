@@ -277,12 +277,19 @@ class ClusterTopology:
         except (PreconditionFailed, ResourceLimit) as error:  # the dead letters must wait
             raise Unavailable(str(error)) from error
 
-    async def delete_queue(self, queue: Queue) -> int:
-        """Delete a queue; return how many batches were in RabbitMQ."""
+    async def delete_queue(
+        self, queue: Queue, check: Callable[[], Awaitable[None]] | None = None
+    ) -> int:
+        """Delete a queue; return how many batches were in RabbitMQ.
+
+        `check` is awaited right before, and raises why the queue must stay.
+        """
         name, lost = queue.spec.name, 0
 
         async def delete(_: QueueSpec) -> None:
             nonlocal lost
+            if check is not None:
+                await check()
             lost = await self._declarations.delete_queue(name)
 
         # Under the lock, or a queue that a client declares again at once would be deleted instead.
