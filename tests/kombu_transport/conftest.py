@@ -11,6 +11,7 @@ from kombu import Connection
 
 import ciphermq.kombu  # noqa: F401 - a test may import too little of Kombu
 from ciphermq import sync
+from ciphermq.kombu import arguments
 from ciphermq.settings import AccessRule
 from support.background import background_broker
 from support.broker import Broker
@@ -36,6 +37,12 @@ __all__ = [
     "rabbitmq",
     "rabbitmq_shared",
 ]
+
+
+@pytest.fixture(autouse=True)
+def no_warning_was_logged() -> None:
+    """A process logs each ignored argument once, also if a test runs on two engines."""
+    arguments._warn_once.cache_clear()
 
 
 @pytest.fixture(scope="session")
