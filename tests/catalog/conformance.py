@@ -135,6 +135,12 @@ class CatalogConformance:
                 expected = b"%d" % versions[stored.index(True)]
                 assert await one.get_key("a") == await other.get_key("a") == expected
 
+    async def test_the_versions_of_groups_are_listed(self, open_catalog: Opener) -> None:
+        async with open_catalog() as catalog:
+            await catalog.put_key("a", 1, b"record")
+            await catalog.put_key("a/team", 2**63, b"record")
+            assert await catalog.group_versions() == {"a/team": 2**63}
+
     async def test_a_batch_is_traced_from_end_to_end(self, open_catalog: Opener) -> None:
         batch_id = new_batch_id(NOW_MS)
         async with open_catalog() as catalog:

@@ -283,3 +283,28 @@ async def test_two_servers_accept_only_one_of_two_changes_of_a_group(
     refused = [isinstance(outcome, PreconditionFailed) for outcome in outcomes]
     assert sorted(refused) == [False, True]
     assert (await alice.groups.show(GROUP)).version == first.version + 1 + refused.index(False)
+
+
+async def test_a_removal_counts_at_a_server_that_gets_no_notice(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    owner, carol = await site.join("alice", site.direct), await site.join("carol")
+    await carol.register_key()
+    await owner.groups.create(GROUP, ["carol"])
+    await site.settled()
+    leaving = asyncio.create_task(texts(carol, GROUP, 1))
+    await until(lambda: site.linked.server.status()["server"]["consumers"] == 1)
+    monkeypatch.setattr(site.direct.engine, "tell_servers", lambda _: None)
+    await owner.groups.remove(GROUP, "carol")
+    with pytest.raises(AccessRefused):
+        await leaving
+
+
+async def test_a_group_whose_row_is_damaged_can_be_deleted(site: Site, postgres: Postgres) -> None:
+    alice = await site.join("alice")
+    await alice.groups.create(GROUP)
+    database = site.linked.catalog._database.dbname
+    await postgres.execute("UPDATE ciphermq_keys SET sealed = 'damaged'", database)
+    await alice.groups.delete(GROUP)
+    with pytest.raises(UnknownReceiver):
+        await alice.groups.show(GROUP)

@@ -57,10 +57,11 @@ class UnreadChanges:
 
     def failed(self, name: str) -> bool:
         """Note that a record could not be read; return whether that is news."""
-        if name not in self._unread:
-            self._notices += 1
-            self._unread[name] = self._notices
-            self._any.set()
+        # It goes to the end, so that a damaged record doesn't keep the others from being read.
+        if (number := self._unread.pop(name, None)) is None:
+            number = self._notices = self._notices + 1
+        self._unread[name] = number
+        self._any.set()
         known = name in self._failed
         self._failed.add(name)
         return not known

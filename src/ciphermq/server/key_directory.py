@@ -56,6 +56,8 @@ _CRL_NOTICE: Final = "crl "
 
 _RETRY: Final = 1.0
 """Seconds between attempts to read a changed record."""
+_COMPARE_INTERVAL: Final = 5.0
+"""Seconds between comparisons of the groups in memory with the catalog's."""
 
 _log = get_logger("server")
 
@@ -178,27 +180,46 @@ class KeyDirectory:
         `on_members` is called when a group may have lost members.
         """
         self.announce_crl()
-        task = asyncio.current_task()
-        # If a connection breaks while it is cancelled, the catalog raises that error instead.
-        while task is not None and not task.cancelling():
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._read_changes(on_members))
+            tasks.create_task(self._compare_groups())
+
+    async def _read_changes(self, on_members: Callable[[], Awaitable[None]]) -> None:
+        while not _is_cancelled():
             changes = await self._unread.wait()
-            members_changed, retry = False, False
-            for name, number in changes.items():
+            retry = False
+            # Each failure can take seconds, for which a member's removal must not wait.
+            for name in sorted(changes, key=_is_client):
                 try:
                     await self._read(name)
                 except CatalogError as error:
                     news, retry = self._unreadable(name, error), True
+                    if _is_client(name):
+                        break
                 else:
                     news = True
-                    self._unread.done(name, number)
-                members_changed |= news and (name == EVERYTHING or group_owner(name) is not None)
-            if members_changed:
-                try:
-                    await on_members()
-                except Exception:  # noqa: BLE001  (later changes must still be read)
-                    _log.error("former members' consumers were not all ended", exc_info=True)
+                    self._unread.done(name, changes[name])
+                if news and not _is_client(name):
+                    try:
+                        await on_members()
+                    except Exception:  # noqa: BLE001  (later changes must still be read)
+                        _log.error("former members' consumers were not all ended", exc_info=True)
             if retry:
                 await asyncio.sleep(_RETRY)
+
+    async def _compare_groups(self) -> None:
+        """Find the changes whose notices were lost, or sent while this server was starting."""
+        before: dict[str, int] = {}
+        while not _is_cancelled():
+            with suppress(CatalogError):  # the catalog logs an outage
+                stored = await self._catalog.group_versions()
+                for group in stored.keys() | self._groups.keys():
+                    known = self._groups.get(group)
+                    # A deleted group keeps its row, which is read once.
+                    if stored.get(group) != (known.version if known else before.get(group)):
+                        self._unread.add(group)
+                before = stored
+            await asyncio.sleep(_COMPARE_INTERVAL)
 
     async def _read(self, name: str) -> None:
         if name == EVERYTHING:
@@ -279,7 +300,11 @@ class KeyDirectory:
                 self._check_place(group, replaces)
             await self._make_inbox(group, verified.owner, "the group")
             # Of two records that are made from the same one, only one is stored, by any server.
-            if not await self._replace(group, verified.version, record, expected):
+            with _refusing("the group's record"), self._writing(group):
+                replaced = await self._catalog.replace_key(
+                    group, verified.version, record, expected=expected
+                )
+            if not replaced:
                 raise PreconditionFailed(
                     f"the group {group!r} has changed meanwhile: another server has just "
                     "registered a record"
@@ -294,22 +319,22 @@ class KeyDirectory:
         if group not in self._groups and not self.members_unknown(group):
             return
         async with self._registering:
-            while True:
-                expected = await self._load_group(group)
-                if (stored := self._groups.get(group)) is None:
-                    break
-                if await self._replace(group, stored.version + 1, _DELETED, expected):
+            # The record itself is not read: one that can't be decrypted can be deleted too.
+            while (version := (await self._catalog.group_versions()).get(group)) is not None:
+                if (known := self._groups.get(group)) is not None:
+                    version = max(version, known.version)  # a failover may have lost that one
+                # Another server may have just stored a newer one.
+                with suppress(KeyRecordRolledBack), self._writing(group):
+                    await self._catalog.put_key(group, version + 1, _DELETED)
                     break
             self._groups.pop(group, None)
         self._engine.tell_servers(group)
         _log.info("group deleted", group=group)
 
-    async def _replace(
-        self, group: str, version: int, record: bytes, expected: bytes | None
-    ) -> bool:
+    @contextmanager
+    def _writing(self, group: str) -> Iterator[None]:
         try:
-            with _refusing("the group's record"):
-                return await self._catalog.replace_key(group, version, record, expected=expected)
+            yield
         except CatalogError:
             # It may be stored all the same, so no server may go on with the former record unread.
             self._unread.add(group)
@@ -331,6 +356,16 @@ class KeyDirectory:
 
     def _remember(self, record: GroupRecord) -> None:
         self._groups[record.group] = _Registered(record.version, frozenset(record.clients))
+
+
+def _is_client(change: str) -> bool:
+    return change != EVERYTHING and group_owner(change) is None
+
+
+def _is_cancelled() -> bool:
+    """If a connection breaks while a task is cancelled, the catalog raises that error instead."""
+    task = asyncio.current_task()
+    return task is None or task.cancelling() > 0
 
 
 @contextmanager

@@ -85,6 +85,9 @@ class Catalog(Protocol):
     async def keys(self) -> list[KeyEntry]:
         """Return all stored records, sorted by client id."""
 
+    async def group_versions(self) -> dict[str, int]:
+        """Return the version of each stored record of a group, whose name has a slash."""
+
     async def put_v1_key(self, client: str, public_key: bytes) -> None:
         """Store a 1.x client's public key, durably and encrypted, replacing an earlier one.
 

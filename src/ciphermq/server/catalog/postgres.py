@@ -223,6 +223,10 @@ class PostgresCatalog(MetadataNotes):
         """Return all stored records."""
         return await self._keys.entries()
 
+    async def group_versions(self) -> dict[str, int]:
+        """Return the version of each group's record."""
+        return await self._keys.group_versions()
+
     async def put_v1_key(self, client: str, public_key: bytes) -> None:
         """Store a 1.x client's only key where 1.x would look for it; durable when this returns."""
         stored = self._needed_v1_key().seal(public_key)

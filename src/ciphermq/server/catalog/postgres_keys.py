@@ -94,6 +94,11 @@ class PostgresKeys:
         self._cache.confirm((entry.client, entry.version) for entry in entries)
         return entries
 
+    async def group_versions(self) -> dict[str, int]:
+        """Return the version of each group's record."""
+        rows = await self._pool.ask(lambda each: each.fetch(schema.LIST_GROUPS), repeat=True)
+        return {group: _number(version) for group, version in rows}
+
     async def _row(self, client: str) -> tuple[int, bytes] | None:
         row = await self._pool.ask(lambda each: each.fetchrow(schema.GET_KEY, client), repeat=True)
         return None if row is None else (_number(row[0]), row[1])

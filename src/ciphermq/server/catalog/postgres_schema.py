@@ -118,6 +118,7 @@ REPLACE_SETTING: Final = "UPDATE ciphermq_settings SET value = $2 WHERE name = $
 
 GET_KEY: Final = "SELECT version, sealed FROM ciphermq_keys WHERE client = $1"
 LIST_KEYS: Final = "SELECT client, version, stored_ms FROM ciphermq_keys ORDER BY client"
+LIST_GROUPS: Final = "SELECT client, version FROM ciphermq_keys WHERE client LIKE '%/%'"
 PUT_KEY: Final = """
     INSERT INTO ciphermq_keys AS k VALUES ($1, $2, $3, $4)
     ON CONFLICT (client) DO UPDATE

@@ -144,6 +144,12 @@ class SqliteCatalog(MetadataNotes):
         rows = await self._call(lambda connection: connection.execute(query).fetchall())
         return [KeyEntry(row[0], int.from_bytes(row[1], "big"), row[2]) for row in rows]
 
+    async def group_versions(self) -> dict[str, int]:
+        """Return the version of each group's record."""
+        query = "SELECT client, version FROM keys WHERE client LIKE '%/%'"
+        rows = await self._call(lambda connection: connection.execute(query).fetchall())
+        return {group: int.from_bytes(version, "big") for group, version in rows}
+
     async def put_v1_key(self, client: str, public_key: bytes) -> None:
         """Store a 1.x client's only key; it is durable when this returns."""
         row = (client, self._key.seal_v1(client, public_key), self._now_ms())
