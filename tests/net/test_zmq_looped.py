@@ -27,9 +27,6 @@ from support.certificates import Certificates
 
 SOON = 30.0
 
-MANY = 3 * zmq_limits.ZMQ_TAKE
-"""Clients: more than one look takes in, and than two."""
-
 
 def server(certificates: Certificates) -> ssl.SSLContext:
     return certificates.server(protocols=(ALPN,))
@@ -96,6 +93,9 @@ async def test_a_sender_that_is_too_fast_lets_other_tasks_run(
 async def test_nobody_is_silent_whose_words_are_here(
     certificates: Certificates, context: zmq.Context[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # More clients than two reads take in, without the 192 threads that this needs by default.
+    monkeypatch.setattr(zmq_limits, "ZMQ_TAKE", 8)
+    many = 3 * zmq_limits.ZMQ_TAKE
     ahead = 0.0
     clock = SimpleNamespace(monotonic=lambda: time.monotonic() + ahead, sleep=time.sleep)
     monkeypatch.setattr(socket_io, "time", clock)
@@ -108,7 +108,7 @@ async def test_nobody_is_silent_whose_words_are_here(
         ) as router,
     ):
         router.bind("inproc://held-up")  # what is sent is there at once
-        dealers = [TlsDealer(tls, server_name="localhost", context=context) for _ in range(MANY)]
+        dealers = [TlsDealer(tls, server_name="localhost", context=context) for _ in range(many)]
         for dealer in dealers:
             dealer.connect("inproc://held-up")
             dealer.send(b"first")
@@ -120,12 +120,12 @@ async def test_nobody_is_silent_whose_words_are_here(
         time.sleep(2 * zmq_limits.ZMQ_TICK)
         ahead = 2 * ZMQ_IDLE
         got = 0
-        while got < MANY and not ended:
+        while got < many and not ended:
             assert (await router.recv())[1] == b"second"
             got += 1
         for dealer in dealers:
             dealer.close(timeout=0)
-    assert got == MANY, ended[:1]
+    assert got == many, ended[:1]
 
 
 # --- a context that ends ------------------------------------------------------------------------

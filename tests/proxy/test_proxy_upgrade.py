@@ -1,4 +1,4 @@
-"""An installed proxy of the released commit is upgraded while it runs."""
+"""An installed proxy of either release is upgraded while it runs."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ class Installation:
 
 
 @pytest.fixture
-def installation(released: Path, tmp_path: Path) -> Installation:
-    return Installation(tmp_path / "installed", released)
+def installation(each_release: Path, tmp_path: Path) -> Installation:
+    return Installation(tmp_path / "installed", each_release)
 
 
 @pytest.fixture
