@@ -10,6 +10,7 @@ import pytest
 from ciphermq.cli.main import run
 from ciphermq.client.connection.broker_connection import BrokerConnection
 from ciphermq.client.receiving.unseal import Unsealer
+from ciphermq.errors import Unavailable
 from cli.live import broker, deployment, receive, send
 
 __all__ = ["broker", "deployment"]
@@ -35,6 +36,17 @@ def test_a_step_that_takes_longer_than_the_timeout_does_not_end_the_run(
         return await real(*arguments, **options)
 
     monkeypatch.setattr(owner, step, slow)
+    assert receive("--raw") == 0
+    assert capsys.readouterr().out == "one\n"
+
+
+def test_an_outage_is_not_taken_for_an_empty_queue(monkeypatch, capsys) -> None:
+    async def refuse(*_arguments, **_options):
+        raise Unavailable("the database is down")
+
+    with monkeypatch.context() as outage:
+        outage.setattr(BrokerConnection, "consume", refuse)
+        assert receive("--raw") == 1
     assert receive("--raw") == 0
     assert capsys.readouterr().out == "one\n"
 

@@ -102,7 +102,8 @@ def receive(
             "--idle-timeout",
             parser=DurationParser(min=0, forever=True),
             metavar="DURATION",
-            help="Stop when no message has come for this long.",
+            help="Stop when no message has come for this long. The exit status is 1 if the queue "
+            "could not be consumed in that time.",
         ),
     ] = None,
     prefetch: Annotated[

@@ -294,17 +294,26 @@ async def _wait_unless_idle(
 
     The time to subscribe, to open a batch or to fetch a large payload is not idle time: over a
     slow link, or with a slow token, the run would end although messages are waiting.
+
+    Raises `Unfinished` if the broker had no consumer in all that time, so that a script can tell
+    an outage from an empty queue.
     """
     if not idle:  # 0 is for runs that only subscribe or unsubscribe, and must take nothing
         await asyncio.wait(tasks, timeout=idle, return_when=asyncio.FIRST_COMPLETED)
         return
     step = idle / _IDLE_STEPS
-    idle_steps = 0
+    idle_steps, consumed = 0, False
     while idle_steps < _IDLE_STEPS:
         done, _ = await asyncio.wait(tasks, timeout=step, return_when=asyncio.FIRST_COMPLETED)
         if done:
             return
         idle_steps = idle_steps + 1 if receiver.source.idle else 0
+        consumed = consumed or receiver.source.consuming
+    if not consumed:
+        raise Unfinished(
+            f"queue {receiver.source.queue!r} could not be consumed within {idle:g} s, and may "
+            "have messages"
+        )
 
 
 _MOST: Final = 64

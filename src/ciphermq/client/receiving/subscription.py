@@ -73,6 +73,11 @@ class Subscription:
         return self._waiting and not self._feed.starting and not self._feed.arrived.is_set()
 
     @property
+    def consuming(self) -> bool:
+        """Whether the broker has a consumer for this receiver now."""
+        return self._feed.consuming
+
+    @property
     def ack_interval(self) -> float:
         """The longest time until acks are flushed: less than usual for a queue with a short ack
         timeout."""
