@@ -571,6 +571,15 @@ async def test_an_authority_s_file_that_can_not_be_used(
 # --- away and back --------------------------------------------------------------------------------
 
 
+async def connected(catalog: PostgresCatalog) -> None:
+    """Wait for the health check, which can be a second behind the writer."""
+
+    async def says_so() -> bool:
+        return catalog.stats()["database"] == "connected"
+
+    await eventually(says_so)
+
+
 async def test_every_row_is_written_once_through_kills_of_the_database(
     server: Postgres, database: str, open_catalog: Opener
 ) -> None:
@@ -601,8 +610,8 @@ async def test_every_row_is_written_once_through_kills_of_the_database(
             return catalog.stats()["metadata_rows_waiting"] == 0
 
         await eventually(written)
+        await connected(catalog)
         stats = catalog.stats()
-        assert stats["database"] == "connected"
         assert isinstance(stats["database_losses"], int)
         assert stats["database_losses"] >= 1
         assert stats["metadata_rows_dropped"] == stats["metadata_rows_failed"] == 0
@@ -678,7 +687,7 @@ async def test_while_the_database_is_away_it_is_said_and_memory_is_bounded(
             return catalog.stats()["metadata_rows_waiting"] == 0
 
         await eventually(written)
-        assert catalog.stats()["database"] == "connected"
+        await connected(catalog)
         assert catalog.stats()["metadata_rows_written"] == 30
         assert [await catalog.trace(each) is not None for each in ids] == [True] * 30 + [False] * 10
         assert await catalog.get_key("a") == b"record"
@@ -710,6 +719,7 @@ async def test_a_database_that_does_not_answer_is_away_too(
             return catalog.stats()["metadata_rows_waiting"] == 0
 
         await eventually(back)
+        await connected(catalog)
         assert await catalog.get_key("a") == b"record"
         assert await catalog.trace_message("m") is not None
 
@@ -787,7 +797,7 @@ async def test_metadata_is_written_although_it_can_not_be_pruned(
             return catalog.stats()["metadata_rows_written"] == 1
 
         await eventually(written)
-        assert catalog.stats()["database"] == "connected"
+        await connected(catalog)
     assert caplog.text.count("can't be deleted") == 1
 
 

@@ -143,7 +143,7 @@ async def test_a_bad_record_that_opens_the_window_ends_its_own_connection_alone(
 ) -> None:
     pair = Pair(certificates)
     pair.server.write([bytes(60_000)] * 300)
-    assert not pair.server.session.room
+    assert not pair.server.session.has_capacity
     pair.to_the_server(BAD_RECORD)  # raises nothing: others share the socket
     pair.server.tick()
     assert DAMAGED in str(await pair.talkers[Role.SERVER].end())

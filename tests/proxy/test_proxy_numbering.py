@@ -13,7 +13,7 @@ from support.proxy import Proxy
 
 _TAKE = """\
 import sys
-from ciphermq.proxy.supervisor.process import SessionNumbers
+from ciphermq.proxy.supervisor.numbering import SessionNumbers
 numbers = SessionNumbers(int(sys.argv[1]))
 print(*(numbers.take() for _ in range(20_000)))
 """

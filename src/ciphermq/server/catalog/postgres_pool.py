@@ -303,7 +303,10 @@ def _explain_network(error: OSError) -> str:
         case TimeoutError():
             return f"it did not answer within {_TIMEOUT:g} s"
         case ConnectionRefusedError():
-            return "nothing listens there (connection refused): start it, or correct database.port"
+            return (
+                "nothing listens there (connection refused): start it, or correct database.host "
+                "or database.port"
+            )
         case ConnectionError() if "SSL" in str(error):
             return "it does not speak TLS, which database.tls demands"
         case _:
