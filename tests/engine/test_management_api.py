@@ -142,6 +142,20 @@ async def test_a_hazard_is_reported_although_the_queues_cannot_be_listed() -> No
         assert await read_hazards(api(url), before) == before
 
 
+async def test_expires_stays_in_force_for_a_queue_that_it_has_deleted() -> None:
+    policies = answer(b'[{"name": "p", "pattern": "q", "definition": {"expires": 1}}]')
+    found = []
+    for queues, in_force in (
+        (b'[{"name": "q", "type": "quorum", "policy": "p"}]', ("q",)),
+        (b"[]", ("q",)),
+        (b'[{"name": "q", "type": "quorum"}]', ("q",)),
+        (b'[{"name": "q", "type": "quorum", "policy": "other"}]', ()),
+    ):
+        async with site(policies, answer(), answer(queues), answer()) as (url, _):
+            found = await read_hazards(api(url), found)
+        assert [each.in_force for each in found] == [in_force]
+
+
 # --- settings -----------------------------------------------------------------------------------
 
 

@@ -224,6 +224,9 @@ def test_config_check(
     checked, (warning,), status = check()
     assert (checked, status) == (False, 2)
     assert "set_user_tags" in warning
+    configure(monkeypatch, engine={"management_urls": f"http://{engine_keys['addresses']}"})
+    assert run(words) == 0
+    assert "AMQP" in capsys.readouterr().err
     configure(monkeypatch, engine={"management_urls": ""})
     assert check() == (False, [], 0)
 
@@ -300,4 +303,15 @@ async def test_a_running_server_reports_policies_and_its_backlog(
         set_tags(vhost, "management")
         await eventually(metrics, lambda found: found[readable] and hazard not in found)
         assert "drop-head" not in (await told())[2]
+
+        limit = f"vhost-limits/{vhost.quoted}/max-queues"
+        vhost.node.api("PUT", limit, {"value": 1})
+        vhost.node.api("DELETE", f"queues/{vhost.quoted}/q")
+        await eventually(told, lambda texts: all("refuses to" in each for each in texts[1:]))
+        vhost.node.api("DELETE", f"exchanges/{vhost.quoted}/ciphermq.changes")
+        await eventually(told, lambda texts: all("gets no notices" in each for each in texts))
+        vhost.node.api("DELETE", limit)
+        await eventually(told, lambda texts: "gets notices again" in texts[0])
+        assert "notices" not in (await told())[2]
+        await eventually(told, lambda texts: "have lost" in texts[2] and "refuses" not in texts[2])
     assert SECRET not in caplog.text

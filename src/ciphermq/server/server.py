@@ -26,7 +26,7 @@ from ciphermq.server.access.reload import AccessReloader, describe
 from ciphermq.server.catalog.interface import Catalog
 from ciphermq.server.catalog.revocations import PostgresRevocations
 from ciphermq.server.client_session import ClientSession
-from ciphermq.server.cluster_monitor import ClusterMonitor
+from ciphermq.server.cluster_monitor import ClusterMonitor, store_warnings
 from ciphermq.server.context import Backpressure, ServerContext
 from ciphermq.server.crl_intake import CrlIntake
 from ciphermq.server.engine.interface import Engine
@@ -500,6 +500,7 @@ class Server:
         faults = [*tls_state.warnings(now_ms), *self.web.client_certificates.warnings()]
         if self._cluster is not None:
             faults += self._cluster.warnings()
+        faults += store_warnings(engine, self._catalog.stats())
         warnings: dict[str, int | float | str] = {
             str(number): each for number, each in enumerate(faults, 1)
         }

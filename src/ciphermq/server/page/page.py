@@ -11,7 +11,7 @@ from ciphermq.http.site import Act, Chart, Figure, History, MakeView, PageView
 from ciphermq.model.topology import QueueInfo
 from ciphermq.net.acceptor import ConnectionAcceptor
 from ciphermq.server.client_certificates import ClientCertificates
-from ciphermq.server.cluster_monitor import ClusterMonitor
+from ciphermq.server.cluster_monitor import ClusterMonitor, store_warnings
 from ciphermq.server.context import ServerContext
 from ciphermq.server.engine.interface import Disk
 from ciphermq.server.page import clients, exchanges
@@ -113,13 +113,8 @@ class BrokerPage:
         warnings += [f"{each[0].upper()}{each[1:]}." for each in expiring]
         if self._cluster is not None:
             warnings += [f"{each}." for each in self._cluster.warnings()]
-        if self._context.catalog.stats().get("available") == 0:
-            warnings.append("PostgreSQL is unreachable or read-only: the log has the reason.")
-        if recreated := self._context.engine.stats().get("queues_recreated"):
-            warnings.append(
-                f"Queues that were gone from RabbitMQ and have lost their messages: {recreated}. "
-                "The log names them."
-            )
+        faults = store_warnings(self._context.engine.stats(), self._context.catalog.stats())
+        warnings += [f"{each}." for each in faults]
         if disk is not None and not disk.full and disk.free < disk.size * _LITTLE:
             warnings.append(f"{disk.free / disk.size:.0%} of the journal's disk is free.")
         abandoned = [

@@ -909,6 +909,8 @@ class RabbitEngine:
             "payloads_in_memory_bytes": self._store.size,
             "unconfirmed": len(self._publishes),
             "queues_recreated": self._repair.queues_recreated,
+            "repairs_refused": self._repair.refused,
+            "notices_refused": int(self._notices.refused),
             "silent_replicas": self._silent.found,
             **self._broker.counts(),
             **self._payloads.counts(),

@@ -85,8 +85,11 @@ class ManagementApi:
                         raise ClusterError(f"the answer has more than {_MAX_ANSWER // MIB} MiB")
         except (TimeoutError, httpx.TimeoutException):
             raise ClusterError("no answer in time") from None
-        except httpx.RemoteProtocolError:
-            raise ClusterError("no answer in HTTP: check the port, and http or https") from None
+        except (httpx.RemoteProtocolError, httpx.ReadError, httpx.WriteError):
+            raise ClusterError(
+                "no answer in HTTP; this may be the port for AMQP. The management API's is usually "
+                "15672 with http://, and 15671 with https://"
+            ) from None
         except (httpx.HTTPError, httpx.InvalidURL, OSError) as error:
             raise ClusterError(str(error) or type(error).__name__) from None
         return bytes(body)

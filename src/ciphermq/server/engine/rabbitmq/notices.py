@@ -64,6 +64,8 @@ class ServerNotices:
         self._sending: set[asyncio.Task[None]] = set()
         self._sent = 0
         self._queue = ""
+        self.refused = False
+        """Whether RabbitMQ refuses what this server needs to get notices."""
         self._task: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
@@ -111,16 +113,20 @@ class ServerNotices:
         return False
 
     async def _listen_again(self) -> Channel:
-        logged = False
         while True:
             try:
-                return await self._listen()
+                channel = await self._listen()
             except (ChannelAccessRefused, ChannelPreconditionFailed) as error:
-                if not logged:  # once: it can take hours
+                if not self.refused:  # once: it can take hours
                     _log.error("this server gets no notices", reason=str(explain(_WHAT, error)))
-                logged = True
+                self.refused = True
             except (Unavailable, *FAILURES):
                 pass
+            else:
+                if self.refused:
+                    _log.info("this server gets notices again")
+                self.refused = False
+                return channel
             await asyncio.sleep(_PAUSE)
 
     async def _receive(self, message: DeliveredMessage) -> None:

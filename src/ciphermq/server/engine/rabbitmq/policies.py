@@ -190,7 +190,20 @@ async def read_hazards(
         return [each._replace(in_force=known.get(each.identity, ())) for each in found]
     # The servers use none of RabbitMQ's own exchanges that a policy can affect.
     exchanges = [each for each in exchanges if each.name and not each.name.startswith("amq.")]
-    return [locate(hazard, queues, exchanges) for hazard in found]
+    return [_with_expired(locate(each, queues, exchanges), before, queues) for each in found]
+
+
+def _with_expired(
+    hazard: PolicyHazard, before: Sequence[PolicyHazard], queues: Sequence[PolicyTarget]
+) -> PolicyHazard:
+    """Keep ``expires`` in force for the queues that it has deleted, or its alert would end at the
+    moment of the loss. A queue that was just declared again has no statistics yet."""
+    if hazard.key != "expires" or hazard.in_force:
+        return hazard
+    described = {each.name for each in queues if each.policy or each.operator_policy}
+    earlier = (each for each in before if each._replace(in_force=()) == hazard)
+    names = (name for each in earlier for name in each.in_force if name not in described)
+    return hazard._replace(in_force=tuple(names))
 
 
 def find_hazards(kind: str, policies: Sequence[RabbitPolicy]) -> list[PolicyHazard]:

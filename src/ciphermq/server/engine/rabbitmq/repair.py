@@ -65,9 +65,16 @@ class TopologyRepair:
         self._wake = asyncio.Event()
         self._failures: set[str] = set()
         """What could not be repaired since the last check of everything. It is logged once."""
+        self._earlier_failures: set[str] = set()
+        """The failures of the round before, which may not have been tried again yet."""
         self.own: dict[str, QueueSpec] = {}
         """The servers' own queues that this server has declared. The catalog doesn't have them."""
         self.queues_recreated = 0
+
+    @property
+    def refused(self) -> int:
+        """How many queues and exchanges RabbitMQ has lately refused to declare again."""
+        return len(self._failures | self._earlier_failures)
 
     async def _once(self, key: Hashable, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Return the result of `work`, which callers with the same key share."""
@@ -212,7 +219,7 @@ class TopologyRepair:
         await self._each((f"queue {name!r}", partial(self.queue, name)) for name in names)
 
     async def _check_all(self) -> None:
-        self._failures.clear()
+        self._earlier_failures, self._failures = self._failures, set()
         await self._topology.learn()
         await self._each(
             (f"exchange {name!r}", partial(self._check_exchange, name))
@@ -239,3 +246,6 @@ class TopologyRepair:
                     _log.error(
                         "RabbitMQ's topology can't be repaired", what=what, reason=str(error)
                     )
+            else:
+                self._failures.discard(what)
+                self._earlier_failures.discard(what)
