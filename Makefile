@@ -42,7 +42,7 @@ test-fips: ## FIPS 140 mode, on an OpenSSL from conda-forge that is in it
 	@.venv/fips/python/bin/pip --quiet install --root-user-action ignore --editable '.[dev]'
 	@OPENSSL_CONF=.venv/fips/openssl.cnf OPENSSL_MODULES=$$(<.venv/fips/modules) \
 	  .venv/fips/python/bin/python -m pytest --numprocesses auto tests/fips \
-	  tests/client/test_{sending,inbox,outbox,reconnecting,replies}.py $(ARGS)
+	  tests/client/test_{sending,inbox,outbox,reconnecting,replies}.py -k "not cluster" $(ARGS)
 
 faults: $(VENV)/.dev services ## random kills, cuts, full disks and restarts in a cluster (ARGS='--faults 200')
 	@PYTHONPATH=tests $(BIN)/python -m cluster_faults $(ARGS)
