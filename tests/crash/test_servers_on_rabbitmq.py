@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack
 from pathlib import Path
@@ -55,11 +56,12 @@ class Servers:
             "CIPHERMQ_DATABASE__DBNAME": "postgres",
         }
 
-    def start(self, number: int) -> None:
-        """Start one of them, and return when it serves."""
+    def start(self, number: int, source: Path | None = None) -> None:
+        """Start one of them, and return when it serves. `source`: the code of a release."""
         self.running[number] = self.stage.broker(
             {
                 **self._settings,
+                **({"PYTHONPATH": str(source)} if source else {}),
                 "CIPHERMQ_SERVER__ADDRESS": f"127.0.0.1:{self.ports[number]}",
                 "CIPHERMQ_STORAGE__DIRECTORY": str(self.stage.directory / f"data-{number}"),
             }
@@ -128,3 +130,39 @@ async def test_a_group_is_known_at_every_server(servers: Servers) -> None:
             with pytest.raises((UnknownReceiver, Unroutable)):
                 while True:  # the other server hears of it a moment later
                     await bob.sender("alice/work").send("for nobody")
+
+
+async def test_a_server_of_the_latest_release_works_beside_a_new_one(
+    servers: Servers, latest_release: Path
+) -> None:
+    """Each declares, changes and deletes what the other one uses."""
+    config = servers.stage.deployment.config  # as the release's `init` writes it
+    config.write_text(re.sub(r"(?m)^foreign_dead_letters .*", "", config.read_text()))
+    servers.running[0].kill()
+    await asyncio.to_thread(servers.start, 0, latest_release)
+    async with asyncio.timeout(200):
+        for old, (here, there) in ((True, (0, 1)), (False, (1, 0))):
+            async with servers.client("alice", here) as alice, servers.client("bob", there) as bob:
+                await bob.register_key()
+                await alice.register_key()
+                async with servers.client("admin", here) as admin:
+                    version = (await admin.status())["server"]["version"]
+                assert (version != ciphermq.__version__) == old
+                group, queue = f"alice/work{here}", f"bob.jobs{here}"
+                await alice.groups.create(group, ["bob"])
+                await bob.declare_queue(queue)
+                async with servers.client("bob", here) as other_bob:
+                    await other_bob.declare_queue(queue)
+                await alice.sender("bob").send(f"delayed {here}", delay=1)
+                await alice.sender(group).send("for any member")
+                await alice.sender("bob", queue=queue).send("a job")
+                expected = {"bob": f"delayed {here}", group: "for any member", queue: "a job"}
+                for name, text in expected.items():
+                    async with bob.receiver(name) as messages:
+                        async for message in messages:  # a duplicate may come first
+                            if message.text == text:
+                                break
+                await bob.delete_queue(queue)
+                with pytest.raises(Unroutable):
+                    while True:  # the other server hears of it a moment later
+                        await alice.sender("bob", queue=queue).send("for nobody")
