@@ -16,7 +16,7 @@ from ciphermq.cli.main import run
 from ciphermq.client.identity.identity import Identity
 from ciphermq.pki import names, pem
 from ciphermq.pki.authority import Authority, AuthorityDirectory, Policy
-from ciphermq.pki.revocation import RevocationList
+from ciphermq.pki.crl import RevocationList
 from ciphermq.settings import load_server_settings
 from cli.stored import run_json
 from support.deployment import Deployment, make_deployment, now_ms

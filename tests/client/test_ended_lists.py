@@ -12,7 +12,7 @@ from ciphermq.client import connect
 from ciphermq.client.identity import enrol, files
 from ciphermq.errors import TlsFailed
 from ciphermq.pki.authority import REVOCATION_LIST
-from ciphermq.pki.revocation import RevocationList
+from ciphermq.pki.crl import RevocationList
 from support.broker import Broker, running_broker
 from support.deployment import Deployment, now_ms
 from support.odd_certificates import DAY_MS

@@ -26,7 +26,7 @@ async def test_who_is_away_can_be_sent_to(
     record = await bob.register_key()
     last = min(limits.CERTIFICATE_LIFETIME, limits.KEY_RECORD_LIFETIME) - limits.DAY
     alice.identity.verifier.use_crl = lambda *_, **__: None  # type: ignore[method-assign]
-    monkeypatch.setattr("ciphermq.pki.revocation.RevocationList.check_current", lambda *_: None)
+    monkeypatch.setattr("ciphermq.pki.crl.RevocationList.check_current", lambda *_: None)
     verified = alice.identity.accept(record, "bob", now_ms() + last * 1000)
     assert verified.key_id == bob.identity.current_key.key_id
 

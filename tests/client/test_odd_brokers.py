@@ -21,7 +21,7 @@ from ciphermq.net.frame_connection import FrameConnection
 from ciphermq.net.listener import ConnectionAcceptor, TcpListener
 from ciphermq.net.tls import ALPN
 from ciphermq.net.tls_connection import TcpTlsConnection
-from ciphermq.server import tls_reload
+from ciphermq.server import tls_state
 from ciphermq.settings import load_server_settings
 from ciphermq.wire.cmq2 import frames
 from ciphermq.wire.cmq2.frames import Frame
@@ -38,7 +38,7 @@ class Odd:
         self.links: list[FrameConnection] = []
         self.heard: list[Frame] = []
         settings = load_server_settings(deployment.config)
-        context = tls_reload.load(settings.tls).context
+        context = tls_state.load(settings.tls).context
         self._listener = TcpListener(
             ("127.0.0.1", free_port()), lambda: context, ConnectionAcceptor({ALPN: self._take})
         )

@@ -20,7 +20,7 @@ from ciphermq.errors import (
     StoreError,
 )
 from ciphermq.key_records import VerifiedRecord
-from ciphermq.pki.revocation import RevocationList
+from ciphermq.pki.crl import RevocationList
 from support.sealing import DAY_MS, NOW_MS, MemoryAuthority, Party
 
 OURS = MemoryAuthority()

@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 
 from ciphermq import limits
 from ciphermq.errors import ClockWrong, RevocationListStale
+from ciphermq.pki.crl import RevocationList
 from ciphermq.pki.profiles import Issuer
-from ciphermq.pki.revocation import RevocationList
 from ciphermq.pki.verify import ChainVerifier
 from support import odd_certificates as odd
 from support.odd_certificates import DAY_MS, NOW_MS

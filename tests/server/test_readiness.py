@@ -15,7 +15,7 @@ from server_rig import Rig, now_ms
 from ciphermq.net.tls import client_context
 from ciphermq.pki.dates import DAY_MS
 from ciphermq.server.readiness import why_tls_refuses_all
-from ciphermq.server.tls_reload import TlsState, load
+from ciphermq.server.tls_state import TlsState, load
 from ciphermq.settings import TlsSection
 from ciphermq.settings.values import Address
 from ciphermq.wire.tls import TlsPump

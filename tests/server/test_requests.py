@@ -15,7 +15,7 @@ from ciphermq.errors import (
     Unavailable,
 )
 from ciphermq.model.ids import new_batch_id
-from ciphermq.pki.revocation import RevocationList
+from ciphermq.pki.crl import RevocationList
 from ciphermq.wire.cmq2.frames import (
     Bind,
     Consume,

@@ -29,7 +29,7 @@ from ciphermq.errors import (
 )
 from ciphermq.net.dialler import dial
 from ciphermq.pki import pem
-from ciphermq.pki.revocation import RevocationList
+from ciphermq.pki.crl import RevocationList
 from ciphermq.server.server import Server
 from ciphermq.server.tls_reload import KEPT_LISTS
 from ciphermq.settings import load_server_settings

@@ -38,7 +38,7 @@ from ciphermq.keystore import disk
 from ciphermq.keystore.armour import armour, strip_armour
 from ciphermq.model import keyrecord
 from ciphermq.pki import pem
-from ciphermq.pki.revocation import RevocationList
+from ciphermq.pki.crl import RevocationList
 from ciphermq.wire.cmq2 import frames
 
 if TYPE_CHECKING:

@@ -13,7 +13,7 @@ from itertools import islice
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from ciphermq import limits
-from ciphermq.http.site import Column, Kind, Paging, Table
+from ciphermq.http.views import Column, Kind, Paging, Table
 
 _SLICE: Final = 1000
 """Rows that are sorted between two iterations of the event loop: about a millisecond's work."""

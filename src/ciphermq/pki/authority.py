@@ -35,8 +35,8 @@ from ciphermq.keystore import disk, signatures
 from ciphermq.keystore.armour import without_mark
 from ciphermq.keystore.passphrase import STRONG, Cost
 from ciphermq.pki import dates, keyfile, names, pem, profiles
+from ciphermq.pki.crl import RevocationList
 from ciphermq.pki.issued import ISSUED, Issued, IssuedCertificates
-from ciphermq.pki.revocation import RevocationList
 from ciphermq.pki.verify import ChainVerifier, key_sha256
 
 CERTIFICATE: Final = "ca.crt"

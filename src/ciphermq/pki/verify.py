@@ -33,7 +33,7 @@ from ciphermq.errors import (
 )
 from ciphermq.keystore import signatures
 from ciphermq.pki import dates, names
-from ciphermq.pki.revocation import RevocationList
+from ciphermq.pki.crl import RevocationList
 
 _SKEW_MS: Final = limits.CLOCK_SKEW * 1000
 

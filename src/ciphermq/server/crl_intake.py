@@ -13,7 +13,7 @@ from pathlib import Path
 
 from ciphermq.errors import BadRequest, ReceiverFault
 from ciphermq.net.threads import in_thread
-from ciphermq.pki.revocation import RevocationList
+from ciphermq.pki.crl import RevocationList
 from ciphermq.server.tls_reload import TlsReloader
 from ciphermq.telemetry import get_logger
 

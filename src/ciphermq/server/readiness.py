@@ -6,7 +6,7 @@ from cryptography import x509
 
 from ciphermq.errors import CertificateError
 from ciphermq.pki import dates, names
-from ciphermq.server.tls_reload import TlsState
+from ciphermq.server.tls_state import TlsState
 
 _NEW_CERTIFICATE = "run `ciphermq ca server` where the CA is"
 _NEW_CRL = "run `ciphermq ca crl` where the CA is"

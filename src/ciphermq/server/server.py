@@ -29,9 +29,9 @@ from ciphermq.server.client_session import ClientSession
 from ciphermq.server.cluster_monitor import ClusterMonitor, store_warnings
 from ciphermq.server.context import Backpressure, ServerContext
 from ciphermq.server.crl_intake import CrlIntake
+from ciphermq.server.crl_sharing import ListSharing
 from ciphermq.server.engine.interface import Engine
 from ciphermq.server.key_directory import KeyDirectory
-from ciphermq.server.list_sharing import ListSharing
 from ciphermq.server.reply_queues import ReplyQueues
 from ciphermq.server.session import Session
 from ciphermq.server.tls_reload import KEPT_LISTS, TlsReloader, kept_lists

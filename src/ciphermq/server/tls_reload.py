@@ -1,284 +1,57 @@
-"""Loads and reloads the files of the ``[tls]`` section: the server's identity and trust anchors."""
+"""Reloads the files of the ``[tls]`` section while the server runs.
+
+`TlsReloader` holds the present `TlsState`, and all others ask it: the listeners for the context
+of each new handshake, the acceptor and the key directory for the verifier. New files are read and
+checked completely before they replace the present state in one assignment. If anything is wrong
+with them, the present state stays. So files can be replaced at any time and in any order: an
+incomplete change is refused, and the next check finds the rest. Each reload makes a new context,
+because an `SSLContext` can't remove a CA.
+
+A newer CRL is the exception. It takes effect even if other files are wrong, since a revoked
+client must not stay connected because of them.
+
+A server that shares CRLs with others (`crl_sharing.py`) may use newer ones than `crl_path` has,
+which it can't write. It keeps the CRLs in use in a file of its data directory, for the next start
+and for the context: OpenSSL reads CRLs from files only. While that fails, the verifier alone has
+them, and a revoked client is refused just after its handshake.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import os
-import shlex
 import ssl
-from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
-from cryptography import x509
-from cryptography.hazmat.primitives.serialization import Encoding
-
-from ciphermq import limits
 from ciphermq.audit.trail import AuditTrail, NoTrail
 from ciphermq.errors import (
-    CertificateError,
     CipherMQError,
-    ClockWrong,
-    ConfigError,
     IdentityError,
-    PassphraseError,
     ReceiverFault,
-    RevocationListStale,
 )
-from ciphermq.net import tls
-from ciphermq.pki import authority, dates, list_file, names, pem
-from ciphermq.pki.names import UNREADABLE
-from ciphermq.pki.revocation import RevocationList
+from ciphermq.pki import crl_file, dates, names, pem
+from ciphermq.pki.crl import RevocationList
 from ciphermq.pki.verify import ChainVerifier
+from ciphermq.server.reloader import Reloader, Stamp, stamp
+from ciphermq.server.tls_state import (
+    TlsState,
+    load,
+    make_context,
+)
 from ciphermq.settings import ServerSettings, TlsSection
 from ciphermq.telemetry import Counters, get_logger
 
-
-class TlsState(NamedTuple):
-    """The server's certificate, and the CAs and CRLs for checking clients."""
-
-    context: ssl.SSLContext
-    verifier: ChainVerifier
-    certificate: x509.Certificate
-    stray_key: str | None
-    """A warning for the operator if the CA's private key is in the server's directory."""
-    in_context: tuple[RevocationList, ...] = ()
-    """The CRLs that `context` has. The verifier may have newer ones."""
-
-    def check_client(self, certificate: bytes) -> None:
-        """Raise `CertificateError` if a client uses this server's own certificate (DER)."""
-        names.check_not_server(certificate, self.certificate)
-
-    def recheck(self, certificate: bytes, *, issuer: bool) -> None:
-        """Raise `CertificateError` if a client's certificate (DER) is no longer valid.
-
-        That is the case if it is revoked or, with `issuer`, if none of the CAs has issued it.
-        """
-        loaded = names.load(certificate)
-        self.verifier.check_not_revoked(loaded)
-        if issuer:
-            self.verifier.check_issued_here(loaded)
-
-    def check_dates(self, path: Path, now_ms: int, *, lists: bool = True) -> None:
-        """Refuse files that no client could connect with: the clock is wrong, or they expired.
-
-        `path` is the certificate's. Without `lists`, CRLs are not checked. Raises `ClockWrong`,
-        `CertificateError` or `RevocationListStale`.
-        """
-        begins_ms = dates.to_ms(self.certificate.not_valid_before_utc)
-        ends_ms = dates.to_ms(self.certificate.not_valid_after_utc)
-        if now_ms < begins_ms - limits.CLOCK_SKEW * 1000:
-            raise ClockWrong(
-                f"{path} is valid from {dates.to_text(begins_ms)}, but this machine's clock says "
-                f"{dates.to_text(now_ms)}: set the clock"
-            )
-        if now_ms > ends_ms:
-            raise CertificateError(
-                f"{path} expired on {dates.to_text(ends_ms)} (this machine's clock says "
-                f"{dates.to_text(now_ms)}): renew it with {_command('server', path)}"
-            )
-        for crl in self.verifier.revocation_lists if lists else ():
-            try:
-                crl.check_current(now_ms)
-            except RevocationListStale:
-                raise RevocationListStale(
-                    f"revocation list {crl.number} expired on {dates.to_text(crl.next_update_ms)}, "
-                    f"so no client could connect: run {_command('crl', path)}"
-                ) from None
-
-    def ends(self) -> dict[str, str]:
-        """Return the dates of `ends_ms` as text."""
-        return {name: dates.to_text(end_ms) for name, end_ms in self.ends_ms().items()}
-
-    def ends_ms(self) -> dict[str, int]:
-        """Return when the certificate, the CA and the CRL expire.
-
-        If there are several CAs or CRLs, the earliest date counts.
-        """
-        authorities = [each.not_valid_after_utc for each in self.verifier.authorities]
-        lists = [crl.next_update_ms for crl in self.verifier.revocation_lists]
-        return {
-            "certificate": dates.to_ms(self.certificate.not_valid_after_utc),
-            "authority": min(map(dates.to_ms, authorities)),
-            **({"revocation_list": min(lists)} if lists else {}),
-        }
-
-    def describe(self) -> dict[str, str | int]:
-        """Return serial number, CAs and CRL, for the audit trail."""
-        return {
-            "certificate_serial": names.format_serial(self.certificate.serial_number),
-            "authorities": len(self.verifier.authorities),
-            "revocation_list": self.verifier.crl_number,
-        }
-
-    def warnings(self, now_ms: int) -> list[str]:
-        """Return warnings for the operator about everything that expires soon or is revoked."""
-        own = dates.certificate_warning(self.certificate, "the server's certificate", now_ms)
-        found = [
-            own and f"{own}: run `ciphermq ca server` where the authority is",
-            *[crl.warning(now_ms) for crl in self.verifier.revocation_lists],
-            *[dates.authority_warning(each, now_ms) for each in self.verifier.authorities],
-        ]
-        try:
-            self.verifier.check_not_revoked(self.certificate)
-        except CertificateError as error:
-            found.append(f"clients refuse this server: {error}; run `ciphermq ca server`")
-        return [warning for warning in found if warning]
-
-
-def _command(name: str, certificate: Path) -> str:
-    """Return a ``ciphermq ca`` command line that works here.
-
-    If the CA is beside the server's directory, as ``ciphermq init`` creates it, the command names
-    its place.
-    """
-    home = certificate.absolute().parent.parent
-    if (home / "ca" / authority.CERTIFICATE).is_file():
-        return f"`ciphermq ca {name} --home {shlex.quote(str(home))}`"
-    return (
-        f"`ciphermq ca {name}` where the authority is, and put what it makes beside {certificate}"
-    )
-
-
-def load(files: TlsSection, *, tls_1_2: bool = False) -> TlsState:
-    """Read the files; with `tls_1_2`, clients of 1.x may use TLS 1.2.
-
-    Raises `IdentityError` or `ConfigError` naming the file that can't be used.
-    """
-    stray_key = _look_for_authority_key(files)
-    context = _context(files, files.crl_path, tls_1_2)
-    authorities = _certificates(files.ca_cert_path)
-    ders = [certificate.public_bytes(Encoding.DER) for certificate in authorities]
-    verifier = ChainVerifier(ders)
-    if files.crl_path is not None:
-        try:
-            lists = pem.blocks("X509 CRL", files.crl_path.read_bytes())
-            if not lists:
-                raise RevocationListStale("there is no list in it")
-            for der in lists:
-                verifier.use_crl(der)
-        except (OSError, RevocationListStale, IdentityError) as error:
-            raise IdentityError(f"the revocation list {files.crl_path}: {error}") from error
-    certificate = _certificates(files.cert_path)[0]
-    return TlsState(context, verifier, certificate, stray_key, verifier.revocation_lists)
-
-
-def _context(files: TlsSection, revocations: Path | None, tls_1_2: bool) -> ssl.SSLContext:
-    password = files.key_password()
-    try:
-        return tls.server_context(
-            certificate=files.cert_path,
-            key=files.key_path,
-            authority=files.ca_cert_path,
-            revocations=revocations,
-            passphrase=password,
-            tls_1_2=tls_1_2,
-        )
-    except PassphraseError as error:
-        if password is not None:
-            raise
-        raise PassphraseError(
-            f"{error}: put it into a file and name that in tls.key_password_path, or decrypt the "
-            f"key with `openssl pkey -in {files.key_path} -out NEW.key`"
-        ) from error
-
-
-def _certificates(path: Path) -> list[x509.Certificate]:
-    try:
-        return x509.load_pem_x509_certificates(path.read_bytes())
-    except (OSError, *UNREADABLE) as error:
-        raise IdentityError(f"the certificate {path} can't be read: {error}") from error
-
-
-def _look_for_authority_key(files: TlsSection) -> str | None:
-    """Look for the CA's private key in the server's directories.
-
-    An attacker who breaks into the server must not find the key that signs certificates. So a key
-    there raises `ConfigError` or, if it is allowed, gives a warning to return.
-    """
-    for directory in {path.parent for path in (files.cert_path, files.key_path)}:
-        found = authority.key_beneath(directory)
-        if found is None:
-            continue
-        danger = (
-            f"the authority's private key {found} is in the server's own directory: move the "
-            "authority's directory to another machine, or at least elsewhere"
-        )
-        if not files.allow_authority_key:
-            raise ConfigError(danger)
-        return danger
-    return None
-
-
-# `TlsReloader` holds the present `TlsState`, and all others ask it: the listeners for the context
-# of each new handshake, the acceptor and the key directory for the verifier. New files are read and
-# checked completely before they replace the present state in one assignment. If anything is wrong
-# with them, the present state stays. So files can be replaced at any time and in any order: an
-# incomplete change is refused, and the next check finds the rest. Each reload makes a new context,
-# because an `SSLContext` can't remove a CA.
-#
-# A newer CRL is the exception. It takes effect even if other files are wrong, since a revoked
-# client must not stay connected because of them.
-#
-# A server that shares CRLs with others (`list_sharing.py`) may use newer ones than `crl_path` has,
-# which it can't write. It keeps the CRLs in use in a file of its data directory, for the next start
-# and for the context: OpenSSL reads CRLs from files only. While that fails, the verifier alone has
-# them, and a revoked client is refused just after its handshake.
-
-
-Stamp = tuple[int, int, int, int]
 _Stamps = tuple[Stamp | None, ...]
 
 KEPT_LISTS: Final = "revocation-lists.pem"
 """In the data directory: the CRLs in use, if they are shared or came from a client."""
 
-_NEVER: Final = 0.0
 _SETTLE: Final = 0.2
 """Seconds to wait for a person or program that replaces several files."""
 
 _log = get_logger("server")
-
-
-class Reloader(ABC):
-    """Reloads files when they change."""
-
-    def __init__(self, what: str) -> None:
-        """`what`: the files, in the log."""
-        self._what = what
-        self._refused: str | None = None
-        """Why the present files are not in use; None if they are."""
-        self._requested = False
-        self._woken = asyncio.Event()
-
-    @abstractmethod
-    async def _reload_if_new(self, *, requested: bool) -> bool:
-        """Reload the files if necessary; return whether there is something new in use."""
-
-    def reload_soon(self) -> None:
-        """Read the files now, whether they have changed or not."""
-        self._requested = True
-        self._woken.set()
-
-    async def watch(self, seconds: float, changed: Callable[[], Awaitable[None]]) -> None:
-        """Check the files every `seconds`, and on request; with 0, only on request. `changed` is
-        called when there is something new in use.
-
-        Ends when cancelled.
-        """
-        while True:
-            try:
-                async with asyncio.timeout(None if seconds == _NEVER else seconds):
-                    await self._woken.wait()
-            except TimeoutError:
-                pass
-            self._woken.clear()
-            requested, self._requested = self._requested, False
-            try:
-                if await self._reload_if_new(requested=requested):
-                    await changed()
-            except Exception:  # noqa: BLE001  (an error here must not end the watching)
-                _log.error(f"{self._what} could not be checked", exc_info=True)
 
 
 class TlsReloader(Reloader):
@@ -384,10 +157,10 @@ class TlsReloader(Reloader):
         if self._kept is None:
             return state
         try:
-            list_file.write(self._kept, lists)
+            crl_file.write(self._kept, lists)
             self._on_disk = lists
             if state.in_context != lists and self._stamps() == stamps:
-                context = _context(self._files, self._kept, self._tls_1_2)
+                context = make_context(self._files, self._kept, self._tls_1_2)
                 if self._stamps() == stamps:
                     state = state._replace(context=context, in_context=lists)
         except CipherMQError as error:
@@ -490,7 +263,7 @@ class TlsReloader(Reloader):
             # A file that is only behind other servers' CRLs must not hold up a new certificate.
             new = new._replace(verifier=of_files.copy())
             in_use = [crl.der for crl in self.current.verifier.revocation_lists]
-            new.verifier.use_newer(list_file.signed_by(in_use, of_files.authorities))
+            new.verifier.use_newer(crl_file.signed_by(in_use, of_files.authorities))
         new.check_dates(self._files.cert_path, self._now_ms())
         # An older CRL would accept clients again that were revoked since.
         of_files.check_not_older(self._of_files)
@@ -529,18 +302,6 @@ def use_kept(verifier: ChainVerifier, kept: Path) -> None:
     """Use the CRLs of the last run if they are newer, also expired ones: older CRLs would accept
     clients again that were revoked since."""
     try:
-        verifier.use_newer(list_file.read(kept, verifier.authorities))
+        verifier.use_newer(crl_file.read(kept, verifier.authorities))
     except IdentityError as error:
         _log.error("the revocation lists of the last run are lost", reason=str(error))
-
-
-def stamp(path: Path | None) -> Stamp | None:
-    """Return values that change when a file is replaced; None if there is no file."""
-    if path is None:
-        return None
-    try:
-        found = path.stat()
-    except OSError:
-        return None
-    # The ctime can't be set by programs; archives are unpacked with old mtimes.
-    return found.st_mtime_ns, found.st_ino, found.st_size, found.st_ctime_ns

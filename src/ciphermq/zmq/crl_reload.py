@@ -20,7 +20,7 @@ from cryptography import x509
 from ciphermq import clock, limits
 from ciphermq.errors import CipherMQError, RevocationListStale
 from ciphermq.pki import pem
-from ciphermq.pki.revocation import RevocationList
+from ciphermq.pki.crl import RevocationList
 from ciphermq.telemetry import get_logger
 
 _log = get_logger("zmq")

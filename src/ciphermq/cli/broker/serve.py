@@ -20,7 +20,7 @@ from ciphermq.errors import CipherMQError, ConfigError, JournalError
 from ciphermq.installed import needing
 from ciphermq.net.address import ZMQ_SCHEME, HostPort, format_address
 from ciphermq.pki.tls import client_context
-from ciphermq.server import tls_reload
+from ciphermq.server import tls_reload, tls_state
 from ciphermq.server.broker import BrokerLimits
 from ciphermq.server.catalog import Catalog, PostgresCatalog, SqliteCatalog
 from ciphermq.server.catalog.configured import configured_catalog
@@ -409,7 +409,7 @@ def cluster_options(section: EngineSection) -> ClusterOptions:
 def check_dates(settings: ServerSettings, *, lists: bool = True) -> None:
     """Refuse to start with a wrong clock or with expired certificates or `lists`: no client could
     connect."""
-    state = tls_reload.load(settings.tls)
+    state = tls_state.load(settings.tls)
     if lists and (kept := tls_reload.kept_lists(settings, shared=_shares_lists(settings))):
         tls_reload.use_kept(state.verifier, kept)
     state.check_dates(settings.tls.cert_path, now_ms(), lists=lists)

@@ -27,7 +27,7 @@ from ciphermq.errors import AuthorityError, CertificateError, UsageError
 
 if TYPE_CHECKING:
     from ciphermq.cli.common.deployment import Deployment
-    from ciphermq.pki.revocation import RevocationList
+    from ciphermq.pki.crl import RevocationList
 
 
 def sign(

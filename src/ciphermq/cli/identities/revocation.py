@@ -22,8 +22,8 @@ if TYPE_CHECKING:
     from cryptography import x509
 
     from ciphermq.cli.common.deployment import Deployment
+    from ciphermq.pki.crl import RevocationList
     from ciphermq.pki.issued import Issued
-    from ciphermq.pki.revocation import RevocationList
     from ciphermq.pki.revoke import CertificateStatus, RevocationTarget
 
 

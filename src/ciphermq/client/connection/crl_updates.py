@@ -16,7 +16,7 @@ from ciphermq.clock import now_ms
 from ciphermq.errors import CipherMQError, ReceiverFault, Refused
 from ciphermq.model.body import Messages
 from ciphermq.net.threads import in_thread
-from ciphermq.pki.revocation import RevocationList
+from ciphermq.pki.crl import RevocationList
 from ciphermq.telemetry import get_logger
 from ciphermq.wire.cmq2 import frames
 

@@ -19,7 +19,7 @@ from ciphermq.clock import now_ms
 from ciphermq.errors import KeyRecordRevoked
 from ciphermq.key_records import VerifiedRecord
 from ciphermq.model import ids
-from ciphermq.pki.revocation import RevocationList
+from ciphermq.pki.crl import RevocationList
 from ciphermq.sealing.seal import ReceiverKey
 from ciphermq.telemetry import get_logger
 

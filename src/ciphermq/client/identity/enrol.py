@@ -44,7 +44,7 @@ from ciphermq.pki.authority import (
     load_companion,
     load_request,
 )
-from ciphermq.pki.revocation import RevocationList
+from ciphermq.pki.crl import RevocationList
 from ciphermq.pki.verify import ChainVerifier
 
 if TYPE_CHECKING:

@@ -47,7 +47,7 @@ from ciphermq.keystore.pkcs11.pin import PROMPT, check_source
 from ciphermq.model import ids
 from ciphermq.model.suites import DEFAULT_SUITE, Suite
 from ciphermq.pki import dates, names, pem
-from ciphermq.pki.revocation import RevocationList
+from ciphermq.pki.crl import RevocationList
 from ciphermq.pki.verify import ChainVerifier
 from ciphermq.v1.message import Dialect, PayloadCipher, SessionSeal
 

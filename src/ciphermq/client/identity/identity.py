@@ -40,7 +40,7 @@ from ciphermq.model import ids
 from ciphermq.model.suites import Suite
 from ciphermq.net import tls
 from ciphermq.pki import dates, keyfile, names
-from ciphermq.pki.revocation import RevocationList
+from ciphermq.pki.crl import RevocationList
 from ciphermq.pki.verify import ChainVerifier, key_sha256
 from ciphermq.v1.client.reader import V1Reader
 

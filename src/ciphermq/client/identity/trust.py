@@ -24,7 +24,7 @@ from ciphermq.group_records import VerifiedGroup
 from ciphermq.key_records import VerifiedRecord
 from ciphermq.keystore import disk
 from ciphermq.model import ids
-from ciphermq.pki.revocation import RevocationList
+from ciphermq.pki.crl import RevocationList
 from ciphermq.pki.verify import ChainVerifier
 
 T = TypeVar("T")

@@ -15,7 +15,7 @@ from typing import Final
 from ciphermq import limits
 from ciphermq.client.identity.identity import Identity
 from ciphermq.model.body import Body
-from ciphermq.pki.revocation import RevocationList
+from ciphermq.pki.crl import RevocationList
 
 _AGAIN_MS: Final = limits.DAY * 1000
 

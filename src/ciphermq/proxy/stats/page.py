@@ -11,7 +11,8 @@ from typing import Any, Final
 
 from ciphermq import limits
 from ciphermq.http.server import Request, Response
-from ciphermq.http.site import Column, Figure, History, PageView, Site, Table
+from ciphermq.http.site import History, Site
+from ciphermq.http.views import Column, Figure, PageView, Table
 from ciphermq.proxy.control.rules import ControlledProxy
 from ciphermq.proxy.model import Farm, Target
 from ciphermq.proxy.statistics import Counts

@@ -12,7 +12,7 @@ from typing import Final
 
 from ciphermq.audit.trail import AuditTrail, NoTrail
 from ciphermq.server.access.policy import Access, format_rule
-from ciphermq.server.tls_reload import Reloader, Stamp, stamp
+from ciphermq.server.reloader import Reloader, Stamp, stamp
 from ciphermq.settings import AccessSection, ServerSettings, load_server_settings
 from ciphermq.settings.server import sections
 from ciphermq.telemetry import Counters, get_logger

@@ -9,7 +9,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from ciphermq.http.paging import TableField, paged_table
-from ciphermq.http.site import Column, PageView, Table
+from ciphermq.http.views import Column, PageView, Table
 from ciphermq.model.ids import group_owner
 from ciphermq.server.client_certificates import ClientCertificates, MonitoredClient
 from ciphermq.server.context import ServerContext

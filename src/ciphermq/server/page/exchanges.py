@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from ciphermq.errors import NotFound
 from ciphermq.http.paging import TableField, paged_table
-from ciphermq.http.site import Figure, PageView, Table
+from ciphermq.http.views import Figure, PageView, Table
 from ciphermq.model.topology import Binding, ExchangeSpec
 from ciphermq.server.engine.interface import Engine
 from ciphermq.server.page.scanning import matching, slices

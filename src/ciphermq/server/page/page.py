@@ -7,7 +7,8 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Final
 
-from ciphermq.http.site import Act, Chart, Figure, History, MakeView, PageView
+from ciphermq.http.site import History
+from ciphermq.http.views import Act, Chart, Figure, MakeView, PageView
 from ciphermq.model.topology import QueueInfo
 from ciphermq.net.acceptor import ConnectionAcceptor
 from ciphermq.server.client_certificates import ClientCertificates

@@ -11,7 +11,8 @@ from msgspec.structs import replace
 from ciphermq import limits
 from ciphermq.errors import CipherMQError, NotFound
 from ciphermq.http.paging import TableField, paged_table
-from ciphermq.http.site import Chart, Column, Figure, History, Kind, PageAction, PageView, Table
+from ciphermq.http.site import History
+from ciphermq.http.views import Chart, Column, Figure, Kind, PageAction, PageView, Table
 from ciphermq.model.ids import DEAD_PREFIX, message_id
 from ciphermq.model.topology import QueueInfo, QueueSpec
 from ciphermq.server import requests

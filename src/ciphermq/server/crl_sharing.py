@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from ciphermq import limits
 from ciphermq.errors import CatalogError, ReceiverFault, RevocationListStale
 from ciphermq.net.threads import in_thread
-from ciphermq.pki.revocation import RevocationList
+from ciphermq.pki.crl import RevocationList
 from ciphermq.server.catalog.revocations import PostgresRevocations
 from ciphermq.server.tls_reload import TlsReloader
 from ciphermq.telemetry import get_logger

@@ -12,7 +12,7 @@ from cryptography import x509
 from ciphermq.errors import IdentityError, RevocationListStale
 from ciphermq.keystore import disk
 from ciphermq.pki import pem
-from ciphermq.pki.revocation import RevocationList
+from ciphermq.pki.crl import RevocationList
 
 _LABEL: Final = "X509 CRL"
 

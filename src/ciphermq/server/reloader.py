@@ -1,0 +1,70 @@
+"""Watches files, and reloads them when they change or on request."""
+
+from __future__ import annotations
+
+import asyncio
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Final
+
+from ciphermq.telemetry import get_logger
+
+Stamp = tuple[int, int, int, int]
+
+_NEVER: Final = 0.0
+
+_log = get_logger("server")
+
+
+class Reloader(ABC):
+    """Reloads files when they change."""
+
+    def __init__(self, what: str) -> None:
+        """`what`: the files, in the log."""
+        self._what = what
+        self._refused: str | None = None
+        """Why the present files are not in use; None if they are."""
+        self._requested = False
+        self._woken = asyncio.Event()
+
+    @abstractmethod
+    async def _reload_if_new(self, *, requested: bool) -> bool:
+        """Reload the files if necessary; return whether there is something new in use."""
+
+    def reload_soon(self) -> None:
+        """Read the files now, whether they have changed or not."""
+        self._requested = True
+        self._woken.set()
+
+    async def watch(self, seconds: float, changed: Callable[[], Awaitable[None]]) -> None:
+        """Check the files every `seconds`, and on request; with 0, only on request. `changed` is
+        called when there is something new in use.
+
+        Ends when cancelled.
+        """
+        while True:
+            try:
+                async with asyncio.timeout(None if seconds == _NEVER else seconds):
+                    await self._woken.wait()
+            except TimeoutError:
+                pass
+            self._woken.clear()
+            requested, self._requested = self._requested, False
+            try:
+                if await self._reload_if_new(requested=requested):
+                    await changed()
+            except Exception:  # noqa: BLE001  (an error here must not end the watching)
+                _log.error(f"{self._what} could not be checked", exc_info=True)
+
+
+def stamp(path: Path | None) -> Stamp | None:
+    """Return values that change when a file is replaced; None if there is no file."""
+    if path is None:
+        return None
+    try:
+        found = path.stat()
+    except OSError:
+        return None
+    # The ctime can't be set by programs; archives are unpacked with old mtimes.
+    return found.st_mtime_ns, found.st_ino, found.st_size, found.st_ctime_ns

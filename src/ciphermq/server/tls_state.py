@@ -1,0 +1,204 @@
+"""Loads the files of the ``[tls]`` section: the server's identity and trust anchors."""
+
+from __future__ import annotations
+
+import shlex
+import ssl
+from pathlib import Path
+from typing import NamedTuple
+
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding
+
+from ciphermq import limits
+from ciphermq.errors import (
+    CertificateError,
+    ClockWrong,
+    ConfigError,
+    IdentityError,
+    PassphraseError,
+    RevocationListStale,
+)
+from ciphermq.net import tls
+from ciphermq.pki import authority, dates, names, pem
+from ciphermq.pki.crl import RevocationList
+from ciphermq.pki.names import UNREADABLE
+from ciphermq.pki.verify import ChainVerifier
+from ciphermq.settings import TlsSection
+
+
+class TlsState(NamedTuple):
+    """The server's certificate, and the CAs and CRLs for checking clients."""
+
+    context: ssl.SSLContext
+    verifier: ChainVerifier
+    certificate: x509.Certificate
+    stray_key: str | None
+    """A warning for the operator if the CA's private key is in the server's directory."""
+    in_context: tuple[RevocationList, ...] = ()
+    """The CRLs that `context` has. The verifier may have newer ones."""
+
+    def check_client(self, certificate: bytes) -> None:
+        """Raise `CertificateError` if a client uses this server's own certificate (DER)."""
+        names.check_not_server(certificate, self.certificate)
+
+    def recheck(self, certificate: bytes, *, issuer: bool) -> None:
+        """Raise `CertificateError` if a client's certificate (DER) is no longer valid.
+
+        That is the case if it is revoked or, with `issuer`, if none of the CAs has issued it.
+        """
+        loaded = names.load(certificate)
+        self.verifier.check_not_revoked(loaded)
+        if issuer:
+            self.verifier.check_issued_here(loaded)
+
+    def check_dates(self, path: Path, now_ms: int, *, lists: bool = True) -> None:
+        """Refuse files that no client could connect with: the clock is wrong, or they expired.
+
+        `path` is the certificate's. Without `lists`, CRLs are not checked. Raises `ClockWrong`,
+        `CertificateError` or `RevocationListStale`.
+        """
+        begins_ms = dates.to_ms(self.certificate.not_valid_before_utc)
+        ends_ms = dates.to_ms(self.certificate.not_valid_after_utc)
+        if now_ms < begins_ms - limits.CLOCK_SKEW * 1000:
+            raise ClockWrong(
+                f"{path} is valid from {dates.to_text(begins_ms)}, but this machine's clock says "
+                f"{dates.to_text(now_ms)}: set the clock"
+            )
+        if now_ms > ends_ms:
+            raise CertificateError(
+                f"{path} expired on {dates.to_text(ends_ms)} (this machine's clock says "
+                f"{dates.to_text(now_ms)}): renew it with {_command('server', path)}"
+            )
+        for crl in self.verifier.revocation_lists if lists else ():
+            try:
+                crl.check_current(now_ms)
+            except RevocationListStale:
+                raise RevocationListStale(
+                    f"revocation list {crl.number} expired on {dates.to_text(crl.next_update_ms)}, "
+                    f"so no client could connect: run {_command('crl', path)}"
+                ) from None
+
+    def ends(self) -> dict[str, str]:
+        """Return the dates of `ends_ms` as text."""
+        return {name: dates.to_text(end_ms) for name, end_ms in self.ends_ms().items()}
+
+    def ends_ms(self) -> dict[str, int]:
+        """Return when the certificate, the CA and the CRL expire.
+
+        If there are several CAs or CRLs, the earliest date counts.
+        """
+        authorities = [each.not_valid_after_utc for each in self.verifier.authorities]
+        lists = [crl.next_update_ms for crl in self.verifier.revocation_lists]
+        return {
+            "certificate": dates.to_ms(self.certificate.not_valid_after_utc),
+            "authority": min(map(dates.to_ms, authorities)),
+            **({"revocation_list": min(lists)} if lists else {}),
+        }
+
+    def describe(self) -> dict[str, str | int]:
+        """Return serial number, CAs and CRL, for the audit trail."""
+        return {
+            "certificate_serial": names.format_serial(self.certificate.serial_number),
+            "authorities": len(self.verifier.authorities),
+            "revocation_list": self.verifier.crl_number,
+        }
+
+    def warnings(self, now_ms: int) -> list[str]:
+        """Return warnings for the operator about everything that expires soon or is revoked."""
+        own = dates.certificate_warning(self.certificate, "the server's certificate", now_ms)
+        found = [
+            own and f"{own}: run `ciphermq ca server` where the authority is",
+            *[crl.warning(now_ms) for crl in self.verifier.revocation_lists],
+            *[dates.authority_warning(each, now_ms) for each in self.verifier.authorities],
+        ]
+        try:
+            self.verifier.check_not_revoked(self.certificate)
+        except CertificateError as error:
+            found.append(f"clients refuse this server: {error}; run `ciphermq ca server`")
+        return [warning for warning in found if warning]
+
+
+def _command(name: str, certificate: Path) -> str:
+    """Return a ``ciphermq ca`` command line that works here.
+
+    If the CA is beside the server's directory, as ``ciphermq init`` creates it, the command names
+    its place.
+    """
+    home = certificate.absolute().parent.parent
+    if (home / "ca" / authority.CERTIFICATE).is_file():
+        return f"`ciphermq ca {name} --home {shlex.quote(str(home))}`"
+    return (
+        f"`ciphermq ca {name}` where the authority is, and put what it makes beside {certificate}"
+    )
+
+
+def load(files: TlsSection, *, tls_1_2: bool = False) -> TlsState:
+    """Read the files; with `tls_1_2`, clients of 1.x may use TLS 1.2.
+
+    Raises `IdentityError` or `ConfigError` naming the file that can't be used.
+    """
+    stray_key = _look_for_authority_key(files)
+    context = make_context(files, files.crl_path, tls_1_2)
+    authorities = _certificates(files.ca_cert_path)
+    ders = [certificate.public_bytes(Encoding.DER) for certificate in authorities]
+    verifier = ChainVerifier(ders)
+    if files.crl_path is not None:
+        try:
+            lists = pem.blocks("X509 CRL", files.crl_path.read_bytes())
+            if not lists:
+                raise RevocationListStale("there is no list in it")
+            for der in lists:
+                verifier.use_crl(der)
+        except (OSError, RevocationListStale, IdentityError) as error:
+            raise IdentityError(f"the revocation list {files.crl_path}: {error}") from error
+    certificate = _certificates(files.cert_path)[0]
+    return TlsState(context, verifier, certificate, stray_key, verifier.revocation_lists)
+
+
+def make_context(files: TlsSection, revocations: Path | None, tls_1_2: bool) -> ssl.SSLContext:
+    """Return a context of these files, with the CRLs of the file `revocations`."""
+    password = files.key_password()
+    try:
+        return tls.server_context(
+            certificate=files.cert_path,
+            key=files.key_path,
+            authority=files.ca_cert_path,
+            revocations=revocations,
+            passphrase=password,
+            tls_1_2=tls_1_2,
+        )
+    except PassphraseError as error:
+        if password is not None:
+            raise
+        raise PassphraseError(
+            f"{error}: put it into a file and name that in tls.key_password_path, or decrypt the "
+            f"key with `openssl pkey -in {files.key_path} -out NEW.key`"
+        ) from error
+
+
+def _certificates(path: Path) -> list[x509.Certificate]:
+    try:
+        return x509.load_pem_x509_certificates(path.read_bytes())
+    except (OSError, *UNREADABLE) as error:
+        raise IdentityError(f"the certificate {path} can't be read: {error}") from error
+
+
+def _look_for_authority_key(files: TlsSection) -> str | None:
+    """Look for the CA's private key in the server's directories.
+
+    An attacker who breaks into the server must not find the key that signs certificates. So a key
+    there raises `ConfigError` or, if it is allowed, gives a warning to return.
+    """
+    for directory in {path.parent for path in (files.cert_path, files.key_path)}:
+        found = authority.key_beneath(directory)
+        if found is None:
+            continue
+        danger = (
+            f"the authority's private key {found} is in the server's own directory: move the "
+            "authority's directory to another machine, or at least elsewhere"
+        )
+        if not files.allow_authority_key:
+            raise ConfigError(danger)
+        return danger
+    return None
