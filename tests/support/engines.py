@@ -30,7 +30,6 @@ __all__ = [
     "blue",
     "cluster_database",
     "engine",
-    "pytest_configure",
     "pytest_generate_tests",
     "rabbitmq",
     "rabbitmq_shared",
@@ -43,15 +42,6 @@ short_timeouts = pytest.mark.embedded_only("a busy machine's RabbitMQ would miss
 
 _CLUSTER_TIMEOUT = 400
 """A test may first wait for the node's start, or for a test that has the node for itself."""
-
-
-def pytest_configure(config: pytest.Config) -> None:
-    for marker in (
-        "both_engines: runs on the embedded engine and on the cluster engine",
-        "differs(row): not on the cluster, as this row of its page's table says",
-        "embedded_only(reason): not on the cluster, although its behaviour is the same",
-    ):
-        config.addinivalue_line("markers", marker)
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
