@@ -168,6 +168,16 @@ def _replicas_ended(stage: Stage, rng: random.Random) -> Iterator[str]:
 
 
 @contextmanager
+def _replicas_damaged(stage: Stage, rng: random.Random) -> Iterator[str]:
+    """What a full disk can do too: the node's replicas never start again."""
+    node = rng.choice(stage.nodes)
+    node.kill()
+    stage.damage_replicas(node)
+    yield f"the replicas of node {node.name} are damaged"
+    node.start()
+
+
+@contextmanager
 def _disk_full(stage: Stage, rng: random.Random) -> Iterator[str]:
     name = rng.choice(NODES)
     stage.disks[name].fill(left=0)
@@ -205,6 +215,7 @@ KINDS: Final[Mapping[str, Kind]] = {
     "node-and-server-killed": Kind(_node_and_server_killed, 2, isolated=False),
     "nodes-restarted": Kind(_nodes_restarted, 1, isolated=False, lasts=(0, 0)),
     "replicas-ended": Kind(_replicas_ended, 1, isolated=False, lasts=(0, 0)),
+    "replicas-damaged": Kind(_replicas_damaged, 1, isolated=False, lasts=(0, 0)),
     "node-cut-off": Kind(_node_cut_off, 6, isolated=True),
     "node-cut-off-for-long": Kind(_node_cut_off, 1, isolated=True, lasts=(20, 30)),
     "node-cut-off-from-nodes": Kind(_node_cut_off_from_nodes, 6, isolated=True),

@@ -7,6 +7,7 @@ are on a small disk of their own.
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import time
 from collections.abc import Sequence
@@ -114,19 +115,31 @@ class Stage:
 
     def end_replicas(self, node: RabbitNode) -> None:
         """End the node's replicas of all queues, and nothing else of it."""
-        subprocess.run(
-            [
-                *node.place.enter,
-                "/usr/lib/erlang/bin/erl_call",
-                *("-address", f"{node.place.address}:{node._distribution}"),
-                *("-c", node._cookie, "-h", "faults", "-e"),
-            ],
-            input="[ra:stop_server(quorum_queues, {Name, node()})"
-            " || {Name, _} <- ra_directory:list_registered(quorum_queues)].\n",
-            text=True,
-            check=True,
-            stdout=subprocess.DEVNULL,
+        _evaluate(
+            node,
+            "[ra:stop_server(quorum_queues, {Name, node()})"
+            " || {Name, _} <- ra_directory:list_registered(quorum_queues)]",
         )
+
+    def damage_replicas(self, node: RabbitNode) -> None:
+        """Cut off a file of each replica of a stopped node, as a full disk can."""
+        files = list((self._directory / node.name / "data").rglob("quorum/*/*/config"))
+        assert files
+        for file in files:
+            os.truncate(file, 10)
+
+    def replace_replicas(self, node: RabbitNode) -> None:
+        """Do ``rabbitmq-queues delete_member`` and ``add_member`` for the replicas that it lacks."""
+        for queue in node.api("GET", "queues"):
+            if node.erlang_name in set(queue.get("members", ())) - set(queue.get("online", ())):
+                which = f'<<"{queue["vhost"]}">>, <<"{queue["name"]}">>, node()'
+                _evaluate(
+                    node,
+                    f"catch rabbit_quorum_queue:delete_member({which}),"
+                    " case erlang:function_exported(rabbit_quorum_queue, add_member, 5) of"
+                    f" true -> rabbit_quorum_queue:add_member({which}, voter, 60000);"
+                    f" false -> rabbit_quorum_queue:add_member({which}, 60000) end",
+                )
 
     def wait_for_messages(self, patience: float | None = None) -> None:
         """Return when each receiver has got some more."""
@@ -136,8 +149,8 @@ class Stage:
     def recover(self) -> list[str]:
         """Return when all nodes serve, and every queue has all its replicas.
 
-        A node that doesn't recover by itself is started again, as an operator would do. The names
-        of those are returned.
+        A node that doesn't recover by itself is started again, as an operator would do, and the
+        replicas that it still lacks then are replaced. The names of those nodes are returned.
         """
         restarted: list[str] = []
         deadline = time.monotonic() + self.patience
@@ -154,8 +167,17 @@ class Stage:
                 node.start()
                 restarted.append(node.name)
                 deadline = time.monotonic() + self.patience
+                self._replace_what_does_not_start(node)
             time.sleep(0.2)
         return restarted
+
+    def _replace_what_does_not_start(self, node: RabbitNode) -> None:
+        deadline = time.monotonic() + self.patience / 3
+        while node in self._ill():
+            if time.monotonic() > deadline:
+                self.replace_replicas(node)
+                return
+            time.sleep(0.5)
 
     def restart_nodes_if_silent(self) -> list[str]:
         """Kill and start each node in turn if a receiver gets nothing; return the names of those.
@@ -192,3 +214,19 @@ class Stage:
             except (OSError, Unfinished):
                 ill.add(node.erlang_name)
         return [node for node in self.nodes if node.erlang_name in ill]
+
+
+def _evaluate(node: RabbitNode, expression: str) -> None:
+    """Run Erlang code in a node."""
+    subprocess.run(
+        [
+            *node.place.enter,
+            "/usr/lib/erlang/bin/erl_call",
+            *("-address", f"{node.place.address}:{node._distribution}"),
+            *("-c", node._cookie, "-h", "faults", "-e"),
+        ],
+        input=f"{expression}.\n",
+        text=True,
+        check=True,
+        stdout=subprocess.DEVNULL,
+    )

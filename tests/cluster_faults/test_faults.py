@@ -28,13 +28,13 @@ def run(*words: str) -> subprocess.CompletedProcess[str]:
         capture_output=True,
         text=True,
         check=False,
-        timeout=360,
+        timeout=560,
     )
 
 
 @pytest.mark.long
 @pytest.mark.crash
-@pytest.mark.timeout(400)
+@pytest.mark.timeout(580)
 def test_nothing_is_lost_by_a_cut_network_a_full_disk_and_restarts(tmp_path: Path) -> None:
     require_rabbitmq()
     required_binaries()
