@@ -129,7 +129,7 @@ class Stage:
             os.truncate(file, 10)
 
     def replace_replicas(self, node: RabbitNode) -> None:
-        """Do ``rabbitmq-queues delete_member`` and ``add_member`` for the replicas that it lacks."""
+        """Do ``rabbitmq-queues delete_member`` and ``add_member`` for each replica it lacks."""
         for queue in node.api("GET", "queues"):
             if node.erlang_name in set(queue.get("members", ())) - set(queue.get("online", ())):
                 which = f'<<"{queue["vhost"]}">>, <<"{queue["name"]}">>, node()'
