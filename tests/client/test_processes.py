@@ -129,6 +129,36 @@ print("sent")
     )
 
 
+def test_a_child_does_not_inherit_the_file_lock_of_another_thread(run: Run) -> None:
+    """A client's threads lock its identity's files in the background, at any moment."""
+    assert (
+        run("""
+from pathlib import Path
+from ciphermq.keystore import disk
+
+path = Path(os.environ["CIPHERMQ_HOME"]) / "lock"
+held, forked = threading.Event(), threading.Event()
+
+def hold():
+    with disk.locked(path):
+        held.set()
+        forked.wait()
+
+threading.Thread(target=hold).start()
+held.wait()
+child = os.fork()
+if not child:
+    import signal
+    signal.alarm(40)
+    with disk.locked(path):
+        os._exit(7)
+forked.set()
+print(status_of(child))
+""")
+        == "7\n"
+    )
+
+
 def test_a_thread_that_outlives_the_main_thread(run: Run) -> None:
     assert (
         run("""

@@ -8,6 +8,7 @@ import os
 import secrets
 import shutil
 import stat
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -167,7 +168,9 @@ def locked(path: Path) -> Iterator[None]:
     directory that can't be written, such as a container's mounted secret.
     """
     try:
-        descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, PRIVATE)
+        with _no_fork:
+            descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, PRIVATE)
+            _lock_owners[descriptor] = threading.get_ident()
     except OSError as error:
         if error.errno not in {errno.EROFS, errno.EACCES, errno.EPERM}:
             raise
@@ -180,4 +183,26 @@ def locked(path: Path) -> Iterator[None]:
         fcntl.flock(descriptor, fcntl.LOCK_EX)
         yield
     finally:
-        os.close(descriptor)
+        with _no_fork:
+            if _lock_owners.pop(descriptor, None) is not None:
+                os.close(descriptor)
+
+
+_lock_owners: dict[int, int] = {}
+"""The thread of each descriptor that `locked` has open."""
+_no_fork = threading.RLock()
+
+
+def _close_inherited_locks() -> None:
+    """Close the locks of threads that a forked child doesn't have. Its copy of such a descriptor
+    would hold the lock for as long as it lives, against itself and every other process."""
+    for descriptor, thread in list(_lock_owners.items()):
+        if thread != threading.get_ident():
+            del _lock_owners[descriptor]
+            os.close(descriptor)
+    _no_fork.release()
+
+
+os.register_at_fork(
+    before=_no_fork.acquire, after_in_parent=_no_fork.release, after_in_child=_close_inherited_locks
+)
