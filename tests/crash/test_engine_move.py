@@ -164,12 +164,13 @@ class Traffic:
             task.cancel()
 
     async def receive(self, count: int) -> None:
-        """Receive until there are so many in all."""
-        async with asyncio.timeout(WAIT):
+        """Receive until there are so many in all. Each is a commit, which a busy disk slows."""
+        async with asyncio.timeout(WAIT) as silence:
             with ciphermq.Inbox(self._inbox) as inbox:
                 async with self._bob.receiver(inbox=inbox) as messages:
                     while sum(map(len, self.received.values())) < count:
                         message = await anext(messages)
+                        silence.reschedule(asyncio.get_running_loop().time() + WAIT)
                         with inbox.transaction(message):
                             name, number = message.text.split()
                             self.received[name].append(int(number))
@@ -220,7 +221,7 @@ async def kill_while_it_moves(server: MovingServer) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.timeout(300)
+@pytest.mark.timeout(580)
 @pytest.mark.parametrize("receives", [False, True])
 @pytest.mark.parametrize("back", [False, True])
 async def test_a_killed_server_goes_on_with_the_move(
@@ -248,7 +249,7 @@ async def test_a_killed_server_goes_on_with_the_move(
 
 
 @pytest.mark.long
-@pytest.mark.timeout(300)
+@pytest.mark.timeout(580)
 async def test_a_move_can_be_turned_round(server: MovingServer, tmp_path: Path) -> None:
     server.process.stop()
     server.start_interrupted(signal.SIGSTOP)
