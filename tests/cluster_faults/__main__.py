@@ -58,9 +58,9 @@ def _arguments() -> argparse.Namespace:
         help="seconds between two messages of a sender (%(default)s)",
     )
     parser.add_argument(
-        "--patience",
+        "--timeout",
         type=float,
-        default=usual.patience,
+        default=usual.timeout,
         help="seconds after which a node counts as stuck, or a message as missing (%(default)s)",
     )
     parser.add_argument("--json", action="store_true", help="print the figures as one JSON object")
@@ -151,7 +151,7 @@ def main() -> None:
                 ending=lambda: ending.asked,
                 say=_say,
                 options=StageOptions(
-                    options.rabbitmq, options.partitions, options.pause, options.patience
+                    options.rabbitmq, options.partitions, options.pause, options.timeout
                 ),
             )
             held = result.held

@@ -47,7 +47,7 @@ def inquire(stage: Stage, traffic: Traffic, texts: list[str], say: Callable[[str
         node.end()
         node.start()
         stage.recover()
-    traffic.wait_for_confirmed(stage.patience)
+    traffic.wait_for_confirmed(stage.timeout)
     places = _say_queues(stage, say)
     for text, batch in _batches(traffic, texts).items():
         where = ", ".join(places.get(batch, ["no queue"]))

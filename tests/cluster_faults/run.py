@@ -134,7 +134,7 @@ def _look_for_missing(
         for traffic in stage.traffic:
             pauses.enter_context(traffic.paused())
         for traffic in stage.traffic:
-            if texts := traffic.wait_for_confirmed(stage.patience, without=lost[traffic]):
+            if texts := traffic.wait_for_confirmed(stage.timeout, without=lost[traffic]):
                 inquire(stage, traffic, texts, say)
                 stuck += sum(text in traffic.received for text in texts)
                 lost[traffic].update(text for text in texts if text not in traffic.received)

@@ -55,7 +55,7 @@ class StageOptions(NamedTuple):
     """RabbitMQ's ``cluster_partition_handling``."""
     pause: float = 0.005
     """Seconds between two messages of a sender."""
-    patience: float = 60.0
+    timeout: float = 60.0
     """Seconds within which a node recovers by itself, and a confirmed message comes."""
 
 
@@ -65,7 +65,7 @@ class Stage:
     def __init__(
         self, directory: Path, stack: ExitStack, *, isolated: bool, options: StageOptions
     ) -> None:
-        prefixes, self.patience = options.prefixes, options.patience
+        prefixes, self.timeout = options.prefixes, options.timeout
         self._directory = directory
         servers = [server_name(number) for number in range(SERVERS)]
         self.network = PrivateNetwork([*NODES, *servers]) if isolated else None
@@ -141,10 +141,10 @@ class Stage:
                     f" false -> rabbit_quorum_queue:add_member({which}, 60000) end",
                 )
 
-    def wait_for_messages(self, patience: float | None = None) -> None:
+    def wait_for_messages(self, timeout: float | None = None) -> None:
         """Return when each receiver has got some more."""
         for traffic in self.traffic:
-            traffic.wait_for(_BETWEEN, patience or 2 * self.patience)
+            traffic.wait_for(_BETWEEN, timeout or 2 * self.timeout)
 
     def recover(self) -> list[str]:
         """Return when all nodes serve, and every queue has all its replicas.
@@ -153,7 +153,7 @@ class Stage:
         replicas that it still lacks then are replaced. The names of those nodes are returned.
         """
         restarted: list[str] = []
-        deadline = time.monotonic() + self.patience
+        deadline = time.monotonic() + self.timeout
         # RabbitMQ's figures of queues are some seconds old, its check of each node is exact.
         while (ill := self._ill()) or not all(map(self.cluster.is_spare, self.nodes)):
             ended = [node for node in ill if not node.running]
@@ -166,13 +166,13 @@ class Stage:
                 node.kill()
                 node.start()
                 restarted.append(node.name)
-                deadline = time.monotonic() + self.patience
+                deadline = time.monotonic() + self.timeout
                 self._replace_what_does_not_start(node)
             time.sleep(0.2)
         return restarted
 
     def _replace_what_does_not_start(self, node: RabbitNode) -> None:
-        deadline = time.monotonic() + self.patience / 3
+        deadline = time.monotonic() + self.timeout / 3
         while node in self._ill():
             if time.monotonic() > deadline:
                 self.replace_replicas(node)
@@ -186,7 +186,7 @@ class Stage:
         a queue has no majority.
         """
         with suppress(WaitTimeout):
-            self.wait_for_messages(self.patience)
+            self.wait_for_messages(self.timeout)
             return []
         for node in self.nodes:
             node.kill()

@@ -20,7 +20,7 @@ from ciphermq.errors import WaitTimeout
 _PAUSE: Final = 0.002
 """Seconds between two messages, which leave the nodes some of the processor."""
 _TICK: Final = 0.05
-_PATIENCE: Final = 60.0
+_TIMEOUT: Final = 60.0
 """Seconds without a message after which those that are missing are lost."""
 _CANCEL_TIMEOUT: Final = 5.0
 
@@ -129,16 +129,16 @@ class Traffic:
         self._latest = max(number, self._latest)
         self.received[text] = time.monotonic()
 
-    def wait_for(self, messages: int, patience: float = _PATIENCE) -> None:
-        """Wait until so many more messages have come, at most `patience` seconds."""
+    def wait_for(self, messages: int, timeout: float = _TIMEOUT) -> None:
+        """Wait until so many more messages have come, at most `timeout` seconds."""
         wanted = len(self.received) + messages
-        deadline = time.monotonic() + patience
+        deadline = time.monotonic() + timeout
         while len(self.received) < wanted:
             if self._error is not None:
                 raise self._error
             if time.monotonic() > deadline:
                 raise WaitTimeout(
-                    f"{self.receiver} has not got {messages} messages within {patience:g} s"
+                    f"{self.receiver} has not got {messages} messages within {timeout:g} s"
                 )
             time.sleep(_TICK)
 
@@ -151,11 +151,11 @@ class Traffic:
         finally:
             self._paused.clear()
 
-    def wait_for_confirmed(self, patience: float, *, without: Container[str] = ()) -> list[str]:
+    def wait_for_confirmed(self, timeout: float, *, without: Container[str] = ()) -> list[str]:
         """Wait for all that is confirmed now; return what is left when nothing comes for long."""
         left = [text for text in self.missing_texts() if text not in without]
         changed = time.monotonic()
-        while left and time.monotonic() - changed < patience:
+        while left and time.monotonic() - changed < timeout:
             if self._error is not None:
                 raise self._error
             time.sleep(_TICK)
@@ -221,7 +221,7 @@ class Traffic:
     async def _receive_the_rest(self, receiving: asyncio.Task[None]) -> None:
         """Return when everything has come, or nothing has for a long time."""
         count, changed = len(self.received), time.monotonic()
-        while self.missing and time.monotonic() - changed < _PATIENCE:
+        while self.missing and time.monotonic() - changed < _TIMEOUT:
             await asyncio.wait({receiving}, timeout=_TICK)
             if receiving.done():
                 receiving.result()
