@@ -96,7 +96,7 @@ async def test_a_message_is_given_back_without_a_try_or_for_a_while(
             for each in again:
                 assert each is not None
                 each.release()
-        with pytest.raises(UsageError, match="can't be put off for -1 s"):
+        with pytest.raises(UsageError, match="delay of -1 s"):
             zero.release(-1)
     await broker.holds("once", 3, 0)
 

@@ -118,7 +118,8 @@ class BatchAcks:
         """The application wants these again after `delay` seconds; None: after the usual time."""
         if delay is not None and not 0 <= delay <= limits.MAX_PUT_OFF:
             raise UsageError(
-                f"a message can't be put off for {delay} s; 0 to {limits.MAX_PUT_OFF} are allowed"
+                f"a message can't be requeued with a delay of {delay} s; 0 to "
+                f"{limits.MAX_PUT_OFF} are allowed"
             )
         if delay is None and tried:
             self.nack(bits, requeue=True)
