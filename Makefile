@@ -25,8 +25,8 @@ help: ## this list
 demo: $(VENV)/.run ## 100,000 messages through a broker that is killed on the way
 	@$(BIN)/ciphermq demo $(ARGS)
 
-test: $(VENV)/.dev services ## the whole suite, kills and all (ARGS='-k journal' for a part)
-	@$(BIN)/python -m pytest --numprocesses auto --dist worksteal $(ARGS)
+test: $(VENV)/.dev services ## the whole suite, kills and all (PART=core, or ARGS='-k journal', for less)
+	@$(BIN)/python -m pytest --numprocesses auto --dist worksteal $(if $(PART),--part $(PART)) $(ARGS)
 
 test-versions: $(VENV)/.dev ## a short selection: another Python, and the lowest versions allowed
 	@$(BIN)/python tests/versions.py short
@@ -38,10 +38,10 @@ test-lowest: $(VENV)/.dev services ## the whole suite with the lowest versions a
 	@$(BIN)/python tests/versions.py lowest $(ARGS)
 
 test-fips: ## FIPS 140 mode, on an OpenSSL from conda-forge that is in it
-	@tests/fips/environment .venv/fips
+	@tests/system/fips/environment .venv/fips
 	@.venv/fips/python/bin/pip --quiet install --root-user-action ignore --editable '.[dev]'
 	@OPENSSL_CONF=.venv/fips/openssl.cnf OPENSSL_MODULES=$$(<.venv/fips/modules) \
-	  .venv/fips/python/bin/python -m pytest --numprocesses auto tests/fips \
+	  .venv/fips/python/bin/python -m pytest --numprocesses auto tests/system/fips \
 	  tests/client/test_{sending,inbox,outbox,reconnecting,replies}.py -k "not cluster" $(ARGS)
 
 faults: $(VENV)/.dev services ## random kills, cuts, full disks and restarts in a cluster (ARGS='--faults 200')
@@ -55,7 +55,7 @@ lint: $(VENV)/.dev ## style, types, imports between packages
 	@$(BIN)/ruff format --check .
 	@$(BIN)/mypy
 	@$(BIN)/lint-imports
-	@$(BIN)/python -m pytest --quiet tests/test_tidy.py
+	@$(BIN)/python -m pytest --quiet tests/project/test_tidy.py
 
 format: $(VENV)/.dev ## lay the code out, mend what can be mended
 	@$(BIN)/ruff format .
@@ -66,7 +66,7 @@ bench: $(VENV)/.run ## measure, and print the figures (ARGS=queue for one of the
 
 docs: $(VENV)/.dev ## write the generated pages anew, then check every page
 	@$(BIN)/python docs/generate.py
-	@$(BIN)/python -m pytest --quiet tests/test_docs.py
+	@$(BIN)/python -m pytest --quiet tests/manual/test_docs.py
 
 lock: pyproject.toml | $(BIN)/python ## choose versions anew and lock them
 	@test -x $(VENV)/lock/bin/pip-compile || { $(PYTHON) -m venv $(VENV)/lock; $(VENV)/lock/bin/pip install --quiet pip-tools; }

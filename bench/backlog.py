@@ -23,15 +23,15 @@ import uvloop
 
 from bench import machine
 from bench.waiting import PAYLOAD, QUEUE, RawClient, journal_seconds, size_of, template
-from ciphermq import limits
-from ciphermq.cli.demo.processes import CommandProcess, TemporaryDeployment, free_port
-from ciphermq.model import ids
+from ciphermq._common import limits
+from ciphermq.protocol import ids
 from ciphermq.server.broker import Broker
 from ciphermq.server.broker.payloads import UnfinishedPayload
 from ciphermq.server.broker.queues import StoredBatch
 from ciphermq.server.broker.records import BatchRecord, RecordKind, encode
 from ciphermq.server.broker.state import Sealed
 from ciphermq.server.journal import Journal
+from ciphermq.testing.processes import CommandProcess, TemporaryDeployment, free_port
 
 CONNECTIONS: Final = 8
 """Senders at once: a connection may have 64 unconfirmed batches."""

@@ -18,7 +18,7 @@ import ciphermq
 from bench import machine, queue, v1
 from bench.postgres import PASSWORD, USER
 from ciphermq.cli.common.deployment import ADMINISTRATOR
-from ciphermq.cli.demo.processes import TemporaryDeployment
+from ciphermq.testing.processes import TemporaryDeployment
 
 KINDS = ("sqlite", "postgresql")
 

@@ -26,7 +26,7 @@ import uvloop
 import ciphermq
 from bench import machine
 from bench.queue import PAYLOAD, Process, _cpu
-from ciphermq.cli.demo.processes import TemporaryDeployment, free_port
+from ciphermq.testing.processes import TemporaryDeployment, free_port
 
 HANDLERS: Final = 100
 """Handlers at work at the same time."""

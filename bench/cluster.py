@@ -24,8 +24,8 @@ from typing import Any, Final
 
 from bench import machine, pairs, queue
 from bench.rabbitmq import RabbitClient
-from ciphermq.cli.demo.cluster import SERVERS, LocalCluster
-from ciphermq.cli.demo.traffic import Traffic
+from ciphermq.cluster.demo.cluster import SERVERS, LocalCluster
+from ciphermq.cluster.demo.traffic import Traffic
 
 PAYLOAD: Final = 1024
 _CPU: Final = "_cpu_seconds_per_million"

@@ -20,16 +20,16 @@ from typing import Any
 import ciphermq
 from bench import machine
 from bench.queue import PAYLOAD, _Side
-from ciphermq.cli.demo.processes import TemporaryDeployment, free_port
-from ciphermq.cli.demo.softhsm import SoftToken
 from ciphermq.client.identity.identity import Identity
-from ciphermq.keystore import keys
-from ciphermq.keystore.pkcs11 import wrapping
-from ciphermq.keystore.pkcs11.opener import TokenOpener
-from ciphermq.keystore.pkcs11.signer import TokenSigningKey
-from ciphermq.keystore.pkcs11.token import Token
-from ciphermq.keystore.signatures import sign
-from ciphermq.model.suites import Suite
+from ciphermq.crypto.keystore import keys
+from ciphermq.crypto.keystore.pkcs11 import wrapping
+from ciphermq.crypto.keystore.pkcs11.opener import TokenOpener
+from ciphermq.crypto.keystore.pkcs11.signer import TokenSigningKey
+from ciphermq.crypto.keystore.pkcs11.token import Token
+from ciphermq.crypto.keystore.signatures import sign
+from ciphermq.protocol.suites import Suite
+from ciphermq.testing.processes import TemporaryDeployment, free_port
+from ciphermq.testing.softhsm import SoftToken
 
 SECONDS = 1.0
 """Spent on each operation alone."""

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from bench import machine, queue, v1
-from ciphermq.cli.demo.processes import TemporaryDeployment, free_port
+from ciphermq.testing.processes import TemporaryDeployment, free_port
 
 _FILES = ("info", "debug", "error")
 LOGGED = {"CIPHERMQ_LOGGING__CONSOLE": "false", "CIPHERMQ_LOGGING__LEVEL": "info"}

@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any, Final, Self
 
 from bench import pairs
-from ciphermq.cli.demo.processes import LAUNCH, free_port
 from ciphermq.errors import UsageError
+from ciphermq.testing.processes import LAUNCH, free_port
 
 _START_SECONDS: Final = 30.0
 

@@ -21,7 +21,7 @@ from typing import Any
 import ciphermq
 from bench import machine
 from bench.queue import PAYLOAD, _cpu, _Side, throughput
-from ciphermq.cli.demo.processes import TemporaryDeployment, free_port
+from ciphermq.testing.processes import TemporaryDeployment, free_port
 
 BLOCK = 64 << 20
 

@@ -12,9 +12,9 @@ from typing import Any, Final
 from bench import nats, pairs, sealed_pairs
 from bench.proxy_setting import certificate
 from bench.rabbitmq import RabbitClient
-from ciphermq.cli.demo.processes import HERE, Place, free_port
-from ciphermq.cli.demo.rabbitmq import SERVER, RabbitNode
 from ciphermq.errors import UsageError
+from ciphermq.testing.processes import HERE, Place, free_port
+from ciphermq.testing.rabbitmq import SERVER, RabbitNode
 
 PEERS: Final = {
     "ciphermq": "CipherMQ",

@@ -11,8 +11,8 @@ from typing import Any
 
 import asyncpg
 
-from ciphermq.cli.demo.postgres import USER, PostgresServer, binaries
-from ciphermq.cli.demo.processes import descendants
+from ciphermq.testing.postgres import USER, PostgresServer, binaries
+from ciphermq.testing.processes import descendants
 
 __all__ = ["PASSWORD", "USER", "Postgres", "binaries"]
 

@@ -23,7 +23,7 @@ from cryptography.x509.oid import NameOID
 
 from bench import machine
 from bench.proxy_load import ECHO, SINK
-from ciphermq.cli.demo.processes import free_port
+from ciphermq.testing.processes import free_port
 
 _HAPROXY = """\
 global

@@ -24,9 +24,9 @@ import uvloop
 
 import ciphermq
 from bench import machine
-from ciphermq import limits
-from ciphermq.cli.demo.processes import TemporaryDeployment, free_port
+from ciphermq._common import limits
 from ciphermq.client.connecting import URL_VARIABLE
+from ciphermq.testing.processes import TemporaryDeployment, free_port
 
 PAYLOAD = 1024
 POOL = 4096 * PAYLOAD

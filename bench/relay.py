@@ -20,7 +20,7 @@ from typing import Any, Final
 
 from bench import machine, pairs, queue
 from bench.proxy_setting import certificate
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.server.journal.checksum import crc32
 
 BATCH: Final = limits.SEND_BATCH

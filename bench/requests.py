@@ -18,7 +18,7 @@ from typing import Any
 import ciphermq
 from bench import machine
 from bench.queue import PAYLOAD, _Side
-from ciphermq.cli.demo.processes import TemporaryDeployment, free_port
+from ciphermq.testing.processes import TemporaryDeployment, free_port
 
 AT_ONCE = (1, 200)
 MOST = {1: 1_000, 200: 100_000}

@@ -16,8 +16,8 @@ import uvloop
 import ciphermq
 from bench import pairs
 from bench.queue import AT_ONCE, IN_BATCHES, POOL, Process
-from ciphermq.cli.demo.processes import TemporaryDeployment, free_port
-from ciphermq.model.message import OutgoingMessage, Payload
+from ciphermq.protocol.message import OutgoingMessage, Payload
+from ciphermq.testing.processes import TemporaryDeployment, free_port
 
 
 def measure(directory: Path, load: pairs.Load) -> dict[str, Any]:

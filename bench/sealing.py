@@ -22,8 +22,8 @@ from pamqp import commands, frame
 
 from bench import machine
 from bench.proxy_load import HEADER, TUNE_OK, message, open_to
-from ciphermq.cli.demo.rabbitmq import USER, RabbitNode
-from ciphermq.cli.demo.sealed import SealedDemo
+from ciphermq.proxy.sealing.demo import SealedDemo
+from ciphermq.testing.rabbitmq import USER, RabbitNode
 
 PAYLOAD: Final = 1024
 ROUND_TRIPS: Final = 2000

@@ -19,15 +19,12 @@ from typing import Any
 import uvloop
 
 from bench import machine
-from ciphermq.cli.demo.processes import CommandProcess, TemporaryDeployment, free_port
 from ciphermq.client.identity.identity import Identity
+from ciphermq.crypto.sealing.seal import ReceiverKey, seal
 from ciphermq.errors import CipherMQError, Unfinished
-from ciphermq.model import ids
-from ciphermq.model.body import Body
-from ciphermq.net.dialler import dial
-from ciphermq.net.frame_connection import FrameConnection
-from ciphermq.sealing.seal import ReceiverKey, seal
-from ciphermq.wire.cmq2.frames import (
+from ciphermq.protocol import ids
+from ciphermq.protocol.body import Body
+from ciphermq.protocol.cmq2.frames import (
     AckFrame,
     ConfirmFrame,
     ConfirmKind,
@@ -41,6 +38,9 @@ from ciphermq.wire.cmq2.frames import (
     PublishFrame,
     Return,
 )
+from ciphermq.testing.processes import CommandProcess, TemporaryDeployment, free_port
+from ciphermq.transport.dialler import dial
+from ciphermq.transport.frame_connection import FrameConnection
 
 PAYLOAD = 1024
 BATCHES_OF = (256, 1)

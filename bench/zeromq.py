@@ -19,12 +19,12 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
-import zmq
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
+import zmq
 from bench import machine
-from ciphermq.pki.authority import Authority
+from ciphermq.crypto.pki.authority import Authority
 from ciphermq.zmq import TlsDealer, TlsRouter, client_context, server_context
 
 SIZES = (100, 1024, 64 * 1024, 1024 * 1024)

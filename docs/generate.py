@@ -17,10 +17,11 @@ import typer.main
 from api_reference import api_page
 from limit_reference import limits_section
 
-from ciphermq import errors, limits
+from ciphermq import errors
+from ciphermq._common import limits
+from ciphermq._common.http.metrics import Family, full_name
 from ciphermq.cli.common import errors as endings
 from ciphermq.cli.main import app
-from ciphermq.http.metrics import Family, full_name
 from ciphermq.proxy import config, ctl, model, statistics
 from ciphermq.proxy import main as proxy_main
 from ciphermq.proxy.amqp.handshake import TABLE as HANDSHAKE
@@ -31,8 +32,8 @@ from ciphermq.proxy.control.parser import KINDS
 from ciphermq.proxy.model import ProxyTimeouts
 from ciphermq.proxy.stats import metrics
 from ciphermq.server import metrics as broker_metrics
-from ciphermq.settings.server import sections
-from ciphermq.settings.values import Address
+from ciphermq.server.settings.server import sections
+from ciphermq.server.settings.values import Address
 
 DOCS = Path(__file__).resolve().parent
 NOTICE = "<!-- Written by `make docs` from the code: change it there. -->\n\n"

@@ -24,17 +24,16 @@ UNITS = {"KIB", "MIB", "DAY"}
 SECTIONS = {
     "ciphermq.proxy.migration": "Migrating a virtual host",
     "ciphermq.proxy": "The AMQP proxy",
-    "ciphermq.net.zmq": "TLS over ZeroMQ",
-    "ciphermq.wire.tlszmq": "TLS over ZeroMQ",
+    "ciphermq.zmq": "TLS over ZeroMQ",
     "ciphermq.v1": "CipherMQ 1.x",
     "ciphermq.amqp": "Sealed AMQP",
     "ciphermq.client": "The client",
-    "ciphermq.server.engine.rabbitmq": "The cluster",
+    "ciphermq.cluster": "The cluster",
     "ciphermq.server": "The broker",
     "ciphermq": "Other limits",
 }
-"""The heading for a package's limits; the first match counts. The core's `limits.py` has its own
-headings."""
+"""The heading for a package's limits; the first match counts. The core's `_common/limits.py` has
+its own headings."""
 
 
 class Limit(NamedTuple):
@@ -54,7 +53,7 @@ def _limits_in(path: Path) -> Iterator[Limit]:
     headings = [
         (number, line.strip("# -"))
         for number, line in enumerate(source.splitlines(), 1)
-        if module == "ciphermq.limits" and line.startswith("# ---")
+        if module == "ciphermq._common.limits" and line.startswith("# ---")
     ]
     body = ast.parse(source).body
     for node, following in zip(body, [*body[1:], None], strict=False):
@@ -73,7 +72,7 @@ def _limits_in(path: Path) -> Iterator[Limit]:
 
 
 def collect() -> list[Limit]:
-    """Return every limit of the package, those of the core's `limits.py` first."""
+    """Return every limit of the package, those of the core's `_common/limits.py` first."""
     core = PACKAGE / "limits.py"
     paths = sorted(PACKAGE.rglob("*.py"), key=lambda path: (path != core, path))
     return [limit for path in paths for limit in _limits_in(path)]

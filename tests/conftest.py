@@ -12,12 +12,14 @@ import os
 import random
 import signal
 from collections.abc import Generator, Iterator
+from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
-from ciphermq.cli.demo.processes import free_port as find_free_port
+from ciphermq.testing.processes import free_port as find_free_port
+from support import parts
 from support.certificates import certificates, certificates_template
 from support.released import each_release, latest_release
 from support.shuffle import shuffled
@@ -66,6 +68,7 @@ for number, handler in {
 def pytest_addoption(parser: pytest.Parser) -> None:
     """A random order is asked for with ``--shuffle``, and repeated with ``--shuffle=SEED``."""
     parser.addoption("--shuffle", nargs="?", type=int, const=0, metavar="SEED")
+    parser.addoption("--part", choices=parts.PARTS, help="only the tests of this part")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -86,7 +89,15 @@ def pytest_report_header(config: pytest.Config) -> list[str]:
     return [f"random order: --shuffle={seed}"] if seed else []
 
 
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    return parts.is_left_out(collection_path, config.option.part) or None
+
+
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    kept = parts.selected(items, config.option.part)
+    if len(kept) < len(items):
+        config.hook.pytest_deselected(items=list(set(items) - set(kept)))
+        items[:] = kept
     if config.option.shuffle:
         items[:] = shuffled(items, config.option.shuffle)
 

@@ -28,11 +28,11 @@ LINTERS = ("import-linter", "mypy", "ruff")
 
 # What meets the interpreter and the dependencies most, and takes a few seconds.
 SHORT = (
-    "tests/pki",
-    "tests/wire/test_cmq2_codec.py",
-    "tests/wire/test_cmq2_machine.py",
-    "tests/net/test_tls_refusals.py",
-    "tests/catalog/test_sqlite_catalog.py",
+    "tests/crypto/pki",
+    "tests/protocol/cmq2/test_cmq2_codec.py",
+    "tests/protocol/cmq2/test_cmq2_machine.py",
+    "tests/transport/test_tls_refusals.py",
+    "tests/server/catalog/test_sqlite_catalog.py",
     "tests/cli/test_errors.py",
 )
 

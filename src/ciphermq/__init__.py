@@ -39,9 +39,9 @@ if TYPE_CHECKING:
     from ciphermq.client.receiving.receiver import Receiver
     from ciphermq.client.sending.outbox import Outbox
     from ciphermq.client.sending.sender import Sender
+    from ciphermq.crypto.keystore.guarded import Guarded
     from ciphermq.errors import CipherMQError, Requeue
-    from ciphermq.keystore.guarded import Guarded
-    from ciphermq.model.message import OutgoingMessage
+    from ciphermq.protocol.message import OutgoingMessage
 
 __all__ = [
     "Batch",
@@ -79,8 +79,8 @@ _HOMES: Final = {
         "ciphermq.client",
     ),
     "CipherMQError": "ciphermq.errors",
-    "Guarded": "ciphermq.keystore.guarded",
-    "OutgoingMessage": "ciphermq.model.message",
+    "Guarded": "ciphermq.crypto.keystore.guarded",
+    "OutgoingMessage": "ciphermq.protocol.message",
     "Requeue": "ciphermq.errors",
 }
 _MODULES: Final = frozenset({"errors", "hsm", "sync"})

@@ -2,8 +2,8 @@
 
 import sys
 
+from ciphermq._common.installed import needing
 from ciphermq.errors import NotInstalled
-from ciphermq.installed import needing
 
 
 def main() -> None:

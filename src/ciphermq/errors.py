@@ -127,7 +127,7 @@ from __future__ import annotations
 import re
 from typing import ClassVar, Literal
 
-from ciphermq.escaping import printable
+from ciphermq._common.escaping import printable
 
 
 class CipherMQError(Exception):

@@ -13,13 +13,13 @@ from __future__ import annotations
 
 import os
 
+from ciphermq._common.installed import needing
+from ciphermq.crypto.keystore.pkcs11.pin import VARIABLE, Pin
 from ciphermq.errors import PinError, TokenKeyUnclear
-from ciphermq.installed import needing
-from ciphermq.keystore.pkcs11.pin import VARIABLE, Pin
 
 with needing("a hardware token"):
-    from ciphermq.keystore.pkcs11 import discovery, wrapping
-    from ciphermq.keystore.pkcs11.token import Token
+    from ciphermq.crypto.keystore.pkcs11 import discovery, wrapping
+    from ciphermq.crypto.keystore.pkcs11.token import Token
 
 __all__ = ["decrypt", "encrypt"]
 

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
+from ciphermq._common.limits import KIB
 from ciphermq.cli.main import run
-from ciphermq.limits import KIB
 from ciphermq.server.catalog import AtRestKey, SqliteCatalog
 from ciphermq.server.journal import Journal
 

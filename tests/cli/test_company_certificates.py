@@ -11,12 +11,12 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
+from ciphermq._common import disk
 from ciphermq.cli.main import run
 from ciphermq.client import connect
 from ciphermq.client.identity.identity import Identity
-from ciphermq.keystore import disk
-from ciphermq.pki import names
-from ciphermq.pki.profiles import Issuer
+from ciphermq.crypto.pki import names
+from ciphermq.crypto.pki.profiles import Issuer
 from support import odd_certificates as odd
 from support.broker import running_broker
 from support.deployment import make_deployment

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 from live import deployment  # noqa: F401
 
-from ciphermq.cli.demo.processes import CommandProcess, free_port
 from ciphermq.cli.main import run
+from ciphermq.testing.processes import CommandProcess, free_port
 from support.deployment import Deployment
 
 

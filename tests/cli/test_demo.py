@@ -17,15 +17,16 @@ from pathlib import Path
 
 import pytest
 
-from ciphermq.cli.demo import cluster, postgres
 from ciphermq.cli.demo import run as rehearsal
-from ciphermq.cli.demo.cluster_run import ClusterResult
 from ciphermq.cli.demo.demo import _show
 from ciphermq.cli.demo.run import DemoResult, DemoRun, real_lines
-from ciphermq.cli.demo.traffic import Confirmation, Traffic
 from ciphermq.client.identity.files import IdentitySettings
+from ciphermq.cluster.demo import cluster
+from ciphermq.cluster.demo.run import ClusterResult
+from ciphermq.cluster.demo.traffic import Confirmation, Traffic
+from ciphermq.crypto.keystore.files import is_elsewhere
 from ciphermq.errors import UsageError
-from ciphermq.keystore.files import is_elsewhere
+from ciphermq.testing import postgres
 from support import softhsm
 from support.postgres import Postgres, required_binaries
 from support.rabbitmq import require_rabbitmq

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from ciphermq.cli.demo.processes import LAUNCH
+from ciphermq.testing.processes import LAUNCH
 
 WITHOUT_PRCTL = "import ctypes; ctypes.CDLL = lambda _: object()\n"
 PARENT = """\

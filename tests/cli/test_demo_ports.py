@@ -10,13 +10,13 @@ from contextlib import closing
 
 import pytest
 
-from ciphermq.cli.demo.ports import BLOCK_SIZE, PortPool, ephemeral_range, usable_blocks
-from ciphermq.cli.demo.processes import free_port
 from ciphermq.errors import Unfinished
+from ciphermq.testing.ports import BLOCK_SIZE, PortPool, ephemeral_range, usable_blocks
+from ciphermq.testing.processes import free_port
 
 TAKE = """\
 import os, sys
-from ciphermq.cli.demo.processes import free_port
+from ciphermq.testing.processes import free_port
 first = free_port()
 child = os.fork()
 ports = [free_port() for _ in range(300)] + [first] * bool(child)

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from ciphermq.cli.demo.processes import free_port
 from ciphermq.cli.main import run
-from ciphermq.settings.values import Address
+from ciphermq.server.settings.values import Address
+from ciphermq.testing.processes import free_port
 from cli.stored import run_json
 from support.background import background_broker
 from support.broker import Broker

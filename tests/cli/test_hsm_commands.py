@@ -11,13 +11,13 @@ from ciphermq.cli.main import run
 from ciphermq.client.identity import files
 from ciphermq.client.identity.files import IdentitySettings
 from ciphermq.client.identity.identity import Identity
+from ciphermq.crypto.keystore.pkcs11 import library
+from ciphermq.crypto.keystore.pkcs11.discovery import find_for
+from ciphermq.crypto.keystore.pkcs11.wrapping import read
 from ciphermq.errors import CatalogError, ConfigError, TokenAway
-from ciphermq.keystore.pkcs11 import library
-from ciphermq.keystore.pkcs11.discovery import find_for
-from ciphermq.keystore.pkcs11.wrapping import read
 from ciphermq.server.catalog import AtRestKey
 from ciphermq.server.catalog.configured import configured_catalog
-from ciphermq.settings import load_server_settings
+from ciphermq.server.settings import load_server_settings
 from cli.live import broker, deployment, receive, send
 from cli.stored import run_json
 from support.broker import Broker

@@ -10,15 +10,16 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
-from ciphermq import key_records, limits
+from ciphermq._common import limits
 from ciphermq.cli.main import run
 from ciphermq.client.identity.identity import Identity
+from ciphermq.crypto import key_records
+from ciphermq.crypto.pki import names
+from ciphermq.crypto.pki.authority import AuthorityDirectory
+from ciphermq.crypto.pki.names import format_serial
+from ciphermq.crypto.pki.verify import key_sha256
 from ciphermq.errors import PassphraseError
-from ciphermq.model.suites import Suite
-from ciphermq.pki import names
-from ciphermq.pki.authority import AuthorityDirectory
-from ciphermq.pki.names import format_serial
-from ciphermq.pki.verify import key_sha256
+from ciphermq.protocol.suites import Suite
 from cli.stored import run_json
 from support import odd_certificates as odd
 from support.deployment import Deployment, make_deployment, now_ms

@@ -17,9 +17,9 @@ from ciphermq.cli.common.options import read_passphrase_file
 from ciphermq.cli.main import run
 from ciphermq.client.connecting import load_identity
 from ciphermq.client.identity.identity import Identity
+from ciphermq.crypto.pki.authority import Authority
 from ciphermq.errors import PassphraseError
-from ciphermq.pki.authority import Authority
-from ciphermq.settings import Address, load_server_settings
+from ciphermq.server.settings import Address, load_server_settings
 from support.deployment import now_ms
 from support.terminal import Terminal
 

@@ -10,8 +10,8 @@ import pytest
 from ciphermq.cli.main import run
 from ciphermq.client.identity import enrol
 from ciphermq.client.identity.identity import Identity
-from ciphermq.model import keyrecord
-from ciphermq.pki.verify import key_sha256
+from ciphermq.crypto.pki.verify import key_sha256
+from ciphermq.protocol import keyrecord
 from ciphermq.v1 import keys as v1
 from cli.stored import run_json
 from support.background import background_broker

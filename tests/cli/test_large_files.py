@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from ciphermq import limits
-from ciphermq.cli.demo.processes import CommandProcess
+from ciphermq._common import limits
 from ciphermq.cli.main import run
+from ciphermq.testing.processes import CommandProcess
 from cli.live import broker, deployment, receive, send
 from cli.stored import run_json
 from support.broker import Broker

@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.cli.messages.input import CHUNK, LONGEST, InputLines, read_whole
 from ciphermq.errors import BatchTooLarge
-from ciphermq.model.body import Body
+from ciphermq.protocol.body import Body
 
 
 class Pieces:

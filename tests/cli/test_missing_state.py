@@ -19,24 +19,24 @@ from typing import Any
 
 import pytest
 
+from ciphermq._common import disk
+from ciphermq._common.limits import KIB
 from ciphermq.cli.broker import archive, serve
 from ciphermq.cli.main import run
+from ciphermq.cluster.move.contents import count_messages
 from ciphermq.errors import CatalogError, CipherMQError, ConfigError, JournalDamaged
-from ciphermq.keystore import disk
-from ciphermq.limits import KIB
-from ciphermq.model.topology import QueueSpec
+from ciphermq.protocol.topology import QueueSpec
 from ciphermq.server.engine.embedded import EmbeddedEngine, EmbeddedOptions, StoreOptions
 from ciphermq.server.journal import removal
-from ciphermq.server.move.contents import count_messages
-from ciphermq.server.move.note import MoveFile
-from ciphermq.server.move.presence import server_present
+from ciphermq.server.logs import start_logging
+from ciphermq.server.settings import check_files, load_server_settings
 from ciphermq.server.storage import marker
 from ciphermq.server.storage.inspection import check_before_start
-from ciphermq.settings import check_files, load_server_settings
-from ciphermq.telemetry.logs import start_logging
+from ciphermq.server.storage.move_note import MoveFile
+from ciphermq.server.storage.presence import server_present
 from cli.stored import run_json
-from engine.engine_kit import batch
 from support.deployment import make_deployment
+from support.engine_kit import batch
 from support.postgres import PASSWORD, USER, Postgres, required_binaries
 from support.released import environment
 from support.small_disk import small_disk

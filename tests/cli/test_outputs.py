@@ -11,9 +11,9 @@ from ciphermq.client import Batch, Inbox
 from ciphermq.client.receiving.acks import AckFlusher, BatchAcks, DeliveryInfo
 from ciphermq.client.receiving.inbox import UnsealedBatch
 from ciphermq.errors import InboxError
-from ciphermq.model import bitmap, body, ids
-from ciphermq.model.bitmap import Bitmap
-from ciphermq.model.body import Body
+from ciphermq.protocol import bitmap, body, ids
+from ciphermq.protocol.bitmap import Bitmap
+from ciphermq.protocol.body import Body
 
 
 class Delivered:

@@ -13,7 +13,7 @@ import pytest
 from ciphermq.cli.main import run
 from ciphermq.cli.messages.executing import Command
 from ciphermq.client.identity.files import TokenSettings
-from ciphermq.model import payload
+from ciphermq.protocol import payload
 from cli.live import broker, deployment, receive, send
 from support.broker import Broker
 from support.deployment import now_ms

@@ -14,15 +14,15 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
-from ciphermq.cli.demo.processes import CommandProcess, free_port
 from ciphermq.cli.main import run
 from ciphermq.client import Client, connect
 from ciphermq.errors import TlsFailed
-from ciphermq.net.dialler import dial
-from ciphermq.wire.cmq2.frames import Hello
-from interop.v1_clients import TLS_1_2, Place
-from interop.v1_clients import connect as connect_1x
+from ciphermq.protocol.cmq2.frames import Hello
+from ciphermq.testing.processes import CommandProcess, free_port
+from ciphermq.transport.dialler import dial
 from support.deployment import Deployment, make_deployment
+from support.v1_clients import TLS_1_2, Place
+from support.v1_clients import connect as connect_1x
 
 pytestmark = pytest.mark.crash
 

@@ -1,7 +1,7 @@
 """A sender and a receiver that are killed go on where they were: nothing lost, nothing twice.
 
-The whole way, broker and all, is under ``tests/crash``; here it is each command by itself, killed
-at a place that is chosen: just begun, in the middle, nearly done.
+The whole way, broker and all, is under ``tests/system/crash``; here it is each command by itself,
+killed at a place that is chosen: just begun, in the middle, nearly done.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from ciphermq.cli.demo.processes import CommandProcess
 from ciphermq.cli.main import run
+from ciphermq.testing.processes import CommandProcess
 from cli.live import broker, deployment
 from cli.stored import run_json
 from support.broker import Broker

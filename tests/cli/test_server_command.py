@@ -15,9 +15,9 @@ from pathlib import Path
 import pytest
 
 from ciphermq.cli.broker import serve
-from ciphermq.cli.demo.processes import CommandProcess, free_port
 from ciphermq.cli.main import run
 from ciphermq.errors import WaitTimeout
+from ciphermq.testing.processes import CommandProcess, free_port
 from cli.stored import Writer, damage
 from support.deployment import Deployment, make_deployment, now_ms
 from support.terminal import Terminal

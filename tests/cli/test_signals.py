@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from ciphermq.cli.demo.processes import CommandProcess, free_port
 from ciphermq.cli.main import run
+from ciphermq.testing.processes import CommandProcess, free_port
 from cli.live import broker, deployment, send
 from cli.stored import run_json
 from support.broker import Broker

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from ciphermq.cli.demo.processes import CommandProcess, free_port
 from ciphermq.cli.main import run
+from ciphermq.testing.processes import CommandProcess, free_port
 from support.deployment import Deployment, make_deployment
 
 pytestmark = pytest.mark.crash

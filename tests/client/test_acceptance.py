@@ -8,12 +8,13 @@ from typing import Any
 
 import pytest
 
-from ciphermq import limits, sync
+from ciphermq import sync
+from ciphermq._common import limits
 from ciphermq.client import Client, Message, groups
 from ciphermq.client.receiving.acceptance import Acceptance
 from ciphermq.errors import BatchTooLarge, Unavailable, UsageError
-from ciphermq.model.grouprecord import GroupMember
-from ciphermq.model.message import REPLY_HEADER, REQUEST_HEADER
+from ciphermq.protocol.grouprecord import GroupMember
+from ciphermq.protocol.message import REPLY_HEADER, REQUEST_HEADER
 from ciphermq.server.consuming import ConsumerHandler
 from ciphermq.server.key_directory import KeyDirectory
 from support.background import background_broker

@@ -9,10 +9,10 @@ import pytest
 from ciphermq.client import Client, Message
 from ciphermq.client.receiving.deliveries import ConsumerDeliveries
 from ciphermq.errors import WaitTimeout
-from ciphermq.model import envelope, ids
-from ciphermq.model.envelope import Header, ReceiverRef
-from ciphermq.model.suites import Suite
-from ciphermq.wire.cmq2.frames import DeliverFrame
+from ciphermq.protocol import envelope, ids
+from ciphermq.protocol.cmq2.frames import DeliverFrame
+from ciphermq.protocol.envelope import Header, ReceiverRef
+from ciphermq.protocol.suites import Suite
 from support.broker import Broker
 
 

@@ -6,8 +6,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ciphermq.client.sending.batching import Batcher, BatchGroup, BatchItem, BatchSplitter
-from ciphermq.model.body import HEAD_SIZE, decode, encoded_size
-from ciphermq.model.message import OutgoingMessage
+from ciphermq.protocol.body import HEAD_SIZE, decode, encoded_size
+from ciphermq.protocol.message import OutgoingMessage
 
 MANY = 1000
 

@@ -10,7 +10,7 @@ import pytest
 
 import ciphermq
 from ciphermq.client import Client, Message
-from ciphermq.net.options import LinkOptions
+from ciphermq.transport.options import LinkOptions
 from support.background import background_broker
 from support.broker import Broker
 from support.deployment import Deployment

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from ciphermq._common.clock import now_ms
 from ciphermq.client import Client, Identity, connect
-from ciphermq.clock import now_ms
 from ciphermq.errors import IdentityError
 from support.broker import Broker
 from support.deployment import Deployment

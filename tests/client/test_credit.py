@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.client.connection.reconnect import Backoff
 from ciphermq.client.receiving.deliveries import CreditWindow
 

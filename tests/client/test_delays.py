@@ -15,7 +15,7 @@ from ciphermq.client import Client, Outbox
 from ciphermq.client.sending import outbox as outboxes
 from ciphermq.client.sending.batching import Batcher, BatchItem, due_ms
 from ciphermq.errors import BadRequest, Unavailable, UsageError
-from ciphermq.model.message import Payload
+from ciphermq.protocol.message import Payload
 from ciphermq.server.engine.embedded import engine
 from support.broker import Broker
 from support.deployment import Deployment

@@ -10,9 +10,9 @@ from cryptography import x509
 
 from ciphermq.client import connect
 from ciphermq.client.identity import enrol, files
+from ciphermq.crypto.pki.authority import REVOCATION_LIST
+from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.errors import TlsFailed
-from ciphermq.pki.authority import REVOCATION_LIST
-from ciphermq.pki.crl import RevocationList
 from support.broker import Broker, running_broker
 from support.deployment import Deployment, now_ms
 from support.odd_certificates import DAY_MS

@@ -11,9 +11,13 @@ from cryptography import x509
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.client.identity import bundle, enrol, view
 from ciphermq.client.identity.identity import Identity
+from ciphermq.crypto.keystore import armour
+from ciphermq.crypto.keystore.passphrase import CHEAP
+from ciphermq.crypto.pki.authority import Authority, load_request
+from ciphermq.crypto.pki.verify import key_sha256
 from ciphermq.errors import (
     AuthorityError,
     CertificateError,
@@ -23,11 +27,7 @@ from ciphermq.errors import (
     RevocationListStale,
     UsageError,
 )
-from ciphermq.keystore import armour
-from ciphermq.keystore.passphrase import CHEAP
-from ciphermq.model.suites import Suite
-from ciphermq.pki.authority import Authority, load_request
-from ciphermq.pki.verify import key_sha256
+from ciphermq.protocol.suites import Suite
 from support.deployment import Deployment, make_deployment, now_ms
 
 DAY_MS = limits.DAY * 1000

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from msgspec import structs
 
-from ciphermq import limits
+from ciphermq._common import disk, limits
 from ciphermq.cli.main import run
 from ciphermq.client import Client
 from ciphermq.client.identity import enrol
@@ -18,10 +18,9 @@ from ciphermq.client.sending import sealing
 from ciphermq.client.sending.batching import bodies
 from ciphermq.client.sending.crl_forwarding import CrlForwarding, announced_numbers, is_forwarded
 from ciphermq.errors import BadRequest, KeyRecordRevoked, TlsFailed
-from ciphermq.keystore import disk
-from ciphermq.model.body import NUMBER_HEADER, Body, decode
-from ciphermq.model.message import OutgoingMessage
-from ciphermq.wire.cmq2 import frames
+from ciphermq.protocol.body import NUMBER_HEADER, Body, decode
+from ciphermq.protocol.cmq2 import frames
+from ciphermq.protocol.message import OutgoingMessage
 from support.broker import Broker
 from support.deployment import Deployment, make_deployment, now_ms
 from support.odd_certificates import DAY_MS

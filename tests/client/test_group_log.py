@@ -11,9 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from ciphermq import connect, group_records
+from ciphermq import connect
 from ciphermq.client import Client
 from ciphermq.client.group_log import GroupLog
+from ciphermq.crypto import group_records
+from ciphermq.crypto.sealing.groups import open_keys
 from ciphermq.errors import (
     KeyRecordRolledBack,
     NotFound,
@@ -22,9 +24,8 @@ from ciphermq.errors import (
     UsageError,
     WaitTimeout,
 )
-from ciphermq.model import grouprecord
-from ciphermq.model.grouprecord import GroupRecord
-from ciphermq.sealing.groups import open_keys
+from ciphermq.protocol import grouprecord
+from ciphermq.protocol.grouprecord import GroupRecord
 from ciphermq.server.key_directory import KeyDirectory
 from support.broker import Broker
 from support.deployment import Deployment

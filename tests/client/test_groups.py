@@ -9,11 +9,15 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from ciphermq import fips, limits
+from ciphermq._common import limits
+from ciphermq._common.clock import now_ms
 from ciphermq.client import Client, Inbox, Message, Outbox
 from ciphermq.client.identity import enrol
 from ciphermq.client.receiving import group_keys
-from ciphermq.clock import now_ms
+from ciphermq.crypto import fips
+from ciphermq.crypto.pki.authority import REVOCATION_LIST
+from ciphermq.crypto.sealing.groups import GroupKey, wrap
+from ciphermq.crypto.sealing.seal import ReceiverKey
 from ciphermq.errors import (
     AccessRefused,
     CipherMQError,
@@ -28,13 +32,10 @@ from ciphermq.errors import (
     UsageError,
     WaitTimeout,
 )
-from ciphermq.model import grouprecord, ids
-from ciphermq.model.message import REPLY_HEADER, REQUEST_HEADER
-from ciphermq.model.suites import TAG_SIZE, Suite
-from ciphermq.model.topology import Binding, ExchangeSpec, ExchangeType
-from ciphermq.pki.authority import REVOCATION_LIST
-from ciphermq.sealing.groups import GroupKey, wrap
-from ciphermq.sealing.seal import ReceiverKey
+from ciphermq.protocol import grouprecord, ids
+from ciphermq.protocol.message import REPLY_HEADER, REQUEST_HEADER
+from ciphermq.protocol.suites import TAG_SIZE, Suite
+from ciphermq.protocol.topology import Binding, ExchangeSpec, ExchangeType
 from support.broker import Broker
 from support.deployment import Deployment
 from support.engines import client_only

@@ -14,7 +14,8 @@ from pathlib import Path
 import pytest
 
 import ciphermq
-from ciphermq import limits, sync
+from ciphermq import sync
+from ciphermq._common import limits
 from ciphermq.client import Client, Message
 from ciphermq.client.receiving.handling import check_handler
 from ciphermq.errors import UsageError, WaitTimeout

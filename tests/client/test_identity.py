@@ -8,10 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.client.identity import enrol, files
 from ciphermq.client.identity.files import IdentitySettings
 from ciphermq.client.identity.identity import Identity
+from ciphermq.crypto.keystore.passphrase import CHEAP
+from ciphermq.crypto.pki.authority import Authority
 from ciphermq.errors import (
     CertificateError,
     ClockWrong,
@@ -22,10 +24,8 @@ from ciphermq.errors import (
     RevocationListStale,
     UsageError,
 )
-from ciphermq.keystore.passphrase import CHEAP
-from ciphermq.model import keyrecord
-from ciphermq.model.suites import Suite
-from ciphermq.pki.authority import Authority
+from ciphermq.protocol import keyrecord
+from ciphermq.protocol.suites import Suite
 from support.deployment import Deployment, make_deployment, now_ms
 
 DAY_MS = limits.DAY * 1000

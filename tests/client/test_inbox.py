@@ -15,16 +15,15 @@ import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 
-from ciphermq import limits
+from ciphermq._common import disk, limits
 from ciphermq.client import Batch, Inbox
 from ciphermq.client.receiving.acks import AckFlusher, DeliveryInfo
 from ciphermq.client.receiving.buffer import ReceiveBuffer
 from ciphermq.client.receiving.inbox import UnsealedBatch
 from ciphermq.errors import AlreadyDone, InboxError, UsageError
-from ciphermq.keystore import disk
-from ciphermq.model import bitmap, body, ids
-from ciphermq.model.bitmap import Bitmap
-from ciphermq.model.body import Body
+from ciphermq.protocol import bitmap, body, ids
+from ciphermq.protocol.bitmap import Bitmap
+from ciphermq.protocol.body import Body
 
 DAY = 86_400.0
 

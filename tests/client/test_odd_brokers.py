@@ -8,7 +8,6 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from ciphermq.cli.demo.processes import free_port
 from ciphermq.client import Client, connect
 from ciphermq.errors import (
     AccessRefused,
@@ -17,14 +16,15 @@ from ciphermq.errors import (
     Superseded,
     WaitTimeout,
 )
-from ciphermq.net.frame_connection import FrameConnection
-from ciphermq.net.listener import ConnectionAcceptor, TcpListener
-from ciphermq.net.tls import ALPN
-from ciphermq.net.tls_connection import TcpTlsConnection
+from ciphermq.protocol.cmq2 import frames
+from ciphermq.protocol.cmq2.frames import Frame
 from ciphermq.server import tls_state
-from ciphermq.settings import load_server_settings
-from ciphermq.wire.cmq2 import frames
-from ciphermq.wire.cmq2.frames import Frame
+from ciphermq.server.settings import load_server_settings
+from ciphermq.testing.processes import free_port
+from ciphermq.transport.frame_connection import FrameConnection
+from ciphermq.transport.listener import ConnectionAcceptor, TcpListener
+from ciphermq.transport.tls import ALPN
+from ciphermq.transport.tls_connection import TcpTlsConnection
 from support.deployment import Deployment, now_ms
 
 Answer = Callable[[FrameConnection, Frame], None]

@@ -9,13 +9,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.client.identity import sealing_keys
 from ciphermq.client.identity.sealing_keys import SealingKeys
 from ciphermq.errors import IdentityError, PassphraseError
-from ciphermq.model import keyrecord
-from ciphermq.model.keyrecord import KeyRecord
-from ciphermq.model.suites import Suite
+from ciphermq.protocol import keyrecord
+from ciphermq.protocol.keyrecord import KeyRecord
+from ciphermq.protocol.suites import Suite
 from support.sealing import DAY_MS, NOW_MS, MemoryAuthority, Party
 
 BOB = MemoryAuthority().party("bob")
@@ -208,7 +208,7 @@ def test_a_damaged_record_is_not_registered(keys: SealingKeys) -> None:
 
 def test_a_record_that_is_none_any_more_is_made_anew(keys: SealingKeys) -> None:
     first = record(keys)
-    from ciphermq.keystore.armour import armour
+    from ciphermq.crypto.keystore.armour import armour
 
     path = keys.directory / "record.pem"
     path.write_bytes(armour("CIPHERMQ KEY RECORD", b"of some other program"))

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.client import Client, Inbox
 from ciphermq.client.payloads import assembly
 from ciphermq.errors import BatchTooLarge, UsageError

@@ -134,7 +134,7 @@ def test_a_child_does_not_inherit_the_file_lock_of_another_thread(run: Run) -> N
     assert (
         run("""
 from pathlib import Path
-from ciphermq.keystore import disk
+from ciphermq._common import disk
 
 path = Path(os.environ["CIPHERMQ_HOME"]) / "lock"
 held, forked = threading.Event(), threading.Event()

@@ -8,9 +8,9 @@ from ciphermq.client import Inbox
 from ciphermq.client.receiving.acks import DeliveryInfo
 from ciphermq.client.receiving.buffer import ReceiveBuffer
 from ciphermq.client.receiving.inbox import UnsealedBatch
-from ciphermq.model import body, ids
-from ciphermq.model.bitmap import Bitmap
-from ciphermq.model.body import Body
+from ciphermq.protocol import body, ids
+from ciphermq.protocol.bitmap import Bitmap
+from ciphermq.protocol.body import Body
 
 
 class Broker:

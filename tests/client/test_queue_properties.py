@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 import ciphermq
-from ciphermq.cli.demo.processes import free_port
 from ciphermq.errors import NotFound, Unavailable
-from ciphermq.settings import load_server_settings
-from ciphermq.wire.cmq2.machine import Cmq2Machine
+from ciphermq.protocol.cmq2.machine import Cmq2Machine
+from ciphermq.server.settings import load_server_settings
+from ciphermq.testing.processes import free_port
 from support.broker import running_broker
 from support.deployment import make_deployment
 from support.released import environment

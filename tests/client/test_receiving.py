@@ -8,9 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq._common.clock import now_ms
 from ciphermq.client import Client, Inbox, Message, Receiver
-from ciphermq.clock import now_ms
+from ciphermq.crypto.keystore import keys
+from ciphermq.crypto.sealing.seal import ReceiverKey, seal
 from ciphermq.errors import (
     AccessRefused,
     InboxError,
@@ -21,12 +23,10 @@ from ciphermq.errors import (
     UsageError,
     WaitTimeout,
 )
-from ciphermq.keystore import keys
-from ciphermq.model.envelope import read_header
-from ciphermq.model.ids import new_batch_id
-from ciphermq.model.message import OutgoingMessage
-from ciphermq.model.suites import Suite
-from ciphermq.sealing.seal import ReceiverKey, seal
+from ciphermq.protocol.envelope import read_header
+from ciphermq.protocol.ids import new_batch_id
+from ciphermq.protocol.message import OutgoingMessage
+from ciphermq.protocol.suites import Suite
 from ciphermq.server.engine.interface import PublishRequest
 from support.broker import Broker
 from support.deployment import Deployment
@@ -599,7 +599,7 @@ async def test_who_waits_does_not_wait_for_acks_that_nobody_tells(
     monkeypatch: pytest.MonkeyPatch, alice: Client, bob: Client, tmp_path: Path
 ) -> None:
     """One handler asks for more while another has the only message that credit allows."""
-    monkeypatch.setattr("ciphermq.limits.ACK_INTERVAL", 60.0)
+    monkeypatch.setattr("ciphermq._common.limits.ACK_INTERVAL", 60.0)
     sender = alice.sender("bob")
     for number in range(5):
         await sender.send(b"%d" % number)
@@ -646,7 +646,7 @@ async def test_the_broker_delivers_while_an_inbox_has_not_committed(
     monkeypatch: pytest.MonkeyPatch, alice: Client, bob: Client, tmp_path: Path
 ) -> None:
     """Acks wait for the next commit. With a prefetch of one, the next message still comes."""
-    monkeypatch.setattr("ciphermq.limits.ACK_INTERVAL", 60.0)
+    monkeypatch.setattr("ciphermq._common.limits.ACK_INTERVAL", 60.0)
     sender = alice.sender("bob")
     await sender.send(b"1")
     await sender.send(b"2")
@@ -682,7 +682,7 @@ async def test_a_transaction_leaves_the_prefetch_as_it_was(
     monkeypatch: pytest.MonkeyPatch, alice: Client, bob: Client, tmp_path: Path
 ) -> None:
     """What waits behind slow work is for other receivers."""
-    monkeypatch.setattr("ciphermq.limits.ACK_INTERVAL", 0.01)
+    monkeypatch.setattr("ciphermq._common.limits.ACK_INTERVAL", 0.01)
     sender = alice.sender("bob")
     for _ in range(8):
         await sender.send(b"x")

@@ -19,7 +19,7 @@ from ciphermq.errors import (
     UsageError,
     WaitTimeout,
 )
-from ciphermq.net.options import LinkOptions
+from ciphermq.transport.options import LinkOptions
 from support.broker import Broker, running_broker
 from support.deployment import Deployment, make_deployment, now_ms
 from support.lossy_proxy import LossyProxy

@@ -11,13 +11,13 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.client import Client, connect
 from ciphermq.client.identity import enrol, files
 from ciphermq.client.identity.identity import Identity
+from ciphermq.crypto.pki.authority import CERTIFICATE, REVOCATION_LIST
 from ciphermq.errors import CertificateError, RevocationListStale
-from ciphermq.model import keyrecord
-from ciphermq.pki.authority import CERTIFICATE, REVOCATION_LIST
+from ciphermq.protocol import keyrecord
 from ciphermq.v1.client_settings import ReceiverFile, load_client_file
 from ciphermq.v1.programs.peer import V1Peer
 from support.broker import Broker, running_broker

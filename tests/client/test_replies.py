@@ -11,9 +11,9 @@ import pytest
 from ciphermq import sync
 from ciphermq.client import Client, Message
 from ciphermq.errors import AccessRefused, UnknownReceiver, UsageError, WaitTimeout
-from ciphermq.model import ids
-from ciphermq.model.message import REPLY_HEADER, REQUEST_HEADER
-from ciphermq.model.topology import QueueSpec
+from ciphermq.protocol import ids
+from ciphermq.protocol.message import REPLY_HEADER, REQUEST_HEADER
+from ciphermq.protocol.topology import QueueSpec
 from support.background import background_broker
 from support.broker import Broker
 from support.deployment import Deployment

@@ -15,7 +15,7 @@ from ciphermq.client.receiving import inbox_store
 from ciphermq.client.receiving.pending import Rejected
 from ciphermq.client.sqlite import SqliteStore
 from ciphermq.errors import InboxError
-from ciphermq.model import ids
+from ciphermq.protocol import ids
 from support.deployment import now_ms
 
 ID = "019b0000-0000-7000-8000-000000000000"

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.client import Client
 from ciphermq.client.payloads import content
 from ciphermq.client.payloads.reader import SourceReader

@@ -10,7 +10,7 @@ from weakref import WeakSet
 
 import pytest
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.client import Client, Receiver, Sender
 from ciphermq.errors import (
     BatchTooLarge,
@@ -22,9 +22,9 @@ from ciphermq.errors import (
     UsageError,
     WaitTimeout,
 )
-from ciphermq.model import ids
-from ciphermq.model.message import OutgoingMessage
-from ciphermq.wire.cmq2.frames import Hello
+from ciphermq.protocol import ids
+from ciphermq.protocol.cmq2.frames import Hello
+from ciphermq.protocol.message import OutgoingMessage
 from support.broker import Broker
 from support.deployment import Deployment, now_ms
 from support.engines import client_only, short_timeouts

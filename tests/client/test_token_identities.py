@@ -14,13 +14,18 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 from pkcs11 import exceptions
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.client import Client
 from ciphermq.client.identity import bundle, enrol, tokens, view
 from ciphermq.client.identity import files as layout
 from ciphermq.client.identity.files import IdentitySettings, TokenSettings
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.identity.tokens import TokenPlan
+from ciphermq.crypto.keystore.files import is_elsewhere
+from ciphermq.crypto.keystore.passphrase import CHEAP
+from ciphermq.crypto.keystore.signatures import FileSigner
+from ciphermq.crypto.pki import keyfile, names
+from ciphermq.crypto.pki.authority import key_digest, load_companion, load_request, request_key
 from ciphermq.errors import (
     AuthorityError,
     CertificateError,
@@ -36,13 +41,8 @@ from ciphermq.errors import (
     UsageError,
     WaitTimeout,
 )
-from ciphermq.keystore.files import is_elsewhere
-from ciphermq.keystore.passphrase import CHEAP
-from ciphermq.keystore.signatures import FileSigner
-from ciphermq.model.suites import Suite
-from ciphermq.pki import keyfile, names
-from ciphermq.pki.authority import key_digest, load_companion, load_request, request_key
-from ciphermq.wire.cmq2 import frames
+from ciphermq.protocol.cmq2 import frames
+from ciphermq.protocol.suites import Suite
 from support.broker import Broker
 from support.deployment import Deployment, now_ms
 from support.faulty import Faults, put_between

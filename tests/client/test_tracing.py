@@ -16,7 +16,7 @@ from opentelemetry.trace import Tracer
 from opentelemetry.trace.propagation import tracecontext
 
 from ciphermq import Client, Message, Outbox, sync
-from ciphermq.model.message import OutgoingMessage
+from ciphermq.protocol.message import OutgoingMessage
 from support.background import background_broker
 from support.deployment import Deployment
 

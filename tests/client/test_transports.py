@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.client import Client, Inbox, Sender, connect
 from ciphermq.errors import (
     CipherMQError,
@@ -26,7 +26,7 @@ from ciphermq.errors import (
     TlsFailed,
     WaitTimeout,
 )
-from ciphermq.net.options import LinkOptions
+from ciphermq.transport.options import LinkOptions
 from support.broker import Broker, running_broker
 from support.deployment import Deployment, make_deployment
 from support.devices import Device
@@ -188,7 +188,7 @@ async def test_who_is_refused_is_told_why(site: Site, tmp_path: Path) -> None:
 
 
 async def test_nobody_is_there(deployment: Deployment) -> None:
-    from ciphermq.cli.demo.processes import free_port
+    from ciphermq.testing.processes import free_port
 
     for scheme in ("cmq", "zmq+tls"):
         with pytest.raises(ConnectFailed, match="nothing listens"):

@@ -9,8 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from ciphermq import key_records
 from ciphermq.client.identity.trust import TrustFile
+from ciphermq.crypto import key_records
+from ciphermq.crypto.key_records import VerifiedRecord
+from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.errors import (
     CertificateKeyChanged,
     IdentityError,
@@ -19,8 +21,6 @@ from ciphermq.errors import (
     RevocationListStale,
     StoreError,
 )
-from ciphermq.key_records import VerifiedRecord
-from ciphermq.pki.crl import RevocationList
 from support.sealing import DAY_MS, NOW_MS, MemoryAuthority, Party
 
 OURS = MemoryAuthority()

@@ -8,13 +8,13 @@ from typing import Any
 
 import pytest
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.client import Client
 from ciphermq.client.connection import retry
 from ciphermq.client.connection.broker_connection import BrokerConnection
 from ciphermq.client.connection.retry import while_unavailable
 from ciphermq.errors import NotFound, Unavailable
-from ciphermq.wire.cmq2 import frames
+from ciphermq.protocol.cmq2 import frames
 
 Call = Callable[[Client], Awaitable[Any]]
 

@@ -10,13 +10,13 @@ from typing import Any
 import pytest
 from msgspec import structs
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq._common.telemetry import get_logger
 from ciphermq.client import Client, Inbox
 from ciphermq.errors import NotFound
-from ciphermq.model import ids
+from ciphermq.protocol import ids
+from ciphermq.protocol.cmq2.frames import Nack
 from ciphermq.server.consuming import ConsumerHandler
-from ciphermq.telemetry import get_logger
-from ciphermq.wire.cmq2.frames import Nack
 from support.broker import Broker
 from support.deployment import now_ms
 

@@ -10,11 +10,11 @@ from datetime import UTC, datetime
 from typing import Final
 from urllib.parse import quote
 
-from ciphermq.cli.demo.cluster import SERVERS, server_name
-from ciphermq.cli.demo.traffic import Traffic
+from ciphermq.cluster.demo.cluster import SERVERS, server_name
+from ciphermq.cluster.demo.traffic import Traffic
+from ciphermq.cluster.engine.messages import HEADER
 from ciphermq.errors import Unfinished
-from ciphermq.model.ids import batch_of
-from ciphermq.server.engine.rabbitmq.messages import HEADER
+from ciphermq.protocol.ids import batch_of
 from cluster_faults.stage import Stage
 from cluster_faults.steps import read_steps
 

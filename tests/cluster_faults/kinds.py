@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 import aiormq
 from aiormq.abc import DeliveredMessage
 
-from ciphermq.cli.demo.cluster import NODES, RECEIVER, SERVERS, server_name
+from ciphermq.cluster.demo.cluster import NODES, RECEIVER, SERVERS, server_name
 from cluster_faults.network import PrivateNetwork
 from cluster_faults.stage import DISK_ALARM, Stage
 

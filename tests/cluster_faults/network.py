@@ -12,7 +12,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Final
 
-from ciphermq.cli.demo.processes import Place
+from ciphermq.testing.processes import Place
 
 _NAMESPACES: Final = Path("/run/netns")
 _LINK: Final = "eth0"

@@ -13,10 +13,10 @@ from typing import Any
 from aiormq import Channel
 from aiormq.abc import DeliveredMessage
 
-from ciphermq.server.engine.rabbitmq import messages
-from ciphermq.server.engine.rabbitmq.deliveries.delivered import DeliveredBatches
-from ciphermq.server.engine.rabbitmq.node_connection import NodeConnection
-from ciphermq.server.engine.rabbitmq.reader import QueueReader
+from ciphermq.cluster.engine import messages
+from ciphermq.cluster.engine.deliveries.delivered import DeliveredBatches
+from ciphermq.cluster.engine.node_connection import NodeConnection
+from ciphermq.cluster.engine.reader import QueueReader
 from cluster_faults.steps import Step
 
 

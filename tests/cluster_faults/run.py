@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from ciphermq.cli.demo.traffic import Traffic
+from ciphermq.cluster.demo.traffic import Traffic
 from cluster_faults.inquiry import describe, inquire
 from cluster_faults.kinds import KINDS
 from cluster_faults.stage import NoRecovery, Stage, StageOptions

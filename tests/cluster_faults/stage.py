@@ -16,10 +16,10 @@ from itertools import cycle
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from ciphermq.cli.demo.cluster import NODES, SERVERS, LocalCluster, server_name
-from ciphermq.cli.demo.rabbitmq import RabbitNode
-from ciphermq.cli.demo.traffic import Traffic
+from ciphermq.cluster.demo.cluster import NODES, SERVERS, LocalCluster, server_name
+from ciphermq.cluster.demo.traffic import Traffic
 from ciphermq.errors import Unfinished, WaitTimeout
+from ciphermq.testing.rabbitmq import RabbitNode
 from cluster_faults.disks import SmallDisk
 from cluster_faults.network import PrivateNetwork
 

@@ -7,7 +7,7 @@ from typing import Any, get_args
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from ciphermq.limits import DAY
+from ciphermq._common.limits import DAY
 from ciphermq.proxy import limits
 from ciphermq.proxy.model import (
     AuthService,

@@ -12,9 +12,9 @@ import httpx
 import pytest
 from proxy_running import command, route, said
 
-from ciphermq.cli.demo.processes import free_port
 from ciphermq.cli.main import run
 from ciphermq.proxy.amqp.properties import user_name
+from ciphermq.testing.processes import free_port
 from support.amqp import Broker, Closed, connect
 from support.proxy import Proxy
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from proxy_running import said, until
 
-from ciphermq.cli.demo.processes import free_port
+from ciphermq.testing.processes import free_port
 from support.amqp import Broker, connect
 
 

@@ -20,9 +20,9 @@ from pathlib import Path
 import pytest
 from proxy_running import command, route, said, until
 
-from ciphermq.cli.demo.processes import free_port
 from ciphermq.proxy.amqp import methods
 from ciphermq.proxy.control.commands import RULES, help_text
+from ciphermq.testing.processes import free_port
 from support.amqp import Broker, Closed, connect
 from support.certificates import Certificates
 from support.proxy import Proxy

@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 
-from ciphermq.cli.demo.processes import free_port
 from ciphermq.errors import ListenFailed
 from ciphermq.proxy.acceptor import Acceptor
 from ciphermq.proxy.model import Listener
 from ciphermq.proxy.supervisor.listeners import ListeningSockets, open_sockets, shares
+from ciphermq.testing.processes import free_port
 
 
 def ports(sockets: list[socket.socket]) -> set[int]:

@@ -13,10 +13,10 @@ from pathlib import Path
 
 import pytest
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import ConfigError
 from ciphermq.proxy.supervisor.logs import OFF, LogLines, LogWriter
-from ciphermq.telemetry import get_logger
 from support.rabbitmq import wait_until
 
 log = get_logger("proxy.tested")

@@ -10,7 +10,7 @@ import pytest
 from pamqp import commands, frame
 from proxy_running import command, connected_to_both, route, said, until
 
-from ciphermq.cli.demo.processes import free_port
+from ciphermq.testing.processes import free_port
 from support.amqp import HEADER, Broker, Closed, body, connect, read_method
 from support.proxy import Proxy
 

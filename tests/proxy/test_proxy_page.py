@@ -7,7 +7,7 @@ from typing import Any
 import httpx
 from proxy_running import command, connected_to_both, route
 
-from ciphermq.cli.demo.processes import free_port
+from ciphermq.testing.processes import free_port
 from support.amqp import Broker
 from support.proxy import Proxy
 

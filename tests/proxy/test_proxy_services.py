@@ -16,8 +16,8 @@ from pathlib import Path
 import pytest
 from proxy_running import command, connected_to_both, route, said, until
 
-from ciphermq.cli.demo.processes import free_port
 from ciphermq.proxy.statistics import MEMBERS
+from ciphermq.testing.processes import free_port
 from support.amqp import Broker, Closed, body, connect
 from support.auth_service import decode_request, encode_answer
 from support.certificates import Certificates

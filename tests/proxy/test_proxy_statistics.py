@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from prometheus_client.parser import text_string_to_metric_families
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.proxy import limits as proxy_limits
 from ciphermq.proxy.messages import Report
 from ciphermq.proxy.model import Destination

@@ -11,13 +11,13 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from ciphermq.cli.demo.processes import free_port
 from ciphermq.errors import ConnectFailed, ConnectionLost, HostUnknown, WaitTimeout
 from ciphermq.proxy.admission.requests import Admission, Credentials, Refusal
 from ciphermq.proxy.amqp import methods, properties
 from ciphermq.proxy.amqp.frames import Frame
 from ciphermq.proxy.model import Backend, ProxyTimeouts
 from ciphermq.proxy.session.client_handshake import HandshakeBytes
+from ciphermq.testing.processes import free_port
 from support.sessions import (
     CAPABLE,
     HEADER,

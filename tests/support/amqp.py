@@ -14,7 +14,7 @@ from typing import Any, Self
 
 from pamqp import commands, frame, header, heartbeat
 
-from ciphermq.cli.demo.processes import free_port
+from ciphermq.testing.processes import free_port
 
 HEADER = b"AMQP\x00\x00\x09\x01"
 Connection = commands.Connection

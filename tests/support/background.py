@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
-from ciphermq.net.options import LinkOptions
+from ciphermq.transport.options import LinkOptions
 from support.broker import TIMEOUT, Broker, running_broker
 from support.deployment import Deployment
 

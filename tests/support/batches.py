@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from hypothesis import strategies as st
 
-from ciphermq import limits
-from ciphermq.model import envelope
-from ciphermq.model.envelope import MAX_TIME_MS, Header, ReceiverRef
-from ciphermq.model.ids import is_client_id
-from ciphermq.model.suites import Suite
+from ciphermq._common import limits
+from ciphermq.protocol import envelope
+from ciphermq.protocol.envelope import MAX_TIME_MS, Header, ReceiverRef
+from ciphermq.protocol.ids import is_client_id
+from ciphermq.protocol.suites import Suite
 
 ALPHABET = "ABCXYZabcxyz0189._-"
 

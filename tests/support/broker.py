@@ -17,16 +17,16 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
 from contextlib import asynccontextmanager
 from typing import Any, TypeVar
 
-from ciphermq import limits
-from ciphermq.cli.demo.processes import free_port
+from ciphermq._common import limits
 from ciphermq.errors import ConnectionLost
-from ciphermq.net import address
-from ciphermq.net.options import LinkOptions
 from ciphermq.server.broker import BrokerLimits
 from ciphermq.server.catalog import AtRestKey, SqliteCatalog
 from ciphermq.server.engine.embedded import EmbeddedEngine, EmbeddedOptions, StoreOptions
 from ciphermq.server.server import Server
-from ciphermq.settings import load_server_settings
+from ciphermq.server.settings import load_server_settings
+from ciphermq.testing.processes import free_port
+from ciphermq.transport import address
+from ciphermq.transport.options import LinkOptions
 from support.deployment import Deployment
 
 T = TypeVar("T")

@@ -20,7 +20,7 @@ from typing import Any, Final
 import httpx
 import pytest
 
-from ciphermq.cli.demo.processes import free_port
+from ciphermq.testing.processes import free_port
 
 _ELEMENT: Final = "element-6066-11e4-a52e-4f735466cecf"
 """By which WebDriver tells an element from other values."""

@@ -22,8 +22,8 @@ from cryptography.hazmat.primitives.serialization import (
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from msgspec import structs
 
-from ciphermq.net import tls
-from ciphermq.pki.authority import Authority
+from ciphermq.crypto.pki.authority import Authority
+from ciphermq.transport import tls
 
 DAY_MS = 86_400_000
 

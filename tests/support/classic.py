@@ -17,7 +17,7 @@ from typing import Any
 
 from nacl import bindings
 
-from ciphermq.cli.demo.processes import CommandProcess, free_port
+from ciphermq.testing.processes import CommandProcess, free_port
 from support.v1_certificates import make_certificates
 
 QUEUE, EXCHANGE, KEY = "receiver_1_queue", "ciphermq_exchange", "receiver_1_key"

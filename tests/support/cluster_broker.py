@@ -10,14 +10,14 @@ from typing import Any
 
 import msgspec
 
-from ciphermq.model import bitmap
+from ciphermq.cluster.catalog.payloads import PayloadState
+from ciphermq.cluster.engine import ClusterOptions, RabbitEngine
+from ciphermq.cluster.engine.messages import HEADER, BatchState
+from ciphermq.protocol import bitmap
 from ciphermq.server.broker import BrokerLimits
 from ciphermq.server.catalog import AtRestKey
-from ciphermq.server.catalog.payloads import PayloadState
 from ciphermq.server.catalog.postgres import PostgresCatalog
-from ciphermq.server.engine.rabbitmq import ClusterOptions, RabbitEngine
-from ciphermq.server.engine.rabbitmq.messages import HEADER, BatchState
-from ciphermq.settings import DatabaseSection
+from ciphermq.server.settings import DatabaseSection
 from support.broker import TIMEOUT, Broker
 from support.postgres import PASSWORD, USER, Postgres
 from support.rabbitmq import Vhost

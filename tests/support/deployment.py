@@ -15,14 +15,13 @@ from pathlib import Path
 
 from msgspec import structs
 
-from ciphermq import limits
+from ciphermq._common import disk, limits
 from ciphermq.cli.common import deployment as real
 from ciphermq.client.identity import enrol
 from ciphermq.client.identity.identity import Identity
-from ciphermq.keystore import disk
-from ciphermq.keystore.passphrase import CHEAP
-from ciphermq.model.suites import Suite
-from ciphermq.pki.authority import REVOCATION_LIST, Authority
+from ciphermq.crypto.keystore.passphrase import CHEAP
+from ciphermq.crypto.pki.authority import REVOCATION_LIST, Authority
+from ciphermq.protocol.suites import Suite
 
 
 def now_ms() -> int:

@@ -15,8 +15,7 @@ from types import TracebackType
 from typing import Self
 
 import zmq
-
-from ciphermq.cli.demo.processes import free_port
+from ciphermq.testing.processes import free_port
 
 
 class Device:

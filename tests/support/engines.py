@@ -47,7 +47,9 @@ _CLUSTER_TIMEOUT = 400
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     marks = {mark.name for mark in metafunc.definition.iter_markers()}
     if "both_engines" in marks and "engine" in metafunc.fixturenames:
-        cluster = pytest.param("cluster", marks=pytest.mark.timeout(_CLUSTER_TIMEOUT))
+        cluster = pytest.param(
+            "cluster", marks=[pytest.mark.timeout(_CLUSTER_TIMEOUT), pytest.mark.needs("cluster")]
+        )
         kinds = ["embedded"] if marks & {"differs", "embedded_only"} else ["embedded", cluster]
         metafunc.parametrize("engine", kinds, indirect=True)
 
@@ -72,8 +74,8 @@ def engine(request: pytest.FixtureRequest) -> Iterator[Engine]:
 
     monkeypatch = request.getfixturevalue("monkeypatch")
     # `peek`, `purge` and `redrive` wait a second for RabbitMQ, which a stalled machine can miss.
-    monkeypatch.setattr("ciphermq.server.engine.rabbitmq.browser._SILENCE", TIMEOUT)
-    monkeypatch.setattr("ciphermq.server.engine.rabbitmq.browser._PAUSES", 1000)
+    monkeypatch.setattr("ciphermq.cluster.engine.browser._SILENCE", TIMEOUT)
+    monkeypatch.setattr("ciphermq.cluster.engine.browser._PAUSES", 1000)
     postgres = request.getfixturevalue("cluster_database")
     with request.getfixturevalue("blue").vhost() as vhost:
         yield partial(ClusterBroker, vhost, postgres)

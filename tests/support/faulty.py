@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from ciphermq.keystore.pkcs11 import library
+from ciphermq.crypto.keystore.pkcs11 import library
 
 _PLAIN = (str, bytes, int, float, bool, type(None))
 

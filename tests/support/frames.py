@@ -9,10 +9,10 @@ from typing import Any
 import msgspec
 from hypothesis import strategies as st
 
-from ciphermq.audit.entries import TrailHead
-from ciphermq.wire.cmq2.frames import ConfirmKind, Frame, FrameType, Hello, MessageRoute
-from ciphermq.wire.cmq2.machine import Cmq2Machine
-from ciphermq.wire.cmq2.rules import RULES, Role
+from ciphermq._common.audit.entries import TrailHead
+from ciphermq.protocol.cmq2.frames import ConfirmKind, Frame, FrameType, Hello, MessageRoute
+from ciphermq.protocol.cmq2.machine import Cmq2Machine
+from ciphermq.protocol.cmq2.rules import RULES, Role
 
 u8, u16, u32, u64 = (st.integers(0, 2**bits - 1) for bits in (8, 16, 32, 64))
 texts = st.text(st.characters(exclude_categories=["Cs"]), max_size=40)

@@ -7,12 +7,12 @@ from collections.abc import Sequence
 import msgspec
 from cryptography import x509
 
-from ciphermq import group_records
-from ciphermq.model import grouprecord
-from ciphermq.model.grouprecord import GroupMember, GroupRecord
-from ciphermq.model.suites import Suite
-from ciphermq.sealing import groups
-from ciphermq.sealing.groups import GroupKey
+from ciphermq.crypto import group_records
+from ciphermq.crypto.sealing import groups
+from ciphermq.crypto.sealing.groups import GroupKey
+from ciphermq.protocol import grouprecord
+from ciphermq.protocol.grouprecord import GroupMember, GroupRecord
+from ciphermq.protocol.suites import Suite
 from support.sealing import DAY_MS, NOW_MS, Party
 
 KEY = GroupKey(Suite.X25519, bytes(range(32)))

@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, mlkem, x25519
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-from ciphermq.model.suites import Suite
+from ciphermq.protocol.suites import Suite
 
 KEM_IDS: Final = {Suite.P256: 0x0010, Suite.X25519: 0x0020, Suite.MLKEM768_X25519: 0x647A}
 KEY_SIZES: Final = {0x0001: 16, 0x0002: 32}

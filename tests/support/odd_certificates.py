@@ -12,9 +12,9 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from ciphermq import limits
-from ciphermq.pki import dates, names
-from ciphermq.pki.profiles import Issuer
+from ciphermq._common import limits
+from ciphermq.crypto.pki import dates, names
+from ciphermq.crypto.pki.profiles import Issuer
 
 NOW_MS = 1_800_000_000_000
 DAY_MS = limits.DAY * 1000

@@ -16,7 +16,7 @@ from typing import NoReturn
 import pytest
 
 from bench.postgres import PASSWORD, USER, Postgres, binaries
-from ciphermq.cli.demo.processes import free_port
+from ciphermq.testing.processes import free_port
 
 __all__ = [
     "PASSWORD",

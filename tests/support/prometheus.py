@@ -15,7 +15,7 @@ from typing import Any
 import httpx
 import pytest
 
-from ciphermq.cli.demo.processes import free_port
+from ciphermq.testing.processes import free_port
 
 
 def program(name: str) -> str:

@@ -16,9 +16,9 @@ from types import TracebackType
 from typing import Any, Self
 from urllib.parse import quote
 
-from ciphermq.cli.demo.processes import free_port
 from ciphermq.proxy.ctl import JSON, STATUS
 from ciphermq.proxy.ctl import quote as word
+from ciphermq.testing.processes import free_port
 from support.rabbitmq import Node, wait_until
 
 # prctl(PR_SET_PDEATHSIG, SIGKILL), then become the proxy; its workers end with it.

@@ -314,7 +314,7 @@ def be_patient(monkeypatch: pytest.MonkeyPatch) -> None:
     A publisher that gets no confirm for 2 seconds publishes again at another node. A test of that
     sets ``publisher._SILENCE`` itself. The fixtures of all nodes call this.
     """
-    monkeypatch.setattr("ciphermq.server.engine.rabbitmq.publisher._SILENCE", _SILENCE)
+    monkeypatch.setattr("ciphermq.cluster.engine.publisher._SILENCE", _SILENCE)
     monkeypatch.setenv("PUBLISHER_SILENCE", str(_SILENCE))
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).with_name("patient")), prepend=os.pathsep)
 

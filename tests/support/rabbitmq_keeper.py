@@ -34,7 +34,7 @@ import time
 from pathlib import Path
 from typing import Any, Final
 
-from ciphermq.cli.demo.processes import descendants, free_port
+from ciphermq.testing.processes import descendants, free_port
 from support.certificates import Certificates
 
 SERVER: Final = Path("/usr/lib/rabbitmq/bin/rabbitmq-server")

@@ -11,21 +11,21 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from ciphermq import limits
-from ciphermq.keystore import keys, signatures
-from ciphermq.keystore.files import FileOpener
-from ciphermq.keystore.interface import Signer
-from ciphermq.keystore.keyring import Keyring
-from ciphermq.keystore.signatures import FileSigner
-from ciphermq.model import envelope
-from ciphermq.model.body import Body
-from ciphermq.model.envelope import Header, ReceiverRef
-from ciphermq.model.message import OutgoingMessage
-from ciphermq.model.suites import Suite
-from ciphermq.pki import profiles
-from ciphermq.pki.verify import ChainVerifier
-from ciphermq.sealing import derivation
-from ciphermq.sealing.seal import ReceiverKey
+from ciphermq._common import limits
+from ciphermq.crypto.keystore import keys, signatures
+from ciphermq.crypto.keystore.files import FileOpener
+from ciphermq.crypto.keystore.interface import Signer
+from ciphermq.crypto.keystore.keyring import Keyring
+from ciphermq.crypto.keystore.signatures import FileSigner
+from ciphermq.crypto.pki import profiles
+from ciphermq.crypto.pki.verify import ChainVerifier
+from ciphermq.crypto.sealing import derivation
+from ciphermq.crypto.sealing.seal import ReceiverKey
+from ciphermq.protocol import envelope
+from ciphermq.protocol.body import Body
+from ciphermq.protocol.envelope import Header, ReceiverRef
+from ciphermq.protocol.message import OutgoingMessage
+from ciphermq.protocol.suites import Suite
 
 NOW_MS = 1_800_000_000_000
 DAY_MS = limits.DAY * 1000

@@ -14,10 +14,10 @@ from pathlib import Path
 
 import pytest
 
-from ciphermq.keystore.pkcs11.address import TokenAddress
-from ciphermq.keystore.pkcs11.pin import Pin
-from ciphermq.keystore.pkcs11.session import thread_of
-from ciphermq.keystore.pkcs11.token import Token
+from ciphermq.crypto.keystore.pkcs11.address import TokenAddress
+from ciphermq.crypto.keystore.pkcs11.pin import Pin
+from ciphermq.crypto.keystore.pkcs11.session import thread_of
+from ciphermq.crypto.keystore.pkcs11.token import Token
 
 PIN = "271828"
 SO_PIN = "31415926"

@@ -3,8 +3,8 @@
     PYTHONPATH=src:tests python -m vectors.make
 
 Each run draws new keys, certificates and wraps (HPKE has randomness of its own), so it is run only
-when the format changes; `tests/sealing/test_vectors.py` holds the program to what is written here.
-All binary values are hexadecimal.
+when the format changes; `tests/crypto/sealing/test_vectors.py` holds the program to what is written
+here. All binary values are hexadecimal.
 """
 
 from __future__ import annotations
@@ -21,20 +21,20 @@ from cryptography.hazmat.primitives.asymmetric.utils import (
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq.crypto.keystore import keys
+from ciphermq.crypto.keystore.files import FileOpener
+from ciphermq.crypto.pki import names, profiles
+from ciphermq.crypto.pki.verify import ChainVerifier
+from ciphermq.crypto.sealing import derivation
+from ciphermq.crypto.sealing.open import open_batch
+from ciphermq.crypto.sealing.seal import assemble
 from ciphermq.errors import BatchError
-from ciphermq.keystore import keys
-from ciphermq.keystore.files import FileOpener
-from ciphermq.model import envelope
-from ciphermq.model.body import Body
-from ciphermq.model.envelope import Header, ReceiverRef
-from ciphermq.model.message import OutgoingMessage
-from ciphermq.model.suites import Suite
-from ciphermq.pki import names, profiles
-from ciphermq.pki.verify import ChainVerifier
-from ciphermq.sealing import derivation
-from ciphermq.sealing.open import open_batch
-from ciphermq.sealing.seal import assemble
+from ciphermq.protocol import envelope
+from ciphermq.protocol.body import Body
+from ciphermq.protocol.envelope import Header, ReceiverRef
+from ciphermq.protocol.message import OutgoingMessage
+from ciphermq.protocol.suites import Suite
 from support.sealing import DAY_MS, DER, NOW_MS, DeterministicSigner, MemoryAuthority, Party, Recipe
 
 TARGET = Path(__file__).with_name("batches.json")

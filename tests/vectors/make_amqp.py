@@ -3,7 +3,7 @@
     PYTHONPATH=src:tests python -m vectors.make_amqp
 
 Each run draws new keys, so it is run only when the format changes;
-`tests/sealed_amqp/test_amqp_vectors.py` holds the program to what is written here. All binary
+`tests/amqp/test_amqp_vectors.py` holds the program to what is written here. All binary
 values are hexadecimal."""
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from typing import Any
 
 from ciphermq.amqp import format as amqp_format
 from ciphermq.amqp import property_list
-from ciphermq.model.message import OutgoingMessage
-from ciphermq.sealing import derivation
-from ciphermq.sealing.seal import seal
+from ciphermq.crypto.sealing import derivation
+from ciphermq.crypto.sealing.seal import seal
+from ciphermq.protocol.message import OutgoingMessage
 from support.sealing import NOW_MS
 from vectors.make import BATCH_IDS, Scene
 

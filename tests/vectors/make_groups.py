@@ -13,11 +13,11 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from ciphermq import group_records
+from ciphermq.crypto import group_records
+from ciphermq.crypto.sealing.groups import GroupKey
 from ciphermq.errors import KeyRecordError
-from ciphermq.model import grouprecord
-from ciphermq.model.suites import Suite
-from ciphermq.sealing.groups import GroupKey
+from ciphermq.protocol import grouprecord
+from ciphermq.protocol.suites import Suite
 from support.groups import altered, group_record, with_member
 from support.sealing import DAY_MS, NOW_MS, DeterministicSigner, MemoryAuthority, Party
 

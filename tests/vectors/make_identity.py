@@ -11,13 +11,13 @@ import json
 import tempfile
 from pathlib import Path
 
+from ciphermq._common.clock import now_ms
 from ciphermq.client.identity import enrol, files
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.identity.trust import TrustFile
-from ciphermq.clock import now_ms
-from ciphermq.keystore.files import FileOpener
-from ciphermq.model.suites import Suite
-from ciphermq.pki import keyfile
+from ciphermq.crypto.keystore.files import FileOpener
+from ciphermq.crypto.pki import keyfile
+from ciphermq.protocol.suites import Suite
 from support.deployment import make_deployment
 
 TARGET = Path(__file__).with_name("identity.json")

@@ -14,11 +14,11 @@ from typing import Any
 
 import msgspec
 
-from ciphermq import key_records
+from ciphermq.crypto import key_records
+from ciphermq.crypto.pki.verify import ChainVerifier
 from ciphermq.errors import KeyRecordError
-from ciphermq.model import keyrecord
-from ciphermq.model.suites import Suite
-from ciphermq.pki.verify import ChainVerifier
+from ciphermq.protocol import keyrecord
+from ciphermq.protocol.suites import Suite
 from support.sealing import DAY_MS, NOW_MS, DeterministicSigner, MemoryAuthority, Party
 
 TARGET = Path(__file__).with_name("key_records.json")

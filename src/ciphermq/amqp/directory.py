@@ -8,11 +8,16 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
-from ciphermq import fips, limits
+from ciphermq._common import limits
+from ciphermq._common.clock import now_ms
+from ciphermq._common.telemetry import get_logger
 from ciphermq.amqp.records import RecordSource, source_of
 from ciphermq.client.connecting import load_identity
 from ciphermq.client.identity.identity import Identity
-from ciphermq.clock import now_ms
+from ciphermq.crypto import fips
+from ciphermq.crypto.keystore.keyring import Keyring
+from ciphermq.crypto.sealing.groups import open_keys
+from ciphermq.crypto.sealing.seal import ReceiverKey
 from ciphermq.errors import (
     CipherMQError,
     KeyMissing,
@@ -23,12 +28,8 @@ from ciphermq.errors import (
     UnknownKey,
     UnknownReceiver,
 )
-from ciphermq.keystore.keyring import Keyring
-from ciphermq.model import grouprecord, ids
-from ciphermq.model.envelope import ReceiverRef
-from ciphermq.sealing.groups import open_keys
-from ciphermq.sealing.seal import ReceiverKey
-from ciphermq.telemetry import get_logger
+from ciphermq.protocol import grouprecord, ids
+from ciphermq.protocol.envelope import ReceiverRef
 
 _log = get_logger("amqp")
 

@@ -26,7 +26,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.errors import BatchError, BodyRefused, MalformedBatch, UnsupportedVersion
 
 MAGIC: Final = b"CMQA"

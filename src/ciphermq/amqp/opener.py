@@ -9,14 +9,19 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq._common.clock import now_ms
+from ciphermq._common.quantities import Seconds, to_seconds
+from ciphermq._common.telemetry import get_logger
 from ciphermq.amqp import format as amqp_format
 from ciphermq.amqp import property_list
 from ciphermq.amqp.directory import Directory, open_directory
 from ciphermq.amqp.format import MessageKey
 from ciphermq.amqp.sealer import RULE_HEADER, VHOST_HEADER
 from ciphermq.client.identity.identity import Identity
-from ciphermq.clock import now_ms
+from ciphermq.crypto.pki.verify import SignerInfo
+from ciphermq.crypto.sealing import derivation
+from ciphermq.crypto.sealing.open import SessionKeys, VerifiedBatch, verify_batch
 from ciphermq.errors import (
     BadSignature,
     BatchFromTheFuture,
@@ -26,12 +31,7 @@ from ciphermq.errors import (
     RuleNotTaken,
     SenderNotAllowed,
 )
-from ciphermq.model import envelope
-from ciphermq.pki.verify import SignerInfo
-from ciphermq.quantities import Seconds, to_seconds
-from ciphermq.sealing import derivation
-from ciphermq.sealing.open import SessionKeys, VerifiedBatch, verify_batch
-from ciphermq.telemetry import get_logger
+from ciphermq.protocol import envelope
 
 _SKEW_MS: Final = limits.CLOCK_SKEW * 1000
 _SPAN_MS: Final = limits.AMQP_KEY_SPAN * 1000

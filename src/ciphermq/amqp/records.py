@@ -19,10 +19,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 
-from ciphermq import limits
+from ciphermq._common import disk, limits
+from ciphermq._common.clock import now_ms
 from ciphermq.client.connecting import connect
 from ciphermq.client.identity.identity import Identity
-from ciphermq.clock import now_ms
+from ciphermq.crypto.keystore.armour import armour, strip_armour
+from ciphermq.crypto.pki import pem
+from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.errors import (
     CipherMQError,
     ConnectFailed,
@@ -34,12 +37,8 @@ from ciphermq.errors import (
     UntrustedSender,
     UsageError,
 )
-from ciphermq.keystore import disk
-from ciphermq.keystore.armour import armour, strip_armour
-from ciphermq.model import keyrecord
-from ciphermq.pki import pem
-from ciphermq.pki.crl import RevocationList
-from ciphermq.wire.cmq2 import frames
+from ciphermq.protocol import keyrecord
+from ciphermq.protocol.cmq2 import frames
 
 if TYPE_CHECKING:
     from ciphermq.client.client import Client

@@ -10,20 +10,20 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq._common.clock import now_ms
+from ciphermq._common.telemetry import get_logger
 from ciphermq.amqp import format as amqp_format
 from ciphermq.amqp import property_list
 from ciphermq.amqp.directory import Directory, open_directory
 from ciphermq.amqp.format import DataKey
 from ciphermq.client.identity.identity import Identity
-from ciphermq.clock import now_ms
+from ciphermq.crypto.sealing import derivation
+from ciphermq.crypto.sealing.seal import seal
 from ciphermq.errors import CipherMQError, UsageError
-from ciphermq.model import envelope, ids
-from ciphermq.model.message import OutgoingMessage
-from ciphermq.model.suites import SESSION_KEY_SIZE
-from ciphermq.sealing import derivation
-from ciphermq.sealing.seal import seal
-from ciphermq.telemetry import get_logger
+from ciphermq.protocol import envelope, ids
+from ciphermq.protocol.message import OutgoingMessage
+from ciphermq.protocol.suites import SESSION_KEY_SIZE
 
 RULE_HEADER: Final = "rule"
 VHOST_HEADER: Final = "vhost"

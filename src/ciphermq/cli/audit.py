@@ -18,8 +18,8 @@ from ciphermq.errors import UsageError
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from ciphermq.audit.heads import HeadFile
-    from ciphermq.audit.verify import Verdict
+    from ciphermq._common.audit.heads import HeadFile
+    from ciphermq._common.audit.verify import Verdict
 
 group = typer.Typer(
     name="audit", no_args_is_help=True, help="Read an audit trail, and prove that it is whole."
@@ -57,7 +57,7 @@ def verify(
     """
     import msgspec
 
-    from ciphermq.audit.verify import verify as verify_trail
+    from ciphermq._common.audit.verify import verify as verify_trail
 
     there = home_directory(home)
     kept = list(_given_heads(heads) if heads else _heads_here(there))
@@ -133,7 +133,7 @@ def show(
     as_json: JsonOption = False,
 ) -> None:
     """Print the entries of a trail, oldest first; with --json as they are stored."""
-    from ciphermq.audit.verify import read_trail
+    from ciphermq._common.audit.verify import read_trail
 
     for path, read in read_trail(_trail_in(directory, home_directory(home))):
         if read.torn:
@@ -171,7 +171,7 @@ def _text(value: object) -> str:
 
 def _trail_in(directory: Path | None, home: Path) -> Path:
     """Find the trail: in a server's directory, in its data directory, or the directory itself."""
-    from ciphermq.settings.server import AUDIT_DIRECTORY
+    from ciphermq.server.settings.server import AUDIT_DIRECTORY
 
     start = home / "server" if directory is None else directory
     for place in (start / "data" / AUDIT_DIRECTORY, start / AUDIT_DIRECTORY):
@@ -181,7 +181,7 @@ def _trail_in(directory: Path | None, home: Path) -> Path:
 
 
 def _given_heads(paths: list[Path]) -> Iterator[HeadFile]:
-    from ciphermq.audit.heads import read_witness
+    from ciphermq._common.audit.heads import read_witness
 
     for path in paths:
         found = sorted(path.glob("*.json")) if path.is_dir() else [path]
@@ -191,7 +191,7 @@ def _given_heads(paths: list[Path]) -> Iterator[HeadFile]:
 
 
 def _heads_here(home: Path) -> Iterator[HeadFile]:
-    from ciphermq.audit.heads import read_witness
+    from ciphermq._common.audit.heads import read_witness
     from ciphermq.client.identity import files
     from ciphermq.client.identity.files import AUDIT_HEADS
 

@@ -7,19 +7,18 @@ completion answer at once.
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Annotated, Final
 
 import typer
 
-from ciphermq import textfile
+from ciphermq._common import textfile
 from ciphermq.cli import audit, page, request
 from ciphermq.cli.broker import (
     access_rules,
     backup,
     config,
-    engine,
     exchanges,
     health,
     journal,
@@ -30,12 +29,12 @@ from ciphermq.cli.broker import (
 )
 from ciphermq.cli.common.errors import ending
 from ciphermq.cli.demo import demo
+from ciphermq.cli.extensions import Command, command_of
 from ciphermq.cli.identities import ca, groups, hsm, identity, init, keys
 from ciphermq.cli.messages import receive, send
-from ciphermq.v1.cli import programs
 from ciphermq.version import __version__
 
-COMMANDS: Final[Mapping[str, tuple[Callable[..., None] | typer.Typer, ...]]] = {
+COMMANDS: Final[Mapping[str, tuple[Command, ...]]] = {
     "Set up": (
         init.init,
         server.server,
@@ -48,7 +47,7 @@ COMMANDS: Final[Mapping[str, tuple[Callable[..., None] | typer.Typer, ...]]] = {
         hsm.group,
     ),
     "Messages": (send.send, receive.receive, request.request),
-    "As CipherMQ 1.x did": (programs.sender, programs.receiver),
+    "As CipherMQ 1.x did": (command_of("v1", "sender"), command_of("v1", "receiver")),
     "Inspect and repair": (
         queues.group,
         exchanges.group,
@@ -63,7 +62,13 @@ COMMANDS: Final[Mapping[str, tuple[Callable[..., None] | typer.Typer, ...]]] = {
         health.health,
         page.page,
     ),
-    "Keep": (backup.backup, backup.restore, journal.group, engine.group, audit.group),
+    "Keep": (
+        backup.backup,
+        backup.restore,
+        journal.group,
+        command_of("cluster", "engine"),
+        audit.group,
+    ),
     "Demonstration": (demo.demo,),
 }
 """The commands and groups of commands under each heading of the help, in its order."""

@@ -7,7 +7,7 @@ from typing import Annotated, Final
 
 import typer
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.cli.common.connecting import (
     ConnectionOptions,
     connected,
@@ -38,8 +38,8 @@ def page(
     """Print a link to the broker's page with which a browser may change things. It works once.
 
     Without a link the page only shows, and only to who is on the broker's machine."""
-    from ciphermq.net.address import parse_url
-    from ciphermq.wire.cmq2 import frames
+    from ciphermq.protocol.cmq2 import frames
+    from ciphermq.transport.address import parse_url
 
     identity = load_identity(access, administers=True)
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.cli.common.connecting import ConnectionOptions, connected, load_identity, with_access
 from ciphermq.cli.common.options import JsonOption, run
 from ciphermq.cli.common.values import DurationParser

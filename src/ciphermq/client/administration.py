@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from typing import Any
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.client import queue_properties
 from ciphermq.client.context import ClientContext
 from ciphermq.errors import UsageError
-from ciphermq.model import ids
-from ciphermq.model.topology import ExchangeType
+from ciphermq.protocol import ids
+from ciphermq.protocol.cmq2 import frames
+from ciphermq.protocol.topology import ExchangeType
 from ciphermq.v1.message import is_message_id
-from ciphermq.wire.cmq2 import frames
 
 
 class Administration:
@@ -381,7 +381,7 @@ class Administration:
         Internal: for CipherMQ's own use.
 
         Args:
-            kind: The request's class in `ciphermq.wire.cmq2.frames`.
+            kind: The request's class in `ciphermq.protocol.cmq2.frames`.
             **members: Its fields.
 
         Returns:

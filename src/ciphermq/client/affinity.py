@@ -10,7 +10,7 @@ import os
 from asyncio import get_running_loop
 
 from ciphermq.errors import UsageError
-from ciphermq.net.forking import forked
+from ciphermq.transport.forking import forked
 
 
 class Affinity:

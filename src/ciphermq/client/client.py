@@ -20,7 +20,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 from weakref import WeakSet, WeakValueDictionary, proxy
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq._common.clock import now_ms
+from ciphermq._common.installed import needing
+from ciphermq._common.quantities import Seconds, to_seconds
+from ciphermq._common.threads import in_thread
 from ciphermq.client.administration import Administration
 from ciphermq.client.connection.key_cache import KeyCache
 from ciphermq.client.context import ClientContext
@@ -44,13 +48,9 @@ from ciphermq.client.sending.publisher import OrderedPublisher
 from ciphermq.client.sending.relay import Relay
 from ciphermq.client.sending.sealing import Route, Sealer
 from ciphermq.client.sending.sender import Sender, close_all
-from ciphermq.clock import now_ms
+from ciphermq.crypto.key_records import VerifiedRecord
 from ciphermq.errors import UsageError
-from ciphermq.installed import needing
-from ciphermq.key_records import VerifiedRecord
-from ciphermq.model.message import Payload
-from ciphermq.net.threads import in_thread
-from ciphermq.quantities import Seconds, to_seconds
+from ciphermq.protocol.message import Payload
 
 if TYPE_CHECKING:
     from ciphermq.v1.client.peers import V1Peers

@@ -12,11 +12,11 @@ from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq._common.quantities import Seconds, to_seconds
+from ciphermq._common.threads import in_thread
 from ciphermq.errors import UsageError
-from ciphermq.net.options import LinkOptions
-from ciphermq.net.threads import in_thread
-from ciphermq.quantities import Seconds, to_seconds
+from ciphermq.transport.options import LinkOptions
 
 if TYPE_CHECKING:
     from ciphermq.client.client import Client
@@ -144,7 +144,7 @@ def load_identity(selector: str | Path | None, passphrase: str | None) -> Identi
 
     It reads files and stretches a passphrase, which takes half a second.
     """
-    from ciphermq import textfile
+    from ciphermq._common import textfile
     from ciphermq.client.identity import files
     from ciphermq.client.identity.identity import Identity
 

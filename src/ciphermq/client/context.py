@@ -12,7 +12,10 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq._common.clock import now_ms
+from ciphermq._common.telemetry import get_logger
+from ciphermq._common.threads import in_thread
 from ciphermq.client.connection import revocation_lists
 from ciphermq.client.connection.audit_witness import AuditWitness
 from ciphermq.client.connection.broker_connection import BrokerConnection, open_connection
@@ -21,7 +24,6 @@ from ciphermq.client.connection.reconnect import ReconnectingConnection
 from ciphermq.client.connection.retry import while_unavailable
 from ciphermq.client.identity.files import AUDIT_HEADS
 from ciphermq.client.identity.identity import Identity
-from ciphermq.clock import now_ms
 from ciphermq.errors import (
     CipherMQError,
     ConnectionLost,
@@ -33,12 +35,10 @@ from ciphermq.errors import (
     TokenAway,
     WaitTimeout,
 )
-from ciphermq.model import keyrecord
-from ciphermq.net.options import LinkOptions
-from ciphermq.net.threads import in_thread
-from ciphermq.telemetry import get_logger
-from ciphermq.wire.cmq2 import frames
-from ciphermq.wire.cmq2.frames import Request
+from ciphermq.protocol import keyrecord
+from ciphermq.protocol.cmq2 import frames
+from ciphermq.protocol.cmq2.frames import Request
+from ciphermq.transport.options import LinkOptions
 
 T = TypeVar("T")
 

@@ -23,12 +23,12 @@ from typing import Final
 
 import msgspec
 
+from ciphermq._common import disk
 from ciphermq.client.identity import files
 from ciphermq.client.identity.identity import Identity
 from ciphermq.errors import IdentityError, WaitTimeout
-from ciphermq.keystore import disk
-from ciphermq.model import grouprecord
-from ciphermq.model.grouprecord import GroupRecord
+from ciphermq.protocol import grouprecord
+from ciphermq.protocol.grouprecord import GroupRecord
 
 MAX_REMOVED: Final = 1024
 """Removed members that a state remembers, the latest ones: four times a full group."""

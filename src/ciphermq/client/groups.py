@@ -23,11 +23,18 @@ from contextlib import asynccontextmanager, suppress
 from datetime import timedelta
 from typing import Final, NamedTuple
 
-from ciphermq import group_records, key_records, limits
+from ciphermq._common import limits
+from ciphermq._common.clock import now_ms
+from ciphermq._common.telemetry import get_logger
+from ciphermq._common.threads import in_thread
 from ciphermq.client.connection.records import client_record, group_record
 from ciphermq.client.context import ClientContext
 from ciphermq.client.group_log import MAX_REMOVED, GroupLog, SigningState
-from ciphermq.clock import now_ms
+from ciphermq.crypto import group_records, key_records
+from ciphermq.crypto.group_records import VerifiedGroup
+from ciphermq.crypto.sealing import groups
+from ciphermq.crypto.sealing.groups import GroupKey
+from ciphermq.crypto.sealing.seal import ReceiverKey
 from ciphermq.errors import (
     AccessRefused,
     BadRequest,
@@ -41,15 +48,9 @@ from ciphermq.errors import (
     UnknownReceiver,
     UsageError,
 )
-from ciphermq.group_records import VerifiedGroup
-from ciphermq.model import grouprecord, ids
-from ciphermq.model.grouprecord import GroupMember, GroupRecord
-from ciphermq.net.threads import in_thread
-from ciphermq.sealing import groups
-from ciphermq.sealing.groups import GroupKey
-from ciphermq.sealing.seal import ReceiverKey
-from ciphermq.telemetry import get_logger
-from ciphermq.wire.cmq2 import frames
+from ciphermq.protocol import grouprecord, ids
+from ciphermq.protocol.cmq2 import frames
+from ciphermq.protocol.grouprecord import GroupMember, GroupRecord
 
 _DAY_MS: Final = limits.DAY * 1000
 _ATTEMPTS: Final = 5

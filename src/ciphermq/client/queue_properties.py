@@ -10,8 +10,8 @@ from typing import Any
 from ciphermq.client.connection.retry import while_unavailable
 from ciphermq.client.context import ClientContext
 from ciphermq.errors import NotFound, Unavailable
-from ciphermq.model.topology import QUEUE_PROPERTIES, QueueSpec
-from ciphermq.wire.cmq2 import frames
+from ciphermq.protocol.cmq2 import frames
+from ciphermq.protocol.topology import QUEUE_PROPERTIES, QueueSpec
 
 Rows = Callable[[str, str], AsyncIterator[dict[str, Any]]]
 """`Client.rows`."""

@@ -26,7 +26,8 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 from weakref import WeakValueDictionary
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq._common.telemetry import get_logger
 from ciphermq.client.context import ClientContext
 from ciphermq.client.payloads.headers import PAYLOAD_HEADER, manifest_in
 from ciphermq.client.receiving.inbox import UnsealedBatch
@@ -43,10 +44,9 @@ from ciphermq.errors import (
     UsageError,
     WaitTimeout,
 )
-from ciphermq.model import ids
-from ciphermq.model.message import REPLY_HEADER, REQUEST_HEADER, Payload
-from ciphermq.telemetry import get_logger
-from ciphermq.wire.cmq2 import frames
+from ciphermq.protocol import ids
+from ciphermq.protocol.cmq2 import frames
+from ciphermq.protocol.message import REPLY_HEADER, REQUEST_HEADER, Payload
 
 _NUMBER: Final = re.compile(r"([0-9a-f]{24})\.[0-9]{1,20}")
 

@@ -13,9 +13,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
 
-from ciphermq import limits
+from ciphermq._common import disk, limits
 from ciphermq.errors import CipherMQError, UsageError
-from ciphermq.keystore import disk
 
 _PAGE_SIZE: Final = 32 * limits.KIB
 """Of a new file. Payloads of half a megabyte cost half as much as with SQLite's 4 KiB, and small

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from ciphermq.installed import needing
+from ciphermq._common.installed import needing
 
 with needing("a transport for Kombu"):
     from kombu.transport import TRANSPORT_ALIASES

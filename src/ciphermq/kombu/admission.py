@@ -10,16 +10,16 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
+from ciphermq._common.clock import now_ms
+from ciphermq._common.telemetry import get_logger
 from ciphermq.client.receiving.inbox import UnsealedBatch
 from ciphermq.client.receiving.messages import Message
-from ciphermq.clock import now_ms
 from ciphermq.errors import MalformedBatch
 from ciphermq.kombu import celery_hooks
 from ciphermq.kombu.connection import ConnectionSettings
 from ciphermq.kombu.payload import decode_head, eta_of
 from ciphermq.kombu.routes import DeclaredRoutes, Destination, without_prefix
-from ciphermq.model.ids import DEAD_PREFIX, is_client_id
-from ciphermq.telemetry import get_logger
+from ciphermq.protocol.ids import DEAD_PREFIX, is_client_id
 
 _ANYBODY: Final = "*"
 _MOST_WARNINGS: Final = 100

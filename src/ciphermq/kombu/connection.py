@@ -15,10 +15,10 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 
 import msgspec
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq._common.quantities import parse_duration, parse_size, to_seconds
 from ciphermq.errors import UsageError
-from ciphermq.net.address import SCHEME
-from ciphermq.quantities import parse_duration, parse_size, to_seconds
+from ciphermq.transport.address import SCHEME
 
 _CONTROL_MAX_AGE: Final = 2.0 * limits.CLOCK_SKEW
 """Seconds for which a control command counts. A fresh command from a machine whose clock is behind

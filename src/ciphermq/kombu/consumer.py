@@ -13,7 +13,7 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.client.client import Client
 from ciphermq.client.receiving.fetching import messages_of
 from ciphermq.client.receiving.inbox import UnsealedBatch

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import Final, NamedTuple
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.client.client import Client
 from ciphermq.client.receiving.subscription import Subscription
 

@@ -14,7 +14,8 @@ from typing import Any, TypeVar
 
 from kombu.exceptions import OperationalError
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq._common.telemetry import get_logger
 from ciphermq.client.receiving.messages import Message
 from ciphermq.errors import UsageError, WaitTimeout
 from ciphermq.kombu import shared
@@ -24,7 +25,6 @@ from ciphermq.kombu.consumer import Answer, QueueConsumer
 from ciphermq.kombu.prefetch import ChannelPrefetch
 from ciphermq.kombu.topology import KombuTopology
 from ciphermq.kombu.wakeup import Wakeup
-from ciphermq.telemetry import get_logger
 
 T = TypeVar("T")
 

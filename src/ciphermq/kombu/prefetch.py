@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 from typing import Final, Protocol
 
-from ciphermq import limits
+from ciphermq._common import limits
 
 _OFFER_TIMEOUT: Final = 0.05
 """Seconds after which free capacity is offered to the next queue: more than a round trip."""

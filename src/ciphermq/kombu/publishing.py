@@ -9,7 +9,7 @@ from __future__ import annotations
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.errors import AccessRefused, NotFound, Unroutable
 from ciphermq.kombu import results
 from ciphermq.kombu.link import BrokerLink

@@ -11,8 +11,8 @@ from collections import defaultdict
 from collections.abc import Iterable
 from typing import Final
 
-from ciphermq.model.topology import ExchangeType
-from ciphermq.patterns import matches_topic
+from ciphermq._common.patterns import matches_topic
+from ciphermq.protocol.topology import ExchangeType
 
 SHORT_LIVED: Final = "kombu.queues"
 """The exchange that takes the place of the default one for short-lived queues."""

@@ -22,7 +22,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final, Protocol
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.client import connecting
 from ciphermq.client.client import Client
 from ciphermq.client.sync.loop import called, running_loop

@@ -24,8 +24,8 @@ from ciphermq.kombu.arguments import (
 )
 from ciphermq.kombu.keepalive import KeepAlive
 from ciphermq.kombu.routes import SHORT_LIVED, DeclaredRoutes, Destination
-from ciphermq.model import ids
-from ciphermq.model.topology import ExchangeType, QueueSpec
+from ciphermq.protocol import ids
+from ciphermq.protocol.topology import ExchangeType, QueueSpec
 
 _DEAD_LETTER_ROUTE: Final = frozenset({"dead_letter_exchange", "dead_letter_key"})
 

@@ -42,7 +42,7 @@ from ciphermq.kombu.payload import decode_body
 from ciphermq.kombu.prefetch import ChannelPrefetch
 from ciphermq.kombu.publishing import publish
 from ciphermq.kombu.topology import KombuTopology
-from ciphermq.net import address
+from ciphermq.transport import address
 
 _SHOWN_AT_ONCE: Final = 64
 """Messages shown before the event loop gets to do other work."""

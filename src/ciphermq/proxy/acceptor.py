@@ -8,10 +8,10 @@ import socket
 from collections.abc import Callable, Iterable
 from typing import Final
 
+from ciphermq._common.telemetry import get_logger
 from ciphermq.proxy import limits
 from ciphermq.proxy.addresses import OUT_OF_RESOURCES, Address
 from ciphermq.proxy.model import Listener
-from ciphermq.telemetry import get_logger
 
 _log = get_logger("proxy.listeners")
 

@@ -21,7 +21,7 @@ import msgspec
 from msgspec.structs import replace
 
 from ciphermq.errors import ProxyError
-from ciphermq.model import ids
+from ciphermq.protocol import ids
 from ciphermq.proxy import limits
 from ciphermq.proxy.model import (
     AuthService,

@@ -38,9 +38,9 @@ from typing import Any, Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from ciphermq import limits, textfile
+from ciphermq._common import disk, limits, textfile
+from ciphermq._common.quantities import parse_duration, parse_size
 from ciphermq.errors import ConfigError, ProxyError, UsageError
-from ciphermq.keystore import disk
 from ciphermq.proxy.changes import AddFarm, StartListening, check_limit, check_names, check_sealing
 from ciphermq.proxy.model import (
     DEFAULT_SELECTOR,
@@ -52,7 +52,6 @@ from ciphermq.proxy.model import (
 )
 from ciphermq.proxy.sealing_checks import check_settings
 from ciphermq.proxy.selectors import PARTITIONS, SELECTORS
-from ciphermq.quantities import parse_duration, parse_size
 
 _BARE: Final = re.compile(r"[A-Za-z0-9_-]+")
 HEAD: Final = (

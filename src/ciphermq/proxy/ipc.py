@@ -21,10 +21,10 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import ChannelLost, CipherMQError, ProxyError
 from ciphermq.proxy.messages import ANSWERS
-from ciphermq.telemetry import get_logger
 
 _NOTIFICATION, _REQUEST, _RESPONSE, _ERROR = range(4)
 _LAST, _MORE = b"\0", b"\1"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from ciphermq.limits import KIB
+from ciphermq._common.limits import KIB
 
 AMQP_FRAME: Final = 128 * KIB
 """The largest frame-max that the proxy offers and accepts. It is RabbitMQ's default."""

@@ -15,9 +15,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, NoReturn
 
-from ciphermq import fips
+from ciphermq._common.installed import needing
+from ciphermq._common.quantities import parse_duration
+from ciphermq.crypto import fips
 from ciphermq.errors import CipherMQError, ConfigError, NotInstalled, UsageError
-from ciphermq.installed import needing
 from ciphermq.proxy import compiled, limits
 from ciphermq.proxy.changes import (
     AddBackend,
@@ -28,7 +29,6 @@ from ciphermq.proxy.changes import (
     StartListening,
 )
 from ciphermq.proxy.model import Backend, Destination, Farm, Listener, Target
-from ciphermq.quantities import parse_duration
 from ciphermq.version import __version__
 
 DESCRIPTION = """An AMQP 0.9.1 proxy: routes each virtual host to its broker or farm.
@@ -47,7 +47,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     words = sys.argv[1:] if arguments is None else list(arguments)
     if words[:1] == ["demo"]:
         # The demo runs as a separate program, so that the proxy needn't import the whole package.
-        command = [sys.executable, "-m", "ciphermq.cli.demo.sealed", *words[1:]]
+        command = [sys.executable, "-m", "ciphermq.proxy.sealing.demo", *words[1:]]
         os.execv(sys.executable, command)  # noqa: S606 - our own command
     flags = parser()
     _run(flags, flags.parse_args(arguments), default_control())

@@ -17,7 +17,7 @@ from typing import Annotated, Final, Literal
 import msgspec
 from msgspec.structs import replace
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.proxy import limits as proxy_limits
 
 LimitKind = Literal[

@@ -7,13 +7,13 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.proxy.ipc import MessagePipe
 from ciphermq.proxy.messages import Recorded, SessionEvent
 from ciphermq.proxy.statistics import Ending
 
 if TYPE_CHECKING:
-    from ciphermq.audit.trail import AuditTrail
+    from ciphermq._common.audit.trail import AuditTrail
     from ciphermq.proxy.session.session import ProxySession
 
 
@@ -64,7 +64,7 @@ def record(trail: AuditTrail, events: Iterable[SessionEvent]) -> None:
 def trail_in(directory: Path | None) -> AuditTrail:
     """Return the supervisor's audit trail, not yet started. Without a directory it records
     nothing."""
-    from ciphermq.audit.trail import NoTrail, Trail
+    from ciphermq._common.audit.trail import NoTrail, Trail
 
     return NoTrail() if directory is None else Trail(directory)
 

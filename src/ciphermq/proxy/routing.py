@@ -21,6 +21,7 @@ from collections.abc import Callable, Sequence
 from itertools import groupby
 from typing import NamedTuple
 
+from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import SessionRefused as Refusal
 from ciphermq.proxy import limits
 from ciphermq.proxy.addresses import OUT_OF_RESOURCES
@@ -28,7 +29,6 @@ from ciphermq.proxy.amqp import methods
 from ciphermq.proxy.health import Health
 from ciphermq.proxy.model import Backend, Configuration, Farm
 from ciphermq.proxy.selectors import BUILT_IN, PARTITIONS, SELECTORS, Asking, Partition, Selector
-from ciphermq.telemetry import get_logger
 
 _log = get_logger("proxy.session")
 

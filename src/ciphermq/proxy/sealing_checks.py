@@ -14,8 +14,8 @@ from collections.abc import Collection, Sequence
 from typing import Final
 from urllib.parse import unquote
 
+from ciphermq._common.patterns import matches, matches_topic
 from ciphermq.errors import ProxyError
-from ciphermq.patterns import matches, matches_topic
 from ciphermq.proxy.model import ConsumeRule, PublishRule, SealingSettings
 
 _OPTIONS: Final = frozenset({"REQUIRED", "SIGNED", "UNCHANGED", "AGE", "REFUSED", "FROM"})

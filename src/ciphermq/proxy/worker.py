@@ -21,7 +21,8 @@ from typing import TYPE_CHECKING, Any, Final
 import uvloop
 from msgspec.structs import asdict
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import TableError
 from ciphermq.proxy import limits as proxy_limits
 from ciphermq.proxy import messages
@@ -52,7 +53,6 @@ from ciphermq.proxy.stats.sessions import SessionTotals
 from ciphermq.proxy.supervisor.logs import LogLines
 from ciphermq.proxy.supervisor.numbering import SessionNumbers
 from ciphermq.proxy.supervisor.process import process_now
-from ciphermq.telemetry import get_logger
 
 if TYPE_CHECKING:
     from ciphermq.proxy.sealing.service import SealingService

@@ -18,16 +18,16 @@ from typing import Final, NamedTuple
 
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq._common.telemetry import get_logger
+from ciphermq.crypto.pki import dates, names
 from ciphermq.errors import CertificateError, CipherMQError
-from ciphermq.model import grouprecord, keyrecord
-from ciphermq.model.ids import group_owner
-from ciphermq.net.tls_connection import TlsConnection
-from ciphermq.pki import dates, names
+from ciphermq.protocol import grouprecord, keyrecord
+from ciphermq.protocol.ids import group_owner
 from ciphermq.server.catalog.interface import KeyEntry
 from ciphermq.server.context import ServerContext
 from ciphermq.server.tls_reload import TlsReloader
-from ciphermq.telemetry import get_logger
+from ciphermq.transport.tls_connection import TlsConnection
 
 MAX_CLIENTS: Final = 20_000
 """Clients whose last handshake is remembered, at about 1 KiB each. Beyond that, the one that has

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Protocol
 
-from ciphermq.http.metrics import Values
+from ciphermq._common.http.metrics import Values
 
 
 class ClusterMonitor(Protocol):

@@ -7,11 +7,11 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Collection
 from typing import Any, TypeVar
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import CatalogError, InternalError, JournalFailed, Refused, Unavailable
-from ciphermq.net.frame_connection import FrameConnection
-from ciphermq.telemetry import get_logger
-from ciphermq.wire.cmq2.frames import ConfirmFrame, ConfirmKind
+from ciphermq.protocol.cmq2.frames import ConfirmFrame, ConfirmKind
+from ciphermq.transport.frame_connection import FrameConnection
 
 
 class ConfirmBatcher:

@@ -14,18 +14,12 @@ from typing import NamedTuple
 
 import msgspec
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq._common.telemetry.message_log import BatchAcknowledged, BatchDelivered, MessageEvent
 from ciphermq.errors import AccessRefused, BadRequest, NotFound, ResourceLimit, Unavailable
-from ciphermq.model import bitmap
-from ciphermq.model.bitmap import Bitmap
-from ciphermq.net.frame_connection import FrameConnection
-from ciphermq.server.access.policy import Action, Resource, ResourceKind
-from ciphermq.server.client_session import ListedConsumer
-from ciphermq.server.confirms import ConfirmBatcher, failure, when_done
-from ciphermq.server.context import ServerContext
-from ciphermq.server.engine.interface import Delivery, Sealed
-from ciphermq.telemetry.message_log import BatchAcknowledged, BatchDelivered, MessageEvent
-from ciphermq.wire.cmq2.frames import (
+from ciphermq.protocol import bitmap
+from ciphermq.protocol.bitmap import Bitmap
+from ciphermq.protocol.cmq2.frames import (
     AckFrame,
     Cancel,
     Cancelled,
@@ -38,6 +32,12 @@ from ciphermq.wire.cmq2.frames import (
     Ok,
     ReadPiece,
 )
+from ciphermq.server.access.policy import Action, Resource, ResourceKind
+from ciphermq.server.client_session import ListedConsumer
+from ciphermq.server.confirms import ConfirmBatcher, failure, when_done
+from ciphermq.server.context import ServerContext
+from ciphermq.server.engine.interface import Delivery, Sealed
+from ciphermq.transport.frame_connection import FrameConnection
 
 _pack = msgspec.msgpack.Encoder().encode
 

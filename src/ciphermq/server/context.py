@@ -6,13 +6,15 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from ciphermq import limits
-from ciphermq.audit.trail import AuditTrail, NoTrail
+from ciphermq._common import limits
+from ciphermq._common.audit.trail import AuditTrail, NoTrail
+from ciphermq._common.telemetry import Counters, Refusals
+from ciphermq._common.telemetry.message_log import MessageLog
 from ciphermq.errors import AccessRefused, Refused
-from ciphermq.model.envelope import Header
-from ciphermq.model.ids import DEAD_PREFIX
-from ciphermq.model.payload import parse_queue
-from ciphermq.model.topology import ExchangeSpec, QueueSpec
+from ciphermq.protocol.envelope import Header
+from ciphermq.protocol.ids import DEAD_PREFIX
+from ciphermq.protocol.payload import parse_queue
+from ciphermq.protocol.topology import ExchangeSpec, QueueSpec
 from ciphermq.server.access.dead_letters import DeadLetterPolicy
 from ciphermq.server.access.policy import (
     DEFAULT_EXCHANGE,
@@ -28,8 +30,6 @@ from ciphermq.server.crl_intake import CrlIntake
 from ciphermq.server.engine.interface import Engine
 from ciphermq.server.key_directory import KeyDirectory
 from ciphermq.server.reply_queues import ReplyQueues
-from ciphermq.telemetry import Counters, Refusals
-from ciphermq.telemetry.message_log import MessageLog
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -44,7 +44,8 @@ class ServerContext:
     backpressure: Backpressure
     now_ms: Callable[[], int]
     page_login: Callable[[str], dict[str, str]]
-    """Creates a login on the operators' page for a client, see `ciphermq.wire.cmq2.frames.Page`."""
+    """Creates a login on the operators' page for a client, see
+    `ciphermq.protocol.cmq2.frames.Page`."""
     status: Callable[[], dict[str, dict[str, int | float | str]]]
     max_publish_window: int
     max_payload: int = 0

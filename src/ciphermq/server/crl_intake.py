@@ -11,11 +11,11 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
+from ciphermq._common.telemetry import get_logger
+from ciphermq._common.threads import in_thread
+from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.errors import BadRequest, ReceiverFault
-from ciphermq.net.threads import in_thread
-from ciphermq.pki.crl import RevocationList
 from ciphermq.server.tls_reload import TlsReloader
-from ciphermq.telemetry import get_logger
 
 _log = get_logger("server")
 

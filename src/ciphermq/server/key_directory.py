@@ -17,7 +17,10 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Final, NamedTuple
 
-from ciphermq import group_records, key_records, limits
+from ciphermq._common import limits
+from ciphermq._common.telemetry import get_logger
+from ciphermq.crypto import group_records, key_records
+from ciphermq.crypto.pki.verify import ChainVerifier
 from ciphermq.errors import (
     AccessRefused,
     BadRequest,
@@ -32,16 +35,14 @@ from ciphermq.errors import (
     ResourceLimit,
     Unavailable,
 )
-from ciphermq.model import grouprecord
-from ciphermq.model.grouprecord import GroupRecord
-from ciphermq.model.ids import group_owner, is_receiver
-from ciphermq.model.topology import QueueSpec
-from ciphermq.pki.verify import ChainVerifier
+from ciphermq.protocol import grouprecord
+from ciphermq.protocol.grouprecord import GroupRecord
+from ciphermq.protocol.ids import group_owner, is_receiver
+from ciphermq.protocol.topology import QueueSpec
 from ciphermq.server.access.policy import Resource, ResourceKind
 from ciphermq.server.catalog.interface import Catalog
 from ciphermq.server.engine.interface import Engine
 from ciphermq.server.key_changes import EVERYTHING, UnreadChanges
-from ciphermq.telemetry import get_logger
 
 _DELETED: Final = b""
 """Stored in the place of a deleted group's record. Its version remains: no earlier record of that

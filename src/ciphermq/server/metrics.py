@@ -18,17 +18,17 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from ciphermq import limits
-from ciphermq.http.metrics import Family, Values, full_name, render
-from ciphermq.model.ids import DEAD_PREFIX
-from ciphermq.model.payload import parse_queue
-from ciphermq.model.topology import QueueInfo
-from ciphermq.net.acceptor import ConnectionAcceptor
+from ciphermq._common import limits
+from ciphermq._common.http.metrics import Family, Values, full_name, render
+from ciphermq._common.telemetry import Histogram
+from ciphermq.protocol.ids import DEAD_PREFIX
+from ciphermq.protocol.payload import parse_queue
+from ciphermq.protocol.topology import QueueInfo
 from ciphermq.server.client_certificates import MonitoredClient, first_expiry_ms
 from ciphermq.server.cluster_monitor import ClusterMonitor
 from ciphermq.server.context import ServerContext
 from ciphermq.server.engine.interface import Disk
-from ciphermq.telemetry import Histogram
+from ciphermq.transport.acceptor import ConnectionAcceptor
 from ciphermq.version import __version__
 
 PREFIX: Final = "ciphermq_"

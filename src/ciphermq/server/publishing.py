@@ -12,7 +12,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq._common.telemetry.message_log import BatchPublished, MessagePublished
 from ciphermq.errors import (
     AccessRefused,
     AfterRefusal,
@@ -22,17 +23,16 @@ from ciphermq.errors import (
     ResourceLimit,
     Unavailable,
 )
-from ciphermq.model.envelope import Header, read_header
-from ciphermq.model.payload import parse_queue
-from ciphermq.net.frame_connection import FrameConnection
+from ciphermq.protocol.cmq2.frames import ConfirmKind, PublishFrame, Return, Sealed
+from ciphermq.protocol.envelope import Header, read_header
+from ciphermq.protocol.payload import parse_queue
 from ciphermq.server.catalog.interface import Publication, V1Publication
 from ciphermq.server.confirms import ConfirmBatcher, failure, when_done
 from ciphermq.server.context import ReadPause, ServerContext
 from ciphermq.server.engine.interface import Published, PublishRequest
 from ciphermq.server.recording import record_refusal
-from ciphermq.telemetry.message_log import BatchPublished, MessagePublished
+from ciphermq.transport.frame_connection import FrameConnection
 from ciphermq.v1 import message as v1
-from ciphermq.wire.cmq2.frames import ConfirmKind, PublishFrame, Return, Sealed
 
 _SKEW_MS: Final = limits.CLOCK_SKEW * 1000
 _MAX_AGE_MS: Final = limits.AUTHORITY_LIFETIME * 1000

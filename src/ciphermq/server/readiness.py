@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from cryptography import x509
 
+from ciphermq.crypto.pki import dates, names
 from ciphermq.errors import CertificateError
-from ciphermq.pki import dates, names
 from ciphermq.server.tls_state import TlsState
 
 _NEW_CERTIFICATE = "run `ciphermq ca server` where the CA is"

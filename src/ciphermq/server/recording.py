@@ -12,11 +12,11 @@ from typing import Any, Final
 import msgspec
 
 from ciphermq.errors import AccessRefused, CipherMQError, InternalError
-from ciphermq.model.payload import parse_queue
+from ciphermq.protocol.cmq2.frames import Declare, Delete, FrameType, KeyPut, Request
+from ciphermq.protocol.payload import parse_queue
 from ciphermq.server.access.policy import BROKER, Action
 from ciphermq.server.client_session import ClientConnection
 from ciphermq.server.context import ServerContext
-from ciphermq.wire.cmq2.frames import Declare, Delete, FrameType, KeyPut, Request
 
 _CHANGES: Final[Mapping[FrameType, str]] = {
     FrameType.DECLARE: "declared",

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Final
 
-from ciphermq.telemetry import get_logger
+from ciphermq._common.telemetry import get_logger
 
 Stamp = tuple[int, int, int, int]
 

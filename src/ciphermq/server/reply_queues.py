@@ -10,9 +10,9 @@ from __future__ import annotations
 
 import asyncio
 
-from ciphermq.audit.trail import AuditTrail, NoTrail
+from ciphermq._common.audit.trail import AuditTrail, NoTrail
 from ciphermq.errors import NotFound, Refused
-from ciphermq.model.ids import DEAD_PREFIX, reply_queue_owner
+from ciphermq.protocol.ids import DEAD_PREFIX, reply_queue_owner
 from ciphermq.server.engine.interface import Engine
 
 

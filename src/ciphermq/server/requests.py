@@ -9,31 +9,10 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.errors import AccessRefused, BadRequest, NotFound, UsageError
-from ciphermq.model import bitmap
-from ciphermq.model.envelope import Header, ReceiverRef
-from ciphermq.model.ids import DEAD_PREFIX, check_client_id, group_owner, is_batch_id
-from ciphermq.model.payload import parse_queue
-from ciphermq.model.suites import Suite
-from ciphermq.model.topology import QUEUE_PROPERTIES, Binding, ExchangeSpec, QueueInfo, QueueSpec
-from ciphermq.server.access.policy import (
-    AUDIT_HEAD,
-    BROKER,
-    DEFAULT_EXCHANGE,
-    REVOCATION_LIST,
-    Action,
-    Decision,
-    Resource,
-    ResourceKind,
-    format_rule,
-)
-from ciphermq.server.broker.merging import split_reasons
-from ciphermq.server.context import ServerContext, exchange_resource
-from ciphermq.server.engine.interface import Peeked
-from ciphermq.settings.access_rules import ObjectPattern, parse_question
-from ciphermq.v1 import message
-from ciphermq.wire.cmq2.frames import (
+from ciphermq.protocol import bitmap
+from ciphermq.protocol.cmq2.frames import (
     AuditHead,
     Bind,
     CheckAccess,
@@ -55,6 +34,27 @@ from ciphermq.wire.cmq2.frames import (
     Unbind,
     Update,
 )
+from ciphermq.protocol.envelope import Header, ReceiverRef
+from ciphermq.protocol.ids import DEAD_PREFIX, check_client_id, group_owner, is_batch_id
+from ciphermq.protocol.payload import parse_queue
+from ciphermq.protocol.suites import Suite
+from ciphermq.protocol.topology import QUEUE_PROPERTIES, Binding, ExchangeSpec, QueueInfo, QueueSpec
+from ciphermq.server.access.policy import (
+    AUDIT_HEAD,
+    BROKER,
+    DEFAULT_EXCHANGE,
+    REVOCATION_LIST,
+    Action,
+    Decision,
+    Resource,
+    ResourceKind,
+    format_rule,
+)
+from ciphermq.server.broker.merging import split_reasons
+from ciphermq.server.context import ServerContext, exchange_resource
+from ciphermq.server.engine.interface import Peeked
+from ciphermq.server.settings.access_rules import ObjectPattern, parse_question
+from ciphermq.v1 import message
 
 RequestHandler = Callable[[ServerContext, str, Any], Awaitable[Any]]
 """Handles a client's frame; returns the answer's `result` or raises `Refused`."""

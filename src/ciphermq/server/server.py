@@ -9,41 +9,42 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final, Protocol
 
-from ciphermq import clock, fips, limits
-from ciphermq.audit.trail import AuditTrail, NoTrail, Trail
+from ciphermq._common import clock, limits
+from ciphermq._common.audit.trail import AuditTrail, NoTrail, Trail
+from ciphermq._common.telemetry import Refusals, get_logger
+from ciphermq._common.telemetry.message_log import MessageLog
+from ciphermq._common.threads import in_thread
+from ciphermq.cluster.catalog.revocations import PostgresRevocations
+from ciphermq.cluster.crl_sharing import ListSharing
+from ciphermq.crypto import fips
 from ciphermq.errors import AccessRefused, CertificateError, InternalError, Unavailable
-from ciphermq.net import address, tls
-from ciphermq.net.address import HostPort
-from ciphermq.net.frame_connection import FrameConnection
-from ciphermq.net.listener import ConnectionAcceptor, StartSession, TcpListener
-from ciphermq.net.options import LinkOptions
-from ciphermq.net.threads import in_thread
-from ciphermq.net.tls_connection import TlsConnection
-from ciphermq.net.zmq.listener import ZmqListener
 from ciphermq.server.access.dead_letters import DeadLetterPolicy
 from ciphermq.server.access.policy import Access
 from ciphermq.server.access.reload import AccessReloader, describe
 from ciphermq.server.catalog.interface import Catalog
-from ciphermq.server.catalog.revocations import PostgresRevocations
 from ciphermq.server.client_session import ClientSession
 from ciphermq.server.cluster_monitor import ClusterMonitor, store_warnings
 from ciphermq.server.context import Backpressure, ServerContext
 from ciphermq.server.crl_intake import CrlIntake
-from ciphermq.server.crl_sharing import ListSharing
 from ciphermq.server.engine.interface import Engine
 from ciphermq.server.key_directory import KeyDirectory
 from ciphermq.server.reply_queues import ReplyQueues
 from ciphermq.server.session import Session
+from ciphermq.server.settings import ServerSettings
+from ciphermq.server.settings.connections import rabbitmq_warnings
+from ciphermq.server.settings.ineffective import ineffective_settings
 from ciphermq.server.tls_reload import KEPT_LISTS, TlsReloader, kept_lists
 from ciphermq.server.web import Web
-from ciphermq.settings import ServerSettings
-from ciphermq.settings.connections import rabbitmq_warnings
-from ciphermq.settings.ineffective import ineffective_settings
-from ciphermq.telemetry import Refusals, get_logger
-from ciphermq.telemetry.message_log import MessageLog
+from ciphermq.transport import address, tls
+from ciphermq.transport.address import HostPort
+from ciphermq.transport.frame_connection import FrameConnection
+from ciphermq.transport.listener import ConnectionAcceptor, StartSession, TcpListener
+from ciphermq.transport.options import LinkOptions
+from ciphermq.transport.tls_connection import TlsConnection
 from ciphermq.v1.connection import V1Connection
 from ciphermq.v1.server.session import V1Session
 from ciphermq.version import __version__
+from ciphermq.zmq.sockets.listener import ZmqListener
 
 _STOPPING: Final = "the broker is stopping"
 _DRAIN_STEP: Final = 0.02

@@ -13,19 +13,10 @@ from typing import Any, Final, cast
 
 import msgspec
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import AccessRefused, CipherMQError
-from ciphermq.net.frame_connection import FrameConnection
-from ciphermq.server.confirms import failure, to_refusal, when_done
-from ciphermq.server.consuming import ConsumerHandler
-from ciphermq.server.context import ReadPause, ServerContext
-from ciphermq.server.peer_location import is_on_another_machine
-from ciphermq.server.publishing import PublishHandler
-from ciphermq.server.recording import already_there, record_connection, record_end, record_request
-from ciphermq.server.requests import HANDLERS
-from ciphermq.telemetry import get_logger
-from ciphermq.version import SOFTWARE
-from ciphermq.wire.cmq2.frames import (
+from ciphermq.protocol.cmq2.frames import (
     Close,
     Consume,
     CrlPut,
@@ -39,6 +30,15 @@ from ciphermq.wire.cmq2.frames import (
     Reconnect,
     Request,
 )
+from ciphermq.server.confirms import failure, to_refusal, when_done
+from ciphermq.server.consuming import ConsumerHandler
+from ciphermq.server.context import ReadPause, ServerContext
+from ciphermq.server.peer_location import is_on_another_machine
+from ciphermq.server.publishing import PublishHandler
+from ciphermq.server.recording import already_there, record_connection, record_end, record_request
+from ciphermq.server.requests import HANDLERS
+from ciphermq.transport.frame_connection import FrameConnection
+from ciphermq.version import SOFTWARE
 
 _MAX_MESSAGE: Final = 4096
 _MAX_SOFTWARE: Final = 100

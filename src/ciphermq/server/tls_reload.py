@@ -25,23 +25,23 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Final
 
-from ciphermq.audit.trail import AuditTrail, NoTrail
+from ciphermq._common.audit.trail import AuditTrail, NoTrail
+from ciphermq._common.telemetry import Counters, get_logger
+from ciphermq.crypto.pki import crl_file, dates, names, pem
+from ciphermq.crypto.pki.crl import RevocationList
+from ciphermq.crypto.pki.verify import ChainVerifier
 from ciphermq.errors import (
     CipherMQError,
     IdentityError,
     ReceiverFault,
 )
-from ciphermq.pki import crl_file, dates, names, pem
-from ciphermq.pki.crl import RevocationList
-from ciphermq.pki.verify import ChainVerifier
 from ciphermq.server.reloader import Reloader, Stamp, stamp
+from ciphermq.server.settings import ServerSettings, TlsSection
 from ciphermq.server.tls_state import (
     TlsState,
     load,
     make_context,
 )
-from ciphermq.settings import ServerSettings, TlsSection
-from ciphermq.telemetry import Counters, get_logger
 
 _Stamps = tuple[Stamp | None, ...]
 

@@ -10,7 +10,11 @@ from typing import NamedTuple
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq.crypto.pki import authority, dates, names, pem
+from ciphermq.crypto.pki.crl import RevocationList
+from ciphermq.crypto.pki.names import UNREADABLE
+from ciphermq.crypto.pki.verify import ChainVerifier
 from ciphermq.errors import (
     CertificateError,
     ClockWrong,
@@ -19,12 +23,8 @@ from ciphermq.errors import (
     PassphraseError,
     RevocationListStale,
 )
-from ciphermq.net import tls
-from ciphermq.pki import authority, dates, names, pem
-from ciphermq.pki.crl import RevocationList
-from ciphermq.pki.names import UNREADABLE
-from ciphermq.pki.verify import ChainVerifier
-from ciphermq.settings import TlsSection
+from ciphermq.server.settings import TlsSection
+from ciphermq.transport import tls
 
 
 class TlsState(NamedTuple):

@@ -13,15 +13,14 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from ciphermq._common.http import origin
+from ciphermq._common.http.logins import Logins
+from ciphermq._common.http.metrics import MEDIA_TYPE
+from ciphermq._common.http.origin import BROKER_HEADER
+from ciphermq._common.http.server import HttpServer, Request, Response, text
+from ciphermq._common.http.site import Site
+from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import ListenFailed, NotFound
-from ciphermq.http import origin
-from ciphermq.http.logins import Logins
-from ciphermq.http.metrics import MEDIA_TYPE
-from ciphermq.http.origin import BROKER_HEADER
-from ciphermq.http.server import HttpServer, Request, Response, text
-from ciphermq.http.site import Site
-from ciphermq.net.acceptor import ConnectionAcceptor
-from ciphermq.net.address import HostPort, format_address
 from ciphermq.server import metrics
 from ciphermq.server.access.policy import BROKER, Action
 from ciphermq.server.client_certificates import ClientCertificates
@@ -30,9 +29,10 @@ from ciphermq.server.context import ServerContext
 from ciphermq.server.engine.interface import Disk
 from ciphermq.server.page.page import BrokerPage
 from ciphermq.server.readiness import why_tls_refuses_all
+from ciphermq.server.settings.server import HttpSection
 from ciphermq.server.tls_reload import TlsReloader
-from ciphermq.settings.server import HttpSection
-from ciphermq.telemetry import get_logger
+from ciphermq.transport.acceptor import ConnectionAcceptor
+from ciphermq.transport.address import HostPort, format_address
 
 _READ: Final = ("GET", "HEAD")
 _LOG_IN: Final = (

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.errors import TableFull
 from ciphermq.tables.layout import ORDER, TAG, Layout, tag_of
 

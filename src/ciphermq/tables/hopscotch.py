@@ -22,7 +22,7 @@ from __future__ import annotations
 from itertools import compress, count
 from typing import Final
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.errors import TableFull
 from ciphermq.tables.layout import Layout, tag_of
 

@@ -31,7 +31,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 from zlib import crc32
 
-from ciphermq import system
+from ciphermq._common import system
 from ciphermq.errors import TableInUse, TableRefused, UsageError
 
 _MAGIC: Final = b"CMQTABL1"

@@ -30,7 +30,7 @@ from itertools import compress, count
 from operator import ge
 from typing import Final
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.errors import TableFull
 from ciphermq.tables.layout import Layout, tag_of
 from ciphermq.tables.mapped import MappedFile

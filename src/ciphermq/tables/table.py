@@ -10,9 +10,9 @@ from itertools import islice
 from pathlib import Path
 from typing import Final, Self, TypeVar
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq._common.quantities import Seconds, to_seconds
 from ciphermq.errors import TableError, TableFull, TableRefused, UsageError
-from ciphermq.quantities import Seconds, to_seconds
 from ciphermq.tables.cuckoo import Cuckoo
 from ciphermq.tables.hashing import KeyHash
 from ciphermq.tables.hopscotch import Hopscotch

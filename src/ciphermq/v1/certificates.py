@@ -23,10 +23,9 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from ciphermq import limits
+from ciphermq._common import disk, limits
+from ciphermq.crypto.pki import keyfile, names, profiles
 from ciphermq.errors import AuthorityError, UsageError
-from ciphermq.keystore import disk
-from ciphermq.pki import keyfile, names, profiles
 
 CLIENTS: Final = "clients"
 

@@ -26,10 +26,10 @@ from typing import Annotated, Any, Final, Literal, TypeVar, get_args
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationError
 from pydantic_core import ErrorDetails
 
-from ciphermq import limits, textfile
+from ciphermq._common import limits, textfile
 from ciphermq.errors import ConfigError
-from ciphermq.settings.server import LoggingSection
-from ciphermq.settings.values import MillisecondsValue, SecondsValue
+from ciphermq.server.settings.server import LoggingSection
+from ciphermq.server.settings.values import MillisecondsValue, SecondsValue
 
 FileT = TypeVar("FileT", bound="ClientFile")
 

@@ -12,8 +12,8 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from ciphermq.errors import CipherMQError, ConnectionLost
-from ciphermq.net.frame_connection import MessageConnection, OnLost, ignore
-from ciphermq.net.tls_connection import TlsConnection
+from ciphermq.transport.frame_connection import MessageConnection, OnLost, ignore
+from ciphermq.transport.tls_connection import TlsConnection
 from ciphermq.v1.protocol.codec import encode_reply
 from ciphermq.v1.protocol.machine import V1ServerMachine
 from ciphermq.v1.protocol.messages import Command, InvalidCommand, Reply

@@ -28,11 +28,11 @@ from typing import Final
 from nacl import bindings
 from nacl.exceptions import CryptoError
 
-from ciphermq import fips, limits, textfile
+from ciphermq._common import disk, limits, textfile
+from ciphermq._common.telemetry import get_logger
+from ciphermq.crypto import fips
 from ciphermq.errors import IdentityError, KeyRecordMalformed, WrapRefused
-from ciphermq.keystore import disk
-from ciphermq.model.suites import SESSION_KEY_SIZE
-from ciphermq.telemetry import get_logger
+from ciphermq.protocol.suites import SESSION_KEY_SIZE
 from ciphermq.v1.message import SessionSeal
 
 KEY_SIZE: Final = 32

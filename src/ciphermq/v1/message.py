@@ -30,9 +30,9 @@ from typing import Any, Final
 
 import msgspec
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.errors import BatchTooLarge, MalformedBatch, UsageError
-from ciphermq.model.envelope import HASH_SIZE, Buffer, Header
+from ciphermq.protocol.envelope import HASH_SIZE, Buffer, Header
 
 START: Final = b"{"
 """How every 1.x message begins, and no sealed batch."""

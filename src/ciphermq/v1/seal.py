@@ -21,7 +21,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM, ChaCha20Poly1305
 
 from ciphermq.errors import BodyRefused, MalformedBatch, NotForThisReceiver
-from ciphermq.model.suites import SESSION_KEY_SIZE, TAG_SIZE
+from ciphermq.protocol.suites import SESSION_KEY_SIZE, TAG_SIZE
 from ciphermq.v1 import keys as custody
 from ciphermq.v1 import message as model
 from ciphermq.v1.keys import V1Key

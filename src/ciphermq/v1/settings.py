@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from pydantic import Field
 
-from ciphermq.settings.section import Section
+from ciphermq.server.settings.section import Section
 
 MARK: Final = ("server", "connection_type")
 

@@ -20,14 +20,14 @@
 `ciphermq.zmq.asyncio` has the same for an event loop.
 """
 
-from ciphermq.installed import needing
-from ciphermq.wire.tlszmq.blocks import ALPN
-from ciphermq.wire.tlszmq.dealer import Timeouts
-from ciphermq.wire.tlszmq.router import Peer, SessionLimits
+from ciphermq._common.installed import needing
 from ciphermq.zmq.contexts import client_context, server_context
+from ciphermq.zmq.protocol.blocks import ALPN
+from ciphermq.zmq.protocol.dealer import Timeouts
+from ciphermq.zmq.protocol.router import Peer, SessionLimits
 
 with needing("ciphermq.zmq"):
-    from ciphermq.net.zmq.blocking import TlsDealer, TlsReq, TlsRouter
+    from ciphermq.zmq.sockets.blocking import TlsDealer, TlsReq, TlsRouter
 
 __all__ = [
     "ALPN",

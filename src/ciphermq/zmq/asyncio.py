@@ -16,7 +16,6 @@ a `timeout`: use `asyncio.timeout` or cancel them. The coroutine `drain` replace
 that loop's thread.
 """
 
-from ciphermq.net.zmq.aio import TlsDealer, TlsReq, TlsRouter
 from ciphermq.zmq import (
     ALPN,
     Bounds,
@@ -27,6 +26,7 @@ from ciphermq.zmq import (
     client_context,
     server_context,
 )
+from ciphermq.zmq.sockets.aio import TlsDealer, TlsReq, TlsRouter
 
 __all__ = [
     "ALPN",

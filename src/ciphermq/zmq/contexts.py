@@ -14,14 +14,14 @@ from typing import TYPE_CHECKING, Final
 from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from ciphermq import clock
+from ciphermq._common import clock
+from ciphermq._common.telemetry import get_logger
 from ciphermq.client.identity import files
+from ciphermq.crypto.pki import dates, keyfile, names, pem
 from ciphermq.errors import PassphraseError, UsageError
-from ciphermq.net import tls
-from ciphermq.pki import dates, keyfile, names, pem
-from ciphermq.telemetry import get_logger
-from ciphermq.wire.tlszmq.blocks import ALPN
+from ciphermq.transport import tls
 from ciphermq.zmq.crl_reload import follow_crls
+from ciphermq.zmq.protocol.blocks import ALPN
 
 if TYPE_CHECKING:
     from ciphermq.client.identity.identity import Identity

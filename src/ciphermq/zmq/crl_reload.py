@@ -17,11 +17,11 @@ from typing import Any
 
 from cryptography import x509
 
-from ciphermq import clock, limits
+from ciphermq._common import clock, limits
+from ciphermq._common.telemetry import get_logger
+from ciphermq.crypto.pki import pem
+from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.errors import CipherMQError, RevocationListStale
-from ciphermq.pki import pem
-from ciphermq.pki.crl import RevocationList
-from ciphermq.telemetry import get_logger
 
 _log = get_logger("zmq")
 

@@ -8,9 +8,9 @@ import ssl
 import pamqp.commands as spec
 import pytest
 
-from ciphermq.cli.demo.processes import free_port
 from ciphermq.errors import CipherMQError, ConnectFailed, ConnectionLost, MoveError, TlsFailed
 from ciphermq.proxy.migration.amqp_client import AmqpAddress, AmqpClient
+from ciphermq.testing.processes import free_port
 from support.rabbitmq import Node, wait_until
 
 

@@ -11,7 +11,7 @@ from urllib.parse import quote
 import aiormq
 import pytest
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.errors import CipherMQError, MoveError
 from ciphermq.proxy.migration import limits as migration_limits
 from ciphermq.proxy.migration.amqp_client import MOVE_FRAME_MAX

@@ -18,11 +18,11 @@ import pamqp.frame
 import pytest
 from yarl import URL
 
-from ciphermq.cli.demo.processes import free_port
 from ciphermq.proxy import limits as proxy_limits
 from ciphermq.proxy.migration import limits as migration_limits
 from ciphermq.proxy.migration.main import DONE, REFUSED, STOPPED, UNREACHABLE
 from ciphermq.proxy.migration.moved_queue import is_ours
+from ciphermq.testing.processes import free_port
 from support.moving import Site
 from support.rabbitmq import wait_until
 from support.traffic import Consumer, Publisher

@@ -15,7 +15,7 @@ from pamqp.header import ContentHeader
 from pika.exceptions import ChannelClosedByBroker
 
 from ciphermq.amqp import property_list
-from ciphermq.cli.demo.processes import free_port
+from ciphermq.testing.processes import free_port
 from support.rabbitmq import Vhost, wait_until
 
 

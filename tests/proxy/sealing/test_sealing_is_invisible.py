@@ -6,10 +6,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from urllib.parse import urlsplit
 
-import amqp
 import pika
 import pytest
 
+import amqp
 from support.rabbitmq import Vhost, wait_until
 
 

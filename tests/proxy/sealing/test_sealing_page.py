@@ -14,7 +14,7 @@ import pika
 import pytest
 
 import ciphermq.sync
-from ciphermq.cli.demo.processes import free_port
+from ciphermq.testing.processes import free_port
 from support.background import background_broker
 from support.rabbitmq import Node, Vhost
 

@@ -6,6 +6,6 @@ from contextlib import suppress
 
 if "server" in sys.orig_argv and (silence := os.environ.get("PUBLISHER_SILENCE")):
     with suppress(ImportError):  # an older release
-        from ciphermq.server.engine.rabbitmq import publisher
+        from ciphermq.cluster.engine import publisher
 
         publisher._SILENCE = float(silence)

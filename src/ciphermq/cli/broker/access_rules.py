@@ -43,9 +43,9 @@ def check(
     else 3. A client may ask about itself, an administrator about everybody.
     """
     from ciphermq.errors import UsageError
-    from ciphermq.model.ids import check_client_id
-    from ciphermq.settings.access_rules import parse_question
-    from ciphermq.wire.cmq2 import frames
+    from ciphermq.protocol.cmq2 import frames
+    from ciphermq.protocol.ids import check_client_id
+    from ciphermq.server.settings.access_rules import parse_question
 
     # The broker's refusal of a typing error would end with the same status as "no".
     check_client_id(client)

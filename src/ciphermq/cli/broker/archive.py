@@ -28,20 +28,19 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from ciphermq import system
+from ciphermq._common import disk, system
 from ciphermq.cli.broker.placement import CATALOG, JOURNAL, Placement, single_files
 from ciphermq.errors import StoreError, UsageError
-from ciphermq.keystore import disk
 from ciphermq.server.catalog.copying import check_catalog, copy_catalog
 from ciphermq.server.journal import OsFiles, tools
 from ciphermq.server.journal.backup import copy as copy_journal
+from ciphermq.server.settings import load_server_settings
 from ciphermq.server.storage.inspection import BrokerStorage, inspect
 from ciphermq.server.storage.marker import INNER, Marker, journal_id, write_marker
-from ciphermq.settings import load_server_settings
 from ciphermq.version import __version__
 
 if TYPE_CHECKING:
-    from ciphermq.settings import ServerSettings
+    from ciphermq.server.settings import ServerSettings
 
 FORMAT: Final = 1
 MANIFEST: Final = "MANIFEST.json"

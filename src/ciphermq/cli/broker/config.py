@@ -13,7 +13,7 @@ from ciphermq.cli.common.output import print_json, printable
 from ciphermq.errors import ClusterError, ConfigError
 
 if TYPE_CHECKING:
-    from ciphermq.settings.engine import EngineSection
+    from ciphermq.server.settings.engine import EngineSection
 
 
 def check(
@@ -31,11 +31,11 @@ def check(
     only to engine.management_urls, to warn of RabbitMQ's policies that can lose messages.
     """
     from ciphermq.cli.broker.serve import check_dates, cluster_options
-    from ciphermq.net.address import ZMQ_SCHEME
     from ciphermq.server.catalog.configured import configured_catalog
-    from ciphermq.settings import check_files, load_server_settings
-    from ciphermq.settings.connections import postgresql_warnings, rabbitmq_warnings
-    from ciphermq.settings.ineffective import ineffective_settings
+    from ciphermq.server.settings import check_files, load_server_settings
+    from ciphermq.server.settings.connections import postgresql_warnings, rabbitmq_warnings
+    from ciphermq.server.settings.ineffective import ineffective_settings
+    from ciphermq.transport.address import ZMQ_SCHEME
 
     path = config if config is not None else home_directory(home) / "server" / "config.toml"
     settings = load_server_settings(path)
@@ -97,9 +97,9 @@ class _PolicyCheck(NamedTuple):
 
 def _check_policies(engine: EngineSection) -> _PolicyCheck:
     """Missing access is no warning: ``--strict`` must go on accepting such a configuration."""
-    from ciphermq.server.engine.rabbitmq.management import configured_api
-    from ciphermq.server.engine.rabbitmq.monitor import POLICIES_NOT_CHECKED, POLICIES_UNREADABLE
-    from ciphermq.server.engine.rabbitmq.policies import read_hazards
+    from ciphermq.cluster.engine.management import configured_api
+    from ciphermq.cluster.engine.monitor import POLICIES_NOT_CHECKED, POLICIES_UNREADABLE
+    from ciphermq.cluster.engine.policies import read_hazards
 
     api = configured_api(engine)
     if api is None:
@@ -118,7 +118,7 @@ def show(config: ConfigOption = None, home: HomeOption = None, as_json: JsonOpti
 
     Passwords and keys are not shown.
     """
-    from ciphermq.settings import load_server_settings, render_settings
+    from ciphermq.server.settings import load_server_settings, render_settings
 
     path = config if config is not None else home_directory(home) / "server" / "config.toml"
     settings = load_server_settings(path)

@@ -75,7 +75,7 @@ def declare(
     as_json: JsonOption = False,
 ) -> None:
     """Make an exchange, which you own. If it exists with the same properties, nothing happens."""
-    from ciphermq.wire.cmq2 import frames
+    from ciphermq.protocol.cmq2 import frames
 
     ask(access, frames.Declare, exchange={"name": exchange, "type": kind.value})
     report(f"exchange {exchange!r} exists", {"exchange": exchange}, as_json=as_json)
@@ -92,7 +92,7 @@ def delete(
     as_json: JsonOption = False,
 ) -> None:
     """Delete an exchange and its bindings. No message is lost: exchanges hold none."""
-    from ciphermq.wire.cmq2 import frames
+    from ciphermq.protocol.cmq2 import frames
 
     ask(access, frames.Delete, exchange=exchange, if_unused=if_unused)
     report(f"exchange {exchange!r} is deleted", {"exchange": exchange}, as_json=as_json)
@@ -107,7 +107,7 @@ def bind(
     as_json: JsonOption = False,
 ) -> None:
     """Route messages with a matching key from an exchange to a queue."""
-    from ciphermq.wire.cmq2 import frames
+    from ciphermq.protocol.cmq2 import frames
 
     binding = {"exchange": exchange, "queue": queue, "routing_key": key}
     ask(access, frames.Bind, **binding)
@@ -125,7 +125,7 @@ def unbind(
     as_json: JsonOption = False,
 ) -> None:
     """Undo a `bind` with the same key."""
-    from ciphermq.wire.cmq2 import frames
+    from ciphermq.protocol.cmq2 import frames
 
     binding = {"exchange": exchange, "queue": queue, "routing_key": key}
     ask(access, frames.Unbind, **binding)

@@ -17,7 +17,7 @@ from ciphermq.errors import ConfigError, ConnectFailed, Unavailable, UsageError
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from ciphermq.settings.values import Address
+    from ciphermq.server.settings.values import Address
 
 _ANY: Final = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104  (to connect to, not to listen on)
 
@@ -70,8 +70,8 @@ def health(
 
 def _configured(path: Path) -> tuple[str, Address | None]:
     """The URL of a configured broker's HTTP server, and the address for its clients."""
-    from ciphermq.settings import load_server_settings
-    from ciphermq.settings.values import Address
+    from ciphermq.server.settings import load_server_settings
+    from ciphermq.server.settings.values import Address
 
     settings = load_server_settings(path, secrets=False)
     address, broker = settings.http.address, settings.server.address
@@ -86,7 +86,7 @@ def _ask(url: str, what: str, timeout: float, expected: Address | None) -> tuple
     another broker does."""
     from http.client import HTTPConnection, HTTPException, InvalidURL
 
-    from ciphermq.http.origin import BROKER_HEADER
+    from ciphermq._common.http.origin import BROKER_HEADER
 
     try:
         parts = urlsplit(url)

@@ -37,9 +37,9 @@ DirectoryArgument = Annotated[
 def locate(path: Path) -> tuple[Path, BrokerStorage | None]:
     """Return the journal that a path stands for, and the rest of its broker's state, if any."""
     from ciphermq.server.journal import OsFiles, tools
+    from ciphermq.server.settings import load_server_settings
+    from ciphermq.server.settings.server import JOURNAL_DIRECTORY
     from ciphermq.server.storage.inspection import BrokerStorage
-    from ciphermq.settings import load_server_settings
-    from ciphermq.settings.server import JOURNAL_DIRECTORY
 
     def configured(config: Path) -> BrokerStorage:
         settings = load_server_settings(config, secrets=False)

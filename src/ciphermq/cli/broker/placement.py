@@ -7,14 +7,13 @@ import re
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from ciphermq import textfile
+from ciphermq._common import disk, textfile
 from ciphermq.errors import StoreError, UsageError
-from ciphermq.keystore import disk
-from ciphermq.settings import load_server_settings
-from ciphermq.settings.server import ENVIRONMENT_DELIMITER, ENVIRONMENT_PREFIX
+from ciphermq.server.settings import load_server_settings
+from ciphermq.server.settings.server import ENVIRONMENT_DELIMITER, ENVIRONMENT_PREFIX
 
 if TYPE_CHECKING:
-    from ciphermq.settings import ServerSettings
+    from ciphermq.server.settings import ServerSettings
 
 CATALOG: Final = "catalog.db"
 JOURNAL: Final = "journal"

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
 import typer
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.cli.common.connecting import (
     ConnectionOptions,
     ask,
@@ -77,8 +77,8 @@ def list_queues(
 
 
 def _kind(name: str, *, inbox: bool) -> str:
-    from ciphermq.model.ids import DEAD_PREFIX, group_owner
-    from ciphermq.model.payload import parse_queue
+    from ciphermq.protocol.ids import DEAD_PREFIX, group_owner
+    from ciphermq.protocol.payload import parse_queue
 
     if inbox:
         return "inbox" if group_owner(name) is None else "group"
@@ -167,7 +167,7 @@ def declare(
     as_json: JsonOption = False,
 ) -> None:
     """Make a queue, which you own. If it exists with the same properties, nothing happens."""
-    from ciphermq.wire.cmq2 import frames
+    from ciphermq.protocol.cmq2 import frames
 
     given = _given(
         max_messages,
@@ -320,7 +320,7 @@ def delete(
     as_json: JsonOption = False,
 ) -> None:
     """Delete a queue and all its messages."""
-    from ciphermq.wire.cmq2 import frames
+    from ciphermq.protocol.cmq2 import frames
 
     if not if_empty:
         confirm(f"Delete the queue {queue!r} with all that waits in it?", yes=yes)
@@ -340,7 +340,7 @@ def purge(
     as_json: JsonOption = False,
 ) -> None:
     """Remove all waiting messages from a queue, for good. Messages that receivers hold stay."""
-    from ciphermq.wire.cmq2 import frames
+    from ciphermq.protocol.cmq2 import frames
 
     confirm(f"Remove all messages that wait in {queue!r}, for good?", yes=yes)
     removed = ask(access, frames.Purge, queue=queue)
@@ -383,7 +383,7 @@ def list_dead(
     as_json: JsonOption = False,
 ) -> None:
     """List dead letters and their reasons. `dead` alone does the same."""
-    from ciphermq.model.ids import DEAD_PREFIX
+    from ciphermq.protocol.ids import DEAD_PREFIX
 
     if queue is not None:
         rows = _peeked(access, dead_queue(queue), count)
@@ -442,14 +442,14 @@ def redrive(
 
 def dead_queue(queue: str) -> str:
     """The dead-letter queue of `queue`, or `queue` itself if it is one."""
-    from ciphermq.model.ids import DEAD_PREFIX
+    from ciphermq.protocol.ids import DEAD_PREFIX
 
     return queue if queue.startswith(DEAD_PREFIX) else DEAD_PREFIX + queue
 
 
 async def _has_no_dead_letters(client: Client, dead: str) -> bool:
     """Whether `dead` is the dead-letter queue of an existing queue, and was not made yet."""
-    from ciphermq.model.ids import DEAD_PREFIX
+    from ciphermq.protocol.ids import DEAD_PREFIX
 
     async def exists(name: str) -> bool:
         return name in [row["name"] async for row in client.rows("queues", name)]
@@ -459,7 +459,7 @@ async def _has_no_dead_letters(client: Client, dead: str) -> bool:
 
 def _peeked(access: ConnectionOptions, queue: str, count: int) -> list[dict[str, Any]]:
     """The first batches of a queue, with ids and times formatted for people."""
-    from ciphermq.model.ids import message_id
+    from ciphermq.protocol.ids import message_id
 
     async def look(client: Client) -> list[dict[str, Any]]:
         try:

@@ -12,38 +12,43 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq._common.clock import now_ms
+from ciphermq._common.installed import needing
+from ciphermq._common.telemetry import get_logger
+from ciphermq._common.terminal import has_terminal
 from ciphermq.cli.common.options import run
 from ciphermq.cli.common.output import print_json
-from ciphermq.clock import now_ms
+from ciphermq.cluster.catalog.topology import PostgresTopology
+from ciphermq.cluster.move.contents import count_messages, is_empty
+from ciphermq.crypto.pki.tls import client_context
 from ciphermq.errors import CipherMQError, ConfigError, JournalError
-from ciphermq.installed import needing
-from ciphermq.net.address import ZMQ_SCHEME, HostPort, format_address
-from ciphermq.pki.tls import client_context
 from ciphermq.server import tls_reload, tls_state
 from ciphermq.server.broker import BrokerLimits
 from ciphermq.server.catalog import Catalog, PostgresCatalog, SqliteCatalog
 from ciphermq.server.catalog.configured import configured_catalog
-from ciphermq.server.catalog.topology import PostgresTopology
 from ciphermq.server.cluster_monitor import ClusterMonitor
 from ciphermq.server.engine.embedded import EmbeddedEngine, EmbeddedOptions, StoreOptions
 from ciphermq.server.engine.embedded.journal_store import SpaceLender
 from ciphermq.server.engine.interface import Engine
 from ciphermq.server.journal import OsFiles
 from ciphermq.server.journal.reserve import room_for_a_start
-from ciphermq.server.move.contents import count_messages, is_empty
-from ciphermq.server.move.note import MoveFile, MoveNote, MoveStep
-from ciphermq.server.move.presence import server_present
+from ciphermq.server.logs import Logging
 from ciphermq.server.server import EngineMove, Server
+from ciphermq.server.settings import (
+    EngineSection,
+    ServerSettings,
+    check_files,
+    load_server_settings,
+)
 from ciphermq.server.storage import marker
 from ciphermq.server.storage.inspection import check_before_start
-from ciphermq.settings import EngineSection, ServerSettings, check_files, load_server_settings
-from ciphermq.telemetry import get_logger
-from ciphermq.telemetry.logs import Logging
-from ciphermq.terminal import has_terminal
+from ciphermq.server.storage.move_note import MoveFile, MoveNote, MoveStep
+from ciphermq.server.storage.presence import server_present
+from ciphermq.transport.address import ZMQ_SCHEME, HostPort, format_address
 
 if TYPE_CHECKING:
-    from ciphermq.server.engine.rabbitmq import ClusterOptions, RabbitEngine
+    from ciphermq.cluster.engine import ClusterOptions, RabbitEngine
 
 _ONE_WISH: Final = 0.1
 """Signals within this many seconds count as one request: ``timeout`` sends the process two of
@@ -251,7 +256,7 @@ async def _batches_in_cluster(settings: ServerSettings) -> int:
     if not settings.engine.addresses or settings.database is None:
         return 0
     options = cluster_options(settings.engine)
-    from ciphermq.server.move.check import count_batches
+    from ciphermq.cluster.move.check import count_batches
 
     return await count_batches(options, settings.database)
 
@@ -332,7 +337,7 @@ def _move_to_cluster(
     target: RabbitEngine,
 ) -> EngineMove:
     """Return the move of the journal's messages to RabbitMQ."""
-    from ciphermq.server.move.to_cluster import MoveToCluster
+    from ciphermq.cluster.move.to_cluster import MoveToCluster
 
     storage = settings.storage
     catalogs = None
@@ -352,8 +357,8 @@ def _move_to_journal(
 ) -> EngineMove:
     """Return the move of RabbitMQ's messages to the journal."""
     options = cluster_options(settings.engine)
-    from ciphermq.server.engine.rabbitmq.move.outgoing import ClusterQueues
-    from ciphermq.server.move.to_journal import MoveToJournal
+    from ciphermq.cluster.move.outgoing import ClusterQueues
+    from ciphermq.cluster.move.to_journal import MoveToJournal
 
     source = ClusterQueues(options, _shared_by_servers(catalog))
     return MoveToJournal(file, note, source, target)
@@ -371,7 +376,7 @@ def _rabbit_engine(
 ) -> RabbitEngine:
     """Return the engine whose queues are in RabbitMQ."""
     options = cluster_options(section)
-    from ciphermq.server.engine.rabbitmq import RabbitEngine
+    from ciphermq.cluster.engine import RabbitEngine
 
     return RabbitEngine(options, _shared_by_servers(catalog), limits=broker, may_return=may_return)
 
@@ -380,8 +385,8 @@ def _rabbit_monitor(
     section: EngineSection, catalog: Catalog, engine: RabbitEngine
 ) -> ClusterMonitor:
     """Return what reports the cluster's policies and its backlog."""
-    from ciphermq.server.engine.rabbitmq.management import configured_api
-    from ciphermq.server.engine.rabbitmq.monitor import RabbitMonitor
+    from ciphermq.cluster.engine.management import configured_api
+    from ciphermq.cluster.engine.monitor import RabbitMonitor
 
     return RabbitMonitor(engine.backlog, configured_api(section), lambda: catalog.identity)
 
@@ -389,7 +394,7 @@ def _rabbit_monitor(
 def cluster_options(section: EngineSection) -> ClusterOptions:
     """Return where the configured cluster is, and how to log in."""
     with needing('engine.kind = "rabbitmq"'):
-        from ciphermq.server.engine.rabbitmq import ClusterOptions
+        from ciphermq.cluster.engine import ClusterOptions
     try:
         tls = client_context(section.ca_cert_path) if section.tls else None
     except OSError as error:

@@ -8,9 +8,9 @@ from typing import Annotated
 
 import typer
 
+from ciphermq._common.terminal import has_terminal
 from ciphermq.cli.common.options import HomeOption, JsonOption, home_directory
 from ciphermq.errors import CipherMQError
-from ciphermq.terminal import has_terminal
 
 ConfigOption = Annotated[
     Path | None,
@@ -36,10 +36,10 @@ def server(
     environment.
     """
 
+    from ciphermq._common.telemetry import get_logger
     from ciphermq.cli.broker.serve import serve
-    from ciphermq.settings import check_files, load_server_settings
-    from ciphermq.telemetry import get_logger
-    from ciphermq.telemetry.logs import start_logging
+    from ciphermq.server.logs import start_logging
+    from ciphermq.server.settings import check_files, load_server_settings
 
     # A SIGHUP to reload files would otherwise kill a server that is starting or stopping.
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)

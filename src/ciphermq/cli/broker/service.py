@@ -162,7 +162,7 @@ def _broker_config(config: Path | None) -> Path:
 
 def _broker_unit(config: Path, user: str) -> tuple[str, list[Path]]:
     """Return the unit, and the directories that must belong to its user."""
-    from ciphermq.settings import load_server_settings
+    from ciphermq.server.settings import load_server_settings
 
     settings = load_server_settings(config, secrets=False)
     writable = [config.parent, settings.storage.directory]

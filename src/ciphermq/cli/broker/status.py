@@ -38,7 +38,7 @@ def status(
 
     Warnings go to standard error: certificates and revocation lists that end soon, on the
     broker or in the deployment directory here, and the command that renews them."""
-    from ciphermq.wire.cmq2 import frames
+    from ciphermq.protocol.cmq2 import frames
 
     if connections or consumers:
         rows = list_rows(access, "connections" if connections else "consumers")
@@ -108,7 +108,7 @@ def trace(
     The broker keeps this for some days, for each batch, without content. A message of CipherMQ
     1.x has its own row and id (the header `message_id` where it was received).
     """
-    from ciphermq.model.ids import batch_of
+    from ciphermq.protocol.ids import batch_of
     from ciphermq.v1.message import is_message_id
 
     if not is_message_id(message):
@@ -135,7 +135,7 @@ def trace(
 
 def _batch(message: str, found: dict[str, Any]) -> dict[str, Any]:
     """A batch's row with ids and times formatted for people."""
-    from ciphermq.model.ids import message_id, parse_message_id
+    from ciphermq.protocol.ids import message_id, parse_message_id
 
     batch_id, index = parse_message_id(message)
     row = found | {"batch_id": message_id(batch_id, 0), "index": index}

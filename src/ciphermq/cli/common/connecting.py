@@ -15,7 +15,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple
 import typer
 
 import ciphermq
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq._common.clock import now_ms
 from ciphermq.cli.common import passphrases, tokens
 from ciphermq.cli.common.options import (
     AdministratorOption,
@@ -29,13 +30,12 @@ from ciphermq.cli.common.options import (
 from ciphermq.cli.common.output import printable
 from ciphermq.cli.common.tokens import PinFileOption
 from ciphermq.cli.common.values import DurationParser
-from ciphermq.clock import now_ms
 from ciphermq.errors import CipherMQError
 
 if TYPE_CHECKING:
     from ciphermq.client import Client
     from ciphermq.client.identity.identity import Identity
-    from ciphermq.wire.cmq2.frames import Request
+    from ciphermq.protocol.cmq2.frames import Request
 
 
 _DEFAULT_TIMEOUT: Final = 30.0
@@ -216,7 +216,7 @@ class _Shown(logging.Handler):
     """Prints a log record to standard error like the command's other messages."""
 
     def emit(self, record: logging.LogRecord) -> None:
-        from ciphermq.telemetry.record import RECORD_FIELDS
+        from ciphermq._common.telemetry.record import RECORD_FIELDS
 
         event, fields = getattr(record, RECORD_FIELDS)
         reason = f": {fields['reason']}" if "reason" in fields else ""

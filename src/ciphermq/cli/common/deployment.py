@@ -18,17 +18,22 @@ from typing import Final
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from ciphermq._common import disk
 from ciphermq.client.identity import enrol
 from ciphermq.client.identity.files import IdentitySettings
+from ciphermq.crypto.keystore.passphrase import STRONG, Cost
+from ciphermq.crypto.pki import keyfile, names
+from ciphermq.crypto.pki.authority import (
+    CERTIFICATE,
+    REVOCATION_LIST,
+    Authority,
+    AuthorityDirectory,
+)
 from ciphermq.errors import AuthorityError, CipherMQError, IdentityNotFound, UsageError
-from ciphermq.keystore import disk
-from ciphermq.keystore.passphrase import STRONG, Cost
-from ciphermq.model.suites import Suite
-from ciphermq.net.address import DEFAULT_PORT
-from ciphermq.pki import keyfile, names
-from ciphermq.pki.authority import CERTIFICATE, REVOCATION_LIST, Authority, AuthorityDirectory
+from ciphermq.protocol.suites import Suite
 from ciphermq.server.catalog.at_rest import AtRestKey
-from ciphermq.settings import Address, render_config
+from ciphermq.server.settings import Address, render_config
+from ciphermq.transport.address import DEFAULT_PORT
 
 DEFAULT_HOSTS: Final = ("localhost", "127.0.0.1", "::1")
 ADMINISTRATOR: Final = "admin"

@@ -9,15 +9,15 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from ciphermq._common.clock import now_ms
 from ciphermq.cli.common import passphrases
 from ciphermq.cli.common.options import HOME_VARIABLE, complete_identities
-from ciphermq.clock import now_ms
 from ciphermq.errors import UsageError
 
 if TYPE_CHECKING:
     from ciphermq.cli.common.deployment import Deployment
-    from ciphermq.model.suites import Suite
-    from ciphermq.pki.authority import Authority
+    from ciphermq.crypto.pki.authority import Authority
+    from ciphermq.protocol.suites import Suite
 
 NameArgument = Annotated[
     str,
@@ -54,7 +54,7 @@ SuiteOption = Annotated[
 
 def suite_named(name: str | None) -> Suite | None:
     """The suite that ``--suite`` names; None: it names none."""
-    from ciphermq.model.suites import Suite
+    from ciphermq.protocol.suites import Suite
 
     if name is None:
         return None
@@ -83,7 +83,7 @@ def check_new(path: Path) -> Path:
 
 def write_new(path: Path, data: bytes) -> None:
     """Write a private file that must not exist."""
-    from ciphermq.keystore import disk
+    from ciphermq._common import disk
 
     try:
         disk.write_file(path, data)

@@ -12,7 +12,7 @@ from typing import Annotated, Any, Final, TypeVar
 import typer
 import typer.core
 
-from ciphermq import textfile
+from ciphermq._common import textfile
 from ciphermq.errors import PassphraseError, UsageError
 
 

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from datetime import UTC, datetime
 from typing import Any
 
-from ciphermq.escaping import printable as printable  # noqa: PLC0414 - commands take it from here
+from ciphermq._common.escaping import printable as printable  # noqa: PLC0414 - commands take it from here
 
 
 def print_json(value: Any) -> None:

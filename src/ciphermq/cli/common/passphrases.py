@@ -12,9 +12,9 @@ from typing import Annotated, Final, TypeVar
 
 import typer
 
+from ciphermq._common.terminal import can_ask
 from ciphermq.cli.common.options import PASSPHRASE_VARIABLE, given_passphrase, read_passphrase_file
 from ciphermq.errors import PassphraseError, SecretDamaged
-from ciphermq.terminal import can_ask
 
 _T = TypeVar("_T")
 Given = Callable[[Path | None], str | None]

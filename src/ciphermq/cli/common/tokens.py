@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from ciphermq._common.terminal import can_ask
 from ciphermq.errors import PinError, UsageError
-from ciphermq.terminal import can_ask
 
 if TYPE_CHECKING:
     from ciphermq.client.identity.tokens import TokenPlan
-    from ciphermq.keystore.pkcs11.address import TokenAddress
-    from ciphermq.keystore.pkcs11.token import Token
-    from ciphermq.keystore.pkcs11.wrapping import Wrapped
+    from ciphermq.crypto.keystore.pkcs11.address import TokenAddress
+    from ciphermq.crypto.keystore.pkcs11.token import Token
+    from ciphermq.crypto.keystore.pkcs11.wrapping import Wrapped
 
 PinFileOption = Annotated[
     Path | None,
@@ -88,12 +88,12 @@ Pkcs1Option = Annotated[
 
 
 if TYPE_CHECKING:
-    from ciphermq.keystore.pkcs11.pin import Pin
+    from ciphermq.crypto.keystore.pkcs11.pin import Pin
 
 
 def pin(file: Path | None, what: str) -> Pin:
     """Get the PIN of `what`."""
-    from ciphermq.keystore.pkcs11 import pin as sources
+    from ciphermq.crypto.keystore.pkcs11 import pin as sources
 
     if file is not None:
         return sources.read_file(file)
@@ -111,7 +111,7 @@ def identity_pin(path: Path, file: Path | None) -> Pin | None:
     """The PIN for the identity in directory `path`. None when it has no token, or when its settings
     name the source of the PIN and `file` is not given."""
     from ciphermq.client.identity.files import IdentitySettings
-    from ciphermq.keystore.pkcs11.pin import PROMPT
+    from ciphermq.crypto.keystore.pkcs11.pin import PROMPT
 
     settings = IdentitySettings.read(path)
     if settings.token is None or (file is None and settings.token.pin != PROMPT):
@@ -124,7 +124,7 @@ def find_address(
 ) -> TokenAddress:
     """Find the selected token: by label or serial number, or the only one. Without `token`, but
     with `wrapped`, it is the one that `wrapped` names."""
-    from ciphermq.keystore.pkcs11 import discovery
+    from ciphermq.crypto.keystore.pkcs11 import discovery
 
     path = str(module.absolute()) if module is not None else None
     if token is None and wrapped is not None:
@@ -140,7 +140,7 @@ def open_token(
     wrapped: Wrapped | None = None,
 ) -> Token:
     """The token that `find_address` finds, with its PIN."""
-    from ciphermq.keystore.pkcs11.token import Token
+    from ciphermq.crypto.keystore.pkcs11.token import Token
 
     address = find_address(module, token, wrapped=wrapped)
     return Token(address, pin(pin_file, str(address)))
@@ -156,8 +156,8 @@ def plan(
 ) -> TokenPlan | None:
     """Plan which keys of a new identity are kept on a token; None when no token is named."""
     from ciphermq.client.identity.tokens import TokenPlan
-    from ciphermq.keystore.pkcs11 import discovery
-    from ciphermq.keystore.pkcs11.pin import check_source
+    from ciphermq.crypto.keystore.pkcs11 import discovery
+    from ciphermq.crypto.keystore.pkcs11.pin import check_source
 
     if token is None:
         for option, value in (("--key", key), ("--signing-key", signing_key)):

@@ -13,8 +13,8 @@ from datetime import datetime
 
 import typer
 
+from ciphermq._common.quantities import parse_duration, parse_size, parse_time
 from ciphermq.errors import UsageError
-from ciphermq.quantities import parse_duration, parse_size, parse_time
 
 
 @dataclass(frozen=True, kw_only=True)

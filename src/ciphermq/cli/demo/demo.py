@@ -28,8 +28,8 @@ from ciphermq.errors import UsageError
 if TYPE_CHECKING:
     from rich.console import Console
 
-    from ciphermq.cli.demo.cluster_run import ClusterResult
     from ciphermq.cli.demo.run import DemoResult
+    from ciphermq.cluster.demo.run import ClusterResult
 
 _MESSAGES: Final = 100_000
 _SECONDS: Final = 45
@@ -126,7 +126,7 @@ def _check_options(context: typer.Context, *, cluster: bool) -> None:
 def _demo_of_a_cluster(keep: Path | None, seconds: int, *, as_json: bool) -> None:
     from rich.console import Console
 
-    from ciphermq.cli.demo.cluster_run import ClusterRun
+    from ciphermq.cluster.demo.run import ClusterRun
 
     with _interrupted_by_signals(), _directory(keep) as directory:
         console = Console(stderr=True, quiet=as_json)

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
-from ciphermq.cli.demo.processes import CommandProcess, TemporaryDeployment, free_port
 from ciphermq.errors import Unfinished
+from ciphermq.testing.processes import CommandProcess, TemporaryDeployment, free_port
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -97,7 +97,7 @@ class DemoRun:
     def _plans(self) -> dict[str, TokenPlan]:
         if not self._softhsm:
             return {}
-        from ciphermq.cli.demo.softhsm import SoftToken
+        from ciphermq.testing.softhsm import SoftToken
 
         made = SoftToken(self._directory / "hsm")
         self._say(f"{_RECEIVER}'s key is made on {made.token} of SoftHSM, and stays there")

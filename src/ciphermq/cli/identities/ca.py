@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from ciphermq._common.clock import now_ms
 from ciphermq.cli.common import passphrases
 from ciphermq.cli.common.identities import (
     BrokerUrlOption,
@@ -22,12 +23,11 @@ from ciphermq.cli.common.options import HomeOption, JsonOption, home_directory
 from ciphermq.cli.common.output import print_fields, print_json
 from ciphermq.cli.identities import revocation
 from ciphermq.cli.identities.revocation import handing_out
-from ciphermq.clock import now_ms
 from ciphermq.errors import AuthorityError, CertificateError, UsageError
 
 if TYPE_CHECKING:
     from ciphermq.cli.common.deployment import Deployment
-    from ciphermq.pki.crl import RevocationList
+    from ciphermq.crypto.pki.crl import RevocationList
 
 
 def sign(
@@ -76,13 +76,19 @@ def sign(
     """
     from cryptography.hazmat.primitives.serialization import Encoding
 
-    from ciphermq import key_records, limits
+    from ciphermq._common import limits
     from ciphermq.cli.common.deployment import Deployment
     from ciphermq.client.identity import enrol, view
-    from ciphermq.net.address import parse_url
-    from ciphermq.pki import names
-    from ciphermq.pki.authority import check_companion, load_companion, load_request, request_key
-    from ciphermq.pki.verify import key_sha256
+    from ciphermq.crypto import key_records
+    from ciphermq.crypto.pki import names
+    from ciphermq.crypto.pki.authority import (
+        check_companion,
+        load_companion,
+        load_request,
+        request_key,
+    )
+    from ciphermq.crypto.pki.verify import key_sha256
+    from ciphermq.transport.address import parse_url
 
     deployment = Deployment(home_directory(home))
     with request.open("rb") as stream:
@@ -202,7 +208,7 @@ def usage(
     from msgspec import structs
 
     from ciphermq.cli.common.deployment import Deployment
-    from ciphermq.pki import names
+    from ciphermq.crypto.pki import names
 
     if which not in {None, "new", "old"}:
         raise UsageError(f"{which!r} is neither new nor old")
@@ -225,7 +231,7 @@ def status(home: HomeOption = None, as_json: JsonOption = False) -> None:
     from ciphermq.cli.common.deployment import Deployment
     from ciphermq.client.identity import view
     from ciphermq.client.identity.enrol import fingerprint_of
-    from ciphermq.key_records import fingerprint
+    from ciphermq.crypto.key_records import fingerprint
 
     deployment = Deployment(home_directory(home))
     authority = deployment.authority()
@@ -318,9 +324,9 @@ def adopt(
     from cryptography import x509
 
     from ciphermq.cli.common.deployment import Deployment
-    from ciphermq.keystore import formats
-    from ciphermq.pki import keyfile, names
-    from ciphermq.pki.authority import Authority
+    from ciphermq.crypto.keystore import formats
+    from ciphermq.crypto.pki import keyfile, names
+    from ciphermq.crypto.pki.authority import Authority
 
     deployment = Deployment(home_directory(home))
     try:
@@ -348,7 +354,7 @@ def warnings_of(deployment: Deployment, newest: RevocationList) -> list[str]:
     from cryptography import x509
 
     from ciphermq.cli.common.deployment import SERVER_CERTIFICATE
-    from ciphermq.pki import dates
+    from ciphermq.crypto.pki import dates
 
     now = now_ms()
     authority = deployment.authority()

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
 import typer
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.cli.common.connecting import ConnectionOptions, connected, load_identity, with_access
 from ciphermq.cli.common.options import DefaultsToList, JsonOption, YesOption, home_directory, run
 from ciphermq.cli.common.output import moment, print_fields, print_json, print_table, report
@@ -17,7 +17,7 @@ from ciphermq.cli.common.values import DurationParser
 if TYPE_CHECKING:
     from ciphermq.client.groups import Groups
     from ciphermq.client.identity.group_files import GroupFiles
-    from ciphermq.model.grouprecord import GroupRecord
+    from ciphermq.protocol.grouprecord import GroupRecord
 
 T = TypeVar("T")
 
@@ -48,7 +48,7 @@ _Members = Annotated[list[str], typer.Argument(metavar="CLIENT", help="Clients."
 
 def list_(access: ConnectionOptions, as_json: JsonOption = False) -> None:
     """List your own groups. `groups` alone does the same. The broker is not asked."""
-    from ciphermq.model import grouprecord
+    from ciphermq.protocol import grouprecord
 
     files = _files(access.identity, home_directory(access.home))
     entries = []
@@ -215,7 +215,7 @@ def _described(record: GroupRecord) -> dict[str, Any]:
 
 
 def _report(done: str, record: GroupRecord, *, as_json: bool) -> None:
-    from ciphermq.pki import dates
+    from ciphermq.crypto.pki import dates
 
     about = _described(record)
     report(

@@ -28,8 +28,8 @@ from ciphermq.cli.common.tokens import (
 from ciphermq.errors import UsageError
 
 if TYPE_CHECKING:
-    from ciphermq.keystore.pkcs11.session import KeyInfo
-    from ciphermq.keystore.pkcs11.token import Token
+    from ciphermq.crypto.keystore.pkcs11.session import KeyInfo
+    from ciphermq.crypto.keystore.pkcs11.token import Token
 
 _FileArgument = Annotated[
     Path | None,
@@ -65,8 +65,8 @@ def list_(
     be used for here."""
     import msgspec
 
-    from ciphermq.keystore.pkcs11 import discovery, library
-    from ciphermq.keystore.pkcs11.objects import how_to_add
+    from ciphermq.crypto.keystore.pkcs11 import discovery, library
+    from ciphermq.crypto.keystore.pkcs11.objects import how_to_add
 
     paths = [str(module.absolute())] if module is not None else library.known()
     found = discovery.look_at_all(paths)
@@ -125,7 +125,7 @@ def roundtrip(
     as_json: JsonOption = False,
 ) -> None:
     """Encrypt on this machine, decrypt on the token, compare; each step is shown."""
-    from ciphermq.keystore.pkcs11 import discovery
+    from ciphermq.crypto.keystore.pkcs11 import discovery
 
     address = tokens.find_address(module, token)
     pin = tokens.pin(pin_file, str(address))
@@ -157,7 +157,7 @@ def make_key(
     as_json: JsonOption = False,
 ) -> None:
     """Make a key on the token. It never leaves the token."""
-    from ciphermq.keystore.pkcs11 import discovery
+    from ciphermq.crypto.keystore.pkcs11 import discovery
 
     if kind not in {"p256", "rsa"} or (kind == "rsa" and sign):
         raise UsageError("--type is p256, with or without --sign, or rsa, which only wraps")
@@ -195,8 +195,8 @@ def wrap(
     """
     from ciphermq.client.identity import files
     from ciphermq.client.identity.tokens import wrap_file, wrap_identity
-    from ciphermq.keystore.pkcs11 import discovery
-    from ciphermq.keystore.pkcs11.pin import check_source
+    from ciphermq.crypto.keystore.pkcs11 import discovery
+    from ciphermq.crypto.keystore.pkcs11.pin import check_source
 
     _one_of(file, identity, out)
     check_source(pin_source, "--pin-source")
@@ -237,7 +237,7 @@ def unwrap(
     none)."""
     from ciphermq.client.identity import files
     from ciphermq.client.identity.tokens import unwrap_file, unwrap_identity
-    from ciphermq.keystore.pkcs11.wrapping import read
+    from ciphermq.crypto.keystore.pkcs11.wrapping import read
 
     _one_of(file, identity, out)
     if identity is not None:
@@ -280,7 +280,7 @@ def _one_of(file: Path | None, identity: str | None, out: Path | None) -> None:
 def _key(key: KeyInfo) -> dict[str, Any]:
     import msgspec
 
-    from ciphermq.keystore.pkcs11 import discovery
+    from ciphermq.crypto.keystore.pkcs11 import discovery
 
     return {**msgspec.to_builtins(key), "uses": discovery.uses(key)}
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from ciphermq._common.clock import now_ms
 from ciphermq.cli.common import passphrases, tokens
 from ciphermq.cli.common.identities import (
     BrokerUrlOption,
@@ -28,7 +29,6 @@ from ciphermq.cli.common.options import HomeOption, JsonOption, complete_identit
 from ciphermq.cli.common.output import print_fields, print_json, print_table
 from ciphermq.cli.identities import transfer
 from ciphermq.cli.identities.revocation import handing_out
-from ciphermq.clock import now_ms
 from ciphermq.errors import AuthorityError, CipherMQError, UsageError
 
 if TYPE_CHECKING:
@@ -56,7 +56,7 @@ def add(
     needs."""
     from ciphermq.cli.common.deployment import Deployment
     from ciphermq.client.identity import enrol
-    from ciphermq.net.address import parse_url
+    from ciphermq.transport.address import parse_url
 
     deployment = Deployment(home_directory(home))
     known_url, server_name = ("", "") if url else deployment.broker()
@@ -196,7 +196,7 @@ def renew(
     """Give an identity a new certificate for another year; its key stays."""
     from ciphermq.cli.common.deployment import Deployment
     from ciphermq.client.identity import enrol, files, view
-    from ciphermq.pki import names
+    from ciphermq.crypto.pki import names
 
     deployment = Deployment(home_directory(home))
     path = deployment.identity(name)
@@ -261,7 +261,7 @@ def _described(path: Path) -> dict[str, Any]:
 def _elsewhere(deployment: Deployment, here: set[str]) -> list[dict[str, Any]]:
     """Clients that the authority has certified and whose identities are on other machines."""
     from ciphermq.client.identity import view
-    from ciphermq.pki import revoke
+    from ciphermq.crypto.pki import revoke
 
     try:
         certified = revoke.standing(deployment.authority())

@@ -8,11 +8,11 @@ from typing import Annotated
 
 import typer
 
+from ciphermq._common.clock import now_ms
 from ciphermq.cli.common import passphrases
 from ciphermq.cli.common.identities import home_words
 from ciphermq.cli.common.options import HOME_VARIABLE, JsonOption
 from ciphermq.cli.common.output import print_json
-from ciphermq.clock import now_ms
 from ciphermq.errors import UsageError
 
 _DEFAULT = Path("ciphermq")
@@ -58,7 +58,7 @@ def init(
     """Make an authority, a broker's directory and an administrator's identity."""
     from ciphermq.cli.common import deployment
     from ciphermq.client.identity.enrol import fingerprint_of
-    from ciphermq.key_records import fingerprint
+    from ciphermq.crypto.key_records import fingerprint
 
     if directory.is_dir() and any(directory.iterdir()):
         raise UsageError(f"{directory} is not empty: nothing is overwritten; choose another name")

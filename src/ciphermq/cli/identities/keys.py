@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from ciphermq._common.clock import now_ms
+from ciphermq._common.limits import DAY
 from ciphermq.cli.common.connecting import ConnectionOptions, connected, load_identity, with_access
 from ciphermq.cli.common.errors import exit_status
 from ciphermq.cli.common.options import JsonOption, home_directory, run
@@ -21,7 +23,6 @@ from ciphermq.cli.common.output import (
     report,
 )
 from ciphermq.cli.common.values import DurationParser
-from ciphermq.clock import now_ms
 from ciphermq.errors import (
     CertificateKeyChanged,
     CipherMQError,
@@ -29,12 +30,11 @@ from ciphermq.errors import (
     UnknownReceiver,
     UsageError,
 )
-from ciphermq.limits import DAY
 
 if TYPE_CHECKING:
     from ciphermq.client.identity.identity import Identity
     from ciphermq.client.identity.trust import KnownClient
-    from ciphermq.key_records import VerifiedRecord
+    from ciphermq.crypto.key_records import VerifiedRecord
 
 _ClientArgument = Annotated[
     str | None,
@@ -79,10 +79,10 @@ def show(
     as_json: JsonOption = False,
 ) -> None:
     """Show a client's key: what this identity remembers, and what the broker has."""
-    from ciphermq import key_records
     from ciphermq.client.identity import view
     from ciphermq.client.identity.files import TRUST
     from ciphermq.client.identity.trust import TrustFile
+    from ciphermq.crypto import key_records
 
     path = _own_path(access)
     own = view.describe(path, now_ms())
@@ -139,7 +139,7 @@ def fingerprint(
     from ciphermq.client.identity import view
     from ciphermq.client.identity.files import TRUST
     from ciphermq.client.identity.trust import TrustFile
-    from ciphermq.key_records import fingerprint as spell
+    from ciphermq.crypto.key_records import fingerprint as spell
 
     path = _own_path(access)
     own = view.describe(path, now_ms())
@@ -186,7 +186,7 @@ def trust(
 
     With --fingerprint that key is trusted, and no other; the broker is not asked.
     """
-    from ciphermq import key_records
+    from ciphermq.crypto import key_records
 
     if one_x:
         if fingerprint is None:
@@ -253,8 +253,8 @@ def renew(
     If the broker can't be reached, the record is kept and the command fails: run it again, or
     receive.
     """
-    from ciphermq.model import keyrecord
-    from ciphermq.pki import dates
+    from ciphermq.crypto.pki import dates
+    from ciphermq.protocol import keyrecord
 
     identity = load_identity(access)
     made = identity.rotate_key(now_ms()) if new_key else identity.make_key_record(now_ms())
@@ -458,7 +458,7 @@ def _short(digest: str | None) -> str | None:
 
 
 def _print(about: dict[str, Any], as_json: bool) -> None:
-    from ciphermq.key_records import fingerprint as spell
+    from ciphermq.crypto.key_records import fingerprint as spell
 
     if as_json:
         print_json(about)

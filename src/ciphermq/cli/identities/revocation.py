@@ -10,21 +10,21 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from ciphermq._common.clock import now_ms
 from ciphermq.cli.common import passphrases
 from ciphermq.cli.common.identities import home_words, open_authority
 from ciphermq.cli.common.options import HomeOption, JsonOption, home_directory
 from ciphermq.cli.common.output import counted, print_json, print_table, printable
 from ciphermq.cli.common.values import DurationParser
-from ciphermq.clock import now_ms
 from ciphermq.errors import CipherMQError, IdentityError, UsageError
 
 if TYPE_CHECKING:
     from cryptography import x509
 
     from ciphermq.cli.common.deployment import Deployment
-    from ciphermq.pki.crl import RevocationList
-    from ciphermq.pki.issued import Issued
-    from ciphermq.pki.revoke import CertificateStatus, RevocationTarget
+    from ciphermq.crypto.pki.crl import RevocationList
+    from ciphermq.crypto.pki.issued import Issued
+    from ciphermq.crypto.pki.revoke import CertificateStatus, RevocationTarget
 
 
 def list_(
@@ -42,7 +42,7 @@ def list_(
     without a name.
     """
     from ciphermq.cli.common.deployment import Deployment
-    from ciphermq.pki import revoke as revoking
+    from ciphermq.crypto.pki import revoke as revoking
 
     authority = Deployment(home_directory(home)).authority()
     found = [_described(each) for each in revoking.standing(authority)]
@@ -100,7 +100,7 @@ def revoke(
     can be repeated.
     """
     from ciphermq.cli.common.deployment import Deployment
-    from ciphermq.pki import revoke as revoking
+    from ciphermq.crypto.pki import revoke as revoking
 
     deployment = Deployment(home_directory(home))
     flag = revoking.reason_named(reason)
@@ -160,7 +160,7 @@ def crl(
     from msgspec import structs
 
     from ciphermq.cli.common.deployment import Deployment
-    from ciphermq.pki.authority import MOST_DAYS
+    from ciphermq.crypto.pki.authority import MOST_DAYS
 
     if days is not None and days > MOST_DAYS:
         raise UsageError(
@@ -182,7 +182,7 @@ def crl(
 def about(crl: RevocationList) -> dict[str, Any]:
     """The facts of a revocation list, for output."""
     from ciphermq.client.identity import view
-    from ciphermq.pki import dates
+    from ciphermq.crypto.pki import dates
 
     return {
         "number": crl.number,
@@ -206,8 +206,8 @@ def _say(target: RevocationTarget, *, already: bool) -> None:
 def _say_list(
     crl: RevocationList, places: list[str], deployment: Deployment, *, issued: bool
 ) -> None:
-    from ciphermq.pki import dates
-    from ciphermq.pki.authority import REVOCATION_LIST
+    from ciphermq.crypto.pki import dates
+    from ciphermq.crypto.pki.authority import REVOCATION_LIST
 
     done = "Issued" if issued else "It is on"
     print(
@@ -228,8 +228,8 @@ def _warn(deployment: Deployment, targets: list[RevocationTarget], at: str) -> N
     from cryptography import x509
 
     from ciphermq.cli.common.deployment import ADMINISTRATOR, SERVER_CERTIFICATE
-    from ciphermq.pki import names
-    from ciphermq.pki import revoke as revoking
+    from ciphermq.crypto.pki import names
+    from ciphermq.crypto.pki import revoke as revoking
 
     serials = {target.serial for target in targets}
     path = deployment.server / SERVER_CERTIFICATE
@@ -267,7 +267,7 @@ def _warn(deployment: Deployment, targets: list[RevocationTarget], at: str) -> N
 
 def _facts(serial: int, issued: Issued | None) -> dict[str, Any]:
     from ciphermq.client.identity import view
-    from ciphermq.pki import names
+    from ciphermq.crypto.pki import names
 
     spelt = names.format_serial(serial)
     if issued is None:
@@ -279,7 +279,7 @@ def _facts(serial: int, issued: Issued | None) -> dict[str, Any]:
 
 def _described(each: CertificateStatus) -> dict[str, Any]:
     from ciphermq.client.identity import view
-    from ciphermq.pki import dates
+    from ciphermq.crypto.pki import dates
 
     when = each.revoked_ms
     return {
@@ -297,15 +297,15 @@ def _since(entry: dict[str, Any]) -> str:
 
 if TYPE_CHECKING:
     from ciphermq.cli.common.deployment import Deployment
-    from ciphermq.pki.authority import AuthorityDirectory
+    from ciphermq.crypto.pki.authority import AuthorityDirectory
 
 
 def hand_out(deployment: Deployment, authority: AuthorityDirectory) -> tuple[list[str], list[str]]:
     """Copy the newest list to the broker's directory and to the identities on this machine. Returns
     where it was copied, and where that failed, with the reason."""
+    from ciphermq._common import disk
     from ciphermq.client.identity import enrol
-    from ciphermq.keystore import disk
-    from ciphermq.pki.authority import REVOCATION_LIST
+    from ciphermq.crypto.pki.authority import REVOCATION_LIST
 
     # The lock keeps two simultaneous commands from leaving the older list with the broker.
     with authority.newest_list() as crl:
@@ -340,7 +340,7 @@ def check_handed_out(missed: list[str], then: str = "repeat the command") -> Non
 def handing_out(deployment: Deployment, authority: AuthorityDirectory) -> Iterator[None]:
     """Wrap the issuing of certificates. This renews the revocation list if it would expire before
     them; the new list is then copied, which is reported on standard error."""
-    from ciphermq.pki import dates
+    from ciphermq.crypto.pki import dates
 
     before = authority.revocation_list().number
     yield

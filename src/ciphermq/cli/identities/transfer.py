@@ -9,6 +9,7 @@ from typing import Annotated
 
 import typer
 
+from ciphermq._common.clock import now_ms
 from ciphermq.cli.common import passphrases, tokens
 from ciphermq.cli.common.identities import (
     NameArgument,
@@ -22,7 +23,6 @@ from ciphermq.cli.common.identities import (
 )
 from ciphermq.cli.common.options import HomeOption, JsonOption, PassphraseFileOption, home_directory
 from ciphermq.cli.common.output import print_json
-from ciphermq.clock import now_ms
 from ciphermq.errors import IdentityNotFound, UsageError
 
 _ToOption = Annotated[
@@ -108,8 +108,8 @@ def import_(
     """Import an identity, or the certificate for a request that was made here."""
     from ciphermq.client.identity import bundle, enrol, files, pem_files
     from ciphermq.client.identity.enrol import fingerprint_of
-    from ciphermq.key_records import fingerprint
-    from ciphermq.pki import names
+    from ciphermq.crypto.key_records import fingerprint
+    from ciphermq.crypto.pki import names
 
     text = bundle.read(file)
     if pem_files.is_pem(text):
@@ -200,10 +200,10 @@ def request(
     For an identity that exists, a request to renew its certificate.
     """
     from ciphermq.client.identity import enrol, files
-    from ciphermq.key_records import fingerprint as spell
-    from ciphermq.pki.authority import load_request, request_key
-    from ciphermq.pki.names import check_issuable
-    from ciphermq.pki.verify import key_sha256
+    from ciphermq.crypto.key_records import fingerprint as spell
+    from ciphermq.crypto.pki.authority import load_request, request_key
+    from ciphermq.crypto.pki.names import check_issuable
+    from ciphermq.crypto.pki.verify import key_sha256
 
     check_issuable(name)
     path = to or _own_place(name, home, required=False)
@@ -247,7 +247,7 @@ def _own_place(name: str, home: Path | None, *, required: bool) -> Path:
     """The directory of the identity; if there is none and it is not `required`, that for a new
     one."""
     from ciphermq.client.identity import files
-    from ciphermq.pki.names import check_issuable
+    from ciphermq.crypto.pki.names import check_issuable
 
     check_issuable(name)
     try:

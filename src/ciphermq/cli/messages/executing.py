@@ -19,7 +19,7 @@ from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
 from typing import IO, TYPE_CHECKING, Final
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.cli.common.output import moment
 
 if TYPE_CHECKING:

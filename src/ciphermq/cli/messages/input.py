@@ -15,11 +15,11 @@ import sys
 from collections.abc import Callable
 from typing import Final, Protocol, TypeVar
 
-from ciphermq import limits, textfile
+from ciphermq._common import limits, textfile
+from ciphermq._common.threads import in_daemon_thread
 from ciphermq.client.payloads.reader import SourceReader
 from ciphermq.errors import BatchTooLarge, UsageError
-from ciphermq.model.body import HEAD_SIZE, MESSAGE_OVERHEAD
-from ciphermq.net.threads import in_daemon_thread
+from ciphermq.protocol.body import HEAD_SIZE, MESSAGE_OVERHEAD
 
 CHUNK: Final = limits.MIB
 """The bytes read at once: far more than a batch holds, so that lines are handled in bulk."""

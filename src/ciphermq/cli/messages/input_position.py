@@ -14,7 +14,7 @@ import sqlite3
 from hashlib import sha256
 from typing import TYPE_CHECKING, Final
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.cli.messages.input import Input
 from ciphermq.errors import StoreError
 

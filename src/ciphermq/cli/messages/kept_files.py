@@ -14,7 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from ciphermq import system
+from ciphermq._common import system
 
 _SENDER: Final = "user.ciphermq.sender"
 """The extended attribute that says whose message a file is, where the file system has them."""

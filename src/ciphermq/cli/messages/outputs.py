@@ -24,12 +24,11 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import msgspec
 
-from ciphermq import limits, system
+from ciphermq._common import disk, limits, system
+from ciphermq._common.threads import in_daemon_thread, in_thread
 from ciphermq.cli.common.output import json_text, moment, printable
 from ciphermq.cli.messages import kept_files
 from ciphermq.errors import AlreadyDone, StoreError, UsageError
-from ciphermq.keystore import disk
-from ciphermq.net.threads import in_daemon_thread, in_thread
 
 if TYPE_CHECKING:
     from ciphermq.client.receiving.inbox import Inbox

@@ -12,7 +12,8 @@ from itertools import chain, groupby
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq._common.threads import in_thread
 from ciphermq.cli.common.connecting import ConnectionOptions, connected
 from ciphermq.cli.common.output import counted, printable, report
 from ciphermq.cli.messages.executing import Command, keep_renewing
@@ -27,7 +28,6 @@ from ciphermq.cli.messages.outputs import (
 )
 from ciphermq.client import Inbox
 from ciphermq.errors import BatchTooLarge, CipherMQError, Unfinished
-from ciphermq.net.threads import in_thread
 
 if TYPE_CHECKING:
     from ciphermq.cli.messages.outputs import Output

@@ -16,11 +16,11 @@ from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.cli.messages.input import STANDARD_INPUT, InputLines, read_whole
 from ciphermq.cli.messages.input_position import InputPosition
 from ciphermq.errors import WaitTimeout
-from ciphermq.model.message import OutgoingMessage
+from ciphermq.protocol.message import OutgoingMessage
 
 if TYPE_CHECKING:
     from ciphermq.cli.messages.input import Input

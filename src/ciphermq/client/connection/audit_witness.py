@@ -9,14 +9,14 @@ from pathlib import Path
 
 import msgspec
 
-from ciphermq.audit.entries import TrailHead
-from ciphermq.audit.heads import keep_head
+from ciphermq._common.audit.entries import TrailHead
+from ciphermq._common.audit.heads import keep_head
+from ciphermq._common.clock import now_ms
+from ciphermq._common.telemetry import get_logger
+from ciphermq._common.threads import in_thread
 from ciphermq.client.connection.broker_connection import BrokerConnection
-from ciphermq.clock import now_ms
 from ciphermq.errors import AuditError, CipherMQError
-from ciphermq.net.threads import in_thread
-from ciphermq.telemetry import get_logger
-from ciphermq.wire.cmq2 import frames
+from ciphermq.protocol.cmq2 import frames
 
 _log = get_logger("client")
 

@@ -12,7 +12,9 @@ from collections.abc import Awaitable
 from types import UnionType
 from typing import Any, Final, Protocol, TypeVar
 
-from ciphermq.clock import RemoteClock, now_ms
+from ciphermq._common.clock import RemoteClock, now_ms
+from ciphermq._common.escaping import printable
+from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import (
     CipherMQError,
     ConnectionLost,
@@ -21,14 +23,8 @@ from ciphermq.errors import (
     WaitTimeout,
     refusal,
 )
-from ciphermq.escaping import printable
-from ciphermq.net.dialler import dial
-from ciphermq.net.frame_connection import FrameConnection
-from ciphermq.net.options import LinkOptions
-from ciphermq.telemetry import get_logger
-from ciphermq.version import SOFTWARE
-from ciphermq.wire.cmq2 import frames
-from ciphermq.wire.cmq2.frames import (
+from ciphermq.protocol.cmq2 import frames
+from ciphermq.protocol.cmq2.frames import (
     AckFrame,
     Cancelled,
     Close,
@@ -44,6 +40,10 @@ from ciphermq.wire.cmq2.frames import (
     Request,
     Return,
 )
+from ciphermq.transport.dialler import dial
+from ciphermq.transport.frame_connection import FrameConnection
+from ciphermq.transport.options import LinkOptions
+from ciphermq.version import SOFTWARE
 
 T = TypeVar("T")
 
@@ -487,7 +487,7 @@ async def open_connection(
     options: LinkOptions,
     request_timeout: float,
 ) -> BrokerConnection:
-    """Connect to the broker at `url`; raises as `ciphermq.net.dialler.dial` does."""
+    """Connect to the broker at `url`; raises as `ciphermq.transport.dialler.dial` does."""
     connection = BrokerConnection(owner, request_timeout)
     transport = await dial(
         url,

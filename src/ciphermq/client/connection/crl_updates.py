@@ -10,15 +10,15 @@ import time
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Final
 
+from ciphermq._common.clock import now_ms
+from ciphermq._common.telemetry import get_logger
+from ciphermq._common.threads import in_thread
 from ciphermq.client.connection.broker_connection import BrokerConnection
 from ciphermq.client.identity.identity import Identity
-from ciphermq.clock import now_ms
+from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.errors import CipherMQError, ReceiverFault, Refused
-from ciphermq.model.body import Messages
-from ciphermq.net.threads import in_thread
-from ciphermq.pki.crl import RevocationList
-from ciphermq.telemetry import get_logger
-from ciphermq.wire.cmq2 import frames
+from ciphermq.protocol.body import Messages
+from ciphermq.protocol.cmq2 import frames
 
 _FETCH_INTERVAL: Final = 60.0
 """Seconds between two fetches for a number in a batch. Any client can write any number there."""

@@ -11,17 +11,18 @@ from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
 from typing import Any, Generic, NamedTuple, TypeVar
 
-from ciphermq import group_records, key_records, limits
+from ciphermq._common import limits
+from ciphermq._common.clock import now_ms
+from ciphermq._common.telemetry import get_logger
 from ciphermq.client.connection.records import client_record, group_record
 from ciphermq.client.connection.retry import while_unavailable
 from ciphermq.client.context import ClientContext
-from ciphermq.clock import now_ms
+from ciphermq.crypto import group_records, key_records
+from ciphermq.crypto.key_records import VerifiedRecord
+from ciphermq.crypto.pki.crl import RevocationList
+from ciphermq.crypto.sealing.seal import ReceiverKey
 from ciphermq.errors import KeyRecordRevoked
-from ciphermq.key_records import VerifiedRecord
-from ciphermq.model import ids
-from ciphermq.pki.crl import RevocationList
-from ciphermq.sealing.seal import ReceiverKey
-from ciphermq.telemetry import get_logger
+from ciphermq.protocol import ids
 
 _log = get_logger("client")
 

@@ -13,10 +13,11 @@ import random
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from typing import Final, Protocol
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq._common.clock import RemoteClock
+from ciphermq._common.telemetry import get_logger
 from ciphermq.client.affinity import Affinity
 from ciphermq.client.connection.broker_connection import BrokerConnection
-from ciphermq.clock import RemoteClock
 from ciphermq.errors import (
     CipherMQError,
     ConnectFailed,
@@ -27,7 +28,6 @@ from ciphermq.errors import (
     UsageError,
     WaitTimeout,
 )
-from ciphermq.telemetry import get_logger
 
 _log = get_logger("client")
 _user_log = get_logger("client.connection")

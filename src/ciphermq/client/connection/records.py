@@ -1,7 +1,7 @@
 """Fetches the records of clients and groups from the broker, and has them verified.
 
-The broker may be hostile. `ciphermq.key_records` and `ciphermq.group_records` verify what it sends,
-and `ciphermq.client.identity.trust` remembers it across runs.
+The broker may be hostile. `ciphermq.crypto.key_records` and `ciphermq.crypto.group_records` verify
+what it sends, and `ciphermq.client.identity.trust` remembers it across runs.
 """
 
 from __future__ import annotations
@@ -10,13 +10,13 @@ from collections.abc import Callable
 from functools import partial
 from typing import TypeVar
 
+from ciphermq._common.clock import now_ms
+from ciphermq._common.threads import in_thread
 from ciphermq.client.context import ClientContext
-from ciphermq.clock import now_ms
+from ciphermq.crypto.group_records import VerifiedGroup
+from ciphermq.crypto.key_records import VerifiedRecord
 from ciphermq.errors import NotFound, RevocationListStale, UnknownReceiver
-from ciphermq.group_records import VerifiedGroup
-from ciphermq.key_records import VerifiedRecord
-from ciphermq.net.threads import in_thread
-from ciphermq.wire.cmq2 import frames
+from ciphermq.protocol.cmq2 import frames
 
 T = TypeVar("T")
 

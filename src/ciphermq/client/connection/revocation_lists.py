@@ -15,15 +15,15 @@ import ssl
 from functools import partial
 from typing import Any, Final
 
+from ciphermq._common.telemetry import get_logger
+from ciphermq._common.threads import in_thread
 from ciphermq.client.identity.identity import Identity
+from ciphermq.crypto.pki import names
 from ciphermq.errors import CipherMQError, ConnectionLost, ReceiverFault, refusal
-from ciphermq.net.dialler import dial
-from ciphermq.net.options import LinkOptions
-from ciphermq.net.threads import in_thread
-from ciphermq.pki import names
-from ciphermq.telemetry import get_logger
+from ciphermq.protocol.cmq2.frames import CrlGet, Error, Frame, Hello, Ok
+from ciphermq.transport.dialler import dial
+from ciphermq.transport.options import LinkOptions
 from ciphermq.version import SOFTWARE
-from ciphermq.wire.cmq2.frames import CrlGet, Error, Frame, Hello, Ok
 
 _REQUEST: Final = 1
 

@@ -19,14 +19,14 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.client.identity import files as layout
 from ciphermq.client.identity import sealing_keys
 from ciphermq.client.identity.group_files import GROUP_SUFFIX
+from ciphermq.crypto.keystore import formats, passphrase
+from ciphermq.crypto.keystore.armour import armour, label_of, strip_armour
 from ciphermq.errors import IdentityError, PassphraseError
-from ciphermq.keystore import formats, passphrase
-from ciphermq.keystore.armour import armour, label_of, strip_armour
-from ciphermq.model import ids
+from ciphermq.protocol import ids
 from ciphermq.v1.keys import PRIVATE_FILE, PUBLIC_FILE
 
 _FORMAT: Final = 1

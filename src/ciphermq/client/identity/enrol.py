@@ -18,13 +18,25 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import NameOID
 
-from ciphermq import fips, limits
+from ciphermq._common import disk, limits
 from ciphermq.client.identity import bundle, files
 from ciphermq.client.identity.bundle import Bundle
 from ciphermq.client.identity.files import IdentitySettings
 from ciphermq.client.identity.identity import read_secret
 from ciphermq.client.identity.sealing_keys import SealingKeys
 from ciphermq.client.identity.trust import TrustFile
+from ciphermq.crypto import fips
+from ciphermq.crypto.keystore.passphrase import STRONG, Cost
+from ciphermq.crypto.pki import dates, keyfile, names, pem
+from ciphermq.crypto.pki.authority import (
+    Authority,
+    AuthorityDirectory,
+    key_digest,
+    load_companion,
+    load_request,
+)
+from ciphermq.crypto.pki.crl import RevocationList
+from ciphermq.crypto.pki.verify import ChainVerifier
 from ciphermq.errors import (
     AuthorityError,
     CertificateError,
@@ -33,23 +45,11 @@ from ciphermq.errors import (
     UntrustedSender,
     UsageError,
 )
-from ciphermq.keystore import disk
-from ciphermq.keystore.passphrase import STRONG, Cost
-from ciphermq.model.suites import Suite
-from ciphermq.pki import dates, keyfile, names, pem
-from ciphermq.pki.authority import (
-    Authority,
-    AuthorityDirectory,
-    key_digest,
-    load_companion,
-    load_request,
-)
-from ciphermq.pki.crl import RevocationList
-from ciphermq.pki.verify import ChainVerifier
+from ciphermq.protocol.suites import Suite
 
 if TYPE_CHECKING:
     from ciphermq.client.identity.tokens import TokenPlan
-    from ciphermq.keystore.pkcs11.pin import Pin
+    from ciphermq.crypto.keystore.pkcs11.pin import Pin
 
 KEY_CURVE: Final = ec.SECP256R1()
 """For clients and servers. P-384 takes eight times as long, and each batch is signed and verified;
@@ -135,7 +135,7 @@ def request_again(path: Path, passphrase: str | None, pin: Pin | None = None) ->
     key: ec.EllipticCurvePrivateKey
     tls_key = None
     if token is not None and settings.token is not None and settings.token.signing_id is not None:
-        from ciphermq.keystore.pkcs11.signer import TokenSigningKey
+        from ciphermq.crypto.keystore.pkcs11.signer import TokenSigningKey
 
         key = TokenSigningKey.find(token, settings.token.signing_id)
         tls_key = keyfile.read_key(path / files.TLS_KEY, secret)

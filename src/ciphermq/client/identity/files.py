@@ -32,7 +32,12 @@ from typing import Any, Final
 import msgspec
 from cryptography import x509
 
-from ciphermq import limits, textfile
+from ciphermq._common import disk, limits, textfile
+from ciphermq.crypto.keystore.pkcs11.address import TokenAddress
+from ciphermq.crypto.keystore.pkcs11.pin import PROMPT, check_source
+from ciphermq.crypto.pki import dates, names, pem
+from ciphermq.crypto.pki.crl import RevocationList
+from ciphermq.crypto.pki.verify import ChainVerifier
 from ciphermq.errors import (
     CertificateError,
     ConfigError,
@@ -41,14 +46,8 @@ from ciphermq.errors import (
     RevocationListStale,
     UsageError,
 )
-from ciphermq.keystore import disk
-from ciphermq.keystore.pkcs11.address import TokenAddress
-from ciphermq.keystore.pkcs11.pin import PROMPT, check_source
-from ciphermq.model import ids
-from ciphermq.model.suites import DEFAULT_SUITE, Suite
-from ciphermq.pki import dates, names, pem
-from ciphermq.pki.crl import RevocationList
-from ciphermq.pki.verify import ChainVerifier
+from ciphermq.protocol import ids
+from ciphermq.protocol.suites import DEFAULT_SUITE, Suite
 from ciphermq.v1.message import Dialect, PayloadCipher, SessionSeal
 
 SETTINGS: Final = "identity.toml"

@@ -10,13 +10,12 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
-from ciphermq import limits
+from ciphermq._common import disk, limits
+from ciphermq.crypto.keystore.armour import armour, strip_armour
 from ciphermq.errors import (
     IdentityError,
 )
-from ciphermq.keystore import disk
-from ciphermq.keystore.armour import armour, strip_armour
-from ciphermq.model import grouprecord
+from ciphermq.protocol import grouprecord
 
 GROUP_SUFFIX: Final = ".pem"
 _GROUP_LABEL: Final = "CIPHERMQ GROUP RECORD"

@@ -16,12 +16,21 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from ciphermq import fips, limits
+from ciphermq._common import disk, limits
 from ciphermq.client.identity import files
 from ciphermq.client.identity.files import IdentitySettings
 from ciphermq.client.identity.group_files import GroupFiles
 from ciphermq.client.identity.sealing_keys import SealingKeys
 from ciphermq.client.identity.trust import TrustFile
+from ciphermq.crypto import fips
+from ciphermq.crypto.group_records import VerifiedGroup
+from ciphermq.crypto.key_records import VerifiedRecord
+from ciphermq.crypto.keystore.interface import Opener, Signer
+from ciphermq.crypto.keystore.keyring import Keyring
+from ciphermq.crypto.keystore.signatures import FileSigner
+from ciphermq.crypto.pki import dates, keyfile, names
+from ciphermq.crypto.pki.crl import RevocationList
+from ciphermq.crypto.pki.verify import ChainVerifier, key_sha256
 from ciphermq.errors import (
     CertificateError,
     ClockWrong,
@@ -30,23 +39,14 @@ from ciphermq.errors import (
     SenderRevoked,
     UntrustedSender,
 )
-from ciphermq.group_records import VerifiedGroup
-from ciphermq.key_records import VerifiedRecord
-from ciphermq.keystore import disk
-from ciphermq.keystore.interface import Opener, Signer
-from ciphermq.keystore.keyring import Keyring
-from ciphermq.keystore.signatures import FileSigner
-from ciphermq.model import ids
-from ciphermq.model.suites import Suite
-from ciphermq.net import tls
-from ciphermq.pki import dates, keyfile, names
-from ciphermq.pki.crl import RevocationList
-from ciphermq.pki.verify import ChainVerifier, key_sha256
+from ciphermq.protocol import ids
+from ciphermq.protocol.suites import Suite
+from ciphermq.transport import tls
 from ciphermq.v1.client.reader import V1Reader
 
 if TYPE_CHECKING:
-    from ciphermq.keystore.pkcs11.pin import Pin
-    from ciphermq.keystore.pkcs11.token import Token
+    from ciphermq.crypto.keystore.pkcs11.pin import Pin
+    from ciphermq.crypto.keystore.pkcs11.token import Token
 
 
 def read_secret(path: Path, passphrase: str | None, token: Token | None) -> bytes | None:
@@ -142,7 +142,7 @@ class Identity:
         held = self.settings.token
         if token is None or held is None or held.signing_id is None:
             return FileSigner(keyfile.read_key(self.path / files.KEY, secret), chain)
-        from ciphermq.keystore.pkcs11.signer import TokenSigner
+        from ciphermq.crypto.keystore.pkcs11.signer import TokenSigner
 
         return TokenSigner(token, held.signing_id, chain)
 
@@ -286,7 +286,7 @@ class Identity:
         """
         if self._token is None:
             return
-        from ciphermq.keystore.pkcs11.opener import TokenOpener
+        from ciphermq.crypto.keystore.pkcs11.opener import TokenOpener
 
         if isinstance(self.current_key, TokenOpener):
             self._token.check_private(self.current_key.object_id)

@@ -18,15 +18,15 @@ from pathlib import Path
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from ciphermq import fips, limits
+from ciphermq._common import disk, limits
 from ciphermq.client.identity import enrol
 from ciphermq.client.identity import files as layout
 from ciphermq.client.identity.bundle import Bundle
 from ciphermq.client.identity.files import IdentitySettings
 from ciphermq.client.identity.sealing_keys import SealingKeys
+from ciphermq.crypto import fips
+from ciphermq.crypto.pki import keyfile, names, pem
 from ciphermq.errors import CertificateError, IdentityError
-from ciphermq.keystore import disk
-from ciphermq.pki import keyfile, names, pem
 
 _MARK = b"-----BEGIN CERTIFICATE-----"
 

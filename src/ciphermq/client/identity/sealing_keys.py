@@ -2,8 +2,8 @@
 
 ::
 
-    sealing/<key id>.key    a private key each, as `ciphermq.keystore.files` writes it, or its
-                            place on a token
+    sealing/<key id>.key    a private key each, as `ciphermq.crypto.keystore.files` writes it, or
+                            its place on a token
     sealing/keys.json       the current key, the last record's version, until when each is used
     sealing/record.pem      the newest key record, signed
 
@@ -22,20 +22,21 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import msgspec
 
-from ciphermq import key_records, limits
+from ciphermq._common import disk, limits
+from ciphermq.crypto import key_records
+from ciphermq.crypto.keystore import keys, passphrase
+from ciphermq.crypto.keystore.armour import armour, strip_armour
+from ciphermq.crypto.keystore.files import FileOpener, decode_key, encode_key, is_elsewhere
+from ciphermq.crypto.keystore.interface import Opener, Signer
+from ciphermq.crypto.keystore.keyring import Keyring
 from ciphermq.errors import AlgorithmNotApproved, IdentityError, KeyRecordMalformed
-from ciphermq.keystore import disk, keys, passphrase
-from ciphermq.keystore.armour import armour, strip_armour
-from ciphermq.keystore.files import FileOpener, decode_key, encode_key, is_elsewhere
-from ciphermq.keystore.interface import Opener, Signer
-from ciphermq.keystore.keyring import Keyring
-from ciphermq.model import keyrecord
-from ciphermq.model.suites import Suite
+from ciphermq.protocol import keyrecord
+from ciphermq.protocol.suites import Suite
 
 if TYPE_CHECKING:
     # Loaded only for a token, so that others need no python-pkcs11.
-    from ciphermq.keystore.pkcs11.opener import TokenOpener
-    from ciphermq.keystore.pkcs11.token import Token
+    from ciphermq.crypto.keystore.pkcs11.opener import TokenOpener
+    from ciphermq.crypto.keystore.pkcs11.token import Token
 
 STATE: Final = "keys.json"
 RECORD: Final = "record.pem"
@@ -133,7 +134,7 @@ class SealingKeys:
     def _make(self, suite: Suite) -> Opener:
         if self._token is None or not self._on_token:
             return _write_new_key(self.directory, suite, self._secret)
-        from ciphermq.keystore.pkcs11.opener import TokenOpener
+        from ciphermq.crypto.keystore.pkcs11.opener import TokenOpener
 
         opener = TokenOpener.make(self._token)
         _write_reference(self.directory, opener)
@@ -230,7 +231,7 @@ class SealingKeys:
                 return decode_key(data, str(path), self._secret)
             except AlgorithmNotApproved as error:
                 return _UnapprovedKey(bytes.fromhex(path.stem), error)
-        from ciphermq.keystore.pkcs11.opener import decode_reference
+        from ciphermq.crypto.keystore.pkcs11.opener import decode_reference
 
         return decode_reference(data, str(path), self._token)
 
@@ -257,7 +258,7 @@ class _UnapprovedKey:
         raise self._error
 
     def unwrap(self, wrap: bytes, info: bytes) -> bytes:
-        """See `ciphermq.keystore.interface.Opener`."""
+        """See `ciphermq.crypto.keystore.interface.Opener`."""
         raise self._error
 
 
@@ -297,7 +298,7 @@ def _write_new_key(directory: Path, suite: Suite, secret: bytes | None) -> FileO
 
 
 def _write_reference(directory: Path, opener: TokenOpener) -> None:
-    from ciphermq.keystore.pkcs11.opener import encode_reference
+    from ciphermq.crypto.keystore.pkcs11.opener import encode_reference
 
     disk.write_file(directory / f"{opener.key_id.hex()}{KEY_SUFFIX}", encode_reference(opener))
 

@@ -11,25 +11,25 @@ from typing import Final
 import msgspec
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from ciphermq import limits
+from ciphermq._common import disk, limits
+from ciphermq._common.installed import needing
 from ciphermq.client.identity import files
 from ciphermq.client.identity.files import IdentitySettings, TokenSettings
 from ciphermq.client.identity.sealing_keys import KEY_SUFFIX
+from ciphermq.crypto.keystore import passphrase
+from ciphermq.crypto.keystore.files import decode_key, encode_key, is_elsewhere, is_wrapped
+from ciphermq.crypto.keystore.passphrase import STRONG, Cost
+from ciphermq.crypto.keystore.pkcs11 import pin as pins
+from ciphermq.crypto.keystore.pkcs11.pin import PROMPT, Pin
+from ciphermq.crypto.pki import keyfile
 from ciphermq.errors import IdentityError, TokenAway, TokenError, UsageError
-from ciphermq.installed import needing
-from ciphermq.keystore import disk, passphrase
-from ciphermq.keystore.files import decode_key, encode_key, is_elsewhere, is_wrapped
-from ciphermq.keystore.passphrase import STRONG, Cost
-from ciphermq.keystore.pkcs11 import pin as pins
-from ciphermq.keystore.pkcs11.pin import PROMPT, Pin
-from ciphermq.model.suites import Suite
-from ciphermq.pki import keyfile
+from ciphermq.protocol.suites import Suite
 
 with needing("an identity with a hardware token"):
-    from ciphermq.keystore.pkcs11 import wrapping
-    from ciphermq.keystore.pkcs11.opener import TokenOpener
-    from ciphermq.keystore.pkcs11.signer import TokenSigningKey
-    from ciphermq.keystore.pkcs11.token import Token
+    from ciphermq.crypto.keystore.pkcs11 import wrapping
+    from ciphermq.crypto.keystore.pkcs11.opener import TokenOpener
+    from ciphermq.crypto.keystore.pkcs11.signer import TokenSigningKey
+    from ciphermq.crypto.keystore.pkcs11.token import Token
 
 SECRET_PURPOSE: Final = "CipherMQ identity key"  # noqa: S105 - what it is for
 """The purpose of the password that a token opens instead of a passphrase."""

@@ -18,14 +18,14 @@ from typing import Annotated, Final, TypeVar
 
 import msgspec
 
-from ciphermq import group_records, key_records, limits
+from ciphermq._common import disk, limits
+from ciphermq.crypto import group_records, key_records
+from ciphermq.crypto.group_records import VerifiedGroup
+from ciphermq.crypto.key_records import VerifiedRecord
+from ciphermq.crypto.pki.crl import RevocationList
+from ciphermq.crypto.pki.verify import ChainVerifier
 from ciphermq.errors import CertificateKeyChanged, RevocationListStale, StoreError
-from ciphermq.group_records import VerifiedGroup
-from ciphermq.key_records import VerifiedRecord
-from ciphermq.keystore import disk
-from ciphermq.model import ids
-from ciphermq.pki.crl import RevocationList
-from ciphermq.pki.verify import ChainVerifier
+from ciphermq.protocol import ids
 
 T = TypeVar("T")
 

@@ -10,10 +10,10 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from ciphermq.client.identity import files, sealing_keys
 from ciphermq.client.identity.files import IdentitySettings
-from ciphermq.model import keyrecord
-from ciphermq.model.keyrecord import KeyRecord
-from ciphermq.pki import dates, names
-from ciphermq.pki.verify import key_sha256
+from ciphermq.crypto.pki import dates, names
+from ciphermq.crypto.pki.verify import key_sha256
+from ciphermq.protocol import keyrecord
+from ciphermq.protocol.keyrecord import KeyRecord
 
 
 def describe(path: Path, now_ms: int) -> dict[str, Any]:

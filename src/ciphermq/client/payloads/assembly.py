@@ -19,12 +19,11 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Final, Protocol
 
-from ciphermq import limits
+from ciphermq._common import disk, limits
+from ciphermq._common.threads import in_background
 from ciphermq.client.payloads.content import FEW_BYTES
 from ciphermq.client.payloads.headers import PayloadManifest
 from ciphermq.errors import StoreError
-from ciphermq.keystore import disk
-from ciphermq.net.threads import in_background
 
 _COMPLETE: Final = ".payload"
 _UNFINISHED: Final = ".payload.part"

@@ -15,10 +15,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final, NamedTuple, Protocol, TypeVar
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq._common.threads import in_daemon_thread, in_thread
 from ciphermq.client.payloads.reader import SourceReader, version_of
 from ciphermq.errors import UsageError
-from ciphermq.net.threads import in_daemon_thread, in_thread
 
 T = TypeVar("T")
 

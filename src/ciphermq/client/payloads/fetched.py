@@ -7,7 +7,7 @@ from pathlib import Path
 
 from ciphermq.client.payloads.headers import without_own
 from ciphermq.errors import UsageError
-from ciphermq.model.body import Messages
+from ciphermq.protocol.body import Messages
 
 
 class FetchedPayload(Messages):

@@ -16,7 +16,7 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from ciphermq.errors import BodyRefused
-from ciphermq.model.message import NO_PROPERTIES, OutgoingMessage, Properties
+from ciphermq.protocol.message import NO_PROPERTIES, OutgoingMessage, Properties
 
 PAYLOAD_HEADER: Final = "ciphermq-payload"
 CHUNK_HEADER: Final = "ciphermq-piece"

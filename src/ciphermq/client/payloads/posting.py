@@ -9,12 +9,12 @@ from __future__ import annotations
 
 import asyncio
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq._common.quantities import Seconds
 from ciphermq.client.payloads.content import BytesContent
 from ciphermq.client.payloads.sending import PayloadSender
 from ciphermq.client.sending.publisher import PublishStream
-from ciphermq.model.message import OutgoingMessage
-from ciphermq.quantities import Seconds
+from ciphermq.protocol.message import OutgoingMessage
 
 
 class PayloadPoster:

@@ -15,7 +15,7 @@ import sys
 import zlib
 from typing import Final, Protocol
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.errors import UsageError
 
 _LONGEST_READ: Final = limits.MIB

@@ -17,7 +17,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq._common.telemetry import get_logger
+from ciphermq._common.threads import in_background, in_thread
 from ciphermq.client.payloads import assembly
 from ciphermq.client.payloads.assembly import Assembly, FileAssembly, MemoryAssembly
 from ciphermq.client.payloads.fetched import FetchedPayload
@@ -44,9 +46,7 @@ from ciphermq.errors import (
     Unavailable,
     WaitTimeout,
 )
-from ciphermq.model.bitmap import Bitmap
-from ciphermq.net.threads import in_background, in_thread
-from ciphermq.telemetry import get_logger
+from ciphermq.protocol.bitmap import Bitmap
 
 _AT_ONCE: Final = 8
 """Chunks that are asked for at a time: 8 MB, which keeps broker and receiver busy."""

@@ -16,10 +16,9 @@ from typing import Any, Final
 
 import msgspec
 
-from ciphermq import limits, system
+from ciphermq._common import disk, limits, system
 from ciphermq.client.payloads.content import FileContent, FileState
-from ciphermq.keystore import disk
-from ciphermq.model import payload as naming
+from ciphermq.protocol import payload as naming
 
 _DIRECTORY: Final = "uploads"
 _SAVED_EVERY: Final = 1.0

@@ -14,7 +14,11 @@ from functools import partial
 from hashlib import sha256
 from typing import Any, Final
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq._common.clock import now_ms
+from ciphermq._common.quantities import Seconds, to_seconds
+from ciphermq._common.telemetry import get_logger
+from ciphermq._common.threads import in_thread
 from ciphermq.client.context import ClientContext
 from ciphermq.client.payloads.content import Content, FileContent
 from ciphermq.client.payloads.headers import CHUNK_HEADER, PayloadManifest, chunk_mark
@@ -23,7 +27,6 @@ from ciphermq.client.payloads.shared_timeout import SharedTimeout
 from ciphermq.client.sending.batching import expiry_ms
 from ciphermq.client.sending.publisher import InFlightBatch, OrderedPublisher, PublishStream
 from ciphermq.client.sending.sealing import Route, Sealer
-from ciphermq.clock import now_ms
 from ciphermq.errors import (
     BatchTooLarge,
     CipherMQError,
@@ -33,14 +36,11 @@ from ciphermq.errors import (
     Unavailable,
     UsageError,
 )
-from ciphermq.model import ids
-from ciphermq.model import payload as naming
-from ciphermq.model.body import ANNOUNCING, Body, encoded_size
-from ciphermq.model.message import OutgoingMessage
-from ciphermq.net.threads import in_thread
-from ciphermq.quantities import Seconds, to_seconds
-from ciphermq.telemetry import get_logger
-from ciphermq.wire.cmq2 import frames
+from ciphermq.protocol import ids
+from ciphermq.protocol import payload as naming
+from ciphermq.protocol.body import ANNOUNCING, Body, encoded_size
+from ciphermq.protocol.cmq2 import frames
+from ciphermq.protocol.message import OutgoingMessage
 
 ByteProgress = Callable[[int, int | None], object]
 """Called with the bytes confirmed so far, and those of the whole, if they are known."""

@@ -12,13 +12,13 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final, NamedTuple, TypeAlias
 
-from ciphermq import patterns
+from ciphermq._common import patterns
 from ciphermq.client.payloads.headers import manifest_in
 from ciphermq.errors import RouteNotAllowed, UsageError
-from ciphermq.model import bitmap, ids
-from ciphermq.model.bitmap import Bitmap
-from ciphermq.model.body import Messages
-from ciphermq.model.envelope import Header
+from ciphermq.protocol import bitmap, ids
+from ciphermq.protocol.bitmap import Bitmap
+from ciphermq.protocol.body import Messages
+from ciphermq.protocol.envelope import Header
 
 Routes: TypeAlias = str | Iterable[str | tuple[str, str]]
 """Each is ``"QUEUE"``, ``"queue:QUEUE"``, ``"exchange:NAME"``, ``"exchange:NAME:KEY"`` or

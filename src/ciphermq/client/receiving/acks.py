@@ -18,11 +18,11 @@ from typing import Any, Final, Protocol
 
 import msgspec
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.errors import UsageError
-from ciphermq.model.bitmap import Bitmap
-from ciphermq.model.message import Payload
-from ciphermq.model.topology import DeadInfo
+from ciphermq.protocol.bitmap import Bitmap
+from ciphermq.protocol.message import Payload
+from ciphermq.protocol.topology import DeadInfo
 
 _FLUSHED_TOGETHER: Final = 8
 """Finished batches for one commit of the Inbox: every commit costs one disk sync."""

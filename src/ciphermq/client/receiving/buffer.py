@@ -13,12 +13,12 @@ from contextlib import AbstractContextManager, nullcontext
 from itertools import islice
 from typing import Final
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.client.receiving.acks import AckFlusher, Answer, BatchAcks
 from ciphermq.client.receiving.inbox import Inbox, UnsealedBatch
 from ciphermq.client.receiving.messages import Batch, Message
 from ciphermq.errors import AlreadyDone, ReceiverFault
-from ciphermq.model import bitmap
+from ciphermq.protocol import bitmap
 
 _OPENED_TOGETHER: Final = 8
 """Batches for one commit of an Inbox that stores payloads. Without an Inbox, small ones: then

@@ -14,7 +14,9 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq._common.clock import now_ms
+from ciphermq._common.telemetry import get_logger
 from ciphermq.client.connection.broker_connection import BrokerConnection
 from ciphermq.client.connection.reconnect import Backoff
 from ciphermq.client.context import ClientContext
@@ -23,7 +25,6 @@ from ciphermq.client.receiving.deliveries import (
     BrokerDelivery,
     ConsumerDeliveries,
 )
-from ciphermq.clock import now_ms
 from ciphermq.errors import (
     CipherMQError,
     ConnectionLost,
@@ -32,7 +33,6 @@ from ciphermq.errors import (
     Unavailable,
     WaitTimeout,
 )
-from ciphermq.telemetry import get_logger
 
 _QUIET_REFUSALS: Final = 4
 """A broker that restarts refuses a consumer for a moment. After so many times the log says why."""

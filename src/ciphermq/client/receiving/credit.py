@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.errors import RemoteProtocolError
 
 _KEPT: float = 7 / 8

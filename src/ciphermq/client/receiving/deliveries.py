@@ -13,14 +13,14 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.client.connection.broker_connection import BrokerConnection
 from ciphermq.client.receiving.credit import CreditWindow
 from ciphermq.errors import BatchError, Refused, RemoteProtocolError
-from ciphermq.model import bitmap
-from ciphermq.model.bitmap import Bitmap
-from ciphermq.model.envelope import ReceiverRef, read_header
-from ciphermq.wire.cmq2.frames import DeliverFrame, ReadPiece
+from ciphermq.protocol import bitmap
+from ciphermq.protocol.bitmap import Bitmap
+from ciphermq.protocol.cmq2.frames import DeliverFrame, ReadPiece
+from ciphermq.protocol.envelope import ReceiverRef, read_header
 
 _NOTHING: Final = b"\0"
 """A bitmap without any message: it says only that the delivery is still wanted."""

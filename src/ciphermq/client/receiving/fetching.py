@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq._common.clock import now_ms
 from ciphermq.client.context import ClientContext
 from ciphermq.client.payloads.receiving import ArrivalQueue
 from ciphermq.client.receiving.acceptance import Acceptance
@@ -14,7 +15,6 @@ from ciphermq.client.receiving.deliveries import ConsumerDeliveries
 from ciphermq.client.receiving.inbox import UnsealedBatch
 from ciphermq.client.receiving.messages import Batch, Message
 from ciphermq.client.receiving.unseal import Unsealer
-from ciphermq.clock import now_ms
 
 
 async def fetch(

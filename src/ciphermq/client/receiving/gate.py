@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import Final
 
+from ciphermq._common.telemetry import get_logger
 from ciphermq.client.connection.key_cache import FetchCache
 from ciphermq.client.connection.records import group_record
 from ciphermq.client.context import ClientContext
 from ciphermq.client.receiving.acceptance import Acceptance, describe_route, named_queues
 from ciphermq.errors import CipherMQError, ReceiverFault, SenderNotAllowed
-from ciphermq.model import ids
-from ciphermq.model.envelope import Header
-from ciphermq.telemetry import get_logger
+from ciphermq.protocol import ids
+from ciphermq.protocol.envelope import Header
 
 _MEMBERS_CACHED: Final = 10.0
 """Seconds for which a group's members are not fetched again: a removed member's messages are

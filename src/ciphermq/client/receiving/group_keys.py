@@ -15,10 +15,16 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from ciphermq import fips, limits
+from ciphermq._common import limits
+from ciphermq._common.telemetry import get_logger
+from ciphermq._common.threads import in_thread
 from ciphermq.client.connection.key_cache import FetchCache
 from ciphermq.client.connection.records import group_record
 from ciphermq.client.context import ClientContext
+from ciphermq.crypto import fips
+from ciphermq.crypto.keystore.interface import Opener
+from ciphermq.crypto.keystore.keyring import Keyring
+from ciphermq.crypto.sealing.groups import GroupKey, open_keys
 from ciphermq.errors import (
     CipherMQError,
     KeyMissing,
@@ -29,12 +35,7 @@ from ciphermq.errors import (
     UnknownKey,
     UnknownReceiver,
 )
-from ciphermq.keystore.interface import Opener
-from ciphermq.keystore.keyring import Keyring
-from ciphermq.model.envelope import Header, ReceiverRef
-from ciphermq.net.threads import in_thread
-from ciphermq.sealing.groups import GroupKey, open_keys
-from ciphermq.telemetry import get_logger
+from ciphermq.protocol.envelope import Header, ReceiverRef
 
 _CLOCKS_MS: Final = 2 * limits.CLOCK_SKEW * 1000
 """How far the clocks of a sender and of a group's owner may differ."""

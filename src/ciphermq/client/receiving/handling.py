@@ -15,12 +15,12 @@ from collections.abc import Callable
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Final
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq._common.telemetry import get_logger
 from ciphermq.client.connection.reconnect import Backoff
 from ciphermq.client.receiving.messages import Message
 from ciphermq.client.receiving.subscription import Subscription
 from ciphermq.errors import AlreadyDone, ReceiverFault, Requeue, UsageError
-from ciphermq.telemetry import get_logger
 
 _log = get_logger("client")
 

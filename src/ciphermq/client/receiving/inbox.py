@@ -34,7 +34,9 @@ from itertools import groupby
 from pathlib import Path
 from typing import NamedTuple, Self
 
-from ciphermq import limits
+from ciphermq._common import disk, limits
+from ciphermq._common.quantities import Seconds, to_seconds
+from ciphermq._common.telemetry import get_logger
 from ciphermq.client.receiving import inbox_store
 from ciphermq.client.receiving.acks import AckFlusher, BatchAcks, DeliveryHolder, DeliveryInfo
 from ciphermq.client.receiving.inbox_store import InboxTables
@@ -49,11 +51,8 @@ from ciphermq.errors import (
     InboxError,
     UsageError,
 )
-from ciphermq.keystore import disk
-from ciphermq.model.bitmap import Bitmap
-from ciphermq.model.body import Messages
-from ciphermq.quantities import Seconds, to_seconds
-from ciphermq.telemetry import get_logger
+from ciphermq.protocol.bitmap import Bitmap
+from ciphermq.protocol.body import Messages
 
 _log = get_logger("client")
 

@@ -19,14 +19,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.client.receiving import pending
 from ciphermq.client.receiving.acks import DeliveryInfo
 from ciphermq.client.sqlite import SqliteStore
+from ciphermq.crypto.pki import dates
 from ciphermq.errors import BatchTooOld, DuplicateConflict, UsageError
-from ciphermq.model import bitmap, ids
-from ciphermq.model.bitmap import Bitmap
-from ciphermq.pki import dates
+from ciphermq.protocol import bitmap, ids
+from ciphermq.protocol.bitmap import Bitmap
 
 _FIRST: Final = f"""
     CREATE TABLE ciphermq_inbox (

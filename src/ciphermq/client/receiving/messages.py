@@ -11,14 +11,14 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, overload
 
+from ciphermq._common.quantities import Seconds, to_seconds
 from ciphermq.client.receiving.acks import BatchAcks, DeliveryInfo
 from ciphermq.errors import UsageError
-from ciphermq.model import bitmap, ids
-from ciphermq.model.bitmap import Bitmap
-from ciphermq.model.body import Messages
-from ciphermq.model.message import REQUEST_HEADER, Payload
-from ciphermq.model.topology import DeadInfo
-from ciphermq.quantities import Seconds, to_seconds
+from ciphermq.protocol import bitmap, ids
+from ciphermq.protocol.bitmap import Bitmap
+from ciphermq.protocol.body import Messages
+from ciphermq.protocol.message import REQUEST_HEADER, Payload
+from ciphermq.protocol.topology import DeadInfo
 
 
 class Message:

@@ -15,13 +15,13 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.client.receiving.acks import AckFlusher, BatchAcks, DeliveryInfo
 from ciphermq.client.receiving.messages import Batch
 from ciphermq.client.sqlite import SqliteStore
-from ciphermq.model import bitmap, body, ids
-from ciphermq.model.bitmap import Bitmap, Levels
-from ciphermq.model.body import Messages
+from ciphermq.protocol import bitmap, body, ids
+from ciphermq.protocol.bitmap import Bitmap, Levels
+from ciphermq.protocol.body import Messages
 
 SCHEMA: Final = """
     CREATE TABLE ciphermq_inbox_pending (

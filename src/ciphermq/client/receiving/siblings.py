@@ -15,12 +15,12 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from ciphermq import patterns
+from ciphermq._common import patterns
+from ciphermq._common.telemetry import get_logger
 from ciphermq.client.connection.broker_connection import BrokerConnection
 from ciphermq.client.context import ClientContext
 from ciphermq.client.receiving.consumer import QueueSubscription
 from ciphermq.client.receiving.deliveries import BrokerDelivery, ConsumerDeliveries
-from ciphermq.telemetry import get_logger
 
 _log = get_logger("client")
 

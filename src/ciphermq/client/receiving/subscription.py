@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq._common.telemetry import get_logger
 from ciphermq.client.context import ClientContext
 from ciphermq.client.receiving.acceptance import EVERYTHING, Acceptance
 from ciphermq.client.receiving.consumer import QueueSubscription
@@ -21,7 +22,6 @@ from ciphermq.errors import (
     TokenAway,
     WaitTimeout,
 )
-from ciphermq.telemetry import get_logger
 
 _token_log = get_logger("client.token")
 

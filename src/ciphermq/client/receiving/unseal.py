@@ -14,7 +14,10 @@ import asyncio
 
 import msgspec
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq._common.clock import now_ms
+from ciphermq._common.telemetry import get_logger
+from ciphermq._common.threads import in_thread
 from ciphermq.client.connection.key_cache import KeyCache
 from ciphermq.client.context import ClientContext
 from ciphermq.client.receiving.acceptance import EVERYTHING, Acceptance
@@ -23,7 +26,7 @@ from ciphermq.client.receiving.deliveries import BrokerDelivery
 from ciphermq.client.receiving.gate import SenderGate
 from ciphermq.client.receiving.group_keys import GroupKeys, Postponed
 from ciphermq.client.receiving.inbox import UnsealedBatch
-from ciphermq.clock import now_ms
+from ciphermq.crypto.sealing.open import OpenedBatch, SessionKeys, VerifiedBatch, verify_batch
 from ciphermq.errors import (
     BatchError,
     BatchExpired,
@@ -38,11 +41,8 @@ from ciphermq.errors import (
     SenderNotAllowed,
     UnknownKey,
 )
-from ciphermq.model.bitmap import Bitmap
-from ciphermq.model.topology import DeadInfo
-from ciphermq.net.threads import in_thread
-from ciphermq.sealing.open import OpenedBatch, SessionKeys, VerifiedBatch, verify_batch
-from ciphermq.telemetry import get_logger
+from ciphermq.protocol.bitmap import Bitmap
+from ciphermq.protocol.topology import DeadInfo
 from ciphermq.v1.client.reader import open_v1
 from ciphermq.v1.message import is_v1
 

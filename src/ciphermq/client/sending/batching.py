@@ -19,13 +19,13 @@ from typing import Any, Final, Generic, TypeVar, cast
 
 import msgspec
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq._common.clock import now_ms
+from ciphermq._common.quantities import Seconds, to_seconds
 from ciphermq.client import tracing
-from ciphermq.clock import now_ms
 from ciphermq.errors import BatchTooLarge, UsageError
-from ciphermq.model.body import HEAD_SIZE, MESSAGE_OVERHEAD, Body, encoded_size
-from ciphermq.model.message import NO_HEADERS, OutgoingMessage, Payload
-from ciphermq.quantities import Seconds, to_seconds
+from ciphermq.protocol.body import HEAD_SIZE, MESSAGE_OVERHEAD, Body, encoded_size
+from ciphermq.protocol.message import NO_HEADERS, OutgoingMessage, Payload
 
 CHUNK: Final = limits.MAX_BATCH_MESSAGES
 """Messages handled in one step."""

@@ -17,13 +17,13 @@ from datetime import datetime
 from functools import partial
 from itertools import islice
 
+from ciphermq._common.clock import now_ms
+from ciphermq._common.quantities import Seconds
 from ciphermq.client.sending.batching import CHUNK, BatchSplitter, due_ms, expiry_ms
 from ciphermq.client.sending.publisher import InFlightBatch, OrderedPublisher, PublishStream
 from ciphermq.client.sending.sealing import Route, Sealer
-from ciphermq.clock import now_ms
-from ciphermq.model.body import Body
-from ciphermq.model.message import OutgoingMessage, Payload
-from ciphermq.quantities import Seconds
+from ciphermq.protocol.body import Body
+from ciphermq.protocol.message import OutgoingMessage, Payload
 
 Messages = Iterable[Payload | OutgoingMessage] | AsyncIterable[Payload | OutgoingMessage]
 Chunk = list[Payload | OutgoingMessage]

@@ -12,10 +12,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.client.identity.identity import Identity
-from ciphermq.model.body import Body
-from ciphermq.pki.crl import RevocationList
+from ciphermq.crypto.pki.crl import RevocationList
+from ciphermq.protocol.body import Body
 
 _AGAIN_MS: Final = limits.DAY * 1000
 

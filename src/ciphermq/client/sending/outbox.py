@@ -35,7 +35,9 @@ from typing import Final, NamedTuple, Self
 
 import msgspec
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq._common.clock import now_ms
+from ciphermq._common.quantities import Seconds, to_seconds
 from ciphermq.client.sending.batching import (
     BatchGroup,
     BatchItem,
@@ -46,12 +48,10 @@ from ciphermq.client.sending.batching import (
 )
 from ciphermq.client.sending.sealing import Route
 from ciphermq.client.sqlite import SqliteStore
-from ciphermq.clock import now_ms
 from ciphermq.errors import StoreError, UsageError
-from ciphermq.model import body
-from ciphermq.model.body import Body
-from ciphermq.model.message import OutgoingMessage, Payload
-from ciphermq.quantities import Seconds, to_seconds
+from ciphermq.protocol import body
+from ciphermq.protocol.body import Body
+from ciphermq.protocol.message import OutgoingMessage, Payload
 
 _TABLES: Final = """
     CREATE TABLE ciphermq_outbox_route (

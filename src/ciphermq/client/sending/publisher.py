@@ -27,7 +27,7 @@ from dataclasses import dataclass, field
 from itertools import chain
 from typing import Final, NamedTuple, Self
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.client.connection.broker_connection import BrokerConnection
 from ciphermq.client.connection.reconnect import Backoff, ReconnectingConnection
 from ciphermq.errors import (
@@ -43,8 +43,8 @@ from ciphermq.errors import (
     UsageError,
     WaitTimeout,
 )
-from ciphermq.model.envelope import has_more_than
-from ciphermq.wire.cmq2.frames import PublishFrame
+from ciphermq.protocol.cmq2.frames import PublishFrame
+from ciphermq.protocol.envelope import has_more_than
 
 TEMPORARY: Final = (QueueFull, NoSpace, Unavailable)
 """Refusals after which the same batch may be accepted later."""

@@ -21,7 +21,10 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple, ParamSpec, Self, TypeVar
 
-from ciphermq import limits
+from ciphermq._common import disk, limits
+from ciphermq._common.quantities import Seconds, to_seconds
+from ciphermq._common.telemetry import get_logger
+from ciphermq._common.threads import Threads
 from ciphermq.client.sending.outbox import (
     BatchToStore,
     ExpiredMessages,
@@ -45,10 +48,6 @@ from ciphermq.errors import (
     UsageError,
     WaitTimeout,
 )
-from ciphermq.keystore import disk
-from ciphermq.net.threads import Threads
-from ciphermq.quantities import Seconds, to_seconds
-from ciphermq.telemetry import get_logger
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -11,19 +11,19 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import NamedTuple
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq._common.clock import now_ms
+from ciphermq._common.telemetry import get_logger
+from ciphermq._common.threads import in_thread
 from ciphermq.client.connection.key_cache import KeyCache
 from ciphermq.client.context import ClientContext
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.sending.crl_forwarding import CrlForwarding, announced_numbers, is_forwarded
-from ciphermq.clock import now_ms
+from ciphermq.crypto.sealing.seal import BatchSealer, ReceiverKey
 from ciphermq.errors import BatchExpired, TokenAway, UsageError
-from ciphermq.model import ids
-from ciphermq.model.body import Body
-from ciphermq.model.envelope import check_header_size
-from ciphermq.net.threads import in_thread
-from ciphermq.sealing.seal import BatchSealer, ReceiverKey
-from ciphermq.telemetry import get_logger
+from ciphermq.protocol import ids
+from ciphermq.protocol.body import Body
+from ciphermq.protocol.envelope import check_header_size
 
 _token_log = get_logger("client.token")
 

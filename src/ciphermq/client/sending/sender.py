@@ -11,7 +11,9 @@ from datetime import datetime
 from functools import partial
 from typing import Final, Self
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq._common.quantities import Seconds, to_seconds
+from ciphermq._common.threads import in_thread
 from ciphermq.client.affinity import Affinity
 from ciphermq.client.connection.reconnect import Backoff
 from ciphermq.client.payloads.content import FileContent, StreamContent
@@ -29,13 +31,11 @@ from ciphermq.client.sending.batching import (
 from ciphermq.client.sending.bulk import BulkSend, Chunk, Messages, Progress, chunks_of
 from ciphermq.client.sending.publisher import InFlightBatch, OrderedPublisher, PublishStream
 from ciphermq.client.sending.sealing import Route, Sealer
+from ciphermq.crypto.sealing.seal import ReceiverKey
 from ciphermq.errors import BatchTooLarge, CipherMQError, Refused, Unavailable, UsageError
-from ciphermq.model import ids
-from ciphermq.model.body import HEAD_SIZE, MESSAGE_OVERHEAD, Body, encoded_size
-from ciphermq.model.message import OutgoingMessage, Payload
-from ciphermq.net.threads import in_thread
-from ciphermq.quantities import Seconds, to_seconds
-from ciphermq.sealing.seal import ReceiverKey
+from ciphermq.protocol import ids
+from ciphermq.protocol.body import HEAD_SIZE, MESSAGE_OVERHEAD, Body, encoded_size
+from ciphermq.protocol.message import OutgoingMessage, Payload
 
 _SURELY_LARGE: Final = limits.MAX_PLAINTEXT - HEAD_SIZE - MESSAGE_OVERHEAD
 """A larger payload doesn't fit a batch, even without headers."""

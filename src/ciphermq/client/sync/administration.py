@@ -7,7 +7,7 @@ from typing import Any, TypeVar
 
 from ciphermq.client import client as connection
 from ciphermq.client.sync.loop import Loop
-from ciphermq.model.topology import ExchangeType
+from ciphermq.protocol.topology import ExchangeType
 
 T = TypeVar("T")
 

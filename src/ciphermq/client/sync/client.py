@@ -7,7 +7,8 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Self
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq._common.quantities import Seconds
 from ciphermq.client import client as connection
 from ciphermq.client import connecting
 from ciphermq.client.identity.identity import Identity
@@ -22,10 +23,9 @@ from ciphermq.client.sync.groups import Groups
 from ciphermq.client.sync.loop import Loop, called, result_of, running_loop
 from ciphermq.client.sync.receiver import Receiver, elsewhere
 from ciphermq.client.sync.sender import Relay, Sender
+from ciphermq.crypto.key_records import VerifiedRecord
 from ciphermq.errors import UsageError
-from ciphermq.key_records import VerifiedRecord
-from ciphermq.model.message import Payload
-from ciphermq.quantities import Seconds
+from ciphermq.protocol.message import Payload
 from ciphermq.v1.client.sync_peers import V1Peers
 
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from datetime import timedelta
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.client import groups
 from ciphermq.client.sync.loop import Loop
-from ciphermq.group_records import VerifiedGroup
+from ciphermq.crypto.group_records import VerifiedGroup
 
 
 class Groups:

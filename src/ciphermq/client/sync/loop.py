@@ -14,7 +14,7 @@ from typing import Any, ParamSpec, TypeVar
 
 from ciphermq.client.finaliser import Finaliser
 from ciphermq.errors import UsageError
-from ciphermq.net.forking import forked
+from ciphermq.transport.forking import forked
 
 P = ParamSpec("P")
 T = TypeVar("T")

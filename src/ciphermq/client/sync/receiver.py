@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Self, TypeVar
 
+from ciphermq._common.quantities import Seconds, to_seconds
 from ciphermq.client import tracing
 from ciphermq.client.payloads.receiving import ArrivalQueue
 from ciphermq.client.receiving.acks import Answer, DeliveryHolder
@@ -18,8 +19,7 @@ from ciphermq.client.receiving.messages import Batch, Message
 from ciphermq.client.receiving.subscription import Subscription
 from ciphermq.client.sync.loop import Loop
 from ciphermq.errors import UsageError
-from ciphermq.model.bitmap import Bitmap
-from ciphermq.quantities import Seconds, to_seconds
+from ciphermq.protocol.bitmap import Bitmap
 
 T = TypeVar("T")
 

@@ -10,6 +10,7 @@ from datetime import datetime
 from itertools import islice
 from typing import Any, Self, TypeVar
 
+from ciphermq._common.quantities import Seconds
 from ciphermq.client.payloads.reader import Readable
 from ciphermq.client.payloads.sending import ByteProgress
 from ciphermq.client.sending import relay as relaying
@@ -18,8 +19,7 @@ from ciphermq.client.sending.batching import CHUNK
 from ciphermq.client.sending.bulk import Chunk, Progress
 from ciphermq.client.sync.loop import Loop, result_of, wait_for_result
 from ciphermq.errors import Refused
-from ciphermq.model.message import OutgoingMessage, Payload
-from ciphermq.quantities import Seconds
+from ciphermq.protocol.message import OutgoingMessage, Payload
 
 T = TypeVar("T")
 

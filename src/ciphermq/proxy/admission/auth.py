@@ -18,13 +18,13 @@ import asyncio
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
+from ciphermq._common.limits import KIB
+from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import ProxyError
-from ciphermq.limits import KIB
 from ciphermq.proxy import limits
 from ciphermq.proxy.admission.requests import Admission, ConnectionRequest, Credentials, Refusal
 from ciphermq.proxy.amqp import methods
 from ciphermq.proxy.model import AuthService
-from ciphermq.telemetry import get_logger
 
 if TYPE_CHECKING:
     import httpx

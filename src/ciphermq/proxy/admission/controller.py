@@ -17,7 +17,8 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-from ciphermq import textfile
+from ciphermq._common import textfile
+from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import ChannelLost
 from ciphermq.proxy import limits
 from ciphermq.proxy.admission.auth import Authenticator
@@ -28,7 +29,6 @@ from ciphermq.proxy.amqp import methods
 from ciphermq.proxy.ipc import MessagePipe
 from ciphermq.proxy.messages import Closed, Held, MayOpen
 from ciphermq.proxy.model import Configuration, ExternalUser
-from ciphermq.telemetry import get_logger
 
 if TYPE_CHECKING:
     from ciphermq.proxy.sealing.service import SealingService

@@ -24,12 +24,12 @@ from pathlib import Path
 from struct import Struct
 from typing import Final
 
+from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import TableError, TableFull
 from ciphermq.proxy.health import Health
 from ciphermq.proxy.model import Backend, Configuration
 from ciphermq.proxy.routing import Router
 from ciphermq.tables import TableReader, create_table, read_table
-from ciphermq.telemetry import get_logger
 
 _MEMORY: Final = Path("/dev/shm")  # noqa: S108  (`_directory` checks whose directory it is)
 _KEY: Final = 16

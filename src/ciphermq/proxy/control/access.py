@@ -14,9 +14,9 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from msgspec import to_builtins
 from msgspec.structs import replace
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq.crypto.keystore import formats
 from ciphermq.errors import ConfigError, ProxyError
-from ciphermq.keystore import formats
 from ciphermq.proxy import changes
 from ciphermq.proxy.control.parser import ParsedCommand
 from ciphermq.proxy.control.rules import CommandReply, ControlledProxy, rule

@@ -18,10 +18,10 @@ import re
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
+from ciphermq._common.limits import DAY
+from ciphermq._common.quantities import parse_duration, parse_size
 from ciphermq.errors import ProxyError, UsageError
-from ciphermq.limits import DAY
 from ciphermq.proxy import limits
-from ciphermq.quantities import parse_duration, parse_size
 
 
 def _number(least: int, most: int) -> Callable[[str, str], int]:

@@ -24,7 +24,7 @@ from ciphermq.proxy.statistics import Snapshot
 from ciphermq.proxy.stats.moves import MoveReports
 
 if TYPE_CHECKING:
-    from ciphermq.audit.trail import AuditTrail
+    from ciphermq._common.audit.trail import AuditTrail
 
 
 class ControlledProxy(Protocol):

@@ -13,9 +13,9 @@ from typing import Final
 import msgspec
 from msgspec import to_builtins
 
-from ciphermq import clock
-from ciphermq.audit import heads
-from ciphermq.audit.trail import NoTrail
+from ciphermq._common import clock
+from ciphermq._common.audit import heads
+from ciphermq._common.audit.trail import NoTrail
 from ciphermq.errors import ProxyError
 from ciphermq.proxy import changes, config
 from ciphermq.proxy.control.parser import ParsedCommand

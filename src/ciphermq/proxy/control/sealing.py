@@ -10,14 +10,14 @@ from pathlib import Path
 
 from msgspec import to_builtins
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import CipherMQError, ProxyError
 from ciphermq.proxy import changes, sealing_checks
 from ciphermq.proxy.control.parser import ParsedCommand
 from ciphermq.proxy.control.rules import CommandReply, ControlledProxy, rule
 from ciphermq.proxy.ctl import quote
 from ciphermq.proxy.model import ConsumeRule, PublishRule, SealingSettings
-from ciphermq.telemetry import get_logger
 
 _log = get_logger("proxy.sealing")
 
@@ -106,7 +106,7 @@ async def set_publish_rule(proxy: ControlledProxy, call: ParsedCommand) -> None:
 
 
 def _check_receivers(receivers: tuple[str, ...]) -> None:
-    from ciphermq.model.envelope import check_header_size  # see `_check`
+    from ciphermq.protocol.envelope import check_header_size  # see `_check`
 
     if len(receivers) > limits.MAX_RECEIVERS:
         raise ProxyError(f"A rule has {limits.MAX_RECEIVERS} receivers at most: use a group.")

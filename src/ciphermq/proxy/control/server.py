@@ -20,13 +20,13 @@ import struct
 from collections.abc import AsyncIterator
 from typing import Final
 
+from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import CipherMQError, ProxyError
 from ciphermq.proxy import limits
 from ciphermq.proxy.control.commands import execute, failure
 from ciphermq.proxy.control.lines import CommandLine, parse_line
 from ciphermq.proxy.control.rules import ControlledProxy
 from ciphermq.proxy.ctl import STATUS, quote
-from ciphermq.telemetry import get_logger
 
 _log = get_logger("proxy.control")
 

@@ -23,8 +23,8 @@ import pamqp.frame
 import pamqp.header
 import pamqp.heartbeat
 
+from ciphermq._common.limits import KIB
 from ciphermq.errors import AmqpFault, ConnectFailed, ConnectionLost, MoveError, TlsFailed
-from ciphermq.limits import KIB
 from ciphermq.proxy.migration import limits
 from ciphermq.proxy.migration.message import FRAME_OVERHEAD, MovedMessage
 from ciphermq.proxy.migration.methods import AmqpDeclareQueue, AmqpOpen

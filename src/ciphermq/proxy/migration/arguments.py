@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final, NamedTuple, NoReturn
 from urllib.parse import unquote, urlsplit
 
-from ciphermq import textfile
+from ciphermq._common import textfile
 from ciphermq.errors import UsageError
 from ciphermq.proxy.migration.record import default_directory
 

@@ -11,8 +11,8 @@ from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Self
 
+from ciphermq.crypto.pki.tls import client_context
 from ciphermq.errors import ConfigError, MoveError, TransportError
-from ciphermq.pki.tls import client_context
 from ciphermq.proxy.migration.amqp_client import AmqpAddress, AmqpClient
 from ciphermq.proxy.migration.definitions import Definitions
 from ciphermq.proxy.migration.management import EVERYTHING, Json, Management

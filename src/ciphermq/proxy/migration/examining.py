@@ -17,7 +17,7 @@ import pamqp.commands as spec
 import pamqp.frame
 import pamqp.header
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.errors import MoveError
 from ciphermq.proxy.migration import compatibility, definitions
 from ciphermq.proxy.migration.amqp_client import AmqpClient, nothing

@@ -11,7 +11,7 @@ from typing import Any, Final, Literal
 
 import pamqp.commands as spec
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.errors import MoveError
 from ciphermq.proxy.migration import methods
 from ciphermq.proxy.migration.amqp_client import AmqpClient

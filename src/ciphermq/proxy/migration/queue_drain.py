@@ -35,8 +35,8 @@ from typing import Final
 
 import pamqp.commands as spec
 
+from ciphermq._common.limits import MIB
 from ciphermq.errors import CipherMQError, MoveError
-from ciphermq.limits import MIB
 from ciphermq.proxy.migration import limits, methods
 from ciphermq.proxy.migration.amqp_client import AmqpClient, nothing
 from ciphermq.proxy.migration.aside import keep

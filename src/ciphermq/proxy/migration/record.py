@@ -18,8 +18,8 @@ from urllib.parse import quote
 
 import msgspec
 
+from ciphermq._common import disk
 from ciphermq.errors import MoveError, MoveRefused
-from ciphermq.keystore import disk
 from ciphermq.proxy.migration.compatibility import Changes
 from ciphermq.proxy.migration.definitions import Json
 

@@ -6,12 +6,12 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
+from ciphermq._common.telemetry import get_logger
 from ciphermq.proxy.amqp import methods
 from ciphermq.proxy.sealing import frames
 from ciphermq.proxy.sealing.acks import ChannelAcks
 from ciphermq.proxy.sealing.rules import SERVER_NAMED, QueueRule, VhostRules
 from ciphermq.proxy.sealing.stream import FrameStream
-from ciphermq.telemetry import get_logger
 
 PRECONDITION_FAILED: Final = 406
 _NAMES: Final = {

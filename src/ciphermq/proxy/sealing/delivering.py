@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from ciphermq._common.telemetry import get_logger
 from ciphermq.amqp import format as amqp_format
 from ciphermq.amqp import property_list
 from ciphermq.amqp.format import Plain
@@ -26,7 +27,6 @@ from ciphermq.proxy.sealing.refused import RefusedMessages
 from ciphermq.proxy.sealing.repeats import RepeatedDelivery
 from ciphermq.proxy.sealing.rules import SERVER_NAMED, QueueRule
 from ciphermq.proxy.sealing.stream import FrameStream, MessageFrames
-from ciphermq.telemetry import get_logger
 
 _log = get_logger("proxy.sealing")
 

@@ -9,12 +9,12 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
+from ciphermq._common.limits import KIB
+from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import CipherMQError, InternalError
-from ciphermq.limits import KIB
 from ciphermq.proxy import limits
 from ciphermq.proxy.sealing.connection import SealedConnection
 from ciphermq.proxy.session.endpoint import VIEW, WAITING, Endpoint
-from ciphermq.telemetry import get_logger
 
 OPENING: Final = 16
 """Reason to pause reading: the last message can't be opened yet."""

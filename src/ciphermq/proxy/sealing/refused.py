@@ -13,14 +13,14 @@ from __future__ import annotations
 from collections import deque
 from typing import Final, NamedTuple
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import AmqpFault
 from ciphermq.proxy.amqp import methods
 from ciphermq.proxy.amqp.fast_scan import METHOD
 from ciphermq.proxy.amqp.properties import read_close
 from ciphermq.proxy.sealing import frames
 from ciphermq.proxy.sealing.channels import PRECONDITION_FAILED, Channels, SealedChannel
-from ciphermq.telemetry import get_logger
 
 _DURABLE: Final = b"\x02"
 _QUORUM: Final = b"\0\0\0\x18\x0cx-queue-typeS\0\0\0\x06quorum"

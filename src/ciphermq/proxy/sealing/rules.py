@@ -8,17 +8,17 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final
 
+from ciphermq._common.patterns import matches, matches_topic
+from ciphermq._common.telemetry import get_logger
 from ciphermq.amqp import format as amqp_format
 from ciphermq.amqp import property_list
 from ciphermq.amqp.directory import Directory
 from ciphermq.amqp.opener import AmqpOpener
 from ciphermq.amqp.sealer import AmqpSealer
 from ciphermq.errors import AccessRefused, BatchError, CipherMQError, NoPublishRule
-from ciphermq.patterns import matches, matches_topic
 from ciphermq.proxy import limits
 from ciphermq.proxy.model import ConsumeRule, PublishRule
 from ciphermq.proxy.sealing import frames
-from ciphermq.telemetry import get_logger
 
 SERVER_NAMED: Final = amqp_format.SERVER_NAMED.encode()
 _RESERVED: Final = "amq."

@@ -6,9 +6,10 @@ import asyncio
 import ipaddress
 from collections.abc import Mapping
 
+from ciphermq._common.telemetry import get_logger
+from ciphermq._common.threads import in_thread
 from ciphermq.amqp.directory import Directory, open_directory
 from ciphermq.errors import CipherMQError, ConfigError, SessionRefused
-from ciphermq.net.threads import in_thread
 from ciphermq.proxy.amqp import methods
 from ciphermq.proxy.amqp.tuning import Tune
 from ciphermq.proxy.model import Listener, SealingSettings
@@ -17,7 +18,6 @@ from ciphermq.proxy.sealing.endpoint import SealingEndpoint
 from ciphermq.proxy.sealing.rules import VhostRules
 from ciphermq.proxy.session.broker_login import Opened
 from ciphermq.proxy.session.endpoint import Endpoint
-from ciphermq.telemetry import get_logger
 
 _MOST_CHANNELS = 65_535
 _MOST_WARNED = 1024

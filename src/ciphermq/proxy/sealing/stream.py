@@ -10,13 +10,13 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from typing import Final, Protocol
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import AmqpFault
 from ciphermq.proxy import limits as proxy_limits
 from ciphermq.proxy.amqp.fast_scan import BODY, END, HEAD, HEADER, HEARTBEAT, METHOD
 from ciphermq.proxy.amqp.frames import FRAME_ERROR
 from ciphermq.proxy.amqp.methods import INTERNAL_ERROR
-from ciphermq.telemetry import get_logger
 
 MOST_HEADER: Final = limits.MIB
 """Maximum payload of a content header. RabbitMQ can't split one, and adds to it whenever it

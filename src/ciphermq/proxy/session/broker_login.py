@@ -13,6 +13,7 @@ from typing import Final
 
 import msgspec
 
+from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import (
     AmqpFault,
     CipherMQError,
@@ -48,7 +49,6 @@ from ciphermq.proxy.session.endpoint import BUFFER, VIEW, Endpoint
 from ciphermq.proxy.session.greeting import Greeting
 from ciphermq.proxy.session.proxy_header import ClientAddress
 from ciphermq.proxy.session.tls import TlsContexts
-from ciphermq.telemetry import get_logger
 
 _log = get_logger("proxy.session")
 

@@ -16,8 +16,9 @@ import ssl
 from collections.abc import Callable
 from typing import Final
 
+from ciphermq._common.limits import KIB, MIB
+from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import AmqpFault, CipherMQError, ConfigError, ConnectionLost
-from ciphermq.limits import KIB, MIB
 from ciphermq.proxy import compiled, limits
 from ciphermq.proxy.admission.requests import ConnectionRequest, Credentials
 from ciphermq.proxy.amqp import methods
@@ -37,7 +38,6 @@ from ciphermq.proxy.session.endpoint import BUFFER, VIEW, WAITING, Endpoint
 from ciphermq.proxy.session.greeting import Greeting, read_start
 from ciphermq.proxy.session.proxy_header import ClientAddress, HeaderReader
 from ciphermq.proxy.session.tls import TlsContexts
-from ciphermq.telemetry import get_logger
 
 _log = get_logger("proxy.session")
 

@@ -24,12 +24,12 @@ from collections.abc import Callable
 from functools import lru_cache
 from typing import Final
 
+from ciphermq._common.limits import MIB
 from ciphermq.errors import (
     ConnectionLost,
     TlsFailed,
     WaitTimeout,
 )
-from ciphermq.limits import MIB
 from ciphermq.proxy import limits
 from ciphermq.proxy.addresses import NOWHERE
 from ciphermq.proxy.amqp.frames import Fragmenter

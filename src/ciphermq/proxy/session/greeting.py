@@ -19,6 +19,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import reduce
 from typing import Final, NamedTuple
 
+from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import AmqpFault, CipherMQError, ConnectionLost
 from ciphermq.proxy import limits
 from ciphermq.proxy.amqp import methods
@@ -31,7 +32,6 @@ from ciphermq.proxy.model import Backend, Configuration, ProxyTimeouts
 from ciphermq.proxy.session.connect import connect
 from ciphermq.proxy.session.endpoint import VIEW
 from ciphermq.proxy.session.tls import TlsContexts
-from ciphermq.telemetry import get_logger
 
 _OWN_TUNE: Final = Tune(methods.CHANNEL_MAX, methods.FRAME_MAX, methods.HEARTBEAT_SECONDS)
 _log = get_logger("proxy.session")

@@ -24,6 +24,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import AmqpFault, CipherMQError, ConnectionLost, NotAmqp
 from ciphermq.proxy.addresses import NOWHERE, Address, format_address, name_of
 from ciphermq.proxy.admission.controller import AdmissionController
@@ -42,7 +43,6 @@ from ciphermq.proxy.session.proxy_header import ClientAddress
 from ciphermq.proxy.session.tls import TlsContexts
 from ciphermq.proxy.session.tunnel import PumpCounts, Tunnel
 from ciphermq.proxy.statistics import Ending
-from ciphermq.telemetry import get_logger
 
 _log = get_logger("proxy.session")
 

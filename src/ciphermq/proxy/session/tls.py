@@ -14,9 +14,9 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import ConfigError
 from ciphermq.proxy.model import Configuration, TlsSettings
-from ciphermq.telemetry import get_logger
 
 _log = get_logger("proxy.session")
 

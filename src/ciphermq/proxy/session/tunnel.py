@@ -17,6 +17,7 @@ from typing import Final
 
 import msgspec
 
+from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import AmqpFault
 from ciphermq.proxy import compiled, limits
 from ciphermq.proxy.admission.rates import RateAlarm, TokenBucket
@@ -35,7 +36,6 @@ from ciphermq.proxy.session.endpoint import (
     discard,
 )
 from ciphermq.proxy.statistics import Ending
-from ciphermq.telemetry import get_logger
 
 _log = get_logger("proxy.session")
 

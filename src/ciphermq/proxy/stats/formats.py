@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterable, Mapping
 
-from ciphermq.limits import KIB
+from ciphermq._common.limits import KIB
 from ciphermq.proxy.statistics import NO_COUNTS, Counts, Snapshot, StatTotals
 
 Show = Callable[[Snapshot], str]

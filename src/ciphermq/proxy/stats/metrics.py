@@ -10,20 +10,20 @@ from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Final
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq._common.http import origin
+from ciphermq._common.http.metrics import MEDIA_TYPE, Family, Values, render
+from ciphermq._common.http.server import HttpServer, Request, Response, text
+from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import CipherMQError, ListenFailed
-from ciphermq.http import origin
-from ciphermq.http.metrics import MEDIA_TYPE, Family, Values, render
-from ciphermq.http.server import HttpServer, Request, Response, text
 from ciphermq.proxy.model import Destination
 from ciphermq.proxy.statistics import FIELDS, Counts
 from ciphermq.proxy.stats.page import ProxyPage
 from ciphermq.proxy.stats.sampling import ProxyStatus
-from ciphermq.telemetry import get_logger
 from ciphermq.version import __version__
 
 if TYPE_CHECKING:
-    from ciphermq.audit.trail import AuditTrail
+    from ciphermq._common.audit.trail import AuditTrail
 
 _log = get_logger("proxy.metrics")
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from ciphermq import clock, limits
+from ciphermq._common import clock, limits
 
 
 class MoveReport(msgspec.Struct, frozen=True):

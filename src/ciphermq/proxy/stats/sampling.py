@@ -11,10 +11,10 @@ from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from typing import NamedTuple
 
+from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import ProxyError
 from ciphermq.proxy.messages import Report
 from ciphermq.proxy.statistics import ProcessUsage, Snapshot, StatTotals
-from ciphermq.telemetry import get_logger
 
 _log = get_logger("proxy.statistics")
 

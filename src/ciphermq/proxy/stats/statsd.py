@@ -11,10 +11,10 @@ import socket
 from collections.abc import AsyncGenerator, Callable, Collection, Iterator, Mapping
 from typing import Any, Final
 
+from ciphermq._common.telemetry import get_logger
 from ciphermq.proxy import limits
 from ciphermq.proxy.model import Destination
 from ciphermq.proxy.statistics import Counts, Snapshot
-from ciphermq.telemetry import get_logger
 
 _GAUGES: Final = frozenset(
     {

@@ -1,9 +1,9 @@
 """The proxy's log: its processes make lines, and one thread writes them.
 
-All modules log through `ciphermq.telemetry`. A `LogLines` handler in each process turns records
-into text, and workers send theirs to the supervisor in groups. The supervisor's `LogWriter` writes
-all lines to one file and to standard error, in a thread of its own. So a full disk or a stuck
-terminal never delays a session: lines are dropped and counted, and the log reports how many.
+All modules log through `ciphermq._common.telemetry`. A `LogLines` handler in each process turns
+records into text, and workers send theirs to the supervisor in groups. The supervisor's `LogWriter`
+writes all lines to one file and to standard error, in a thread of its own. So a full disk or a
+stuck terminal never delays a session: lines are dropped and counted, and the log reports how many.
 
 Files are named and rotated as in amqpprox: ``PROGRAM_YYYYMMDD_NNNNN.log``, a new one each day (in
 UTC) and each 32 MiB, the oldest removed when all take more than 1 GiB. A line of the file, and one
@@ -28,11 +28,11 @@ from queue import Full, Queue
 from threading import Thread
 from typing import BinaryIO, Final
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq._common.escaping import printable
+from ciphermq._common.telemetry.formats import JsonFormatter, parts
+from ciphermq._common.telemetry.logger import ROOT
 from ciphermq.errors import ConfigError
-from ciphermq.escaping import printable
-from ciphermq.telemetry.formats import JsonFormatter, parts
-from ciphermq.telemetry.logger import ROOT
 
 WORDS: Final = ("fatal", "error", "warn", "info", "debug", "trace")
 """The names of the verbosity levels, indexed by level."""

@@ -13,8 +13,8 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any, Final
 
+from ciphermq._common.limits import KIB
 from ciphermq.errors import ListenFailed
-from ciphermq.limits import KIB
 from ciphermq.proxy import limits
 from ciphermq.proxy.statistics import ProcessUsage
 

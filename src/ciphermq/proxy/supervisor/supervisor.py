@@ -16,6 +16,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from ciphermq._common.telemetry import get_logger
+from ciphermq._common.terminal import has_terminal
 from ciphermq.errors import CipherMQError, ConfigError, ProxyError
 from ciphermq.proxy import limits, messages
 from ciphermq.proxy.admission.rates import ConnectionLimits
@@ -51,8 +53,6 @@ from ciphermq.proxy.supervisor.process import (
 )
 from ciphermq.proxy.supervisor.takeover import Handover, OldProcess, Takeover
 from ciphermq.proxy.supervisor.workers import WorkerPool
-from ciphermq.telemetry import get_logger
-from ciphermq.terminal import has_terminal
 from ciphermq.version import __version__
 
 _log = get_logger("proxy.supervisor")

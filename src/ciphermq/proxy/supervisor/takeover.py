@@ -28,6 +28,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import ChannelLost, HandoverFailed, ProxyError
 from ciphermq.proxy import limits
 from ciphermq.proxy.changes import (
@@ -49,7 +50,6 @@ from ciphermq.proxy.messages import (
     ToPredecessor,
 )
 from ciphermq.proxy.model import Configuration, SealingSettings
-from ciphermq.telemetry import get_logger
 
 VERSION: Final = 2
 """This protocol's version. A new process with another version is refused."""

@@ -10,11 +10,11 @@ import sys
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final
 
+from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import ChannelLost, ProxyError
 from ciphermq.proxy import limits
 from ciphermq.proxy.ipc import MessagePipe, socket_pair
 from ciphermq.proxy.messages import Begin, ToSupervisor
-from ciphermq.telemetry import get_logger
 
 _log = get_logger("proxy.supervisor")
 

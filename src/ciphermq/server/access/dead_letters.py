@@ -12,11 +12,11 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import Final
 
-from ciphermq.audit.trail import AuditTrail
-from ciphermq.model.ids import DEAD_PREFIX
-from ciphermq.model.topology import QueueSpec
+from ciphermq._common.audit.trail import AuditTrail
+from ciphermq._common.telemetry import get_logger
+from ciphermq.protocol.ids import DEAD_PREFIX
+from ciphermq.protocol.topology import QueueSpec
 from ciphermq.server.access.policy import Access, Action, Resource, ResourceKind
-from ciphermq.telemetry import get_logger
 
 _MOST_REPORTED: Final = 1024
 """So many routes are remembered as reported: each dead letter would repeat the warning."""

@@ -22,12 +22,12 @@ from enum import Enum, Flag, auto
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq._common.patterns import matches
 from ciphermq.errors import AccessRefused
-from ciphermq.model.ids import DEAD_PREFIX, reply_queue_owner
-from ciphermq.model.payload import parse_queue
-from ciphermq.patterns import matches
-from ciphermq.settings.access_rules import (
+from ciphermq.protocol.ids import DEAD_PREFIX, reply_queue_owner
+from ciphermq.protocol.payload import parse_queue
+from ciphermq.server.settings.access_rules import (
     ACTIONS,
     AccessSection,
     GrantedAction,

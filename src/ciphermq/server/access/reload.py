@@ -10,12 +10,12 @@ import asyncio
 from pathlib import Path
 from typing import Final
 
-from ciphermq.audit.trail import AuditTrail, NoTrail
+from ciphermq._common.audit.trail import AuditTrail, NoTrail
+from ciphermq._common.telemetry import Counters, get_logger
 from ciphermq.server.access.policy import Access, format_rule
 from ciphermq.server.reloader import Reloader, Stamp, stamp
-from ciphermq.settings import AccessSection, ServerSettings, load_server_settings
-from ciphermq.settings.server import sections
-from ciphermq.telemetry import Counters, get_logger
+from ciphermq.server.settings import AccessSection, ServerSettings, load_server_settings
+from ciphermq.server.settings.server import sections
 
 _SETTLE: Final = 0.2
 """Seconds without a change after which a file counts as completely written."""

@@ -21,9 +21,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from ciphermq import limits
-from ciphermq.model import bitmap
-from ciphermq.model.bitmap import Bitmap
+from ciphermq._common import limits
+from ciphermq.protocol import bitmap
+from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.server.broker.dead_letters import DeadLetters
 from ciphermq.server.broker.merging import first_reason, merge_siblings
 from ciphermq.server.broker.queues import Consumer, Queue, QueueEntry, Unacked

@@ -12,7 +12,7 @@ from collections import deque
 from itertools import islice
 from typing import Final, NamedTuple
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.errors import (
     BadRequest,
     ConflictingDuplicate,
@@ -20,9 +20,9 @@ from ciphermq.errors import (
     ResourceLimit,
     Unroutable,
 )
-from ciphermq.model import bitmap
-from ciphermq.model.bitmap import Bitmap
-from ciphermq.model.envelope import Header
+from ciphermq.protocol import bitmap
+from ciphermq.protocol.bitmap import Bitmap
+from ciphermq.protocol.envelope import Header
 from ciphermq.server.broker.assignment import Assignment
 from ciphermq.server.broker.dead_letters import DeadLetters
 from ciphermq.server.broker.merging import merge_siblings

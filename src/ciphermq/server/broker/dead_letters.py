@@ -15,13 +15,13 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Callable
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.errors import AccessRefused, BadRequest, NotFound, QueueFull
-from ciphermq.model import bitmap
-from ciphermq.model.bitmap import Bitmap
-from ciphermq.model.ids import DEAD_PREFIX
-from ciphermq.model.payload import parse_queue
-from ciphermq.model.topology import DeadInfo, QueueSpec
+from ciphermq.protocol import bitmap
+from ciphermq.protocol.bitmap import Bitmap
+from ciphermq.protocol.ids import DEAD_PREFIX
+from ciphermq.protocol.payload import parse_queue
+from ciphermq.protocol.topology import DeadInfo, QueueSpec
 from ciphermq.server.broker.queues import DeliveryHistory, Queue, QueueEntry, StoredBatch
 from ciphermq.server.broker.records import DeadRecord, RecordKind, RedriveRecord
 from ciphermq.server.broker.state import BrokerState

@@ -11,9 +11,9 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.errors import AccessRefused, BadRequest
-from ciphermq.model.bitmap import Bitmap
+from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.server.broker.queues import Consumer, ConsumerSink, Queue, QueueEntry, Unacked
 from ciphermq.server.broker.timers import TimerWheel
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final, Protocol
 
-from ciphermq.model.topology import Binding, ExchangeSpec, ExchangeType
+from ciphermq.protocol.topology import Binding, ExchangeSpec, ExchangeType
 
 _ONE: Final = "*"
 _ANY: Final = "#"

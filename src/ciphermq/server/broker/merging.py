@@ -12,9 +12,9 @@ from typing import Final
 
 import msgspec
 
-from ciphermq.model import bitmap
-from ciphermq.model.bitmap import Bitmap
-from ciphermq.model.topology import DeadInfo, DeadPart
+from ciphermq.protocol import bitmap
+from ciphermq.protocol.bitmap import Bitmap
+from ciphermq.protocol.topology import DeadInfo, DeadPart
 from ciphermq.server.broker.queues import QueueEntry
 from ciphermq.server.broker.records import MergeRecord, RecordKind
 from ciphermq.server.broker.state import BrokerState

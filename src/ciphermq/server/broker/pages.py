@@ -26,8 +26,8 @@ from typing import Final, Protocol
 
 import msgspec
 
-from ciphermq import limits
-from ciphermq.model.payload import parse_queue
+from ciphermq._common import limits
+from ciphermq.protocol.payload import parse_queue
 from ciphermq.server.broker.payloads import Payloads
 from ciphermq.server.broker.queues import (
     FULL,

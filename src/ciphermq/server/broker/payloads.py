@@ -5,7 +5,7 @@ are stored, the sender publishes a small message that announces the payload. The
 message like any other. A consumer that has it unacked may read the pieces, by number, and they stay
 where they are.
 
-The ids of the batches show what belongs together, see `ciphermq.model.payload`. So the journal
+The ids of the batches show what belongs together, see `ciphermq.protocol.payload`. So the journal
 needs no record for it, and a replay finds it out again.
 
 A payload's queue is deleted in two cases: no queue holds the announcing message any more, or the
@@ -21,7 +21,7 @@ from itertools import islice, takewhile
 from typing import NamedTuple
 
 from ciphermq.errors import BadRequest, NotFound, ResourceLimit
-from ciphermq.model import payload as naming
+from ciphermq.protocol import payload as naming
 from ciphermq.server.broker.queues import Queue, StoredBatch
 from ciphermq.server.broker.times import Times
 

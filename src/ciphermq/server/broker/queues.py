@@ -13,12 +13,12 @@ from typing import Final, NamedTuple, Protocol
 
 import msgspec
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.errors import QueueFull
-from ciphermq.model import bitmap
-from ciphermq.model.bitmap import Bitmap, Levels
-from ciphermq.model.ids import DEAD_PREFIX
-from ciphermq.model.topology import DeadInfo, QueueInfo, QueueSpec
+from ciphermq.protocol import bitmap
+from ciphermq.protocol.bitmap import Bitmap, Levels
+from ciphermq.protocol.ids import DEAD_PREFIX
+from ciphermq.protocol.topology import DeadInfo, QueueInfo, QueueSpec
 from ciphermq.server.broker.ready import ReadyQueue
 from ciphermq.server.broker.rotation import ConsumerRotation
 

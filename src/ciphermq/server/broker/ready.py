@@ -26,7 +26,7 @@ from collections.abc import Callable, Iterator
 from itertools import chain, count
 from typing import Any, Final, Generic, NoReturn, Protocol, TypeVar
 
-from ciphermq.model.bitmap import Bitmap
+from ciphermq.protocol.bitmap import Bitmap
 
 _SWEEP_FROM: Final = 64
 """How many stale entries there must be before they are removed."""

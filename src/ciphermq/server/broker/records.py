@@ -3,7 +3,7 @@
 Every record is a msgpack array. A queue's id is the lsn of the record that declared it, a batch's
 *seq* is the lsn of the record that published it, and an entry's *pos* is the lsn of the record that
 placed it in its queue. So ids need no counter and are never used twice. ``(queue, pos)`` identifies
-an entry. Bitmaps are as in `ciphermq.model.bitmap`, relative to the batch's number of messages.
+an entry. Bitmaps are as in `ciphermq.protocol.bitmap`, relative to the batch's number of messages.
 
 A record that names a queue or an entry which no longer exists is ignored. So records of deleted
 queues, and those that refer to dropped segments, do no harm.
@@ -17,7 +17,7 @@ from typing import Final
 
 import msgspec
 
-from ciphermq.model.topology import Binding, DeadInfo, ExchangeSpec, QueueSpec
+from ciphermq.protocol.topology import Binding, DeadInfo, ExchangeSpec, QueueSpec
 
 
 class RecordKind(IntEnum):

@@ -18,8 +18,8 @@ from typing import Final
 import msgspec
 
 from ciphermq.errors import JournalDamaged
-from ciphermq.model import bitmap
-from ciphermq.model.bitmap import Bitmap
+from ciphermq.protocol import bitmap
+from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.server.broker import records
 from ciphermq.server.broker.pages import Pager
 from ciphermq.server.broker.queues import (

@@ -23,9 +23,9 @@ When the last try that a queue allows fails, the message becomes a dead letter. 
 
 from __future__ import annotations
 
-from ciphermq import limits
-from ciphermq.model import bitmap
-from ciphermq.model.bitmap import Bitmap
+from ciphermq._common import limits
+from ciphermq.protocol import bitmap
+from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.server.broker.dead_letters import DeadLetters
 from ciphermq.server.broker.queues import Consumer, QueueEntry, Unacked
 from ciphermq.server.broker.records import RecordKind, TryRecord

@@ -13,11 +13,11 @@ from typing import Final, Protocol
 
 import msgspec
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.errors import NotFound
-from ciphermq.model.bitmap import Bitmap
-from ciphermq.model.ids import DEAD_PREFIX
-from ciphermq.model.topology import DeadInfo
+from ciphermq.protocol.bitmap import Bitmap
+from ciphermq.protocol.ids import DEAD_PREFIX
+from ciphermq.protocol.topology import DeadInfo
 from ciphermq.server.broker.dedup import Dedup
 from ciphermq.server.broker.deliveries import Deliveries
 from ciphermq.server.broker.exchanges import Exchange

@@ -15,11 +15,11 @@ from typing import Any, Final
 
 import msgspec
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.errors import BadRequest, NotFound, PreconditionFailed, ResourceLimit
-from ciphermq.model.ids import DEAD_PREFIX
-from ciphermq.model.payload import parse_queue
-from ciphermq.model.topology import Binding, ExchangeSpec, QueueInfo, QueueSpec
+from ciphermq.protocol.ids import DEAD_PREFIX
+from ciphermq.protocol.payload import parse_queue
+from ciphermq.protocol.topology import Binding, ExchangeSpec, QueueInfo, QueueSpec
 from ciphermq.server.broker.exchanges import Exchange
 from ciphermq.server.broker.queues import Consumer, Queue, QueueEntry
 from ciphermq.server.broker.records import RecordKind, TopologyRecord, UpdateRecord, encode

@@ -25,10 +25,9 @@ from typing import Final
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from ciphermq import limits, textfile
+from ciphermq._common import disk, limits, textfile
+from ciphermq.crypto.keystore.files import is_wrapped
 from ciphermq.errors import CatalogError, IdentityError
-from ciphermq.keystore import disk
-from ciphermq.keystore.files import is_wrapped
 
 Unwrap = Callable[[Path], bytes]
 """Decrypts a file that a hardware token encrypted."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
-from ciphermq import limits
+from ciphermq._common import limits
 
 _MAX_RECORDS: Final = 10_000
 """All are compared with the database in one statement, which takes some milliseconds."""

@@ -11,8 +11,8 @@ from ciphermq.server.catalog.at_rest import AtRestKey, Unwrap
 from ciphermq.server.catalog.interface import Catalog
 from ciphermq.server.catalog.postgres import PostgresCatalog
 from ciphermq.server.catalog.sqlite import SqliteCatalog
-from ciphermq.settings import ServerSettings
-from ciphermq.settings.catalog import TokenSection
+from ciphermq.server.settings import ServerSettings
+from ciphermq.server.settings.catalog import TokenSection
 from ciphermq.v1.catalog import V1AtRestKey
 
 
@@ -61,9 +61,9 @@ def _token(section: TokenSection) -> Unwrap:
     """Return a function that decrypts a file with the token; it is called once, at the start."""
 
     def unwrap(path: Path) -> bytes:
-        from ciphermq.keystore.pkcs11 import pin, wrapping
-        from ciphermq.keystore.pkcs11.address import TokenAddress
-        from ciphermq.keystore.pkcs11.token import Token
+        from ciphermq.crypto.keystore.pkcs11 import pin, wrapping
+        from ciphermq.crypto.keystore.pkcs11.address import TokenAddress
+        from ciphermq.crypto.keystore.pkcs11.token import Token
 
         if not section.label and not section.serial:
             raise ConfigError("[token] needs a label or a serial, or it could be any token")

@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 
 from ciphermq.errors import CatalogError
 from ciphermq.server.catalog.postgres_pool import PostgresPool
-from ciphermq.settings import DatabaseSection
+from ciphermq.server.settings import DatabaseSection
 
 SQLITE: Final = "sqlite:"
 POSTGRES: Final = "postgres:"

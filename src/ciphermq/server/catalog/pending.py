@@ -12,7 +12,7 @@ from typing import NamedTuple, TypeVar
 
 import msgspec
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.server.catalog.interface import Publication, V1Publication
 from ciphermq.v1.message import internal_id, is_internal_id
 

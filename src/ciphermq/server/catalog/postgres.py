@@ -13,8 +13,11 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-from ciphermq import limits
-from ciphermq.clock import RetentionClock
+from ciphermq._common import limits
+from ciphermq._common.clock import RetentionClock
+from ciphermq._common.telemetry import get_logger
+from ciphermq.cluster.catalog.revocations import PostgresRevocations
+from ciphermq.cluster.catalog.topology import PostgresTopology
 from ciphermq.errors import CatalogError
 from ciphermq.server.catalog import postgres_schema as schema
 from ciphermq.server.catalog.at_rest import ANOTHER_AES_KEY, AtRestKey
@@ -27,12 +30,9 @@ from ciphermq.server.catalog.postgres_primary import FAILURES, Connection
 from ciphermq.server.catalog.postgres_writer import (
     MetadataWriter,
 )
-from ciphermq.server.catalog.revocations import PostgresRevocations
 from ciphermq.server.catalog.spool import SpoolFile
 from ciphermq.server.catalog.sqlite_schema import TRACE_COLUMNS
-from ciphermq.server.catalog.topology import PostgresTopology
-from ciphermq.settings import DatabaseSection
-from ciphermq.telemetry import get_logger
+from ciphermq.server.settings import DatabaseSection
 from ciphermq.v1.catalog import StoredKey, V1AtRestKey
 
 T = TypeVar("T")

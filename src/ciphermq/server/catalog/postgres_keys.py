@@ -15,13 +15,13 @@ import time
 from collections.abc import Callable
 from typing import Any, Final
 
+from ciphermq._common.telemetry import Counters, get_logger
 from ciphermq.errors import CatalogError, KeyRecordRolledBack
 from ciphermq.server.catalog import postgres_schema as schema
 from ciphermq.server.catalog.at_rest import AtRestKey
 from ciphermq.server.catalog.cached_keys import CachedKeys
 from ciphermq.server.catalog.interface import KeyEntry
 from ciphermq.server.catalog.postgres_pool import PostgresPool
-from ciphermq.telemetry import Counters, get_logger
 
 _VERSION_SIZE: Final = 8
 _REFRESH_INTERVAL: Final = 5.0

@@ -21,20 +21,20 @@ from weakref import WeakSet
 
 import asyncpg
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq._common.telemetry import get_logger
+from ciphermq.crypto.keystore import formats
+from ciphermq.crypto.pki.tls import client_context
 from ciphermq.errors import CatalogError
-from ciphermq.keystore import formats
-from ciphermq.pki.tls import client_context
 from ciphermq.server.catalog.postgres_primary import (
     FAILURES,
     Connection,
     PrimaryMonitor,
     require_writable,
 )
-from ciphermq.settings import DatabaseSection
-from ciphermq.settings.catalog import shown
-from ciphermq.settings.values import Address
-from ciphermq.telemetry import get_logger
+from ciphermq.server.settings import DatabaseSection
+from ciphermq.server.settings.catalog import shown
+from ciphermq.server.settings.values import Address
 
 T = TypeVar("T")
 

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 import asyncpg
 
-from ciphermq.settings.values import Address
+from ciphermq.server.settings.values import Address
 
 Connection = Any
 """An asyncpg connection; asyncpg has no type hints."""

@@ -20,13 +20,13 @@ from typing import Any, Final
 import asyncpg
 import msgspec
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq._common.telemetry import Counters, get_logger
 from ciphermq.server.catalog import postgres_schema as schema
 from ciphermq.server.catalog.pending import MessageRow, PendingMetadata, PendingRows
 from ciphermq.server.catalog.postgres_pool import PostgresPool
 from ciphermq.server.catalog.postgres_primary import FAILURES
 from ciphermq.server.catalog.spool import SpoolFile
-from ciphermq.telemetry import Counters, get_logger
 from ciphermq.v1.catalog import timestamp
 
 _log = get_logger("catalog")

@@ -18,11 +18,11 @@ from typing import Final
 
 import msgspec
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import CatalogError
 from ciphermq.server.catalog.interface import V1Publication
 from ciphermq.server.catalog.pending import MessageRow, PendingMetadata
-from ciphermq.telemetry import get_logger
 
 _LENGTH: Final = 4
 _AT_ONCE: Final = 32

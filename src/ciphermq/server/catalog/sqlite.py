@@ -22,15 +22,15 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from ciphermq import limits
-from ciphermq.clock import RetentionClock
+from ciphermq._common import limits
+from ciphermq._common.clock import RetentionClock
+from ciphermq._common.telemetry import Counters, get_logger
 from ciphermq.errors import CatalogError, KeyRecordRolledBack
 from ciphermq.server.catalog import sqlite_schema
 from ciphermq.server.catalog.at_rest import ANOTHER_AES_KEY, AtRestKey
 from ciphermq.server.catalog.identity import FIRST_CHECK, of_sqlite
 from ciphermq.server.catalog.interface import KeyEntry, V1Publication
 from ciphermq.server.catalog.pending import MetadataNotes
-from ciphermq.telemetry import Counters, get_logger
 from ciphermq.v1.catalog import timestamp
 from ciphermq.v1.message import internal_id
 

@@ -21,10 +21,10 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from ciphermq import limits
-from ciphermq.clock import SteadyClock, now_ms
+from ciphermq._common import limits
+from ciphermq._common.clock import SteadyClock, now_ms
+from ciphermq._common.telemetry import get_logger
 from ciphermq.server.broker.times import Times
-from ciphermq.telemetry import get_logger
 
 _LEAST_JUMP_MS: Final = 500
 """A smaller difference between the clocks is ignored. NTP makes such corrections gradually, and to

@@ -13,14 +13,14 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final, Protocol
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import PayloadDamaged, Superseded, Unavailable
 from ciphermq.server.broker import Broker
 from ciphermq.server.broker.merging import first_reason
 from ciphermq.server.broker.queues import Consumer, StoredBatch, Unacked
 from ciphermq.server.engine.clock import BrokerClock
 from ciphermq.server.engine.interface import Delivery, EngineSink, Sealed
-from ciphermq.telemetry import get_logger
 
 _MOST_DELIVERIES: Final = 256
 """Deliveries made before the event loop gets to run other tasks."""

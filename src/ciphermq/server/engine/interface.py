@@ -12,12 +12,12 @@ from typing import Any, Protocol
 
 import msgspec
 
-from ciphermq.model.bitmap import Bitmap
-from ciphermq.model.envelope import Header
-from ciphermq.model.topology import Binding, DeadInfo, ExchangeSpec, QueueInfo, QueueSpec
+from ciphermq._common.telemetry import Histogram
+from ciphermq.protocol.bitmap import Bitmap
+from ciphermq.protocol.envelope import Header
+from ciphermq.protocol.topology import Binding, DeadInfo, ExchangeSpec, QueueInfo, QueueSpec
 from ciphermq.server.broker.dead_letters import DeadLetterGuard, RedriveCheck
 from ciphermq.server.engine.clock import BrokerClock
-from ciphermq.telemetry import Histogram
 
 Sealed = bytes | bytearray | memoryview
 """A whole sealed batch. Nobody may change it once it has been passed on."""

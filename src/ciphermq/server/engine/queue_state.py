@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from itertools import islice
 
-from ciphermq import limits
-from ciphermq.model.envelope import Header, read_header
-from ciphermq.model.payload import parse_queue
-from ciphermq.model.topology import QueueInfo, QueueSpec
+from ciphermq._common import limits
+from ciphermq._common.telemetry import get_logger
+from ciphermq.protocol.envelope import Header, read_header
+from ciphermq.protocol.payload import parse_queue
+from ciphermq.protocol.topology import QueueInfo, QueueSpec
 from ciphermq.server.broker.payloads import UnfinishedPayload
 from ciphermq.server.broker.queues import Queue, QueueEntry
 from ciphermq.server.broker.times import Times
 from ciphermq.server.engine.interface import ConsumerState, Peeked, QueueState, Sealed
-from ciphermq.telemetry import get_logger
 
 _log = get_logger("engine")
 

@@ -16,7 +16,7 @@ from typing import Final
 
 import msgspec
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.errors import JournalDamaged, JournalError
 from ciphermq.server.journal.bounds import BoundsFile
 from ciphermq.server.journal.disk import OsFiles, write_all

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, Protocol
 
-from ciphermq import system
+from ciphermq._common import system
 
 Buffer = bytes | bytearray | memoryview
 """Bytes to write. A memoryview has single bytes. Nobody may change them once they are passed on."""

@@ -26,7 +26,8 @@ from typing import Final
 
 import msgspec
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq._common.telemetry import Histogram
 from ciphermq.errors import JournalFailed, UsageError
 from ciphermq.server.journal.bounds import BoundsFile
 from ciphermq.server.journal.checksum import crc32
@@ -57,7 +58,6 @@ from ciphermq.server.journal.writer import (
     Stop,
     failed,
 )
-from ciphermq.telemetry import Histogram
 
 Snapshot = Callable[[], tuple[int, bytes]]
 """Returns kind and meta of a record that replaces everything in older segments but payloads."""

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.server.journal.checksum import crc32
 from ciphermq.server.journal.disk import Files
 from ciphermq.server.journal.format import BLOCK_SIZE, GROUP_SIZE, RECORD_SIZE, BadBytes, first_lsn

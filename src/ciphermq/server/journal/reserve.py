@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final, TypeVar
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.server.journal.disk import NO_SPACE, Files
 
 NAME: Final = "reserve"

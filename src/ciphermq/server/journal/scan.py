@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final, NamedTuple, Self
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.server.journal.checksum import crc32
 from ciphermq.server.journal.disk import Files
 from ciphermq.server.journal.format import (

@@ -20,7 +20,8 @@ from pathlib import Path
 from queue import SimpleQueue
 from typing import Final
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq._common.telemetry import Histogram
 from ciphermq.errors import CipherMQError, JournalError, JournalFailed, JournalFull
 from ciphermq.server.journal.bounds import FILE_SIZE, Bounds, BoundsFile
 from ciphermq.server.journal.disk import NO_SPACE, Files
@@ -45,7 +46,6 @@ from ciphermq.server.journal.segments import (
     create_segment,
     segment_path,
 )
-from ciphermq.telemetry import Histogram
 
 ENTRY_OVERHEAD: Final = RECORD_SIZE + GROUP_SIZE
 """Bytes that a record takes beside its meta and payload if it is alone in its group."""

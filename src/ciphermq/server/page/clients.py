@@ -8,9 +8,9 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from ciphermq.http.paging import TableField, paged_table
-from ciphermq.http.views import Column, PageView, Table
-from ciphermq.model.ids import group_owner
+from ciphermq._common.http.paging import TableField, paged_table
+from ciphermq._common.http.views import Column, PageView, Table
+from ciphermq.protocol.ids import group_owner
 from ciphermq.server.client_certificates import ClientCertificates, MonitoredClient
 from ciphermq.server.context import ServerContext
 from ciphermq.server.page.scanning import matching, slices

@@ -7,10 +7,9 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Final
 
-from ciphermq.http.site import History
-from ciphermq.http.views import Act, Chart, Figure, MakeView, PageView
-from ciphermq.model.topology import QueueInfo
-from ciphermq.net.acceptor import ConnectionAcceptor
+from ciphermq._common.http.site import History
+from ciphermq._common.http.views import Act, Chart, Figure, MakeView, PageView
+from ciphermq.protocol.topology import QueueInfo
 from ciphermq.server.client_certificates import ClientCertificates
 from ciphermq.server.cluster_monitor import ClusterMonitor, store_warnings
 from ciphermq.server.context import ServerContext
@@ -19,6 +18,7 @@ from ciphermq.server.page import clients, exchanges
 from ciphermq.server.page.queues import QueueViews
 from ciphermq.server.page.scanning import find_queues
 from ciphermq.server.tls_reload import TlsReloader
+from ciphermq.transport.acceptor import ConnectionAcceptor
 from ciphermq.version import __version__
 
 _RATES: Final = {

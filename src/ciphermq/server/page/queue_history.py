@@ -9,8 +9,8 @@ from array import array
 from itertools import chain, islice, pairwise
 from typing import Final
 
-from ciphermq import limits
-from ciphermq.model.payload import parse_queue
+from ciphermq._common import limits
+from ciphermq.protocol.payload import parse_queue
 from ciphermq.server.engine.interface import Engine
 from ciphermq.server.page.scanning import slices
 

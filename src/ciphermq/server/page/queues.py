@@ -8,13 +8,14 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq._common.http.paging import TableField, paged_table
+from ciphermq._common.http.site import History
+from ciphermq._common.http.views import Chart, Column, Figure, Kind, PageAction, PageView, Table
 from ciphermq.errors import CipherMQError, NotFound
-from ciphermq.http.paging import TableField, paged_table
-from ciphermq.http.site import History
-from ciphermq.http.views import Chart, Column, Figure, Kind, PageAction, PageView, Table
-from ciphermq.model.ids import DEAD_PREFIX, message_id
-from ciphermq.model.topology import QueueInfo, QueueSpec
+from ciphermq.protocol.cmq2.frames import Purge, Redrive, Request
+from ciphermq.protocol.ids import DEAD_PREFIX, message_id
+from ciphermq.protocol.topology import QueueInfo, QueueSpec
 from ciphermq.server import requests
 from ciphermq.server.context import ServerContext
 from ciphermq.server.engine.interface import QueueState
@@ -22,7 +23,6 @@ from ciphermq.server.page.exchanges import bindings_of
 from ciphermq.server.page.queue_history import QueueHistory
 from ciphermq.server.page.scanning import find_queues
 from ciphermq.server.recording import record_request
-from ciphermq.wire.cmq2.frames import Purge, Redrive, Request
 
 _SEALED: Final = (
     "Messages are encrypted from end to end: neither this page nor the broker can show their "

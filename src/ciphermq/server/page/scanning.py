@@ -7,10 +7,10 @@ from collections.abc import AsyncIterator, Callable, Iterable
 from itertools import islice
 from typing import TypeVar
 
-from ciphermq import limits
-from ciphermq.model.ids import DEAD_PREFIX
-from ciphermq.model.payload import parse_queue
-from ciphermq.model.topology import QueueInfo
+from ciphermq._common import limits
+from ciphermq.protocol.ids import DEAD_PREFIX
+from ciphermq.protocol.payload import parse_queue
+from ciphermq.protocol.topology import QueueInfo
 from ciphermq.server.engine.interface import Engine
 
 _T = TypeVar("_T")

@@ -5,11 +5,10 @@ from __future__ import annotations
 from itertools import count
 from pathlib import Path
 
+from ciphermq._common import disk
 from ciphermq.errors import CatalogError, JournalInUse, UsageError
-from ciphermq.keystore import disk
 from ciphermq.server.catalog.at_rest import AtRestKey
 from ciphermq.server.catalog.identity import POSTGRES
-from ciphermq.server.move.presence import is_server_absent
 from ciphermq.server.storage.inspection import BrokerStorage, Inspection, LostPart
 from ciphermq.server.storage.marker import (
     INNER,
@@ -19,6 +18,7 @@ from ciphermq.server.storage.marker import (
     touched,
     write_marker,
 )
+from ciphermq.server.storage.presence import is_server_absent
 
 
 def check_acceptable(storage: BrokerStorage, found: Inspection) -> None:

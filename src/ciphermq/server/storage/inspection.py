@@ -11,6 +11,7 @@ from enum import Enum, auto
 from pathlib import Path
 from typing import NamedTuple
 
+from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import CatalogError, CipherMQError, ConfigError, JournalDamaged
 from ciphermq.server.catalog.at_rest import AtRestKey
 from ciphermq.server.catalog.identity import (
@@ -24,7 +25,8 @@ from ciphermq.server.journal import OsFiles
 from ciphermq.server.journal.bounds import BoundsFile
 from ciphermq.server.journal.tools import has_log
 from ciphermq.server.journal.writer import failed
-from ciphermq.server.move.note import MoveFile
+from ciphermq.server.settings import ServerSettings
+from ciphermq.server.settings.server import CATALOG_FILE, JOURNAL_DIRECTORY
 from ciphermq.server.storage.marker import (
     INNER,
     OUTER,
@@ -33,9 +35,7 @@ from ciphermq.server.storage.marker import (
     outer_paths,
     read_marker,
 )
-from ciphermq.settings import ServerSettings
-from ciphermq.settings.server import CATALOG_FILE, JOURNAL_DIRECTORY
-from ciphermq.telemetry import get_logger
+from ciphermq.server.storage.move_note import MoveFile
 
 _log = get_logger("server")
 

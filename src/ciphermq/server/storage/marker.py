@@ -16,12 +16,12 @@ from typing import Final
 
 import msgspec
 
+from ciphermq._common import disk
+from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import JournalDamaged
-from ciphermq.keystore import disk
 from ciphermq.server.journal import OsFiles
 from ciphermq.server.journal.bounds import BoundsFile
-from ciphermq.settings import ServerSettings
-from ciphermq.telemetry import get_logger
+from ciphermq.server.settings import ServerSettings
 
 INNER: Final = "storage.marker"
 OUTER: Final = "storage-*.marker"

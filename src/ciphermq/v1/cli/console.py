@@ -11,9 +11,9 @@ import sys
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
+from ciphermq._common.telemetry import get_logger
 from ciphermq.cli.common.output import print_json, printable
-from ciphermq.telemetry import get_logger
-from ciphermq.telemetry.logs import Logging, start_logging
+from ciphermq.server.logs import Logging, start_logging
 
 if TYPE_CHECKING:
     from ciphermq.v1.client_settings import ClientFile

@@ -9,13 +9,13 @@ from collections import deque
 from typing import Final, Self
 
 from ciphermq.errors import ConnectionLost, TlsFailed, WaitTimeout
-from ciphermq.net.address import HostPort, format_address
-from ciphermq.net.dialler import connect_tcp
+from ciphermq.protocol.cmq2.rules import Role
+from ciphermq.transport import tls_errors
+from ciphermq.transport.address import HostPort, format_address
+from ciphermq.transport.dialler import connect_tcp
 from ciphermq.v1.protocol.codec import encode_command
 from ciphermq.v1.protocol.machine import V1ClientMachine
 from ciphermq.v1.protocol.messages import Command, Reply
-from ciphermq.wire import tls_errors
-from ciphermq.wire.cmq2.rules import Role
 
 _READ: Final = 65_536
 _ENDED: Final = (ssl.SSLEOFError, ssl.SSLZeroReturnError)

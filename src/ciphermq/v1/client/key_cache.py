@@ -11,14 +11,14 @@ import hmac
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq._common.threads import in_thread
 from ciphermq.client.connection.key_cache import FetchCache
 from ciphermq.client.identity.trust import TrustFile
 from ciphermq.errors import (
     KeyNotPinned,
     PinnedKeyChanged,
 )
-from ciphermq.net.threads import in_thread
 from ciphermq.v1.keys import fingerprint
 
 

@@ -14,7 +14,8 @@ import secrets
 from datetime import UTC, datetime
 from typing import Final
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq._common.threads import in_thread
 from ciphermq.client.connection.reconnect import Backoff
 from ciphermq.client.context import ClientContext
 from ciphermq.client.sending.batching import outgoing_message
@@ -28,9 +29,8 @@ from ciphermq.errors import (
     UnknownReceiver,
     UsageError,
 )
-from ciphermq.model.message import Payload
-from ciphermq.net.address import SCHEME, parse_address, split_url
-from ciphermq.net.threads import in_thread
+from ciphermq.protocol.message import Payload
+from ciphermq.transport.address import SCHEME, parse_address, split_url
 from ciphermq.v1.client.connection import V1ClientConnection
 from ciphermq.v1.client.key_cache import V1KeyCache
 from ciphermq.v1.keys import read_public_key, write_public_key

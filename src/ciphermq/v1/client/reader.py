@@ -13,14 +13,14 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from ciphermq._common.installed import needing
 from ciphermq.client.identity.files import V1IdentitySettings
+from ciphermq.crypto.keystore.interface import Opener
 from ciphermq.errors import IdentityError, OnexNotEnabled
-from ciphermq.installed import needing
-from ciphermq.keystore.interface import Opener
-from ciphermq.model import body
-from ciphermq.model.body import Body, Messages
-from ciphermq.model.envelope import MAX_TIME_MS, Buffer
-from ciphermq.model.message import OutgoingMessage
+from ciphermq.protocol import body
+from ciphermq.protocol.body import Body, Messages
+from ciphermq.protocol.envelope import MAX_TIME_MS, Buffer
+from ciphermq.protocol.message import OutgoingMessage
 from ciphermq.v1 import message as v1
 
 if TYPE_CHECKING:

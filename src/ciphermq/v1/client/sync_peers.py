@@ -6,7 +6,7 @@ import concurrent.futures
 from typing import TYPE_CHECKING
 
 from ciphermq.client.sync.loop import Loop, result_of
-from ciphermq.model.message import Payload
+from ciphermq.protocol.message import Payload
 
 if TYPE_CHECKING:
     from ciphermq.v1.client import peers as v1peers

@@ -12,12 +12,12 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from cryptography import x509
 
-from ciphermq import limits
+from ciphermq._common import disk, limits
+from ciphermq._common.threads import in_thread
+from ciphermq.crypto.keystore import formats
+from ciphermq.crypto.pki import names
 from ciphermq.errors import ConfigError, IdentityError, PinnedKeyChanged
-from ciphermq.keystore import disk, formats
-from ciphermq.net.threads import in_thread
-from ciphermq.net.tls import v1_client_context
-from ciphermq.pki import names
+from ciphermq.transport.tls import v1_client_context
 from ciphermq.v1 import keys
 from ciphermq.v1.client.connection import V1ClientConnection
 from ciphermq.v1.client_settings import BindingPart, ClientFile, Generation

@@ -15,7 +15,7 @@ import time
 from collections.abc import Iterable
 from typing import Final
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.errors import (
     BatchError,
     BodyRefused,

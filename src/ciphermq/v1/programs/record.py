@@ -22,9 +22,8 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Final, NamedTuple, Self
 
-from ciphermq import system
+from ciphermq._common import disk, system
 from ciphermq.errors import StoreError
-from ciphermq.keystore import disk
 from ciphermq.v1.message import internal_id, is_message_id
 
 _SCHEMA: Final = """

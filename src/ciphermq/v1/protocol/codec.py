@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple, NoReturn
 
 import msgspec
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.errors import BatchError, FrameTooLarge, LocalProtocolError, MalformedBatch
 from ciphermq.v1.message import check_message_id, shortened
 from ciphermq.v1.protocol.messages import (

@@ -1,7 +1,7 @@
 """The 1.x protocol of one connection as a state machine: bytes in, lines out; lines in, bytes out.
 
-It uses no socket and no clock. Like `ciphermq.wire.cmq2.machine.Cmq2Machine`, it has two ways to
-pass received bytes, so the same kind of connection can use either::
+It uses no socket and no clock. Like `ciphermq.protocol.cmq2.machine.Cmq2Machine`, it has two ways
+to pass received bytes, so the same kind of connection can use either::
 
     receive_data(data)                            any part of the stream
     get_buffer() → fill it → buffer_updated(n)    as `asyncio.BufferedProtocol` does
@@ -21,10 +21,10 @@ from collections.abc import Callable
 from typing import Generic, TypeVar
 
 from ciphermq.errors import RemoteProtocolError
+from ciphermq.protocol.cmq2.codec import Buffer
+from ciphermq.protocol.cmq2.machine import new_scratch
 from ciphermq.v1.protocol import codec
 from ciphermq.v1.protocol.messages import Command, InvalidCommand, Reply
-from ciphermq.wire.cmq2.codec import Buffer
-from ciphermq.wire.cmq2.machine import new_scratch
 
 Heard = TypeVar("Heard")
 

@@ -12,7 +12,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq._common.telemetry import get_logger
+from ciphermq._common.telemetry.message_log import MessageAcknowledged
 from ciphermq.errors import (
     AccessRefused,
     BadRequest,
@@ -26,9 +28,10 @@ from ciphermq.errors import (
     Refused,
     Unavailable,
 )
-from ciphermq.model.envelope import Header
-from ciphermq.model.ids import is_client_id
-from ciphermq.model.topology import QueueSpec
+from ciphermq.protocol.cmq2 import frames
+from ciphermq.protocol.envelope import Header
+from ciphermq.protocol.ids import is_client_id
+from ciphermq.protocol.topology import QueueSpec
 from ciphermq.server import requests
 from ciphermq.server.access.policy import Action, Resource, ResourceKind
 from ciphermq.server.confirms import failure, to_refusal, when_done
@@ -42,15 +45,12 @@ from ciphermq.server.recording import (
     record_refusal,
     record_request,
 )
-from ciphermq.telemetry import get_logger
-from ciphermq.telemetry.message_log import MessageAcknowledged
 from ciphermq.v1 import keys
 from ciphermq.v1 import message as v1
 from ciphermq.v1.connection import V1Connection
 from ciphermq.v1.protocol import messages as protocol
 from ciphermq.v1.protocol.messages import Command, ErrorReply, FixedReply, InvalidCommand, Reply
 from ciphermq.v1.server.consuming import V1ConsumerHandler
-from ciphermq.wire.cmq2 import frames
 
 _SOFTWARE = "CipherMQ 1.x"
 _COMMANDS = "its commands"

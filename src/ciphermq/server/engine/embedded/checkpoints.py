@@ -18,6 +18,7 @@ from zlib import crc32
 
 import msgspec
 
+from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import JournalError, Refused
 from ciphermq.server.broker import Broker
 from ciphermq.server.broker.checkpoint import Collector, SavedState
@@ -26,7 +27,6 @@ from ciphermq.server.engine.embedded.page_files import PageFiles
 from ciphermq.server.journal import Files, Journal
 from ciphermq.server.journal.disk import write_all
 from ciphermq.server.journal.marks import CHECKPOINT, Mark
-from ciphermq.telemetry import get_logger
 
 _MAGIC: Final = b"CMQCHKP1"
 _HEAD: Final = len(_MAGIC) + 4

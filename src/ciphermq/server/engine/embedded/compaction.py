@@ -20,13 +20,13 @@ from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Final
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import JournalError, PayloadDamaged, Refused
 from ciphermq.server.broker import Broker
 from ciphermq.server.broker.queues import StoredBatch
 from ciphermq.server.engine.embedded.payload_cache import PayloadCache, segment_of
 from ciphermq.server.journal import Journal, Location
-from ciphermq.telemetry import get_logger
 
 _STEP_BATCHES: Final = 256
 _STEP_BYTES: Final = limits.MIB

@@ -6,7 +6,7 @@ import asyncio
 from pathlib import Path
 from typing import Final
 
-from ciphermq.telemetry import get_logger
+from ciphermq._common.telemetry import get_logger
 
 _STEADY: Final = 10.0
 """Seconds without a refusal after which the disk counts as free again. On a disk that is nearly

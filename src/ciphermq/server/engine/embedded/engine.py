@@ -26,12 +26,13 @@ from typing import Any, Final
 
 import msgspec
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq._common.telemetry import Histogram, get_logger
 from ciphermq.errors import NotFound, PayloadDamaged, Refused, Unavailable
-from ciphermq.model.bitmap import Bitmap
-from ciphermq.model.envelope import Header
-from ciphermq.model.payload import number_of, parse_queue
-from ciphermq.model.topology import Binding, ExchangeSpec, QueueInfo, QueueSpec
+from ciphermq.protocol.bitmap import Bitmap
+from ciphermq.protocol.envelope import Header
+from ciphermq.protocol.payload import number_of, parse_queue
+from ciphermq.protocol.topology import Binding, ExchangeSpec, QueueInfo, QueueSpec
 from ciphermq.server.broker import Broker, BrokerLimits
 from ciphermq.server.broker.dead_letters import DeadLetterGuard, RedriveCheck
 from ciphermq.server.broker.pages import PagingOptions
@@ -58,7 +59,6 @@ from ciphermq.server.engine.interface import (
 )
 from ciphermq.server.engine.queue_state import peeked, state_of
 from ciphermq.server.journal.disk import remote_file_system
-from ciphermq.telemetry import Histogram, get_logger
 
 _REDRIVE_STEP: Final = 256
 _LEAST_FREE: Final = limits.MIB

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import NamedTuple
 
-from ciphermq.model.bitmap import Bitmap
-from ciphermq.model.topology import Binding, ExchangeSpec, QueueSpec
+from ciphermq.protocol.bitmap import Bitmap
+from ciphermq.protocol.topology import Binding, ExchangeSpec, QueueSpec
 from ciphermq.server.broker import Broker
 from ciphermq.server.broker.queues import DeliveryHistory, StoredBatch
 from ciphermq.server.engine.interface import Sealed

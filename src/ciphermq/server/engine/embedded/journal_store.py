@@ -15,7 +15,8 @@ from typing import Final
 
 import msgspec
 
-from ciphermq import limits
+from ciphermq._common import limits
+from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import CipherMQError, JournalError, NoSpace, Unavailable, UsageError
 from ciphermq.server.broker import Broker
 from ciphermq.server.broker.checkpoint import restore, unpack_batches
@@ -39,7 +40,6 @@ from ciphermq.server.engine.interface import Sealed
 from ciphermq.server.engine.queue_state import log_abandoned
 from ciphermq.server.journal import Files, Journal, Location, OsFiles, RecoveryReport
 from ciphermq.server.journal.marks import CACHE, Mark, beginnings, misfit
-from ciphermq.telemetry import get_logger
 
 _CARRIED: Final = frozenset({RecordKind.COPY, RecordKind.DEDUP})
 """The records that compaction writes."""
@@ -61,7 +61,7 @@ class SpaceLender:
 
 
 class StoreOptions(msgspec.Struct, frozen=True):
-    """The journal's options; the defaults come from `ciphermq.limits`."""
+    """The journal's options; the defaults come from `ciphermq._common.limits`."""
 
     segment_size: int = limits.SEGMENT_SIZE
     reserve: int = limits.JOURNAL_RESERVE

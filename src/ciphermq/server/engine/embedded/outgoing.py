@@ -6,8 +6,8 @@ from collections import Counter
 from collections.abc import Awaitable
 from typing import Final
 
-from ciphermq.model.payload import announced_by, parse_queue, queue_of
-from ciphermq.model.topology import Binding, ExchangeSpec, QueueSpec
+from ciphermq.protocol.payload import announced_by, parse_queue, queue_of
+from ciphermq.protocol.topology import Binding, ExchangeSpec, QueueSpec
 from ciphermq.server.broker import Broker
 from ciphermq.server.broker.queues import QueueEntry
 from ciphermq.server.broker.records import DedupRecord

@@ -19,13 +19,13 @@ from pathlib import Path
 from typing import Final, TypeVar
 from zlib import crc32
 
+from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import Unavailable
 from ciphermq.server.broker.queues import PageRef
 from ciphermq.server.engine.embedded.compaction import Segments
 from ciphermq.server.engine.embedded.payload_cache import segment_of
 from ciphermq.server.journal import Files
 from ciphermq.server.journal.disk import write_all
-from ciphermq.telemetry import get_logger
 
 _NAME: Final = re.compile(r"pages-([0-9a-f]{12})")
 _OPEN_READERS: Final = 8

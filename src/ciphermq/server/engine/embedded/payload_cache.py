@@ -13,7 +13,7 @@ from collections import OrderedDict
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
-from ciphermq import limits
+from ciphermq._common import limits
 from ciphermq.errors import PayloadDamaged, SegmentDropped, Unavailable
 from ciphermq.server.broker.queues import StoredBatch
 from ciphermq.server.engine.dispatch import Callback

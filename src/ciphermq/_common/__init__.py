@@ -1,0 +1,1 @@
+"""Helpers that every package can import: clocks, files, threads, logging, HTTP, the audit trail."""

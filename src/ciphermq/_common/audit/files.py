@@ -1,0 +1,281 @@
+"""Writes the files of an audit trail.
+
+Several processes may write one trail, such as a proxy and its successor. Each locks the directory
+while it appends, and checks whether another process has written since. Entries that were written
+but could not be synced are cut off again, so that no head names an entry that a power failure may
+have removed.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import secrets
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from datetime import datetime
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import msgspec
+
+from ciphermq._common import disk, limits, system
+from ciphermq._common.audit.entries import (
+    FILE_NAME,
+    FIRST_EVENT,
+    NEXT_FILE_EVENT,
+    REMOVED_EVENT,
+    Entry,
+    Event,
+    TrailHead,
+    file_name,
+    hash_of,
+    make_line,
+)
+from ciphermq._common.clock import RetentionClock
+
+
+class _End(NamedTuple):
+    """Where the trail ends."""
+
+    trail: str
+    path: Path
+    begun_ms: int
+    """When the file was begun, in milliseconds since 1970."""
+    size: int
+    """The file's size in bytes."""
+    number: int
+    hash: str
+
+
+class TrailFiles:
+    """The trail's files in `directory`, which is created when it is missing."""
+
+    def __init__(self, directory: Path, *, most_bytes: int, keep_days: float) -> None:
+        self._directory = directory
+        self._most_bytes, self._keep_days = most_bytes, keep_days
+        self._end: _End | None = None
+        self._retention = RetentionClock()
+
+    def append(self, events: Sequence[Event], now_ms: int = 0) -> TrailHead:
+        """Append `events`, or without any look at the trail at `now_ms`; begin it where there is
+        none, sync it, and return the last entry. `OSError` when that fails: then none of them is in
+        the trail."""
+        now_ms = events[-1].time_ms if events else now_ms
+        self._directory.mkdir(parents=True, exist_ok=True, mode=0o700)
+        with self._locked():
+            end, self._end = self._end, None
+            cut: tuple[Event, ...] = ()
+            if end is None or not _is_last(end):
+                end, cut = self._find_end(now_ms)
+            removed: list[Path] = []
+            if end is None:
+                trail = secrets.token_hex(16)
+                begun = Event(now_ms, FIRST_EVENT, {"trail": trail})
+                end = _End(trail, self._directory / file_name(1), now_ms, 0, 0, "")
+                events = [begun, *cut, *events]
+            elif self._is_full(end, now_ms):
+                begun = Event(now_ms, NEXT_FILE_EVENT, {"trail": end.trail})
+                removed, told = self._old_files(end, now_ms)
+                path = self._directory / file_name(end.number + 1)
+                end = end._replace(path=path, begun_ms=now_ms, size=0)
+                events = [begun, *cut, *told, *events]
+            else:
+                events = [*cut, *events]
+            end = _write(end, events)
+            for path in removed:
+                path.unlink(missing_ok=True)
+            self._end = end
+        return TrailHead(end.trail, end.number, end.hash)
+
+    @contextmanager
+    def _locked(self) -> Iterator[None]:
+        descriptor = os.open(self._directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX)
+            yield
+        finally:
+            os.close(descriptor)
+
+    def _is_full(self, end: _End, now_ms: int) -> bool:
+        """Whether to begin a new file: by size, and by age, since the entries of a quiet trail
+        would never be removed otherwise."""
+        share = max(1.0, self._keep_days / 12) * limits.DAY * 1000
+        return end.size >= limits.AUDIT_FILE or abs(now_ms - end.begun_ms) >= share
+
+    def _old_files(self, end: _End, now_ms: int) -> tuple[list[Path], list[Event]]:
+        """The files to remove when a new one is begun after `end`, and the event that records
+        it."""
+        files = files_in(self._directory)
+        states = [path.stat() for _, path in files]
+        total = sum(state.st_size for state in states)
+        # A clock that jumps ahead must not remove the trail.
+        oldest = min(now_ms, self._retention()) / 1000 - self._keep_days * limits.DAY
+        gone = 0
+        for state in states:
+            if total <= self._most_bytes and state.st_mtime >= oldest:
+                break
+            total -= state.st_size
+            gone += 1
+        if not gone:
+            return [], []
+        last, last_hash = end.number, end.hash
+        if gone < len(files):
+            first = next(read_lines(files[gone][1])).entry
+            if first is None:
+                return (
+                    [],
+                    [],
+                )  # it is damaged: whoever verifies the trail should see all of it
+            last, last_hash = first.number - 1, first.previous
+        told = Event(now_ms, REMOVED_EVENT, {"last": last, "hash": last_hash})
+        return [path for _, path in files[:gone]], [told]
+
+    def _find_end(self, now_ms: int) -> tuple[_End | None, tuple[Event, ...]]:
+        """Find the last entry of the unbroken chain. Anything after it, left by a crash or written
+        by somebody, is moved to another file, and recorded unless it is only the beginning of a
+        line."""
+        told: tuple[Event, ...] = ()
+        for first, path in reversed(files_in(self._directory)):
+            end, chain = None, Chain(first - 1, None)
+            for read in read_lines(path):
+                if chain.follow(read) or read.entry is None:
+                    break
+                if end is None:
+                    if not read.entry.trail:
+                        break
+                    end = _End(read.entry.trail, path, _to_ms(read.entry.time), 0, 0, "")
+                end = end._replace(size=read.end, number=chain.number, hash=chain.hash or "")
+            told = (*_cut(path, 0 if end is None else end.size, now_ms), *told)
+            if end is not None:
+                return end, told
+        return None, told
+
+
+def _is_last(end: _End) -> bool:
+    """Whether no other process has appended anything after `end`."""
+    try:
+        size = end.path.stat().st_size
+    except FileNotFoundError:
+        return False
+    return size == end.size and not end.path.with_name(file_name(end.number + 1)).exists()
+
+
+def _write(end: _End, events: Sequence[Event]) -> _End:
+    lines, number, last = [], end.number, end.hash
+    for event in events:
+        number += 1
+        line = make_line(number, event.time_ms, last, event.event, event.details)
+        last = hash_of(line)
+        lines.append(line)
+    data = memoryview(b"\n".join((*lines, b"")))
+    size = end.size + len(data)
+    descriptor = os.open(end.path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    try:
+        if not end.size:
+            disk.sync_directory(end.path.parent)
+        while data:
+            data = data[os.write(descriptor, data) :]
+        system.sync_data(descriptor)
+    except OSError:
+        with suppress(OSError):
+            os.ftruncate(descriptor, end.size)
+        raise
+    finally:
+        os.close(descriptor)
+    return end._replace(size=size, number=number, hash=last)
+
+
+def _cut(path: Path, size: int, now_ms: int) -> tuple[Event, ...]:
+    """Cut a file to its first `size` bytes, which are sound. If more than an incomplete line is cut
+    off, it is kept in another file, and the returned event records that."""
+    with path.open("r+b") as file:
+        file.seek(size)
+        rest = file.read()
+        if b"\n" not in rest:
+            told: tuple[Event, ...] = ()
+        else:
+            aside = path.with_name(f"{path.name}.{size}.cut")
+            aside.write_bytes(rest)
+            details = {"bytes": len(rest), "file": aside.name}
+            told = (Event(now_ms, "damaged end put aside", details),)
+        file.truncate(size)
+    if not size:
+        path.unlink()
+    return told
+
+
+def _to_ms(time: str) -> int:
+    try:
+        return int(datetime.fromisoformat(time).timestamp() * 1000)
+    except ValueError:
+        return 0
+
+
+_decode: Final = msgspec.json.Decoder(Entry).decode
+
+
+class Read(NamedTuple):
+    """One line of a file."""
+
+    line: bytes
+    """Without its line feed."""
+    end: int
+    """The offset at which the next line begins."""
+    entry: Entry | None
+    """None when the line is no entry, or an incomplete one."""
+    torn: bool = False
+    """Whether the file ends within this line."""
+
+
+def files_in(directory: Path) -> list[tuple[int, Path]]:
+    """The trail's files in order, each with the number in its name."""
+    found = [
+        (int(match[1]), path)
+        for path in directory.iterdir()
+        if (match := FILE_NAME.fullmatch(path.name))
+    ]
+    return sorted(found)
+
+
+def read_lines(path: Path) -> Iterator[Read]:
+    """Read every line of a file, valid or not. `OSError` when the file can't be read."""
+    end = 0
+    with path.open("rb") as file:
+        while line := file.readline(2 * limits.AUDIT_LINE):
+            end += len(line)
+            whole = line.removesuffix(b"\n")
+            if whole != line:
+                yield Read(whole, end, parse(whole))
+            else:
+                yield Read(line, end, None, torn=len(line) < 2 * limits.AUDIT_LINE)
+
+
+def parse(line: bytes) -> Entry | None:
+    """Decode the entry in a line; None when the line is no entry."""
+    try:
+        return _decode(line)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        return None
+
+
+class Chain:
+    """Checks that each entry follows from the one before it."""
+
+    def __init__(self, number: int = 0, last_hash: str | None = "") -> None:
+        """Begin after the entry with this number and hash. With None as the hash, the next entry
+        may name any."""
+        self.number, self.hash = number, last_hash
+
+    def follow(self, read: Read) -> str:
+        """Check the next line. Returns what is wrong with it, in words, or nothing."""
+        entry = read.entry
+        if entry is None:
+            return f"behind entry {self.number} is a line that is no entry"
+        before, self.number = self.number, entry.number
+        expected, self.hash = self.hash, hash_of(read.line)
+        if entry.number != before + 1:
+            return f"entry {before} is followed by entry {entry.number}"
+        if expected is not None and entry.previous != expected:
+            return f"entry {entry.number} does not follow from entry {before}: one was changed"
+        return ""

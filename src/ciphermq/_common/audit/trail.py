@@ -1,0 +1,290 @@
+"""Writes an audit trail.
+
+To record something, callers use `Trail.note`, `note_client` or `note_stranger`, which add it to a
+list and return. A thread of the trail chains the waiting events, writes them and syncs them, so
+neither a slow disk nor a full one delays anything else. Events that can't be written wait in
+bounded memory. Those for which there is no room are counted, and the count becomes an entry once
+there is room again.
+
+Each command of an administrator has an entry. Entries that others cause are limited, since they
+could fill the disk: a client has entries of its own until its allowance is used up, and then one
+with a count for each minute. Unauthenticated peers only have entries with counts, by address and
+minute.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+from ciphermq._common import clock, limits
+from ciphermq._common.audit.entries import Event, TrailHead, format_time
+from ciphermq._common.audit.files import TrailFiles
+from ciphermq._common.telemetry import get_logger
+
+_MINUTE: Final = 60.0
+_OTHERS: Final = "others"
+"""Stands for an address or a client when there are too many."""
+
+_log = get_logger("audit")
+
+
+class _Sum:
+    """An event that is counted within a minute."""
+
+    __slots__ = ("count", "details", "stranger", "time_ms")
+
+    def __init__(self, time_ms: int, details: dict[str, Any], *, stranger: bool) -> None:
+        self.time_ms, self.details, self.stranger = time_ms, details, stranger
+        self.count = 0
+
+
+class Allowance:
+    """Limits the entries that one source may cause: `limits.AUDIT_BURST` at once, and one more each
+    minute."""
+
+    __slots__ = ("_at", "_left")
+
+    def __init__(self, now: float) -> None:
+        self._left, self._at = float(limits.AUDIT_BURST), now
+
+    def take(self, now: float) -> bool:
+        """Use one entry of the allowance; False when none is left."""
+        self._left = min(limits.AUDIT_BURST, self._left + (now - self._at) / _MINUTE)
+        self._at = now
+        if self._left < 1:
+            return False
+        self._left -= 1
+        return True
+
+    def full(self, now: float) -> bool:
+        return self._left + (now - self._at) / _MINUTE >= limits.AUDIT_BURST
+
+
+class Trail:
+    """Writes the trail in `directory`. Any thread may call its methods, and only `open` and `close`
+    wait for the disk."""
+
+    def __init__(
+        self,
+        directory: Path,
+        *,
+        most_bytes: int = limits.AUDIT_BYTES,
+        keep_days: float = limits.AUDIT_DAYS,
+        now_ms: Callable[[], int] = clock.now_ms,
+        monotonic: Callable[[], float] = time.monotonic,
+    ) -> None:
+        """Old files are removed once the trail takes more than `most_bytes`, or after
+        `keep_days`."""
+        self._directory = directory
+        self._files = TrailFiles(directory, most_bytes=most_bytes, keep_days=keep_days)
+        self._now_ms, self._monotonic = now_ms, monotonic
+        self._changed = threading.Condition()
+        self._waiting: list[Event] = []
+        self._lost = self._lost_told = 0
+        self._sums: dict[tuple[str, str], _Sum] = {}
+        self._sums_since = 0.0
+        self._clients: dict[str, Allowance] = {}
+        self._strangers = Allowance(monotonic())
+        self._closing = False
+        self._failure = ""
+        self.head: TrailHead | None = None
+        """The last entry that is synced to the disk."""
+        self._thread = threading.Thread(target=self._work, name="audit trail", daemon=True)
+
+    def open(self) -> None:
+        """Read the head before anything is written, so that even the first client is shown one.
+        Call it before `start`; it waits for the disk."""
+        with suppress(OSError):  # the first entry will fail in the same way, and is logged
+            self.head = self._files.append((), self._now_ms())
+
+    def start(self) -> None:
+        self._thread.start()
+
+    # --- what happened --------------------------------------------------------------------------
+
+    def note(self, event: str, **details: Any) -> None:
+        """Record an action of an administrator or of the program itself, in an entry of its own."""
+        with self._changed:
+            self._add(Event(self._now_ms(), event, details))
+
+    def note_client(self, event: str, by: str, **details: Any) -> None:
+        """Record an action of the client `by`, which has shown a certificate."""
+        now = self._monotonic()
+        details = {"by": by, **details}
+        with self._changed:
+            allowance = self._clients.get(by)
+            if allowance is None:
+                self._forget_quiet_clients(now)
+                allowance = self._clients[by] = Allowance(now)
+            if allowance.take(now):
+                self._add(Event(self._now_ms(), event, details))
+            else:
+                self._sum_up(now, event, by, details, stranger=False)
+
+    def note_stranger(self, event: str, address: str, **details: Any) -> None:
+        """Record an action of an unauthenticated peer at `address` (without a port)."""
+        with self._changed:
+            details = {"address": address, **details}
+            self._sum_up(self._monotonic(), event, address, details, stranger=True)
+
+    def _add(self, event: Event) -> None:
+        if len(self._waiting) >= limits.AUDIT_WAITING:
+            self._lost += 1
+            return
+        self._waiting.append(event)
+        if len(self._waiting) == 1:
+            self._changed.notify()
+
+    def _sum_up(
+        self, now: float, event: str, source: str, details: dict[str, Any], *, stranger: bool
+    ) -> None:
+        if not self._sums:
+            self._sums_since = now
+            self._changed.notify()
+        found = self._sums.get((event, source))
+        if found is None:
+            if len(self._sums) >= limits.AUDIT_SOURCES:
+                source, details = _OTHERS, {"address" if stranger else "by": _OTHERS}
+            found = self._sums.setdefault(
+                (event, source), _Sum(self._now_ms(), details, stranger=stranger)
+            )
+        found.count += 1
+
+    def _forget_quiet_clients(self, now: float) -> None:
+        if len(self._clients) >= limits.AUDIT_SOURCES:
+            self._clients = {
+                client: allowance
+                for client, allowance in self._clients.items()
+                if not allowance.full(now)
+            }
+
+    # --- state ----------------------------------------------------------------------------------
+
+    def stats(self) -> dict[str, int | float | str]:
+        """The figures for the status: entries written, waiting and lost, and the reason of a
+        failure."""
+        head = self.head
+        return {
+            "entries": head.number if head is not None else 0,
+            "waiting": len(self._waiting),
+            "lost": self._lost,
+            "failure": self._failure,
+        }
+
+    def close(self) -> None:
+        """Write the waiting events and stop. When the disk takes nothing, they are lost, and the
+        log says so."""
+        with self._changed:
+            self._closing = True
+            self._changed.notify()
+        if self._thread.ident is not None:
+            self._thread.join()
+
+    # --- the thread -----------------------------------------------------------------------------
+
+    def _work(self) -> None:
+        while True:
+            with self._changed:
+                while not (self._waiting or self._closing or self._sums_due()):
+                    self._changed.wait(self._seconds_to_sums())
+                if self._waiting and not self._closing:
+                    # Events that arrive during this wait share one sync.
+                    self._changed.wait(limits.AUDIT_RETRY if self._failure else limits.AUDIT_DELAY)
+                if self._closing or self._sums_due():
+                    self._write_sums()
+                closing = self._closing
+                events, self._waiting = self._waiting, []
+                lost = self._lost - self._lost_told
+            self._write(events, lost)
+            if closing:
+                return
+
+    def _sums_due(self) -> bool:
+        return bool(self._sums) and self._seconds_to_sums() == 0
+
+    def _seconds_to_sums(self) -> float | None:
+        if not self._sums:
+            return None
+        return max(0.0, self._sums_since + _MINUTE - self._monotonic())
+
+    def _write_sums(self) -> None:
+        """Turn the counts into entries. For unauthenticated peers there are as many as their
+        allowance permits; the rest are added up in one entry for each kind of event."""
+        sums, self._sums = self._sums, {}
+        rest: dict[str, _Sum] = {}
+        now = self._monotonic()
+        for (event, source), found in sums.items():
+            if found.stranger and (source == _OTHERS or not self._strangers.take(now)):
+                others = {"address": _OTHERS}
+                known = rest.setdefault(event, _Sum(found.time_ms, others, stranger=True))
+                known.count += found.count
+            else:
+                self._add(_summed(event, found))
+        for event, found in rest.items():
+            self._add(_summed(event, found))
+
+    def _write(self, events: list[Event], lost: int) -> None:
+        if lost:
+            events = [*events, Event(self._now_ms(), "entries lost", {"count": lost})]
+        if not events:
+            return
+        try:
+            self.head = self._files.append(events)
+        except OSError as error:
+            reason = error.strerror or str(error)
+            if reason != self._failure:
+                _log.error(
+                    "the audit trail can't be written: everything else goes on, without a record",
+                    directory=str(self._directory),
+                    reason=reason,
+                )
+            self._failure = reason
+            with self._changed:
+                self._waiting = events[: len(events) - bool(lost)] + self._waiting
+                self._lost += len(self._waiting[limits.AUDIT_WAITING :])
+                del self._waiting[limits.AUDIT_WAITING :]
+            return
+        self._lost_told += lost
+        if self._failure:
+            self._failure = ""
+            _log.warning("the audit trail is written again", entries_lost=lost)
+
+
+class NoTrail:
+    """Used in place of a `Trail` when auditing is off: it records nothing."""
+
+    head: TrailHead | None = None
+
+    def open(self) -> None:
+        """Do nothing."""
+
+    def start(self) -> None:
+        """Do nothing."""
+
+    def note(self, event: str, **details: Any) -> None:
+        """Do nothing."""
+
+    def note_client(self, event: str, by: str, **details: Any) -> None:
+        """Do nothing."""
+
+    def note_stranger(self, event: str, address: str, **details: Any) -> None:
+        """Do nothing."""
+
+    def stats(self) -> dict[str, int | float | str]:
+        return {}
+
+    def close(self) -> None:
+        """Do nothing."""
+
+
+AuditTrail = Trail | NoTrail
+
+
+def _summed(event: str, found: _Sum) -> Event:
+    since = format_time(found.time_ms)
+    return Event(found.time_ms, event, {**found.details, "count": found.count, "since": since})

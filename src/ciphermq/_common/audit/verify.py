@@ -1,0 +1,188 @@
+"""Checks whether an audit trail is complete, and whether it is the one that clients have seen.
+
+A trail alone proves little, because whoever may write the files can rewrite all of them. A head
+that a client has kept names one entry, and so all before it: if the trail has that entry with that
+hash, nothing before it was changed, added or removed since the client saw it. Every head must fit:
+one that was seen after a rewrite fits the rewritten trail. Entries after the last kept head are not
+proved."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
+
+import msgspec
+
+from ciphermq._common.audit.entries import REMOVED_EVENT, Entry, format_time
+from ciphermq._common.audit.files import Chain, Read, files_in, read_lines
+from ciphermq._common.audit.heads import HeadFile, HeadRun, KeptHead, mark
+from ciphermq.errors import AuditError
+
+_MOST_PROBLEMS = 100
+
+
+class Verdict(msgspec.Struct, kw_only=True):
+    """The result of checking a trail."""
+
+    trail: str = ""
+    files: int = 0
+    first: int = 0
+    """The number of the first entry; greater than 1 when old files were removed."""
+    last: int = 0
+    last_hash: str = ""
+    since: str = ""
+    until: str = ""
+    problems: list[str] = []
+    proved: int = 0
+    """The last entry that a kept head proves; 0: no kept head is of this trail."""
+    removed_by: int = 0
+    """The entry that records the removal of those before `first`; 0: none were removed. If its
+    number is greater than `proved`, it proves nothing: somebody else may have removed them and
+    written it."""
+    removed_at: str = ""
+    """The time of that entry."""
+    incomplete: int = 0
+    """Bytes of an incomplete line at the very end: a broker that crashed, or is writing at the
+    moment, leaves one. It is no entry yet, so no head names it."""
+    other_trails: int = 0
+    """Kept heads of other brokers' trails."""
+    unchecked_until: str = ""
+    """The time up to which some heads that clients saw could not be compared, so that a rewrite
+    before it may not show; empty: all were."""
+
+    @property
+    def sound(self) -> bool:
+        return not self.problems
+
+
+def read_trail(directory: Path) -> Iterator[tuple[Path, Read]]:
+    """Read every line of the trail, in order. `AuditError` when there is none.
+
+    Only a line at the very end is `torn`: within the trail, an incomplete line is damage."""
+    try:
+        files = files_in(directory)
+        if not files:
+            raise AuditError(f"there is no audit trail in {directory}")
+        for _, path in files:
+            for read in read_lines(path):
+                yield path, read._replace(torn=read.torn and path == files[-1][1])
+    except OSError as error:
+        raise AuditError(f"the audit trail in {directory} can't be read: {error}") from error
+
+
+def verify(
+    directory: Path, heads: Iterable[KeptHead] = (), *, witnesses: Sequence[HeadFile] = ()
+) -> Verdict:
+    """Read a whole trail and compare it with single `heads`, and with all heads of `witnesses`."""
+    found = Verdict()
+    heads = {*heads, *(head for witness in witnesses for head in witness.heads)}
+    runs = {run for witness in witnesses for run in witness.earlier}
+    hashes = dict.fromkeys((number for run in runs for number in run.numbers), "")
+    hashes |= dict.fromkeys((head.number for head in heads), "")
+    _follow(found, directory, hashes)
+    for head in sorted(heads, key=lambda head: head.number):
+        if head.trail == found.trail and found.first <= head.number <= found.last:
+            _compare(found, head, hashes[head.number])
+    _judge_the_rest(found, heads, runs)
+    _compare_runs(found, runs, hashes)
+    for witness in witnesses:
+        if witness.dropped_until_ms:
+            until = format_time(witness.dropped_until_ms)
+            found.unchecked_until = max(found.unchecked_until, until)
+    return found
+
+
+def _follow(found: Verdict, directory: Path, hashes: dict[int, str]) -> None:
+    """Check the chain, and fill in the `hashes` of the entries with these numbers."""
+    chain: Chain | None = None
+    before: tuple[int, str] = (0, "")
+    removed: dict[tuple[int, str], Entry] = {}
+    files: set[Path] = set()
+    for path, read in read_trail(directory):
+        entry = read.entry
+        files.add(path)
+        if read.torn:
+            found.incomplete = len(read.line)
+            continue
+        if chain is None:
+            if entry is None:
+                _say(found, f"{path.name} does not begin with an entry")
+                continue
+            chain = Chain(entry.number - 1, None if entry.number > 1 else "")
+            before = entry.number - 1, entry.previous
+            found.trail, found.first, found.since = entry.trail, entry.number, entry.time
+        if wrong := chain.follow(read):
+            _say(found, f"{path.name}: {wrong}")
+        if entry is None:
+            continue
+        if entry.event == REMOVED_EVENT:
+            removed[entry.last, entry.hash] = entry
+        if entry.number in hashes:
+            hashes[entry.number] = chain.hash or ""
+        found.last, found.last_hash, found.until = entry.number, chain.hash or "", entry.time
+    if told := removed.get(before):
+        found.removed_by, found.removed_at = told.number, told.time
+    elif found.first > 1:
+        _say(found, f"entries 1 to {found.first - 1} are missing, and no entry says why")
+    found.files = len(files)
+
+
+def _compare(found: Verdict, head: KeptHead, own_hash: str) -> None:
+    if head.hash == own_hash:
+        found.proved = max(found.proved, head.number)
+        return
+    _say(
+        found,
+        f"{_seen(head)} another entry {head.number}: the trail was rewritten, there or before it",
+    )
+
+
+def _compare_runs(found: Verdict, runs: set[HeadRun], hashes: dict[int, str]) -> None:
+    for run in sorted(runs, key=lambda run: run.since_ms):
+        last = run.numbers[-1]
+        if run.trail != found.trail or last < found.first:
+            continue
+        since, until = format_time(run.since_ms), format_time(run.until_ms)
+        seen = f"at {since}" if since == until else f"from {since} to {until}"
+        if last > found.last:
+            ending = f"the trail ends with {found.last}: it was shortened"
+            _say(found, f"{seen} {run.broker} showed entry {last}, and {ending}")
+            continue
+        for number, kept in run.marked():
+            if number < found.first:
+                continue
+            if mark(hashes[number]) != kept:
+                ending = "the trail was rewritten, there or before it"
+                _say(found, f"{seen} {run.broker} showed another entry {number}: {ending}")
+                break
+            found.proved = max(found.proved, number)
+
+
+def _judge_the_rest(found: Verdict, heads: set[KeptHead], runs: set[HeadRun]) -> None:
+    """Report the kept heads whose entries are not in the trail."""
+    here = {head.broker for head in heads if head.trail == found.trail and not head.of_several}
+    here |= {run.broker for run in runs if run.trail == found.trail and "," not in run.broker}
+    newest = {(head.broker, head.trail) for head in heads}
+    for broker, trail in sorted({(run.broker, run.trail) for run in runs} - newest):
+        if trail != found.trail and broker in here:
+            _say(found, f"{broker} showed another trail, {trail}: it was replaced")
+    for head in sorted(heads, key=lambda head: head.number):
+        if head.trail == found.trail and head.number > found.last:
+            _say(
+                found,
+                f"{_seen(head)} entry {head.number}, and the trail ends with {found.last}: it was "
+                "shortened",
+            )
+        elif head.trail != found.trail and head.broker in here:
+            _say(found, f"{_seen(head)} another trail, {head.trail}: it was replaced")
+        elif head.trail != found.trail:
+            found.other_trails += 1
+
+
+def _seen(head: KeptHead) -> str:
+    return f"at {format_time(head.seen_ms)} {head.broker} showed"
+
+
+def _say(found: Verdict, problem: str) -> None:
+    if len(found.problems) < _MOST_PROBLEMS:
+        found.problems.append(problem)

@@ -1,0 +1,70 @@
+"""Clocks: the time of day, which may be changed, one that never jumps, and another machine's."""
+
+from __future__ import annotations
+
+import time
+from typing import Final
+
+from ciphermq._common import limits
+from ciphermq.errors import ClockWrong
+
+_STEADY: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+"""The clock that also counts while the machine sleeps, where the system has one."""
+
+
+def now_ms() -> int:
+    """The time in milliseconds since 1970, by the machine's clock, which may be set at any time."""
+    return time.time_ns() // 1_000_000
+
+
+class SteadyClock:
+    """Gives milliseconds since 1970, from the time of day at its start and a clock that nobody can
+    set.
+
+    With the time of day alone, nothing would time out for an hour after the clock is set back by
+    one; after it is set forward, all unacknowledged deliveries would time out at once.
+    """
+
+    def __init__(self) -> None:
+        self._start = time.time_ns() - time.clock_gettime_ns(_STEADY)
+
+    def __call__(self) -> int:
+        return (self._start + time.clock_gettime_ns(_STEADY)) // 1_000_000
+
+
+class RetentionClock:
+    """Gives the time by which old records are deleted, in milliseconds since 1970.
+
+    It is a `SteadyClock`, so a clock that is set forward deletes nothing early. It is never ahead
+    of the time of day, so neither does a clock that was ahead at the start and is corrected.
+    """
+
+    def __init__(self) -> None:
+        self._steady = SteadyClock()
+
+    def __call__(self) -> int:
+        return min(self._steady(), now_ms())
+
+
+class RemoteClock:
+    """Another machine's clock, by what that machine said once and the time that has passed since.
+
+    So a later change of this machine's clock is noticed at once, without asking again.
+    """
+
+    def __init__(self, said_ms: int, machine: str) -> None:
+        """`machine` says in errors whose clock it is."""
+        self._offset_ms = said_ms - time.clock_gettime_ns(_STEADY) // 1_000_000
+        self._machine = machine
+
+    def check(self, now_ms: int) -> None:
+        """Raise `ClockWrong` when the other machine and this one, whose clock says `now_ms`, can't
+        both have the right time."""
+        skew_ms = self._offset_ms + time.clock_gettime_ns(_STEADY) // 1_000_000 - now_ms
+        if abs(skew_ms) > limits.CLOCK_SKEW * 1000:
+            ahead = "behind" if skew_ms > 0 else "ahead of"
+            raise ClockWrong(
+                f"this machine's clock is {abs(skew_ms) / 1000:.0f} s {ahead} {self._machine}; "
+                f"{limits.CLOCK_SKEW} s are allowed, or genuine messages would look old or forged: "
+                "set the clock that is wrong"
+            )

@@ -1,0 +1,208 @@
+"""Writes and reads files that hold secrets or decide about trust: private, atomic, synced."""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+import secrets
+import shutil
+import stat
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final
+
+from ciphermq._common import system
+from ciphermq.errors import IdentityError
+
+PRIVATE: Final = 0o600
+PUBLIC: Final = 0o644
+_PRIVATE_DIRECTORY: Final = 0o700
+_IGNORE_ALL: Final = b"# Private keys are in here: nothing of it belongs into a repository.\n*\n"
+_FORBIDDEN: Final = stat.S_IWGRP | stat.S_IRWXO
+
+
+_incomplete: Final[set[Path]] = set()
+"""New directories that nobody sees yet. A crash loses the whole directory, so its files are synced
+together at its end, which takes less than half of the time."""
+
+
+def make_private_directory(path: Path) -> None:
+    """Make `path` and its missing parents, accessible to their owner only; keep existing ones as
+    they are."""
+    missing = [parent for parent in (path, *path.parents) if not parent.exists()]
+    for directory in reversed(missing):
+        directory.mkdir(mode=_PRIVATE_DIRECTORY, exist_ok=True)
+
+
+def write_file(path: Path, data: bytes, *, mode: int = PRIVATE, replace: bool = False) -> None:
+    """Write `data` so that a crash leaves the old file or the new one, never a part.
+
+    Without `replace` an existing file is an error (`FileExistsError`), even if it appears
+    meanwhile. The file has its mode from the start.
+    """
+    temporary = path.with_name(f".{path.name}.{secrets.token_hex(8)}")
+    synced = _incomplete.isdisjoint(path.parents)
+    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
+    try:
+        with os.fdopen(descriptor, "wb") as file:
+            # The umask must not change the mode that the caller asked for.
+            os.fchmod(file.fileno(), mode)
+            file.write(data)
+            file.flush()
+            if synced:
+                system.sync(file.fileno())
+        if replace:
+            temporary.replace(path)
+        else:
+            path.hardlink_to(temporary)
+    finally:
+        temporary.unlink(missing_ok=True)
+    if synced:
+        sync_directory(path.parent)
+
+
+@contextmanager
+def new_directory(path: Path) -> Iterator[Path]:
+    """Fill a new private directory, which appears at `path` complete when the block ends, or not at
+    all. `FileExistsError` when `path` exists and is not an empty directory."""
+    if path.is_dir() and not any(path.iterdir()):
+        path.rmdir()
+    if path.exists() or path.is_symlink():
+        raise FileExistsError(errno.EEXIST, "it exists already", str(path))
+    make_private_directory(path.parent)
+    temporary = path.with_name(f".{path.name}.{secrets.token_hex(8)}")
+    temporary.mkdir(mode=_PRIVATE_DIRECTORY)
+    synced = _incomplete.isdisjoint(path.parents)
+    _incomplete.add(temporary)
+    try:
+        yield temporary
+        if synced:
+            _sync_all(temporary)
+        # Fails instead of replacing `path` if another process has filled it meanwhile.
+        temporary.rename(path)
+    except BaseException:
+        shutil.rmtree(temporary, ignore_errors=True)
+        raise
+    finally:
+        _incomplete.discard(temporary)
+    if synced:
+        sync_directory(path.parent)
+
+
+def _sync_all(directory: Path) -> None:
+    """Make everything in `directory` durable."""
+    for place, _, names in os.walk(directory):
+        for name in names:
+            descriptor = os.open(Path(place, name), os.O_RDONLY | os.O_NOFOLLOW)
+            try:
+                system.sync(descriptor)
+            finally:
+                os.close(descriptor)
+        sync_directory(Path(place))
+
+
+def keep_out_of_git(directory: Path) -> None:
+    """Have Git ignore `directory`, which holds private keys: one ``git add .`` would publish them,
+    and no later commit undoes that."""
+    write_file(directory / ".gitignore", _IGNORE_ALL, replace=True)
+
+
+def sync_directory(path: Path) -> None:
+    """Make the file names in `path` durable."""
+    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        system.sync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def read_private(path: Path, *, limit: int) -> bytes:
+    """Read a secret file.
+
+    Raises `IdentityError` when it is missing or over `limit` bytes, or when its mode lets others
+    than its owner and the readers in its group read or change it.
+    """
+    try:
+        with path.open("rb") as file:
+            status = os.fstat(file.fileno())
+            if status.st_mode & _FORBIDDEN:
+                # The mode of a file mounted into a container can't be changed there.
+                writable = os.access(path.parent, os.W_OK)
+                how = f"with: chmod 600 {path}" if writable else "where it is mounted (mode 0440)"
+                raise IdentityError(
+                    f"{path} can be read by other users (mode "
+                    f"{stat.S_IMODE(status.st_mode):04o}), who may know its content. Protect it "
+                    f"{how}"
+                )
+            data = file.read(limit + 1)
+    except FileNotFoundError:
+        raise IdentityError(f"{path} is missing") from None
+    except OSError as error:
+        raise IdentityError(f"{path} can't be read: {error.strerror}") from error
+    if len(data) > limit:
+        raise IdentityError(f"{path} has more than {limit} bytes: it can't be the right file")
+    return data
+
+
+def claim(path: Path) -> int:
+    """Lock `path` (made when missing) against other processes, and return its descriptor. The lock
+    ends when the descriptor is closed or this process ends. `BlockingIOError` when another process
+    has it."""
+    descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, PRIVATE)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError:
+        os.close(descriptor)
+        raise
+    return descriptor
+
+
+@contextmanager
+def locked(path: Path) -> Iterator[None]:
+    """Hold the lock file `path` (made when missing) against other processes and threads.
+
+    Waits for the lock: its holders only read and write a few small files. `IdentityError` in a
+    directory that can't be written, such as a container's mounted secret.
+    """
+    try:
+        with _no_fork:
+            descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, PRIVATE)
+            _lock_owners[descriptor] = threading.get_ident()
+    except OSError as error:
+        if error.errno not in {errno.EROFS, errno.EACCES, errno.EPERM}:
+            raise
+        raise IdentityError(
+            f"{path.parent} can't be written ({error.strerror}), but this identity keeps the keys "
+            "of other clients there. Copy it to a directory that this user can write to, or a "
+            "volume"
+        ) from error
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX)
+        yield
+    finally:
+        with _no_fork:
+            if _lock_owners.pop(descriptor, None) is not None:
+                os.close(descriptor)
+
+
+_lock_owners: dict[int, int] = {}
+"""The thread of each descriptor that `locked` has open."""
+_no_fork = threading.RLock()
+
+
+def _close_inherited_locks() -> None:
+    """Close the locks of threads that a forked child doesn't have. Its copy of such a descriptor
+    would hold the lock for as long as it lives, against itself and every other process."""
+    for descriptor, thread in list(_lock_owners.items()):
+        if thread != threading.get_ident():
+            del _lock_owners[descriptor]
+            os.close(descriptor)
+    _no_fork.release()
+
+
+os.register_at_fork(
+    before=_no_fork.acquire, after_in_parent=_no_fork.release, after_in_child=_close_inherited_locks
+)

@@ -1,0 +1,77 @@
+"""How the core finds its extensions without importing them.
+
+An extension is one folder of this package. Its ``extension.toml`` registers objects at the core's
+seams, with a table for each seam::
+
+    [commands]
+    engine = "ciphermq.cluster.cli:group"
+
+The core defines each `Seam` beside the code that uses it, with the type that it expects. An object
+is imported when a setting, a command or a message first needs it, so an extension costs those who
+don't use it nothing. A deleted folder takes its registrations with it.
+
+Only this package's own folders are read. Entry points would let any installed distribution put its
+code into a process that holds private keys.
+"""
+
+from __future__ import annotations
+
+import tomllib
+from collections.abc import Mapping
+from functools import cache
+from importlib import import_module
+from pathlib import Path
+from typing import Final, Generic, TypeVar, cast
+
+from ciphermq._common.installed import missing_extension, needing
+
+_MANIFEST: Final = "extension.toml"
+
+T = TypeVar("T")
+
+
+class Seam(Generic[T]):
+    """A place in the core at which extensions register objects of the type `T` under keys."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+
+    def __contains__(self, key: str) -> bool:
+        return key in self._registered()
+
+    def names(self) -> list[str]:
+        """Return the registered keys, without importing anything."""
+        return list(self._registered())
+
+    def get(self, key: str, *, needed_by: str, extension: str) -> T:
+        """Import and return the object under `key`.
+
+        Raises `NotInstalled` if there is none, or a package that it needs is missing. The message
+        names `needed_by`, which is a setting or a command, and the `extension` that has the key.
+        """
+        found = self.find(key, needed_by=needed_by)
+        if found is None:
+            raise missing_extension(needed_by, extension)
+        return found
+
+    def find(self, key: str, *, needed_by: str) -> T | None:
+        """Import and return the object under `key`, or None if no extension registers one."""
+        target = self._registered().get(key)
+        if target is None:
+            return None
+        module, _, name = target.partition(":")
+        with needing(needed_by):
+            return cast("T", getattr(import_module(module), name))
+
+    def _registered(self) -> Mapping[str, str]:
+        return registrations().get(self.name, {})
+
+
+@cache
+def registrations() -> Mapping[str, Mapping[str, str]]:
+    """Return ``module:name`` by key by seam, for all extensions of this installation."""
+    seams: dict[str, dict[str, str]] = {}
+    for manifest in sorted(Path(__file__).parents[1].glob(f"*/{_MANIFEST}")):
+        for seam, targets in tomllib.loads(manifest.read_text(encoding="utf-8")).items():
+            seams.setdefault(seam, {}).update(targets)
+    return seams

@@ -1,0 +1,85 @@
+"""Login links for administrators, each valid once, and the keys that they are exchanged for.
+
+A browser gets a key, which the page sends in a header with each request. A cookie would be less
+safe: browsers separate cookies by host and not by port, so they would send it to every other
+program that serves a page on this machine. A hostile web site can also make a browser send
+cookies, but not a header.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import secrets
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from ciphermq._common import limits
+from ciphermq._common.audit.trail import AuditTrail, NoTrail
+
+_TOKEN_BYTES: Final = 32
+
+
+class Login(NamedTuple):
+    """A login link or key: its client, and the time at which it expires."""
+
+    client: str
+    until_ms: int
+
+
+class Logins:
+    """Issues and checks tokens. They are stored by their digests, so that the duration of a look-up
+    reveals nothing about them."""
+
+    def __init__(
+        self,
+        now_ms: Callable[[], int],
+        is_administrator: Callable[[str], bool],
+        audit: AuditTrail | None = None,
+    ) -> None:
+        """`is_administrator` is called for each check, since the rules may change; `audit` records
+        logins."""
+        self._now_ms = now_ms
+        self._is_administrator = is_administrator
+        self._audit = audit or NoTrail()
+        self._links: dict[bytes, Login] = {}
+        self._keys: dict[bytes, Login] = {}
+
+    def make_token(self, client: str) -> str:
+        """Make the token of a login link for `client`; it is valid once and for a short time."""
+        return self._add(self._links, client, limits.HTTP_LINK_LIFETIME)
+
+    def log_in(self, token: str, address: str) -> str | None:
+        """Exchange a link's token for a key; None when the token was used, has expired or never
+        existed."""
+        login = self._links.pop(_digest(token), None)
+        if login is None or not self._counts(login):
+            return None
+        self._audit.note("logged in on the page", by=login.client, address=address)
+        return self._add(self._keys, login.client, limits.HTTP_LOGIN_LIFETIME)
+
+    def client(self, key: str) -> str | None:
+        """The client that has this key; None when the key is not valid."""
+        login = self._keys.get(_digest(key))
+        return login.client if login is not None and self._counts(login) else None
+
+    def log_out(self, key: str) -> None:
+        self._keys.pop(_digest(key), None)
+
+    def end_all(self) -> None:
+        """Invalidate all links and keys."""
+        self._links.clear()
+        self._keys.clear()
+
+    def _counts(self, login: Login) -> bool:
+        return login.until_ms >= self._now_ms() and self._is_administrator(login.client)
+
+    def _add(self, logins: dict[bytes, Login], client: str, seconds: float) -> str:
+        token = secrets.token_urlsafe(_TOKEN_BYTES)
+        logins[_digest(token)] = Login(client, self._now_ms() + int(seconds * 1000))
+        if len(logins) > limits.HTTP_LOGINS:
+            del logins[next(iter(logins))]
+        return token
+
+
+def _digest(token: str) -> bytes:
+    return hashlib.sha256(token.encode("utf-8", "replace")).digest()

@@ -1,0 +1,81 @@
+"""Renders metrics in Prometheus' text format."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Final, NamedTuple
+
+from prometheus_client import CollectorRegistry, generate_latest
+from prometheus_client.core import (
+    CounterMetricFamily,
+    GaugeMetricFamily,
+    HistogramMetricFamily,
+    Metric,
+)
+from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
+from prometheus_client.registry import Collector
+
+from ciphermq._common.telemetry import Histogram
+
+MEDIA_TYPE: Final = CONTENT_TYPE_PLAIN_0_0_4
+
+
+class Family(NamedTuple):
+    """The description of one metric: `labels` are the names of its labels, `help` says what it
+    measures and in which unit."""
+
+    name: str
+    kind: str
+    help: str
+    labels: tuple[str, ...] = ()
+
+
+Values = Sequence[tuple[tuple[str, ...], float]]
+"""The values of one family: one for each set of labels."""
+
+
+def full_name(prefix: str, family: Family) -> str:
+    """The metric's name as it is exported and queried."""
+    return prefix + family.name + ("_total" if family.kind == "counter" else "")
+
+
+def render(
+    prefix: str, families: Sequence[Family], values: Mapping[str, Values | Histogram]
+) -> bytes:
+    """Render the metrics page. A family without values is listed with its help text."""
+    registry = CollectorRegistry()
+    registry.register(_Page(prefix, families, values))
+    return generate_latest(registry)
+
+
+class _Page(Collector):
+    """Passes the values of one moment to the Prometheus library."""
+
+    def __init__(
+        self, prefix: str, families: Sequence[Family], values: Mapping[str, Values | Histogram]
+    ) -> None:
+        self._prefix = prefix
+        self._families = families
+        self._values = values
+
+    def collect(self) -> Iterator[Metric]:
+        for family in self._families:
+            found = self._values.get(family.name, ())
+            if isinstance(found, Histogram):
+                yield _histogram(self._prefix + family.name, family.help, found)
+                continue
+            maker = CounterMetricFamily if family.kind == "counter" else GaugeMetricFamily
+            metric = maker(self._prefix + family.name, family.help, labels=family.labels)
+            for labels, value in found:
+                metric.add_metric(labels, value)
+            yield metric
+
+
+def _histogram(name: str, text: str, found: Histogram) -> Metric:
+    metric = HistogramMetricFamily(name, text)
+    buckets, so_far = [], 0
+    for bound, count in zip([*map(str, found.bounds), "+Inf"], found.counts, strict=True):
+        so_far += count
+        buckets.append((bound, float(so_far)))
+    metric.add_metric([], buckets, found.total)
+    return metric

@@ -1,0 +1,97 @@
+"""Refuses requests that a hostile web site has a browser send.
+
+A page from any site can have the browser send requests to a server on loopback. But the browser
+states the host name that it asks for (``Host``) and the site whose page asks (``Origin``):
+
+1. DNS rebinding: a hostile site lets its own name resolve to 127.0.0.1, so that the browser takes
+   this server for that site. The requests then have the site's name in ``Host``. So the host must
+   be an IP address, ``localhost``, this machine's own name, or one that the operator has
+   configured.
+2. Requests from any other site have that site's origin, which must be equal to the host.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import socket
+from collections.abc import Collection
+from functools import cache
+from http import HTTPStatus
+from typing import Final
+from urllib.parse import urlsplit
+
+from ciphermq._common.http.server import Refusal, Request
+
+_OWN: Final = "localhost"
+_PASSED_ON: Final = ("forwarded", "via", "x-forwarded-for", "x-forwarded-host", "x-real-ip")
+
+
+def check_reader(request: Request, names: Collection[str] = ()) -> None:
+    """Check a request for metrics or health: only browsers must use a host name that is allowed
+    here (`names` are allowed too).
+
+    Scrapers may know this machine by any name. They are told from browsers by the
+    ``Accept-Language`` header, which browsers always send.
+    """
+    if "accept-language" in request.headers or "origin" in request.headers:
+        check_browser(request, names)
+
+
+def check_browser(request: Request, names: Collection[str] = ()) -> None:
+    """Check a request of the page: raises `Refusal` unless its host and origin are this
+    server's."""
+    host = request.headers.get("host", "")
+    if not _is_ours(_hostname(host), names):
+        raise Refusal(
+            HTTPStatus.MISDIRECTED_REQUEST,
+            "This is not known by that name: ask for it by its address. A broker also answers to "
+            "the names in http.hosts",
+        )
+    origin = request.headers.get("origin")
+    if origin is not None and urlsplit(origin).netloc.lower() != host.lower():
+        raise Refusal(HTTPStatus.FORBIDDEN, "Another site's page may not ask this")
+
+
+def is_near(request: Request) -> bool:
+    """Whether a request comes from this machine, as far as that can be determined.
+
+    Behind a reverse proxy all requests come from this machine. So the request must ask for a
+    loopback name and have no header that a proxy adds.
+    """
+    passed_on = any(name in request.headers for name in _PASSED_ON)
+    name = _hostname(request.headers.get("host", ""))
+    return is_loopback(request.peer) and is_loopback(name) and not passed_on
+
+
+def is_loopback(address: str) -> bool:
+    """Whether `address` is a loopback address or ``localhost``."""
+    try:
+        return ipaddress.ip_address(address.partition("%")[0]).is_loopback
+    except ValueError:
+        return address == _OWN
+
+
+def _hostname(host: str) -> str:
+    try:
+        return urlsplit(f"//{host}").hostname or ""
+    except ValueError:
+        return ""
+
+
+def _is_ours(name: str, names: Collection[str]) -> bool:
+    try:
+        ipaddress.ip_address(name)
+    except ValueError:
+        return name == _OWN or name in _machine() or name in {each.lower() for each in names}
+    return True
+
+
+@cache
+def _machine() -> frozenset[str]:
+    """This machine's own host name."""
+    return frozenset({socket.gethostname().lower()} - {""})
+
+
+BROKER_HEADER: Final = "CipherMQ-Broker"
+"""The header that says which broker answers: of two brokers on one machine, only one has the
+port."""

@@ -1,0 +1,122 @@
+"""Sorts and pages tables that are too long to send whole.
+
+A request chooses with ``sort.TABLE=COLUMN`` (``-COLUMN``: descending), ``page.TABLE=NUMBER`` (from
+1) and ``rows=NUMBER``. An invalid value counts as none, so that an old bookmark still opens.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+from collections.abc import Callable, Mapping, Sequence
+from itertools import islice
+from typing import Any, Final, Generic, NamedTuple, TypeVar
+
+from ciphermq._common import limits
+from ciphermq._common.http.views import Column, Kind, Paging, Table
+
+_SLICE: Final = 1000
+"""Rows that are sorted between two iterations of the event loop: about a millisecond's work."""
+
+_T = TypeVar("_T")
+
+
+class TableField(Generic[_T]):
+    """A column, and the function that returns its value for an item."""
+
+    def __init__(
+        self,
+        title: str,
+        value: Callable[[_T], Any],
+        kind: Kind = "text",
+        *,
+        view: str = "",
+        sortable: bool = True,
+    ) -> None:
+        """`sortable`: False for a value that is too costly to compute for all items."""
+        self.column = Column(title, kind, view, sortable)
+        self.value = value
+
+
+class _SortOrder(NamedTuple):
+    key: Callable[[Any], tuple[Any, ...]]
+    descending: bool
+
+
+async def paged_table(
+    title: str,
+    fields: Sequence[TableField[_T]],
+    items: Sequence[_T],
+    query: Mapping[str, str],
+    *,
+    name: str,
+    sort: str,
+    empty: str = "None.",
+) -> Table:
+    """Return the page of a table that `query` asks for.
+
+    Args:
+        title: The table's heading.
+        fields: Its columns. The first one orders rows that are otherwise equal.
+        items: One for each row of the whole table.
+        query: The request's query.
+        name: Identifies the table in `query`.
+        sort: The order if `query` names none.
+        empty: The text for a table without rows.
+    """
+    sortable = {field.column.title: field for field in fields if field.column.sortable}
+    asked = query.get(f"sort.{name}", "")
+    if asked.removeprefix("-") in sortable:
+        sort = asked
+    size = _number(query.get("rows"), limits.HTTP_ROWS, most=limits.HTTP_ROWS)
+    pages = max(1, -(-len(items) // size))
+    page = _number(query.get(f"page.{name}"), 1, most=pages)
+    order = _order(sortable[sort.removeprefix("-")], fields[0], descending=sort.startswith("-"))
+    shown = await _select(items, order, (page - 1) * size, size)
+    return Table(
+        title,
+        [field.column for field in fields],
+        [[field.value(item) for field in fields] for item in shown],
+        empty,
+        total=len(items),
+        paging=Paging(name, sort, page, size),
+    )
+
+
+def _number(text: str | None, default: int, *, most: int) -> int:
+    try:
+        return max(1, min(int(text or ""), most))
+    except ValueError:
+        return default
+
+
+def _order(field: TableField[_T], first: TableField[_T], *, descending: bool) -> _SortOrder:
+    """Rows without a value come last in either direction, and text is compared without case."""
+    reverse = descending and field.column.kind in ("text", "name")
+    sign = -1 if descending else 1
+
+    def key(item: _T) -> tuple[Any, ...]:
+        value, name = field.value(item), first.value(item)
+        if value is None or value == "":
+            return not reverse, 0, name
+        return reverse, value.casefold() if isinstance(value, str) else sign * value, name
+
+    return _SortOrder(key, reverse)
+
+
+async def _select(items: Sequence[_T], order: _SortOrder, skip: int, count: int) -> list[_T]:
+    """Return `count` items after the first `skip`, sorting in slices that don't delay messages."""
+    runs = []
+    for start in range(0, len(items), _SLICE):
+        # The position settles ties, so that items themselves are never compared.
+        keys = [
+            (order.key(item), at) for at, item in enumerate(items[start : start + _SLICE], start)
+        ]
+        runs.append(sorted(keys, reverse=order.descending)[: skip + count])
+        await asyncio.sleep(0)
+    merged = heapq.merge(*runs, reverse=order.descending)
+    for done in range(0, skip, _SLICE):
+        for _ in islice(merged, min(_SLICE, skip - done)):
+            pass
+        await asyncio.sleep(0)
+    return [items[at] for _, at in islice(merged, count)]

@@ -1,0 +1,281 @@
+"""Serves the page for operators: its files, the views it requests, and administrators' actions.
+
+Requests::
+
+    GET  /  /page.css  /page.js  …             the page itself, the same for everybody
+    GET  /view/NAME                            a view as JSON
+    POST /login   {"token": …}                 the key for a link's token
+    POST /logout
+    POST /do/NAME {"name": …}                  an action on a row
+
+Users of this machine may read without a login, where that is allowed. Everybody else, and every
+change, needs the key of an administrator's login. See `ciphermq._common.http.origin` for the
+defence against hostile web sites.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections import deque
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping
+from functools import cache
+from http import HTTPStatus
+from importlib import resources
+from itertools import pairwise
+from typing import Any, Final
+
+import msgspec
+
+from ciphermq._common import clock, limits
+from ciphermq._common.http import origin
+from ciphermq._common.http.logins import Logins
+from ciphermq._common.http.server import JSON, Refusal, Request, Response, as_json, text
+from ciphermq._common.http.views import (
+    Act,
+    Chart,
+    MakeView,
+    PageView,
+)
+from ciphermq._common.telemetry import get_logger
+from ciphermq.errors import Refused
+
+_log = get_logger("http")
+
+Look = Callable[[], Awaitable[Mapping[str, float]]]
+
+
+class History:
+    """Calls `look` every `step` seconds and keeps the latest `limits.HTTP_HISTORY` results."""
+
+    def __init__(self, look: Look, step: float = limits.HTTP_HISTORY_STEP) -> None:
+        self.step = step
+        self.end_ms = 0
+        """When the last figures were taken."""
+        self._look = look
+        self._seen: deque[Mapping[str, float]] = deque(maxlen=limits.HTTP_HISTORY + 1)
+        self._task: asyncio.Task[None] | None = None
+
+    def start(self) -> None:
+        self._task = asyncio.get_running_loop().create_task(self._run())
+
+    async def stop(self) -> None:
+        """Stop taking figures. May be called repeatedly."""
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.gather(self._task, return_exceptions=True)
+
+    async def _run(self) -> None:
+        while True:
+            await self.note()
+            await asyncio.sleep(self.step)
+
+    async def note(self) -> None:
+        try:
+            self._seen.append(await self._look())
+        except Exception:  # noqa: BLE001  (a gap in a chart is no reason to end all charts)
+            _log.debug("no figures for the last hour", exc_info=True)
+            self._seen.append({})
+        self.end_ms = clock.now_ms()
+
+    def chart(self, title: str, unit: str, lines: dict[str, list[float | None]]) -> Chart:
+        """Return a chart of lines whose last values are those of the last figures."""
+        return Chart(title, unit, self.step, lines, self.end_ms)
+
+    def values(self, name: str) -> list[float | None]:
+        """The past values of a figure, the oldest first."""
+        return [seen.get(name) for seen in self._seen][1:]
+
+    def rates(self, name: str) -> list[float | None]:
+        """The past rates of a total, per second, the oldest first."""
+        totals = [seen.get(name) for seen in self._seen]
+        return [
+            None if before is None or after is None else max(0.0, after - before) / self.step
+            for before, after in pairwise(totals)
+        ]
+
+
+KEY_HEADER: Final = "ciphermq-key"
+_REST: Final = 9
+"""How many times as long as it took to make a view, it is shown before the next is made."""
+
+_FILES: Final = {
+    "/": ("page.html", "text/html; charset=utf-8"),
+    "/page.css": ("page.css", "text/css; charset=utf-8"),
+    **{
+        f"/{name}.js": (f"{name}.js", "text/javascript; charset=utf-8")
+        for name in ("page", "chart", "dom", "place", "table", "values")
+    },
+    "/page.svg": ("page.svg", "image/svg+xml"),
+}
+_POLICY: Final = (
+    "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; "
+    "base-uri 'none'; form-action 'none'; frame-ancestors 'none'; "
+    "require-trusted-types-for 'script'; trusted-types 'none'"
+)
+"""The page may load nothing from other hosts and nothing inline, and can't turn text into HTML
+(trusted types)."""
+_HEADERS: Final = (
+    ("Content-Security-Policy", _POLICY),
+    ("Cross-Origin-Opener-Policy", "same-origin"),
+    ("Cross-Origin-Resource-Policy", "same-origin"),
+    ("Referrer-Policy", "no-referrer"),
+    ("Cache-Control", "no-store"),
+)
+
+
+class _CachedView:
+    """A view that is being made, or was."""
+
+    def __init__(self, make: Coroutine[Any, Any, PageView]) -> None:
+        self.now_ms = clock.now_ms()
+        self._began = time.monotonic()
+        self._until = math.inf
+        self.view = asyncio.get_running_loop().create_task(make)
+        self.view.add_done_callback(self._made)
+
+    def _made(self, _: object) -> None:
+        now = time.monotonic()
+        self._until = max(self._began + 1, now + _REST * (now - self._began))
+
+    @property
+    def current(self) -> bool:
+        """Whether it may still be shown."""
+        return time.monotonic() < self._until
+
+
+class Site:
+    """Answers the requests of `page.js`."""
+
+    def __init__(
+        self,
+        name: str,
+        views: Mapping[str, tuple[str, MakeView]],
+        *,
+        actions: Mapping[str, Act] | None = None,
+        logins: Logins | None = None,
+        hosts: Collection[str] = (),
+        open_here: bool = True,
+        how_to_log_in: str = "",
+        content: str,
+    ) -> None:
+        """`views`: by name, each with the text of its link; `open_here`: users of this machine may
+        read without a login; `content`: why the page shows no message's content."""
+        self._name = name
+        self._views = views
+        self._actions = actions or {}
+        self._logins = logins
+        self._hosts = hosts
+        self._open_here = open_here
+        self._how_to_log_in = how_to_log_in
+        self._content = content
+        self._acting: set[asyncio.Task[str]] = set()
+        self._made: dict[tuple[str, str], _CachedView] = {}
+
+    async def answer(self, request: Request) -> Response:
+        """Answer a request; raises a `Refusal`."""
+        origin.check_browser(request, self._hosts)
+        try:
+            response = await self._respond(request)
+        except Refused as error:
+            found = HTTPStatus.CONFLICT if request.method == "POST" else HTTPStatus.NOT_FOUND
+            response = text(found, str(error))
+        return msgspec.structs.replace(response, headers=_HEADERS)
+
+    async def _respond(self, request: Request) -> Response:
+        if request.method == "POST":
+            return as_json(await self._post(request))
+        if request.method not in ("GET", "HEAD"):
+            raise Refusal(HTTPStatus.METHOD_NOT_ALLOWED, "GET, HEAD or POST")
+        if request.path in _FILES:
+            name, kind = _FILES[request.path]
+            return Response(_file(name), kind)
+        return await self._view(request)
+
+    # --- reading ------------------------------------------------------------------------------
+
+    async def _view(self, request: Request) -> Response:
+        name = request.path.removeprefix("/view/")
+        if name not in self._views:
+            raise Refusal(HTTPStatus.NOT_FOUND, "There is no such page")
+        client = self._client(request)
+        if client is None and not (self._open_here and origin.is_near(request)):
+            raise Refusal(HTTPStatus.UNAUTHORIZED, self._how_to_log_in)
+        view, now_ms = await self._make(name, request.query)
+        return as_json(
+            {
+                "name": self._name,
+                "views": {name: words for name, (words, _) in self._views.items() if words},
+                "client": client,
+                "how_to_log_in": self._how_to_log_in,
+                "content": self._content,
+                "now_ms": now_ms,
+                "view": view,
+            }
+        )
+
+    async def _make(self, name: str, query: Mapping[str, str]) -> tuple[PageView, int]:
+        """A view and the time at which it was made: at most once a second, however many people look
+        at it, and less often if that takes long."""
+        asked = name, repr(sorted(query.items()))
+        made = self._made.get(asked)
+        if made is None or not made.current:
+            self._made = {each: made for each, made in self._made.items() if made.current}
+            made = self._made[asked] = _CachedView(self._views[name][1](query))
+        return await asyncio.shield(made.view), made.now_ms
+
+    def _client(self, request: Request) -> str | None:
+        key = request.headers.get(KEY_HEADER)
+        return self._logins.client(key) if self._logins is not None and key else None
+
+    # --- changing -----------------------------------------------------------------------------
+
+    async def _post(self, request: Request) -> dict[str, str]:
+        members = _body(request)
+        if request.path == "/login":
+            return {"key": self._log_in(members.get("token", ""), request.peer)}
+        client = self._client(request)
+        if client is None:
+            raise Refusal(HTTPStatus.UNAUTHORIZED, self._how_to_log_in)
+        if request.path == "/logout" and self._logins is not None:
+            self._logins.log_out(request.headers[KEY_HEADER])
+            return {}
+        act = self._actions.get(request.path.removeprefix("/do/"))
+        if act is None:
+            raise Refusal(HTTPStatus.NOT_FOUND, "That can't be done here")
+        # The action goes on when the browser disconnects: otherwise half a change could remain,
+        # without a record.
+        task = asyncio.get_running_loop().create_task(act(client, members.get("name", "")))
+        self._acting.add(task)
+        task.add_done_callback(self._acted)
+        return {"said": await asyncio.shield(task)}
+
+    def _acted(self, task: asyncio.Task[str]) -> None:
+        self._acting.discard(task)
+        self._made.clear()  # the next view must show the action's result
+
+    def _log_in(self, token: str, address: str) -> str:
+        """Exchange a link's token for a key."""
+        key = self._logins.log_in(token, address) if self._logins is not None else None
+        if key is None:
+            raise Refusal(
+                HTTPStatus.FORBIDDEN,
+                f"This link was used before, or is too old. {self._how_to_log_in}",
+            )
+        return key
+
+
+def _body(request: Request) -> dict[str, str]:
+    # A form on another site can send text, but not with this content type.
+    if request.headers.get("content-type") != JSON:
+        raise Refusal(HTTPStatus.UNSUPPORTED_MEDIA_TYPE, f"{JSON} is expected")
+    try:
+        return msgspec.json.decode(request.body, type=dict[str, str])
+    except msgspec.DecodeError as error:
+        raise Refusal(HTTPStatus.BAD_REQUEST, f"This is not JSON with texts: {error}") from error
+
+
+@cache
+def _file(name: str) -> bytes:
+    return (resources.files("ciphermq._common.http") / "static" / name).read_bytes()

@@ -1,0 +1,119 @@
+"""The data that the page shows: figures, charts and tables.
+
+Broker and proxy provide the data, and `page.js` decides how it looks. It inserts every value as
+text, never as HTML, so a name that a stranger chose can't inject anything into the page.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Mapping
+from typing import Any, Literal
+
+import msgspec
+
+Kind = Literal[
+    "text",
+    "count",
+    "bytes",
+    "seconds",
+    "since",
+    "until",
+    "per_second",
+    "rate",
+    "byte_rate",
+    "name",
+    "switch",
+]
+"""How a value is displayed. ``since`` and ``until`` are times in milliseconds. ``rate`` and
+``byte_rate`` are totals from which the page computes rates; ``per_second`` is a rate already.
+``name`` is a link to the view `Column.view` for that name."""
+
+
+class Figure(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A single value with its label."""
+
+    label: str
+    value: Any
+    kind: Kind = "count"
+    warn: bool = False
+    """Whether the value needs attention."""
+
+
+class Chart(msgspec.Struct, frozen=True):
+    """A chart of lines over time; each line has a value for every step up to the end, None where it
+    is unknown."""
+
+    title: str
+    unit: str
+    step_seconds: float
+    lines: dict[str, list[float | None]]
+    end_ms: int = 0
+    """The time of the last values; 0: now."""
+
+
+class Column(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A table's column."""
+
+    title: str
+    kind: Kind = "text"
+    view: str = ""
+    sortable: bool = True
+
+
+class PageAction(msgspec.Struct, frozen=True):
+    """An action that an administrator can perform on a row, whose first value names the object, or
+    on a view, whose title names it."""
+
+    name: str
+    label: str
+    question: str
+    """The question for confirmation; ``{}`` stands for the object's name."""
+    destructive: bool = False
+
+
+class Paging(msgspec.Struct, frozen=True):
+    """Which rows of a long table are included; see `ciphermq._common.http.paging`."""
+
+    name: str
+    sort: str
+    page: int
+    size: int
+
+
+class Table(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A table. Rows have their values in the order of the columns, and the first value names the
+    row."""
+
+    title: str
+    columns: list[Column]
+    rows: list[list[Any]]
+    empty: str = "None."
+    """The text shown when there are no rows."""
+    note: str = ""
+    total: int = 0
+    """The number of all rows, when only some of them are included."""
+    actions: list[PageAction] = []
+    paging: Paging | None = None
+    """None: the browser sorts and pages the rows that are included."""
+
+
+class PageView(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The content of one view of the page."""
+
+    title: str
+    warnings: list[str] = []
+    figures: list[Figure] = []
+    charts: list[Chart] = []
+    tables: list[Table] = []
+    filter: bool = False
+    """Whether the page offers a search for names, which it sends in the query as ``filter``."""
+    actions: list[PageAction] = []
+    parent: str = ""
+    """The view that lists the object of this one."""
+
+
+MakeView = Callable[[Mapping[str, str]], Coroutine[Any, Any, PageView]]
+"""Makes a view from the request's query. Raises a kind of `Refused`."""
+Act = Callable[[str, str], Coroutine[Any, Any, str]]
+"""Performs an action, given the administrator and the row's name, and returns what was done, in
+words. Raises a kind of `Refused`."""

@@ -1,0 +1,69 @@
+"""Optional packages, and the error for one that is missing.
+
+`cryptography` and `msgspec` are enough to send and receive. Modules that need more import it late,
+within `needing`, so that the rest works without it and an error names the missing package.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+from importlib import metadata
+from typing import Final
+
+from ciphermq.errors import NotInstalled
+
+_PACKAGES: Final = {
+    "click": "typer",
+    "kombu": "celery",
+    "nacl": "pynacl",
+    "pkcs11": "python-pkcs11",
+    "prometheus_client": "prometheus-client",
+    "pydantic_settings": "pydantic-settings",
+    "zmq": "pyzmq",
+}
+"""The names of packages that differ from those of their modules."""
+
+
+@contextmanager
+def needing(purpose: str) -> Iterator[None]:
+    """Wrap the imports that `purpose` needs. Raises `NotInstalled` when a package or one of
+    CipherMQ's extensions is missing."""
+    try:
+        yield
+    except ModuleNotFoundError as error:
+        module, _, within = (error.name or "").partition(".")
+        if module == "ciphermq" and "." not in within:
+            raise missing_extension(purpose, within) from error
+        requirement = _requirement(_PACKAGES.get(module, module))
+        if requirement is None:
+            raise
+        raise NotInstalled(
+            f"{purpose} needs a package that is not installed here: pip install '{requirement}'",
+            name=error.name,
+        ) from error
+
+
+def missing_extension(purpose: str, extension: str) -> NotInstalled:
+    """Return the error for a setting or a command whose extension has been removed."""
+    name = f"ciphermq.{extension}"
+    return NotInstalled(
+        f"{purpose} needs the extension {name}, which was removed from this installation: "
+        "install the whole package ciphermq",
+        name=name,
+    )
+
+
+def _requirement(package: str) -> str | None:
+    """The package with the versions that CipherMQ or one of its extras requires; None if neither
+    does."""
+    try:
+        wanted = metadata.requires("ciphermq") or []
+    except metadata.PackageNotFoundError:  # it runs from a copy of its source
+        return package
+    for requirement in wanted:
+        versions, _, marker = requirement.partition(";")
+        if "dev" not in marker and re.match(rf"{re.escape(package)}\b(?!-)", versions):
+            return versions.strip()
+    return None

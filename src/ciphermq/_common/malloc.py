@@ -1,0 +1,20 @@
+"""Tunes the C library's memory allocator for processes that handle batches."""
+
+from __future__ import annotations
+
+import functools
+
+from ciphermq._common import limits
+
+
+@functools.cache
+def keep_freed_memory() -> None:
+    """Make glibc keep freed memory for the next batch instead of returning it to the system.
+
+    glibc returns the free end of its heap when that is twice the largest block ever freed
+    (mallopt(3), M_MMAP_THRESHOLD). With batches of some 100 KiB, this happens for nearly every
+    batch. The system then clears and maps the pages again, which takes as long as encrypting the
+    batch. Freeing one large, untouched block raises that threshold; with other C libraries it does
+    no harm.
+    """
+    bytes(limits.KEPT_MEMORY)

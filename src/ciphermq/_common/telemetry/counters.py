@@ -1,0 +1,85 @@
+"""Figures for the status and the metrics: totals, durations and refusals."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import Counter, OrderedDict
+from collections.abc import Callable, Sequence
+
+import msgspec
+
+from ciphermq._common import limits
+
+
+class Counters(Counter[str]):
+    """Named totals. Only one thread may change them; others may read them."""
+
+    def __init__(self, *names: str) -> None:
+        super().__init__(dict.fromkeys(names, 0))
+
+    def add(self, name: str, amount: int = 1) -> None:
+        """Raise the total `name`; a new one starts at 0."""
+        self[name] += amount
+
+    def snapshot(self) -> dict[str, int]:
+        return dict(self)
+
+
+class Histogram:
+    """A histogram of durations with fixed classes.
+
+    Only one thread may change it; others may read it."""
+
+    def __init__(self, bounds: Sequence[float]) -> None:
+        """`bounds`: the upper bound of each class, in seconds, ascending."""
+        self.bounds = tuple(bounds)
+        self.counts = [0] * (len(self.bounds) + 1)
+        self.total = 0.0
+        """The sum of all durations, in seconds."""
+
+    def add(self, seconds: float) -> None:
+        self.counts[bisect_left(self.bounds, seconds)] += 1
+        self.total += seconds
+
+
+class RecentRefusal(msgspec.Struct):
+    """One kind of refusal to one peer. `who` is a client's id, or the address of a peer that was
+    not let in."""
+
+    who: str
+    code: str
+    reason: str
+    times: int
+    last_ms: int
+
+
+class Refusals:
+    """Counts refusals by their code, and keeps the latest ones with the peer that was refused. For
+    one thread.
+
+    A client that is refused again and again has one entry for each code, so that it can't push out
+    the others.
+    """
+
+    def __init__(self, now_ms: Callable[[], int]) -> None:
+        self.by_code: Counter[str] = Counter()
+        self._now_ms = now_ms
+        self._recent: OrderedDict[tuple[str, str], RecentRefusal] = OrderedDict()
+
+    def count(self, code: str) -> None:
+        self.by_code[code] += 1
+
+    def remember(self, who: str, code: str, reason: str) -> None:
+        """Count a refusal and keep it for `recent`."""
+        self.count(code)
+        entry = self._recent.pop((who, code), None) or RecentRefusal(who, code, reason, 0, 0)
+        entry.reason = reason
+        entry.times += 1
+        entry.last_ms = self._now_ms()
+        self._recent[who, code] = entry
+        if len(self._recent) > limits.REFUSALS_REMEMBERED:
+            self._recent.popitem(last=False)
+
+    def recent(self) -> list[RecentRefusal]:
+        """The latest refusals, the newest first."""
+        return list(reversed(self._recent.values()))

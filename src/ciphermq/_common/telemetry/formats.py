@@ -1,0 +1,69 @@
+"""Formats log records: as JSON for files, as text for the console."""
+
+from __future__ import annotations
+
+import json
+import logging
+from datetime import UTC, datetime
+from typing import Final
+
+from ciphermq._common.escaping import printable
+from ciphermq._common.telemetry.message_log import MessageEvent, escape, lines
+from ciphermq._common.telemetry.record import NOTES, RECORD_FIELDS
+
+_TEXT: Final = "ciphermq_text"
+"""The attribute of a `logging.LogRecord` that caches its formatted text."""
+_RESERVED: Final = frozenset({"timestamp", "level", "logger", "message", "exception"})
+
+
+class JsonFormatter(logging.Formatter):
+    """One JSON object a line."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        # A rotating file formats each record twice, first to know its size, and there may be
+        # several files: so the text is cached.
+        text: str | None = getattr(record, _TEXT, None)
+        if text is None:
+            notes: list[MessageEvent] | None = getattr(record, NOTES, None)
+            text = self._line(record) if notes is None else lines(notes)
+            record.__dict__[_TEXT] = text
+        return text
+
+    def _line(self, record: logging.LogRecord) -> str:
+        message, fields = parts(record)
+        line: dict[str, object] = {
+            "timestamp": _timestamp(record),
+            "level": record.levelname,
+            "logger": record.name,
+            "message": message,
+        }
+        # No field may replace the line's own time or level.
+        line.update({f"{key}_" if key in _RESERVED else key: fields[key] for key in fields})
+        if record.exc_text:
+            line["exception"] = record.exc_text
+        return escape(json.dumps(line, ensure_ascii=False, default=str))
+
+
+class ConsoleFormatter(logging.Formatter):
+    """``12:30:01 warning  message  key=value``, safe to show on a terminal."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        message, fields = parts(record)
+        time = datetime.fromtimestamp(record.created, UTC).astimezone().strftime("%H:%M:%S")
+        text = f"{time} {record.levelname.lower():<8} {printable(message)}"
+        text += "".join(f"  {key}={printable(str(value))}" for key, value in fields.items())
+        # A traceback may quote text from strangers: it is indented, so that none of its lines can
+        # look like another event.
+        traceback = (record.exc_text or "").splitlines()
+        return "\n".join([text, *(f"  {printable(line)}" for line in traceback)])
+
+
+def parts(record: logging.LogRecord) -> tuple[str, dict[str, object]]:
+    """A record's event and fields; a record of another library only has its text."""
+    parts: tuple[str, dict[str, object]] | None = getattr(record, RECORD_FIELDS, None)
+    return parts if parts is not None else (record.getMessage(), {})
+
+
+def _timestamp(record: logging.LogRecord) -> str:
+    moment = datetime.fromtimestamp(record.created, UTC)
+    return moment.isoformat(timespec="microseconds").replace("+00:00", "Z")

@@ -1,0 +1,141 @@
+"""The logger that all packages use: an event in words, with fields.
+
+It is built on the standard library's loggers and leaves their global configuration alone, so an
+application that embeds the client keeps its own. Without any handler, warnings and errors go to
+standard error and the rest is dropped, as is usual in Python.
+
+Secrets are kept out of all logs in this module: fields whose names suggest a secret or a payload
+are hidden, and bytes are shown by their length unless they are as short as an id.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+import sys
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any, Final
+
+from ciphermq._common.escaping import printable
+from ciphermq._common.telemetry.record import RECORD_FIELDS
+
+ROOT: Final = "ciphermq"
+
+_HIDDEN: Final = re.compile(r"passphrase|password|secret|token|private|payload|plaintext|pin$")
+_LONGEST_ID: Final = 32
+_LONGEST_TEXT: Final = 2000
+_CALLER: Final = 3
+"""The stack frames between the caller that logs and the call of the standard library."""
+
+
+class Logger:
+    """Logs events with fields to a logger of the standard library."""
+
+    __slots__ = ("_fields", "_logger")
+
+    def __init__(self, logger: logging.Logger, fields: Mapping[str, Any]) -> None:
+        """`fields` are added to every event."""
+        self._logger = logger
+        self._fields = fields
+
+    def debug(self, event: str, **fields: Any) -> None:
+        self._log(logging.DEBUG, event, fields)
+
+    def info(self, event: str, **fields: Any) -> None:
+        self._log(logging.INFO, event, fields)
+
+    def warning(self, event: str, **fields: Any) -> None:
+        """Log an event that needs attention. `exc_info`: an exception, whose traceback is
+        logged."""
+        self._log(logging.WARNING, event, fields)
+
+    def error(self, event: str, **fields: Any) -> None:
+        """Log a failure. `exc_info` as for `warning`."""
+        self._log(logging.ERROR, event, fields)
+
+    def critical(self, event: str, **fields: Any) -> None:
+        """Log an error that ends the program. `exc_info` as for `warning`."""
+        self._log(logging.CRITICAL, event, fields)
+
+    def exception(self, event: str, **fields: Any) -> None:
+        """Log an `error` with the traceback of the current exception."""
+        self._log(logging.ERROR, event, {"exc_info": True, **fields})
+
+    def isEnabledFor(self, level: int) -> bool:  # noqa: N802 - as the standard library spells it
+        return self._logger.isEnabledFor(level)
+
+    def _log(self, level: int, event: str, fields: dict[str, Any]) -> None:
+        if not self._logger.isEnabledFor(level):
+            return
+        exc_info = fields.pop("exc_info", None)
+        cleaned = {
+            key: clean(key, value) for key, value in (*self._fields.items(), *fields.items())
+        }
+        # Escaped, since an application's handlers write it as it is: a line feed from the broker
+        # or a sender would forge a line of the log.
+        text = printable("".join(f" {key}={value}" for key, value in cleaned.items()))
+        # The event is in the format, by which tools group records. The fields are an argument: a
+        # stranger's text in them may have a per cent sign.
+        form = printable(event).replace("%", "%%") + "%s"
+        self._logger.log(
+            level,
+            form,
+            text,
+            extra={RECORD_FIELDS: (event, cleaned)},
+            exc_info=exc_info,
+            stacklevel=_CALLER,
+        )
+
+
+def get_logger(room: str, **fields: Any) -> Logger:
+    """The logger ``ciphermq.<room>``, which adds `fields` to every event."""
+    return Logger(logging.getLogger(f"{ROOT}.{room}"), fields)
+
+
+def clean(key: str, value: Any) -> Any:
+    """`value` as it may be logged: without secrets and payloads, and with long text cut."""
+    if _HIDDEN.search(key.lower()):
+        return "(hidden)"
+    if value is None or isinstance(value, bool | int | float):
+        return value
+    if isinstance(value, bytes | bytearray | memoryview):
+        return bytes(value).hex() if len(value) <= _LONGEST_ID else f"({len(value)} bytes)"
+    if isinstance(value, Mapping):
+        return {str(name): clean(str(name), member) for name, member in value.items()}
+    if isinstance(value, list | tuple | set | frozenset):
+        return [clean(key, member) for member in value]
+    text = str(value)
+    return text if len(text) <= _LONGEST_TEXT else text[:_LONGEST_TEXT] + "…"
+
+
+class _LastResort(logging.Handler):
+    """Writes warnings and errors to standard error in a program that has not set up any logging.
+
+    Python's own last-resort handler would do so too, but would pass a stranger's control characters
+    to the terminal. A program that disables that handler (`logging.lastResort`) disables this one
+    as well.
+    """
+
+    def emit(self, record: logging.LogRecord) -> None:
+        if logging.lastResort is None or sys.stderr is None or self._is_handled(record.name):
+            return
+        from ciphermq._common.telemetry.formats import (
+            ConsoleFormatter,  # most programs never need it
+        )
+
+        if record.exc_info and not record.exc_text:
+            record.exc_text = logging.Formatter().formatException(record.exc_info)
+        with suppress(OSError, ValueError):  # standard error has no reader any more, or is closed
+            print(ConsoleFormatter().format(record), file=sys.stderr, flush=True)
+
+    def _is_handled(self, name: str) -> bool:
+        logger: logging.Logger | None = logging.getLogger(name)
+        while logger is not None:
+            if any(handler is not self for handler in logger.handlers):
+                return True
+            logger = logger.parent if logger.propagate else None
+        return False
+
+
+logging.getLogger(ROOT).addHandler(_LastResort(logging.WARNING))

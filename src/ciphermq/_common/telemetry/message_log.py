@@ -1,0 +1,184 @@
+"""Logs a line for each message that passes: published, delivered, acknowledged.
+
+With one log record and one queue entry for each line, logging would take longer than handling the
+messages. So the event loop only collects what happened. Hundreds of these events go to the log's
+thread in one record, and are formatted there together.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import time
+from collections.abc import Callable, Sequence
+from typing import ClassVar, Final
+
+import msgspec
+
+from ciphermq._common import limits
+
+_LEVEL: Final = "INFO"
+_LOGGER: Final = "ciphermq.server"
+
+NOT_IN_A_LINE: Final = re.compile("[\x7f-\x9f\u200e\u200f\u2028-\u202e\u2066-\u2069]")
+"""Characters that JSON allows unescaped, although they end lines for some readers, control
+terminals, or change the order in which text is displayed."""
+
+
+class MessageEvent(msgspec.Struct, gc=False):
+    """One event of a message; the line has the members in this order. Without `gc`, because there
+    are many events and they only refer to strings."""
+
+    what: ClassVar[str]
+    """The value of `event`."""
+    words: ClassVar[tuple[str, str, str]]
+    """The text of `message`: before the id, between id and place, and after the place, if the text
+    has one. The wording is that of CipherMQ 1.x, which people search their logs for."""
+    place: ClassVar[int] = 0
+    """The index of the place among the members that a subclass adds; 0: none."""
+
+    timestamp: str
+    level: str
+    logger: str
+    message: str
+    event: str
+
+
+class MessagePublished(MessageEvent, gc=False):
+    """A message of 1.x was written to the journal for the first time."""
+
+    what = "message published"
+    words = ("Published message ", " via exchange '", "'")
+    place = 2
+
+    message_id: str
+    client: str
+    exchange: str
+    routing_key: str
+
+
+class MessageDelivered(MessageEvent, gc=False):
+    """A message of 1.x was delivered to a client."""
+
+    what = "message delivered"
+    words = ("Delivered message ", " from queue '", "'")
+    place = 2
+
+    message_id: str
+    client: str
+    queue: str
+
+
+class MessageAcknowledged(MessageEvent, gc=False):
+    """A client's acknowledgement of a message of 1.x was written to the journal."""
+
+    what = "message acknowledged"
+    words = ("Message ", " acknowledged by client, removed from its queue", "")
+
+    message_id: str
+    client: str
+
+
+class BatchPublished(MessageEvent, gc=False):
+    """Like `MessagePublished`, for a batch."""
+
+    what = "batch published"
+    words = ("Published batch ", " via exchange '", "'")
+    place = 2
+
+    batch_id: str
+    client: str
+    exchange: str
+    routing_key: str
+    messages: int
+
+
+class BatchDelivered(MessageEvent, gc=False):
+    """Like `MessageDelivered`, for the delivered messages of a batch."""
+
+    what = "batch delivered"
+    words = ("Delivered batch ", " from queue '", "'")
+    place = 2
+
+    batch_id: str
+    client: str
+    queue: str
+    messages: int
+
+
+class BatchAcknowledged(MessageEvent, gc=False):
+    """Like `MessageAcknowledged`, for the acknowledged messages of a batch."""
+
+    what = "batch acknowledged"
+    words = ("Batch ", " acknowledged by client, removed from its queue", "")
+
+    batch_id: str
+    client: str
+    messages: int
+
+
+KINDS: Final[tuple[type[MessageEvent], ...]] = (
+    *(MessagePublished, MessageDelivered, MessageAcknowledged),
+    *(BatchPublished, BatchDelivered, BatchAcknowledged),
+)
+
+
+class MessageLog:
+    """Collects the events of one event loop's messages. Costs next to nothing when they are not
+    logged."""
+
+    def __init__(self, take: Callable[[list[MessageEvent]], None] | None = None) -> None:
+        """`take` is called with many events at a time; None: they are not logged."""
+        self._take = take
+        self.wanted = take is not None
+        """Whether the events are logged; otherwise `note` does nothing."""
+        self._notes: list[MessageEvent] = []
+        self._ms = 0
+        self._moment = ""
+
+    def note(self, kind: type[MessageEvent], *members: str | int) -> None:
+        """Note an event that happens now. `members`: those that `kind` adds, in their order."""
+        if self._take is None:
+            return
+        ms = int(time.time() * 1000)
+        if ms != self._ms:
+            self._ms, self._moment = ms, format_event(ms)
+        before, after, end = kind.words
+        place = members[kind.place] if kind.place else ""
+        message = f"{before}{members[0]}{after}{place}{end}"
+        notes = self._notes
+        notes.append(kind(self._moment, _LEVEL, _LOGGER, message, kind.what, *members))
+        if len(notes) == 1:
+            asyncio.get_running_loop().call_later(limits.LOG_FLUSH, self.flush)
+        elif len(notes) >= limits.LOG_CHUNK:
+            self.flush()
+
+    def flush(self) -> None:
+        """Pass the collected events to the log."""
+        notes, self._notes = self._notes, []
+        if notes and self._take is not None:
+            self._take(notes)
+
+
+def format_event(ms: int) -> str:
+    """Format a time for a log line: RFC 3339 in UTC."""
+    whole = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(ms // 1000))
+    return f"{whole}.{ms % 1000:03}000Z"
+
+
+_encode: Final = msgspec.json.Encoder().encode_lines
+
+
+def lines(notes: Sequence[MessageEvent]) -> str:
+    """Format events as lines, each a JSON object as `ciphermq.server.logs` describes it. The
+    last line has no line feed."""
+    data = _encode(notes)[:-1]
+    text = data.decode()
+    if data.isascii() and b"\x7f" not in data:
+        return text
+    return escape(text)
+
+
+def escape(text: str) -> str:
+    """Escape the characters of a JSON text that may not be in a log line."""
+    return NOT_IN_A_LINE.sub(lambda found: f"\\u{ord(found[0]):04x}", text)

@@ -1,0 +1,1 @@
+"""Extension: several servers share their queues in a RabbitMQ cluster, and PostgreSQL."""

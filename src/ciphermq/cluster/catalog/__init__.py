@@ -1,0 +1,1 @@
+"""The PostgreSQL tables that the servers of a cluster share."""

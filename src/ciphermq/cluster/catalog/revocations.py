@@ -1,0 +1,85 @@
+"""The newest revocation list of each authority in PostgreSQL, where several servers share it.
+
+Nothing here is verified, and a row has no number: a false high one would keep real lists out. The
+caller judges a row by its list, and replaces it if that is bad or old.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final, NamedTuple
+
+import asyncpg
+
+from ciphermq._common import limits
+from ciphermq.errors import CatalogError
+from ciphermq.server.catalog import postgres_schema as schema
+from ciphermq.server.catalog.postgres_pool import PostgresPool
+
+_TABLE: Final = """
+    CREATE TABLE IF NOT EXISTS ciphermq_revocation_lists (
+        authority bytea PRIMARY KEY,
+        der bytea NOT NULL
+    )
+"""
+# What is too large for a list is neither hashed nor sent.
+_FITS: Final = f"octet_length(r.der) <= {limits.MAX_CRL}"
+_DIGEST: Final = f"CASE WHEN {_FITS} THEN sha256(r.der) ELSE sha256('') END"
+_CHANGED: Final = f"""
+    SELECT known.authority, {_DIGEST}, CASE WHEN {_FITS} THEN r.der ELSE '' END
+    FROM unnest($1::bytea[], $2::bytea[]) AS known (authority, digest)
+    LEFT JOIN ciphermq_revocation_lists r ON r.authority = known.authority
+    WHERE {_DIGEST} <> known.digest
+    LIMIT cardinality($1::bytea[])
+"""  # noqa: S608  (only our own expressions are inserted)
+_REPLACE: Final = f"""
+    INSERT INTO ciphermq_revocation_lists AS r VALUES ($1, $2)
+    ON CONFLICT (authority) DO UPDATE SET der = excluded.der WHERE {_DIGEST} = $3
+"""  # noqa: S608
+
+
+class StoredList(NamedTuple):
+    """What an authority's row holds."""
+
+    digest: bytes
+    """SHA-256 of `der`."""
+    der: bytes
+    """Empty if there is no row, or if it has more than `limits.MAX_CRL` bytes."""
+
+
+class PostgresRevocations:
+    """One row for each authority. Every method raises `CatalogError` if the database fails."""
+
+    def __init__(self, pool: PostgresPool) -> None:
+        """`pool` is the catalog's; the catalog starts and stops it."""
+        self._pool = pool
+
+    async def changed(self, known: Mapping[bytes, bytes]) -> dict[bytes, StoredList]:
+        """Return the rows of the authorities in `known` whose digest is not the one given there.
+
+        Creates the table if it is missing.
+        """
+
+        async def read(connection: Any) -> list[Any]:
+            return list(await connection.fetch(_CHANGED, list(known), list(known.values())))
+
+        try:
+            rows = await self._pool.ask(read)
+        except CatalogError as error:
+            if not isinstance(error.__cause__, asyncpg.UndefinedTableError):
+                raise
+            await self._pool.ask(_create)
+            rows = await self._pool.ask(read)
+        return {authority: StoredList(digest, der) for authority, digest, der in rows}
+
+    async def replace(self, authority: bytes, digest: bytes, der: bytes) -> None:
+        """Store a list if the row still has `digest`: another server may have stored a newer one
+        since the row was read."""
+        await self._pool.ask(lambda each: each.execute(_REPLACE, authority, der, digest))
+
+
+async def _create(connection: Any) -> None:
+    async with connection.transaction():
+        # Wait for another server that does the same.
+        await connection.execute("SELECT pg_advisory_xact_lock($1)", schema.LOCK)
+        await connection.execute(_TABLE)

@@ -1,0 +1,234 @@
+"""Queues, exchanges and bindings in PostgreSQL, where several servers share them.
+
+A server whose queues are in its own journal has its topology there, too, and doesn't use this.
+Settings are JSON, so that an operator can read them.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple, TypeVar
+
+import asyncpg
+import msgspec
+
+from ciphermq.cluster.catalog import payloads
+from ciphermq.cluster.catalog.payloads import PostgresPayloads
+from ciphermq.cluster.catalog.topology_locks import TopologyLocks
+from ciphermq.cluster.v1 import published as v1_published
+from ciphermq.cluster.v1.published import PostgresV1Published
+from ciphermq.errors import CatalogError, NotFound
+from ciphermq.protocol.topology import Binding, ExchangeSpec, QueueSpec
+from ciphermq.server.catalog import postgres_schema as schema
+from ciphermq.server.catalog.postgres_pool import PostgresPool
+
+Spec = TypeVar("Spec", QueueSpec, ExchangeSpec)
+
+_TABLES: Final = """
+    CREATE TABLE IF NOT EXISTS ciphermq_queues (name text PRIMARY KEY, settings text NOT NULL);
+    CREATE TABLE IF NOT EXISTS ciphermq_exchanges (name text PRIMARY KEY, settings text NOT NULL);
+    CREATE TABLE IF NOT EXISTS ciphermq_bindings (
+        exchange text REFERENCES ciphermq_exchanges ON DELETE CASCADE,
+        queue text REFERENCES ciphermq_queues ON DELETE CASCADE,
+        routing_key text,
+        PRIMARY KEY (exchange, queue, routing_key)
+    );
+    CREATE INDEX IF NOT EXISTS ciphermq_bindings_by_queue ON ciphermq_bindings (queue);
+    CREATE TABLE IF NOT EXISTS ciphermq_leftovers (
+        queue text PRIMARY KEY REFERENCES ciphermq_queues ON DELETE CASCADE
+    );
+    CREATE TABLE IF NOT EXISTS ciphermq_moved_back (since timestamptz NOT NULL DEFAULT now());
+"""
+_CREATED: Final = re.compile(r"CREATE (?:TABLE|INDEX) (?:IF NOT EXISTS )?(\w+)")
+_MISSING: Final = "SELECT bool_or(to_regclass(name) IS NULL) FROM unnest($1::text[]) AS name"
+_READ: Final = """
+    SELECT 'queue', settings, '', '' FROM ciphermq_queues
+    UNION ALL SELECT 'exchange', settings, '', '' FROM ciphermq_exchanges
+    UNION ALL SELECT 'binding', exchange, queue, routing_key FROM ciphermq_bindings
+"""
+"""One statement, so that it sees the topology of one moment."""
+_ADD: Final = "INSERT INTO ciphermq_{} VALUES ($1, $2) ON CONFLICT DO NOTHING"
+_GET: Final = "SELECT settings FROM ciphermq_{} WHERE name = $1"
+_LOCK_QUEUE: Final = "SELECT settings FROM ciphermq_queues WHERE name = $1 FOR UPDATE"
+_UPDATE_QUEUE: Final = "UPDATE ciphermq_queues SET settings = $2 WHERE name = $1"
+_REMOVE: Final = "DELETE FROM ciphermq_{} WHERE name = $1"
+_BIND: Final = "INSERT INTO ciphermq_bindings VALUES ($1, $2, $3) ON CONFLICT DO NOTHING"
+_UNBIND: Final = """
+    DELETE FROM ciphermq_bindings WHERE exchange = $1 AND queue = $2 AND routing_key = $3
+"""
+_LEAVE: Final = """
+    INSERT INTO ciphermq_leftovers SELECT name FROM ciphermq_queues WHERE name = ANY($1::text[])
+    ON CONFLICT DO NOTHING
+"""
+_LEFTOVERS: Final = "SELECT queue FROM ciphermq_leftovers"
+_USE_AGAIN: Final = "DELETE FROM ciphermq_leftovers WHERE queue = $1"
+_FORGET: Final = """
+    DELETE FROM ciphermq_queues
+    WHERE name IN (SELECT queue FROM ciphermq_leftovers WHERE queue = ANY($1::text[]))
+"""
+_MOVED_BACK: Final = "SELECT EXISTS (SELECT FROM ciphermq_moved_back)"
+_NOTE_MOVED_BACK: Final = """
+    INSERT INTO ciphermq_moved_back SELECT WHERE NOT EXISTS (SELECT FROM ciphermq_moved_back)
+"""
+FORGET_MOVED_BACK: Final = "DELETE FROM ciphermq_moved_back"
+
+_TABLE_OF: Final = {QueueSpec: "queues", ExchangeSpec: "exchanges"}
+
+
+def _encode(spec: QueueSpec | ExchangeSpec) -> str:
+    """Return a row's settings.
+
+    An updated queue is stored as it was declared, with its present settings under ``updated``. A
+    server of an older version ignores these; it would take other settings for another queue.
+    """
+    stored: object = spec
+    if isinstance(spec, QueueSpec) and spec.declared is not None:
+        present = msgspec.structs.replace(spec, declared=None)
+        stored = {**msgspec.to_builtins(spec.declared), "updated": present}
+    return msgspec.json.encode(stored).decode()
+
+
+def _decode(text: str, kind: type[Spec]) -> Spec:
+    members = msgspec.json.decode(text)
+    if (updated := members.pop("updated", None)) is not None:
+        members = {**updated, "declared": members}
+    return msgspec.convert(members, kind)
+
+
+class SharedTopology(NamedTuple):
+    """Everything that is declared."""
+
+    queues: list[QueueSpec]
+    exchanges: list[ExchangeSpec]
+    bindings: list[Binding]
+
+
+class PostgresTopology:
+    """The topology that several servers share. A change is durable when its method returns.
+
+    Every method raises `CatalogError` if the database fails.
+    """
+
+    def __init__(self, pool: PostgresPool) -> None:
+        """`pool` is the catalog's; the catalog starts and stops it."""
+        self._pool = pool
+        self.locks = TopologyLocks(pool, _decode)
+        self.payloads = PostgresPayloads(pool)
+        self.v1_published = PostgresV1Published(pool)
+
+    async def start(self) -> None:
+        """Create the tables that are missing."""
+
+        async def create(connection: Any) -> None:
+            async with connection.transaction():
+                # Wait for another server that does the same.
+                await connection.execute("SELECT pg_advisory_xact_lock($1)", schema.LOCK)
+                for tables in _TABLES, payloads.TABLES, v1_published.TABLES:
+                    # Looking for an index locks its table, for which other servers would wait.
+                    names = _CREATED.findall(tables)
+                    if await connection.fetchval(_MISSING, names):
+                        await connection.execute(tables)
+
+        await self._pool.ask(create)
+
+    async def read(self) -> SharedTopology:
+        """Return everything that is declared now."""
+        found = SharedTopology([], [], [])
+        for kind, first, queue, key in await self._pool.ask(lambda each: each.fetch(_READ)):
+            if kind == "queue":
+                found.queues.append(_decode(first, QueueSpec))
+            elif kind == "exchange":
+                found.exchanges.append(_decode(first, ExchangeSpec))
+            else:
+                found.bindings.append(Binding(first, queue, key))
+        return found
+
+    async def queue(self, name: str) -> QueueSpec | None:
+        """Return the settings of a queue, or None."""
+        return await self.find(QueueSpec(name))
+
+    async def find(self, spec: Spec) -> Spec | None:
+        """Return the queue or exchange that has the name of `spec`, or None."""
+        query = _GET.format(_TABLE_OF[type(spec)])
+        found = await self._pool.ask(lambda connection: connection.fetchval(query, spec.name))
+        return None if found is None else _decode(found, type(spec))
+
+    async def add(self, spec: Spec) -> Spec:
+        """Add a queue or an exchange unless there is one of that name; return the one there is.
+
+        A queue is no leftover after this.
+        """
+        table, text = _TABLE_OF[type(spec)], _encode(spec)
+
+        async def add(connection: Any) -> str | None:
+            await connection.execute(_ADD.format(table), spec.name, text)
+            if isinstance(spec, QueueSpec):
+                await connection.execute(_USE_AGAIN, spec.name)
+            found: str | None = await connection.fetchval(_GET.format(table), spec.name)
+            return found
+
+        found = await self._pool.ask(add)
+        return spec if found is None else _decode(found, type(spec))
+
+    async def update(self, name: str, change: Callable[[QueueSpec], QueueSpec]) -> QueueSpec | None:
+        """Replace a queue's settings by what `change` makes of them, while no other server can.
+
+        Returns the new settings; None if there is no such queue.
+        """
+
+        async def update(connection: Any) -> QueueSpec | None:
+            async with connection.transaction():
+                found = await connection.fetchval(_LOCK_QUEUE, name)
+                if found is None:
+                    return None
+                spec = change(_decode(found, QueueSpec))
+                await connection.execute(_UPDATE_QUEUE, name, _encode(spec))
+                return spec
+
+        return await self._pool.ask(update)
+
+    async def remove(self, spec: QueueSpec | ExchangeSpec) -> None:
+        """Remove a queue or an exchange, and its bindings."""
+        query = _REMOVE.format(_TABLE_OF[type(spec)])
+        await self._pool.ask(lambda connection: connection.execute(query, spec.name))
+
+    async def bind(self, binding: Binding) -> None:
+        """Add a binding; raise `NotFound` if the queue or the exchange is gone."""
+        values = (binding.exchange, binding.queue, binding.routing_key)
+        try:
+            await self._pool.ask(lambda connection: connection.execute(_BIND, *values))
+        except CatalogError as error:
+            if isinstance(error.__cause__, asyncpg.ForeignKeyViolationError):
+                raise NotFound(
+                    f"queue {binding.queue!r} or exchange {binding.exchange!r} was deleted"
+                ) from None
+            raise
+
+    async def unbind(self, binding: Binding) -> None:
+        """Remove a binding."""
+        values = (binding.exchange, binding.queue, binding.routing_key)
+        await self._pool.ask(lambda connection: connection.execute(_UNBIND, *values))
+
+    # --- leftovers: queues that have moved to a journal, and stay for what turns up late -------
+
+    async def leave(self, queues: list[str]) -> None:
+        """Note that these queues are leftovers."""
+        await self._pool.ask(lambda connection: connection.execute(_LEAVE, queues))
+
+    async def leftovers(self) -> set[str]:
+        """Return the names of the leftovers. `read` has their settings, as of any queue."""
+        return {name for (name,) in await self._pool.ask(lambda each: each.fetch(_LEFTOVERS))}
+
+    async def forget(self, queues: list[str]) -> None:
+        """Remove those of these queues that are leftovers."""
+        await self._pool.ask(lambda connection: connection.execute(_FORGET, queues))
+
+    async def has_moved_back(self) -> bool:
+        """Whether one server has taken the queues into its journal, or has begun to."""
+        return bool(await self._pool.ask(lambda connection: connection.fetchval(_MOVED_BACK)))
+
+    async def set_moved_back(self, *, moved: bool) -> None:
+        """Note what `has_moved_back` answers."""
+        statement = _NOTE_MOVED_BACK if moved else FORGET_MOVED_BACK
+        await self._pool.ask(lambda connection: connection.execute(statement))

@@ -1,0 +1,129 @@
+"""Row locks that keep a queue, an exchange or bindings in the catalog while RabbitMQ is changed.
+
+A server deletes a queue in RabbitMQ while it holds the row's lock. For exchanges and bindings, and
+at released servers also for queues, the row is removed first. So whatever is declared in RabbitMQ
+under the lock can't outlive a deletion: either the row is gone already, or the deletion waits.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, Final, Protocol, TypeVar
+
+from ciphermq.errors import Refused, Unavailable
+from ciphermq.protocol.topology import Binding, ExchangeSpec, QueueSpec
+from ciphermq.server.catalog.postgres_pool import PostgresPool
+
+T = TypeVar("T")
+Spec = TypeVar("Spec", QueueSpec, ExchangeSpec)
+
+_BUSY_TIMEOUT: Final = 30.0
+"""Seconds to wait for a connection while other work waits for RabbitMQ."""
+
+# "NO KEY" lets other servers add rows that refer to this one meanwhile.
+_QUEUE: Final = "SELECT settings FROM ciphermq_queues WHERE name = $1 FOR NO KEY UPDATE"
+_EXCHANGE: Final = "SELECT settings FROM ciphermq_exchanges WHERE name = $1 FOR NO KEY UPDATE"
+_REMOVE_QUEUE: Final = "DELETE FROM ciphermq_queues WHERE name = $1"
+_BINDINGS_OF: Final = "SELECT exchange, queue, routing_key FROM ciphermq_bindings WHERE queue = $1"
+# A locked row is being removed. Waiting for it could deadlock with a cascading deletion.
+_BINDINGS: Final = """
+    SELECT exchange, queue, routing_key FROM ciphermq_bindings
+    WHERE (exchange, queue, routing_key) IN (
+        SELECT * FROM unnest($1::text[], $2::text[], $3::text[])
+    )
+    FOR KEY SHARE SKIP LOCKED
+"""
+
+
+class SettingsDecoder(Protocol):
+    """Reads the settings in a row."""
+
+    def __call__(self, text: str, kind: type[Spec], /) -> Spec: ...
+
+
+class TopologyLocks:
+    """Runs work under a row's lock. The work must not use the catalog, and may raise `Refused`.
+
+    Every method raises `CatalogError` if the database fails.
+    """
+
+    def __init__(self, pool: PostgresPool, decode: SettingsDecoder) -> None:
+        self._pool = pool
+        self._decode = decode
+        # The work waits for RabbitMQ, so most connections must stay free for everything else.
+        self._connections = asyncio.Semaphore(max(1, pool.size // 2))
+
+    async def queue(
+        self, name: str, work: Callable[[QueueSpec], Awaitable[object]]
+    ) -> list[Binding] | None:
+        """Await `work` with a queue's settings; return its bindings, or None if there is none."""
+
+        async def locked(connection: Any) -> list[Binding] | None:
+            found = await connection.fetchval(_QUEUE, name)
+            if found is None:
+                return None
+            await work(self._decode(found, QueueSpec))
+            return [Binding(*row) for row in await connection.fetch(_BINDINGS_OF, name)]
+
+        return await self._transaction(locked)
+
+    async def remove_queue(self, name: str, work: Callable[[QueueSpec], Awaitable[object]]) -> bool:
+        """Await `work`, and remove the queue unless that raises; return whether there was one."""
+
+        async def locked(connection: Any) -> bool:
+            found = await connection.fetchval(_QUEUE, name)
+            if found is None:
+                return False
+            await work(self._decode(found, QueueSpec))
+            await connection.execute(_REMOVE_QUEUE, name)
+            return True
+
+        return await self._transaction(locked)
+
+    async def exchange(self, name: str, work: Callable[[ExchangeSpec], Awaitable[object]]) -> None:
+        """Await `work` with an exchange's settings, if there is such an exchange."""
+
+        async def locked(connection: Any) -> None:
+            if (found := await connection.fetchval(_EXCHANGE, name)) is not None:
+                await work(self._decode(found, ExchangeSpec))
+
+        await self._transaction(locked)
+
+    async def bindings(
+        self, bindings: Sequence[Binding], work: Callable[[list[Binding]], Awaitable[object]]
+    ) -> None:
+        """Await `work` with those of the bindings that still exist."""
+        columns = (
+            [each.exchange for each in bindings],
+            [each.queue for each in bindings],
+            [each.routing_key for each in bindings],
+        )
+
+        async def locked(connection: Any) -> None:
+            await work([Binding(*row) for row in await connection.fetch(_BINDINGS, *columns)])
+
+        await self._transaction(locked)
+
+    async def _transaction(self, work: Callable[[Any], Awaitable[T]]) -> T:
+        async def run(connection: Any) -> T | Refused:
+            try:
+                async with connection.transaction():
+                    return await work(connection)
+            except Refused as refusal:  # the pool would take it for a broken connection
+                return refusal
+
+        try:
+            async with asyncio.timeout(_BUSY_TIMEOUT):
+                await self._connections.acquire()
+        except TimeoutError:
+            raise Unavailable(
+                "other deletions or repairs of queues still wait for RabbitMQ; try again"
+            ) from None
+        try:
+            outcome = await self._pool.ask(run)
+        finally:
+            self._connections.release()
+        if isinstance(outcome, Refused):
+            raise outcome
+        return outcome

@@ -1,0 +1,266 @@
+"""``ciphermq engine``: move a broker's queues to a RabbitMQ cluster, or back."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Final
+
+import typer
+
+from ciphermq.cli.broker.server import ConfigOption
+from ciphermq.cli.common.options import HomeOption, JsonOption, home_directory
+from ciphermq.cli.common.output import counted, print_json, printable
+from ciphermq.errors import PreconditionFailed, Unfinished, UsageError
+
+if TYPE_CHECKING:
+    from ciphermq.server.settings import ServerSettings
+    from ciphermq.server.storage.move_note import EngineKind, MoveFile, MoveNote
+
+_LOOK: Final = 0.2
+_NOTICED: Final = 5.0
+"""Seconds within which a running server notices the move."""
+_RESTART: Final = 15.0
+"""Seconds within which a server that has ended during the move may be started again."""
+_EVERY: Final = 2.0
+"""Seconds between two lines of progress."""
+_STILL: Final = 15.0
+"""Seconds without any change after which the move may be stuck."""
+
+group = typer.Typer(
+    name="engine",
+    no_args_is_help=True,
+    help="Move a broker's queues to a RabbitMQ cluster, or back.",
+)
+
+
+@group.command()
+def move(
+    config: ConfigOption = None,
+    home: HomeOption = None,
+    status: Annotated[
+        bool, typer.Option("--status", help="Only show how far the move is.")
+    ] = False,
+    as_json: JsonOption = False,
+) -> None:
+    """Move all queues of this machine's broker to the engine that its config.toml names now.
+
+    Write `[engine]` and `[database]` into config.toml first; the running broker still uses the
+    former values. This command checks everything before anything changes. Then the broker starts
+    again with the new engine, and moves its messages while clients go on. After a crash the next
+    start of the broker goes on with the move.
+
+    Ends when all messages are over; interrupting it doesn't stop the move. Without a running broker
+    it ends soon, with exit status 1, and the move begins when the broker is started. `--status`
+    has exit status 1, too, if a move is under way and no broker works on it.
+    """
+    from ciphermq.server.settings import check_files, load_server_settings
+    from ciphermq.server.storage.move_note import MoveFile, MoveStep
+    from ciphermq.server.storage.presence import is_server_absent
+
+    path = config if config is not None else home_directory(home) / "server" / "config.toml"
+    settings = load_server_settings(path)
+    if not settings.storage.directory.is_dir():
+        raise PreconditionFailed(
+            f"no broker has run with {path}: there is no {settings.storage.directory}. Run this "
+            "command on the broker's machine, with the broker's config.toml"
+        )
+    file = MoveFile(settings.storage.move_path)
+    note, vhost = file.read(), settings.engine.vhost
+    absent = is_server_absent(settings.storage.directory)
+    if status:
+        _show_status(note, absent=absent, as_json=as_json, vhost=vhost)
+        return
+    kind = settings.engine.kind
+    pending = note is not None and note.under_way and note.target == kind
+    if not pending or _must_ask_again(note, absent=absent):
+        check_files(settings, path)
+        if not _check(settings, path) and not pending:
+            if note is None or note.target != kind or note.step is not MoveStep.DONE:
+                raise PreconditionFailed(f"nothing is left to move to the engine of {path}")
+            _show(note, as_json=as_json)
+            return
+        # A server that was started during the checks may have taken up the pending move.
+        if not pending or _must_ask_again(file.read(), absent=is_server_absent(file.path.parent)):
+            file.ask(kind)
+    _follow(file, kind, as_json=as_json, vhost=vhost)
+
+
+def _must_ask_again(note: MoveNote | None, *, absent: bool) -> bool:
+    """Whether a move needs the checks and a new request; `absent`: whether no server runs."""
+    from ciphermq.server.storage.move_note import MoveStep
+
+    if note is None or note.interrupted or note.step in {MoveStep.ASKED, MoveStep.REFUSED}:
+        return True
+    return absent and note.begins
+
+
+def _check(settings: ServerSettings, path: Path) -> bool:
+    """Return whether there is anything to move; raise an error that names what keeps it from
+    that."""
+    from ciphermq.cli.broker.serve import cluster_options
+    from ciphermq.cli.common.options import run
+    from ciphermq.cluster.move.contents import is_empty, read_topology
+
+    engine, database = settings.engine, settings.database
+    if not engine.addresses or database is None:
+        raise UsageError(
+            f"{path} names no cluster: give the addresses of the RabbitMQ nodes under [engine], "
+            "and a [database]. They have to stay there for the way back, too"
+        )
+    options = cluster_options(engine)
+    from ciphermq.cluster.move.check import check_alone, check_cluster
+
+    if engine.kind == "embedded":
+        return run(check_alone(options, database))
+    journal = settings.storage.journal_directory
+    run(check_cluster(options, database, read_topology(journal)))
+    return not is_empty(journal)
+
+
+def _follow(file: MoveFile, target: EngineKind, *, as_json: bool, vhost: str) -> None:
+    """Show the move's progress until it is complete."""
+    import time
+
+    from ciphermq.server.storage.move_note import MoveStep
+    from ciphermq.server.storage.presence import is_server_absent
+
+    began, shown, said = time.monotonic(), 0.0, ""
+    before, changed = None, began
+    wait_until = began + _NOTICED
+    while True:
+        note = file.read()
+        if note is None or note.step is MoveStep.REFUSED:
+            reason = "the note of the move is gone" if note is None else note.reason
+            raise PreconditionFailed(
+                f"nothing has moved, and the server goes on as before: {reason}"
+            )
+        if note.target != target:
+            raise PreconditionFailed(_not_turned(note))
+        now = time.monotonic()
+        if note.under_way and is_server_absent(file.path.parent):
+            if now >= wait_until:
+                raise Unfinished(_without_server(note))
+            time.sleep(_LOOK)
+            continue
+        wait_until = now + _RESTART
+        if note.interrupted or (note.step is MoveStep.ASKED and now - began > _NOTICED):
+            raise Unfinished(describe(note))
+        if note.step is MoveStep.DONE or (
+            note.step is MoveStep.MOVING and 0 < note.left == note.delayed
+        ):
+            _show(note, as_json=as_json, vhost=vhost)
+            return
+        if note != before:
+            before, changed = note, now
+        elif now - changed > _STILL:
+            changed = now
+            print(
+                f"nothing has changed for {_STILL:.0f} s: the server's log may say why",
+                file=sys.stderr,
+                flush=True,
+            )
+        sentence = said if note.step is MoveStep.ASKED else describe(note)
+        if not as_json and sentence != said and now - shown >= _EVERY:
+            print(printable(sentence), file=sys.stderr, flush=True)
+            shown, said = now, sentence
+        time.sleep(_LOOK)
+
+
+def _show_status(note: MoveNote | None, *, absent: bool, as_json: bool, vhost: str) -> None:
+    """Show how far a move is; raise `Unfinished` if it is under way and no server works on it."""
+    if note is None or not note.under_way or not (absent or note.interrupted):
+        _show(note, as_json=as_json, vhost=vhost)
+        return
+    if as_json:
+        _show(note, as_json=True)
+    raise Unfinished(_without_server(note) if absent else describe(note))
+
+
+def _not_turned(note: MoveNote) -> str:
+    """Return why the note is that of a move in the other direction."""
+    if not note.not_turned:
+        return f'another command has asked for a move to engine.kind = "{note.target}"'
+    return (
+        f"the move under way can't be turned round: {note.not_turned}. Correct that and run this "
+        f'command again, or write engine.kind = "{note.target}" into config.toml again'
+    )
+
+
+def _without_server(note: MoveNote) -> str:
+    """Return what becomes of a move that is under way while no server runs."""
+    when = f'when the server is started with engine.kind = "{note.target}"'
+    if note.begins:
+        return f"no server runs: the move begins {when}"
+    return f"no server runs: the move goes on {when}; {_moved(note)} so far"
+
+
+def _moved(note: MoveNote) -> str:
+    where = "RabbitMQ" if note.target == "rabbitmq" else "the journal"
+    return f"{counted(note.moved, 'message')} moved to {where}"
+
+
+def _show(note: MoveNote | None, *, as_json: bool, vhost: str | None = None) -> None:
+    """Show how far a move is; `vhost`: where a move back has left queues, if it has."""
+    import msgspec
+
+    if as_json:
+        fields = None if note is None else msgspec.structs.asdict(note)
+        print_json(fields and {name: fields[name] for name in fields if name != "turns"})
+        return
+    print(printable("no move was asked for" if note is None else describe(note)), flush=True)
+    if vhost is not None and note is not None and note.target == "embedded" and note.complete:
+        print(printable(_leftovers(vhost)), file=sys.stderr)
+
+
+def _leftovers(vhost: str) -> str:
+    """Return what an operator does with the queues that a move back leaves."""
+    from ciphermq.cluster.move.rabbitmqctl import delete_command, list_command
+
+    return (
+        "The emptied queues stay in RabbitMQ, which may hold unacknowledged messages that a move "
+        f"can't see. `{list_command(vhost)}` counts those, too. If it shows any, run this command "
+        "again once RabbitMQ has released them: stop the server that has them, or restart the node "
+        f"that leads their queue. If it shows none, `{delete_command(vhost)}` removes a queue."
+    )
+
+
+def describe(note: MoveNote) -> str:
+    """Return how far a move is, as a sentence."""
+    from ciphermq.server.storage.move_note import MoveStep
+
+    match note.step:
+        case MoveStep.ASKED:
+            return (
+                "no running server has noticed the move yet: it begins when the server is started "
+                "(again)"
+            )
+        case MoveStep.STOPPING:
+            before = f"; {note.reason}" if note.reason else ""
+            return f"the server starts again with the new engine; its clients reconnect{before}"
+        case MoveStep.REFUSED:
+            return f"nothing has moved: {note.reason}"
+    if note.interrupted:
+        return (
+            f"{_moved(note)}, and the server goes on with the former engine: {note.reason}. Run "
+            "`ciphermq engine move` again, with either engine in config.toml"
+        )
+    said = [_moved(note)]
+    if note.step is MoveStep.DONE:
+        unseen = ", unless RabbitMQ still holds some" if note.target == "embedded" else ""
+        said.append(f"all are there{unseen}")
+    elif note.left and note.target == "embedded":
+        said.append(f"{note.left} {'batch' if note.left == 1 else 'batches'} left")
+    elif note.left > note.delayed:
+        said.append(f"{note.left - note.delayed} left")
+    if note.delayed:
+        said.append(
+            f"{counted(note.delayed, 'delayed message')} will follow when due: keep this server "
+            "until then"
+        )
+    if note.kept:
+        named = ", ".join(f"{name} ({messages})" for name, messages in note.kept.items())
+        said.append(f"these can't move and stay in the journal: {named}")
+    if note.reason:
+        said.append(f"it waits: {note.reason}")
+    return "; ".join(said)

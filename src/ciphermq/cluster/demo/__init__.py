@@ -1,0 +1,1 @@
+"""``ciphermq demo --cluster``: nodes and servers are killed while messages pass."""

@@ -1,0 +1,101 @@
+"""Runs the demo of a cluster: kills nodes and servers in turn, and counts the messages."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from ciphermq.cluster.demo.cluster import SERVERS, LocalCluster
+from ciphermq.cluster.demo.traffic import Traffic
+
+if TYPE_CHECKING:
+    from rich.console import Console
+
+_AWAY: Final = 1.0
+"""Seconds until what was killed is started again."""
+_FEWEST: Final = 2
+"""Kills in any run, however slow the machine is: a server and a node."""
+_BETWEEN: Final = 100
+"""Messages that come between a restart and the next kill."""
+
+
+class ClusterResult(msgspec.Struct, frozen=True):
+    """What has become of the messages."""
+
+    confirmed: int
+    received: int
+    duplicates_dropped: int
+    lost: int
+    shown_twice: int
+    kills: int
+    longest_pause_seconds: float
+
+    @classmethod
+    def of(cls, traffic: Traffic, kills: int) -> ClusterResult:
+        """Count what has come once `traffic` has ended."""
+        return cls(
+            confirmed=len(traffic.confirmed),
+            received=len(traffic.received),
+            duplicates_dropped=traffic.dropped,
+            lost=traffic.missing,
+            shown_twice=traffic.shown_twice,
+            kills=kills,
+            longest_pause_seconds=round(traffic.longest_pause, 1),
+        )
+
+    @property
+    def perfect(self) -> bool:
+        """Whether every confirmed message came once."""
+        return not self.lost and not self.shown_twice
+
+    def as_dict(self) -> dict[str, Any]:
+        return msgspec.structs.asdict(self)
+
+
+class ClusterRun:
+    """One run in `directory`."""
+
+    def __init__(self, directory: Path, *, seconds: float, console: Console) -> None:
+        """`seconds`: how long after its start the run still kills something."""
+        self._directory = directory
+        self._until = time.monotonic() + seconds
+        self._console = console
+        self._kills = 0
+
+    def run(self) -> ClusterResult:
+        with ExitStack() as stack:
+            self._say("three RabbitMQ nodes, PostgreSQL and two servers start on this machine")
+            cluster = LocalCluster(self._directory, stack)
+            self._say("alice sends to bob; both know the addresses of both servers")
+            with Traffic(cluster, self._directory / "inbox.sqlite") as traffic:
+                traffic.wait_for(_BETWEEN)
+                for name, kill, start in _victims(cluster):
+                    if self._kills >= _FEWEST and time.monotonic() > self._until:
+                        break
+                    kill()
+                    self._kills += 1
+                    self._say(f"{name} is killed with SIGKILL, and started again")
+                    time.sleep(_AWAY)
+                    start()
+                    traffic.wait_for(_BETWEEN)
+                    self._say(f"{name} serves again; bob has {len(traffic.received):,} messages")
+                self._say("alice stops, and bob receives what is left")
+            return ClusterResult.of(traffic, self._kills)
+
+    def _say(self, sentence: str) -> None:
+        self._console.print(f"[dim]·[/dim] {sentence}", highlight=False, soft_wrap=True)
+
+
+def _victims(cluster: LocalCluster) -> Iterator[tuple[str, Callable[[], None], Callable[[], None]]]:
+    """What is killed, in this order: its name, what kills it and what starts it."""
+    for number, node in enumerate(cluster.nodes):
+        if number < SERVERS:
+            start = partial(cluster.start_server, number)
+            yield f"server {number + 1}", partial(cluster.kill_server, number), start
+        yield f"RabbitMQ node {number + 1}", partial(cluster.kill_node, number), node.start

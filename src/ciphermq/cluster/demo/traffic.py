@@ -1,0 +1,229 @@
+"""Sends messages through a cluster while its nodes and servers are killed, and notes which come."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections import deque
+from collections.abc import Container, Iterator
+from contextlib import contextmanager
+from itertools import pairwise
+from pathlib import Path
+from types import TracebackType
+from typing import Final, NamedTuple, Self
+
+import ciphermq
+from ciphermq.cluster.demo.cluster import RECEIVER, SENDER, LocalCluster
+from ciphermq.errors import WaitTimeout
+
+_PAUSE: Final = 0.002
+"""Seconds between two messages, which leave the nodes some of the processor."""
+_TICK: Final = 0.05
+_TIMEOUT: Final = 60.0
+"""Seconds without a message after which those that are missing are lost."""
+_CANCEL_TIMEOUT: Final = 5.0
+
+
+class Confirmation(NamedTuple):
+    """What a sender knows of a message that is confirmed."""
+
+    id: str
+    at: float
+    """Seconds since 1970."""
+
+
+class Traffic:
+    """One client sends to another while the block lasts. At the block's end, everything confirmed
+    has come or is lost.
+
+    The clients run in a thread of their own. The caller's thread is the one that starts nodes and
+    servers: the kernel ends a process with the thread that started it.
+    """
+
+    def __init__(
+        self,
+        cluster: LocalCluster,
+        inbox: Path,
+        *,
+        sender: str = SENDER,
+        receiver: str = RECEIVER,
+        window: int = 1,
+        pause: float = _PAUSE,
+    ) -> None:
+        """`inbox`: the receiver's Inbox, a new file or the one of an earlier block.
+
+        `window`: how many messages may be unconfirmed; with 1, each follows the last one's
+        confirmation. `pause`: seconds between two messages.
+        """
+        self._cluster = cluster
+        self._inbox = inbox
+        self._sender, self.receiver = sender, receiver
+        self._window = window
+        self._pause = pause
+        self._numbers: dict[str, int] = {}
+        """Of all messages that were sent, in their order."""
+        self._latest = -1
+        self.confirmed: dict[str, Confirmation] = {}
+        self.received: dict[str, float] = {}
+        """When each message came."""
+        self.shown_twice = 0
+        """Messages that came out of the Inbox again."""
+        self.out_of_order = 0
+        """Messages that came after one that was sent later."""
+        self.dropped = 0
+        """Messages that the Inbox had already; known after the block."""
+        self._stopping = threading.Event()
+        self._paused = threading.Event()
+        self._cancelled = threading.Event()
+        self._error: BaseException | None = None
+        self._thread = threading.Thread(target=self._work, name="traffic", daemon=True)
+
+    def __enter__(self) -> Self:
+        self._thread.start()
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, _: TracebackType | None
+    ) -> None:
+        if kind is not None:
+            self._cancelled.set()
+            self._thread.join(_CANCEL_TIMEOUT)
+            return
+        self._stopping.set()
+        try:
+            self._thread.join()
+        except BaseException:
+            self._cancelled.set()
+            self._thread.join(_CANCEL_TIMEOUT)
+            raise
+        if self._error is not None:
+            raise self._error
+
+    @property
+    def missing(self) -> int:
+        """How many confirmed messages have not come."""
+        return len(self.missing_texts())
+
+    def missing_texts(self) -> list[str]:
+        """Return the confirmed messages that have not come."""
+        return [text for text in list(self.confirmed) if text not in self.received]
+
+    @property
+    def longest_pause(self) -> float:
+        """The longest time between two messages that came, in seconds."""
+        return self.longest_pause_after(0)
+
+    def longest_pause_after(self, count: int) -> float:
+        """The same, without the first `count` messages."""
+        times = pairwise(list(self.received.values())[count:])
+        return max((later - earlier for earlier, later in times), default=0.0)
+
+    def note(self, text: str) -> None:
+        """Note that a message has come out of the Inbox."""
+        if text in self.received:
+            self.shown_twice += 1
+            return
+        number = self._numbers.get(text, self._latest)
+        self.out_of_order += number < self._latest
+        self._latest = max(number, self._latest)
+        self.received[text] = time.monotonic()
+
+    def wait_for(self, messages: int, timeout: float = _TIMEOUT) -> None:
+        """Wait until so many more messages have come, at most `timeout` seconds."""
+        wanted = len(self.received) + messages
+        deadline = time.monotonic() + timeout
+        while len(self.received) < wanted:
+            if self._error is not None:
+                raise self._error
+            if time.monotonic() > deadline:
+                raise WaitTimeout(
+                    f"{self.receiver} has not got {messages} messages within {timeout:g} s"
+                )
+            time.sleep(_TICK)
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Send no further message while the block lasts."""
+        self._paused.set()
+        try:
+            yield
+        finally:
+            self._paused.clear()
+
+    def wait_for_confirmed(self, timeout: float, *, without: Container[str] = ()) -> list[str]:
+        """Wait for all that is confirmed now; return what is left when nothing comes for long."""
+        left = [text for text in self.missing_texts() if text not in without]
+        changed = time.monotonic()
+        while left and time.monotonic() - changed < timeout:
+            if self._error is not None:
+                raise self._error
+            time.sleep(_TICK)
+            before, left = left, [text for text in left if text not in self.received]
+            if left != before:
+                changed = time.monotonic()
+        return left
+
+    # --- in the thread --------------------------------------------------------------------------
+
+    def _work(self) -> None:
+        try:
+            asyncio.run(self._run())
+        except BaseException as error:  # noqa: BLE001 - raised again by the caller's thread
+            self._error = error
+
+    async def _run(self) -> None:
+        passing = asyncio.create_task(self._pass_messages())
+        while not passing.done():
+            await asyncio.wait({passing}, timeout=_TICK)
+            if self._cancelled.is_set():
+                passing.cancel()
+        await passing
+
+    async def _pass_messages(self) -> None:
+        with ciphermq.Inbox(self._inbox) as inbox:
+            async with (
+                self._cluster.client(self.receiver) as bob,
+                self._cluster.client(self._sender) as alice,
+            ):
+                await bob.register_key()
+                receiving = asyncio.create_task(self._receive(bob, inbox))
+                try:
+                    await self._send(alice, receiving)
+                    await self._receive_the_rest(receiving)
+                finally:
+                    receiving.cancel()
+                    await asyncio.wait({receiving})
+            self.dropped = inbox.duplicates
+
+    async def _send(self, client: ciphermq.Client, receiving: asyncio.Task[None]) -> None:
+        sender = client.sender(self.receiver)
+        unconfirmed: deque[tuple[str, asyncio.Future[str]]] = deque()
+        while unconfirmed or not self._stopping.is_set():
+            if receiving.done():
+                receiving.result()
+            sending = not (self._stopping.is_set() or self._paused.is_set())
+            if sending:
+                text = f"message {len(self._numbers) + 1}"
+                self._numbers[text] = len(self._numbers)
+                unconfirmed.append((text, await sender.post(text)))
+            if len(unconfirmed) >= (self._window if sending else 1):
+                text, confirmation = unconfirmed.popleft()
+                self.confirmed[text] = Confirmation(await confirmation, time.time())
+            await asyncio.sleep(self._pause)
+
+    async def _receive(self, client: ciphermq.Client, inbox: ciphermq.Inbox) -> None:
+        async with client.receiver(inbox=inbox) as messages:
+            async for message in messages:
+                with inbox.transaction(message):
+                    self.note(message.text)
+
+    async def _receive_the_rest(self, receiving: asyncio.Task[None]) -> None:
+        """Return when everything has come, or nothing has for a long time."""
+        count, changed = len(self.received), time.monotonic()
+        while self.missing and time.monotonic() - changed < _TIMEOUT:
+            await asyncio.wait({receiving}, timeout=_TICK)
+            if receiving.done():
+                receiving.result()
+            if len(self.received) != count:
+                count, changed = len(self.received), time.monotonic()

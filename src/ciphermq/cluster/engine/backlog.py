@@ -1,0 +1,171 @@
+"""Estimates how long the first batch of each queue has waited in RabbitMQ.
+
+AMQP shows a message only by delivering it, which raises its delivery count and can reorder it. So
+the age is derived from what the servers see anyway. A queue is first in, first out, which gives two
+times before which its first batch did not arrive:
+
+1. the last time at which the queue was counted as empty, was purged, or did not exist yet;
+2. the arrival of the last batch that left it, to a consumer or because it expired.
+
+The age is counted from the later one, so it is an upper bound. The bound is tight where it matters:
+within one round of counts if nobody consumes, and within the gap between two batches if consumers
+are slow. Each server sees only its own deliveries, so servers send each other the second time for
+queues that have a backlog. Without that, a busy queue would look stuck at every other server.
+
+The estimate is too low in two cases. A batch that returns to its queue may count from its return.
+And if no running server knows either time, the age counts from the first count of the backlog.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from itertools import islice
+from typing import Final
+
+import msgspec
+from aiormq.abc import DeliveredMessage
+from pamqp.commands import Basic
+
+from ciphermq.cluster.engine import messages
+from ciphermq.cluster.engine.declarations import EXPIRED
+from ciphermq.cluster.engine.notices import EVERYTHING
+
+_BOUNDS: Final = "backlog "
+"""Begins a notice with a JSON object: queue names, and each one's `_Waiting.not_before_ms`."""
+_REQUEST: Final = "backlog?"
+"""The notice by which a server that has started or reconnected asks for all bounds."""
+
+_SHARE_INTERVAL: Final = 5.0
+"""Seconds between two notices: as often as all queues are counted."""
+_QUEUES_PER_NOTICE: Final = 1000
+"""Keeps a notice with the longest names far below RabbitMQ's `max_message_size`."""
+_EMPTY_FOR_MS: Final = 4000
+"""How long a queue must be counted as empty. RabbitMQ also answers 0 when a queue's leader is
+slow, and one such answer must not reset the age of a stuck queue."""
+
+_decode: Final = msgspec.json.Decoder(dict[str, int]).decode
+
+
+@dataclass(slots=True)
+class _Waiting:
+    """What is known of one queue. Times are times of day; 0 is unknown."""
+
+    batches: int = 0
+    not_before_ms: int = 0
+    """No batch that waits now arrived before this time."""
+    first_seen_ms: int = 0
+    empty_since_ms: int = 0
+    last_taken: Basic.Properties | None = None
+    """The properties of the last delivery, until they are parsed."""
+    unshared: bool = False
+
+
+class Backlog:
+    """The batches that wait in RabbitMQ: how many, and since when."""
+
+    def __init__(self, time_of_day: Callable[[], int]) -> None:
+        self._now_ms = time_of_day
+        self._queues: dict[str, _Waiting] = {}
+        self._listed_ms = 0
+        """When the queues were last listed. One that was not among them is newer."""
+        self._must_request = True
+
+    def batches(self, name: str) -> int:
+        """Return how many batches waited in a queue at its last count."""
+        queue = self._queues.get(name)
+        return 0 if queue is None else queue.batches
+
+    def since_ms(self, name: str) -> int:
+        """Return the estimated arrival of a queue's first batch; 0 if none waits."""
+        queue = self._queues.get(name)
+        if queue is None or not queue.batches:
+            return 0
+        self._parse_last_taken(queue)
+        return queue.not_before_ms or queue.first_seen_ms
+
+    # --- what this server sees ----------------------------------------------------------------
+
+    def listed(self, names: Iterable[str]) -> None:
+        """Record which queues exist, and forget all others."""
+        self._queues = {name: self._queue(name) for name in names}
+        self._listed_ms = self._now_ms()
+
+    def counted(self, name: str, batches: int) -> None:
+        """Record a count of the batches that wait in a queue."""
+        queue, now_ms = self._queue(name), self._now_ms()
+        queue.batches = batches
+        if batches:
+            queue.first_seen_ms = queue.first_seen_ms or now_ms
+            queue.empty_since_ms = 0
+        elif not queue.empty_since_ms:
+            queue.empty_since_ms = now_ms
+        elif now_ms - queue.empty_since_ms >= _EMPTY_FOR_MS:
+            queue.not_before_ms = now_ms
+
+    def taken(self, name: str, message: DeliveredMessage) -> None:
+        """Record a delivery from a queue. It is parsed later, and only if it is still the last."""
+        properties = message.header.properties
+        queue = self._queue(messages.expired_in(properties) if name == EXPIRED else name)
+        queue.last_taken, queue.unshared = properties, True
+
+    def emptied(self, name: str) -> None:
+        """Record that a queue was purged or deleted."""
+        self._queues[name] = _Waiting(self.batches(name), self._now_ms(), unshared=True)
+
+    def _queue(self, name: str) -> _Waiting:
+        if name not in self._queues:
+            self._queues[name] = _Waiting(not_before_ms=self._listed_ms)
+        return self._queues[name]
+
+    def _parse_last_taken(self, queue: _Waiting) -> None:
+        properties, queue.last_taken = queue.last_taken, None
+        if properties is not None and (state := messages.read(properties)) is not None:
+            self._raise_bound(queue, max(state.published_ms, state.placed_ms, state.due_ms))
+
+    def _raise_bound(self, queue: _Waiting, time_ms: int) -> None:
+        # A time in the future, from a server whose clock is ahead, would hide a backlog until then.
+        queue.not_before_ms = min(max(queue.not_before_ms, time_ms), self._now_ms())
+
+    # --- what other servers see ---------------------------------------------------------------
+
+    def on_notice(self, notice: str) -> None:
+        """Handle a notice of any server; ignore those about other things."""
+        if notice == EVERYTHING:  # notices in both directions may have been lost
+            self._must_request = True
+        elif notice == _REQUEST:
+            for queue in self._queues.values():
+                queue.unshared = True
+        elif notice.startswith(_BOUNDS):
+            try:
+                bounds = _decode(notice.removeprefix(_BOUNDS))
+            except msgspec.DecodeError:
+                return
+            for name, time_ms in bounds.items():
+                self._raise_bound(self._queue(name), time_ms)
+
+    def notices(self) -> list[str]:
+        """Return the notices that are due. Queues without a backlog cause none."""
+        bounds = {}
+        for name, queue in self._queues.items():
+            if queue.unshared and queue.batches:
+                self._parse_last_taken(queue)
+                queue.unshared = False
+                if queue.not_before_ms:
+                    bounds[name] = queue.not_before_ms
+        due, left = [], iter(bounds.items())
+        while some := dict(islice(left, _QUEUES_PER_NOTICE)):
+            due.append(_BOUNDS + msgspec.json.encode(some).decode())
+        if self._must_request and any(queue.batches for queue in self._queues.values()):
+            self._must_request = False
+            due.append(_REQUEST)
+        return due
+
+    async def share(self, names: Callable[[], Iterable[str]], send: Callable[[str], None]) -> None:
+        """Follow which queues exist, and send the notices, until cancelled."""
+        while True:
+            self.listed(names())
+            for notice in self.notices():
+                send(notice)
+            await asyncio.sleep(_SHARE_INTERVAL)

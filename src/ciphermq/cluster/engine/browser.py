@@ -1,0 +1,224 @@
+"""Looks at what waits in RabbitMQ, and moves dead letters back.
+
+RabbitMQ shows a message only by delivering it. What is returned afterwards keeps its place, and
+counts as redelivered from then on.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import asynccontextmanager
+from typing import Final
+
+import msgspec
+from aiormq import Channel
+from aiormq.abc import DeliveredMessage
+
+from ciphermq.cluster.engine import messages
+from ciphermq.cluster.engine.connections import FAILURES, ClusterConnection, close_channel
+from ciphermq.cluster.engine.messages import BatchState
+from ciphermq.cluster.engine.publisher import ConfirmedPublisher
+from ciphermq.errors import (
+    AccessRefused,
+    BadRequest,
+    NotFound,
+    QueueFull,
+    Refused,
+    Unavailable,
+    Unroutable,
+)
+from ciphermq.protocol import bitmap
+from ciphermq.protocol.ids import DEAD_PREFIX
+from ciphermq.server.broker.dead_letters import RedriveCheck
+from ciphermq.server.broker.queues import Queue, QueueEntry, StoredBatch
+from ciphermq.server.engine.interface import Peeked
+from ciphermq.server.engine.queue_state import peeked
+
+_PAUSE: Final = 0.05
+_PAUSES: Final = 20
+_TOGETHER: Final = 32
+"""Batches that are removed together: each may have a megabyte."""
+_SILENCE: Final = 1.0
+"""Seconds without a message after which none is left."""
+
+
+class QueueBrowser:
+    """Gets messages from RabbitMQ one by one, for operators."""
+
+    def __init__(
+        self,
+        connection: ClusterConnection,
+        publisher: ConfirmedPublisher,
+        queues: Mapping[str, Queue],
+        clock: Callable[[], int],
+        on_back: Callable[[BatchState, str, str, int], Awaitable[None]],
+    ) -> None:
+        """`queues`: all that exist, by name.
+
+        `on_back`: is awaited when a dead letter is in its queue again, before it leaves that for
+        dead letters, with its state there, both queues, and the time.
+        """
+        self._connection = connection
+        self._publisher = publisher
+        self._queues = queues
+        self._clock = clock
+        self._on_back = on_back
+        self._moved = 0
+
+    @asynccontextmanager
+    async def _channel(self) -> AsyncIterator[Channel]:
+        """Lend a channel. RabbitMQ takes back what is not acknowledged when it is closed."""
+        channel = await self._connection.channel()
+        try:
+            yield channel
+        except FAILURES as error:
+            raise Unavailable(f"RabbitMQ can't be asked: {error}") from error
+        finally:
+            await close_channel(channel)
+
+    async def peek(self, queue: Queue, batches: int) -> list[Peeked]:
+        """Return the oldest batches that wait in RabbitMQ."""
+        found, ready = [], 0
+        async with self._channel() as channel:
+            for _ in range(batches):
+                message = await channel.basic_get(queue.spec.name)
+                if message.delivery_tag is None:
+                    break
+                ready = ready or 1 + (message.message_count or 0)
+                state = messages.read(message.header.properties)
+                if state is not None:
+                    found.append(_peeked(message, state, queue))
+        if ready:
+            await self._wait_for_return(queue.spec.name, ready)
+        return found
+
+    async def _wait_for_return(self, name: str, ready: int) -> None:
+        """Wait until a closed channel's batches are back, or a purge right after would miss them.
+
+        This doesn't wait for long: a consumer may take them at once.
+        """
+        async with self._channel() as channel:
+            for _ in range(_PAUSES):
+                if ((await channel.queue_declare(name, passive=True)).message_count or 0) >= ready:
+                    return
+                await asyncio.sleep(_PAUSE)
+
+    async def purge(
+        self,
+        name: str,
+        waiting: int,
+        on_removal: Callable[[list[BatchState], str], Awaitable[None]],
+    ) -> int:
+        """Remove the `waiting` batches of a queue in RabbitMQ; return how many were there.
+
+        `on_removal` is awaited before each part of them is removed.
+        """
+        arrived: asyncio.Queue[DeliveredMessage] = asyncio.Queue()
+        removed = 0
+        async with self._channel() as channel:
+            await channel.basic_qos(prefetch_count=_TOGETHER)
+            await channel.basic_consume(name, arrived.put)
+            while removed < waiting:
+                try:
+                    async with asyncio.timeout(_SILENCE):
+                        some = [await arrived.get()]
+                except TimeoutError:  # others have taken the rest
+                    break
+                while not arrived.empty():
+                    some.append(arrived.get_nowait())
+                states = [messages.read(each.header.properties) for each in some]
+                await on_removal([state for state in states if state is not None], name)
+                await channel.basic_ack(some[-1].delivery_tag or 0, multiple=True, wait=False)
+                removed += len(some)
+        return removed
+
+    async def redrive(
+        self,
+        queue: Queue,
+        most: int | None,
+        *,
+        waiting: int,
+        at_least: int,
+        check: RedriveCheck | None = None,
+    ) -> int:
+        """Move up to `most` dead letters back to their queues; return how many messages.
+
+        `waiting`: how many batches RabbitMQ counts, so that new dead letters don't move again.
+        `at_least`: how many batches are there for certain, though RabbitMQ may still be putting
+        them back.
+        """
+        moved = seen = pauses = 0
+        problem: Refused | None = None
+        async with self._channel() as channel:
+            while seen < max(waiting, at_least) and (most is None or moved < most):
+                message = await channel.basic_get(queue.spec.name)
+                if message.delivery_tag is None:
+                    pauses += 1
+                    if seen >= at_least or pauses > _PAUSES:
+                        break
+                    await asyncio.sleep(_PAUSE)
+                    continue
+                seen += 1
+                try:
+                    moved += await self._bring_back(queue, message, most and most - moved, check)
+                except (AccessRefused, NotFound, QueueFull, Unroutable) as error:
+                    problem = error
+                else:
+                    await channel.basic_ack(message.delivery_tag)
+        if problem is not None and not moved:
+            raise problem
+        if not moved and not queue.is_dead:
+            raise BadRequest(
+                f"queue {queue.spec.name!r} holds no dead letters; "
+                f"its own are in {DEAD_PREFIX + queue.spec.name!r}"
+            )
+        return moved
+
+    async def _bring_back(
+        self, queue: Queue, message: DeliveredMessage, most: int | None, check: RedriveCheck | None
+    ) -> int:
+        """Publish a dead letter to its original queue; return how many messages it has."""
+        state = messages.read(message.header.properties)
+        if state is None or state.dead is None:
+            raise NotFound(f"queue {queue.spec.name!r} holds a message that is no dead letter")
+        target = state.dead.queue
+        if target not in self._queues:
+            raise NotFound(
+                f"there is no queue {target!r} to bring dead letters back to; "
+                "declare it again, then redrive"
+            )
+        if check is not None:
+            check(self._queues[target].spec)
+        live = bitmap.decode(state.live, state.messages)
+        bits = live if most is None else bitmap.lowest(live, most)
+        fresh = msgspec.structs.replace(
+            state,
+            live=bitmap.encode(bits, state.messages),
+            placed_ms=self._clock(),
+            tries={},
+            losses={},
+            dead=None,
+        )
+        await self._publish(message.body, fresh, target)
+        await self._on_back(state, queue.spec.name, target, fresh.placed_ms)
+        if rest := live & ~bits:
+            left = bitmap.encode(rest, state.messages)
+            await self._publish(
+                message.body, msgspec.structs.replace(state, live=left), queue.spec.name
+            )
+        return bits.bit_count()
+
+    async def _publish(self, sealed: bytes, state: BatchState, key: str) -> None:
+        self._moved += 1
+        properties = messages.properties(
+            state, f"{state.id}.redrive.{self._moved}", expires_in_ms=None, copies=[]
+        )
+        await self._publisher.publish(sealed, properties, exchange="", key=key)
+
+
+def _peeked(message: DeliveredMessage, state: BatchState, queue: Queue) -> Peeked:
+    batch = StoredBatch(0, *messages.facts_of(state, len(message.body)))
+    history = messages.history_of(state, redelivered=messages.was_delivered(message))
+    live = bitmap.decode(state.live, state.messages)
+    return peeked(QueueEntry(batch, queue, 0, live, 0, history), message.body)

@@ -1,0 +1,318 @@
+"""Connections to the nodes of a RabbitMQ cluster, and explanations when they fail."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+import shlex
+import ssl
+from collections import deque
+from collections.abc import Mapping
+from contextlib import suppress
+from socket import gaierror
+from typing import Any, Final, cast
+from urllib.parse import quote
+
+import msgspec
+from aiormq import AMQPError, Channel
+
+from ciphermq.cluster.engine.node_connection import HEARTBEAT, NodeConnection
+from ciphermq.errors import ClusterError, Unavailable
+from ciphermq.transport.address import HostPort, format_address
+
+_CONNECT_TIMEOUT: Final = 10.0
+_HEAD_START: Final = 1.0
+"""Seconds that a node has to answer before the next one is tried, too."""
+_CLOSE_TIMEOUT: Final = 5.0
+MOST_CHANNELS: Final = 1000
+"""Channels of readers on one connection. Those that are just closing count for RabbitMQ, too."""
+_CANCEL_AGAIN: Final = 0.2
+_PAUSE: Final = 0.2
+"""Seconds between two rounds through all nodes."""
+_AVOIDED: Final = 600.0
+"""Seconds for which readers avoid a node that did not deliver."""
+_NONE: Final[Mapping[HostPort, float]] = {}
+
+FAILURES: Final = (AMQPError, OSError, RuntimeError, TimeoutError)
+"""What aiormq raises when a connection or channel fails; the last for one that is closed."""
+
+# It logs each lost connection as an error, with a traceback. The engine does so in a sentence.
+logging.getLogger("aiormq").setLevel(logging.CRITICAL)
+
+
+class ClusterOptions(msgspec.Struct, frozen=True):
+    """Where the cluster is, and how to log in."""
+
+    nodes: tuple[HostPort, ...]
+    vhost: str = "/"
+    user: str = "guest"
+    password: str = "guest"  # noqa: S105  (RabbitMQ's own default, which works on loopback only)
+    tls: ssl.SSLContext | None = None
+    """None: without TLS."""
+    timeout: float = 30.0
+    """Seconds that a request waits for the cluster, during an election for example."""
+
+
+async def end_tasks(*tasks: asyncio.Task[Any]) -> None:
+    """Cancel tasks until they have ended.
+
+    Once is not enough: a call of aiormq that is cancelled may raise an error of its own, and then
+    the task goes on.
+    """
+    left = set(tasks)
+    while left:
+        for task in left:
+            task.cancel()
+        _, left = await asyncio.wait(left, timeout=_CANCEL_AGAIN)
+    await asyncio.gather(*tasks, return_exceptions=True)
+
+
+async def close_channel(channel: Channel) -> None:
+    """Close a channel, and don't wait long for RabbitMQ's answer."""
+    if channel.is_closed:
+        return
+    with suppress(*FAILURES):
+        async with asyncio.timeout(_CLOSE_TIMEOUT):
+            await channel.close()
+
+
+class ClusterConnection:
+    """A connection to any of the nodes, made again when it is needed after a loss."""
+
+    def __init__(
+        self, options: ClusterOptions, purpose: str, *, avoided: Mapping[HostPort, float] = _NONE
+    ) -> None:
+        """`purpose` is shown on RabbitMQ's management page. `avoided`: nodes that are tried last
+        until some time of the loop."""
+        self._options = options
+        self._purpose = purpose
+        self._avoided = avoided
+        self._next = random.randrange(len(options.nodes))  # noqa: S311  (it spreads load)
+        self._connection: NodeConnection | None = None
+        self._opening = asyncio.Lock()
+        self._discarded: set[asyncio.Task[Any]] = set()
+        self._closed = False
+        self.failure: str | None = None
+        """Why the last attempt to connect failed; None if it didn't."""
+        self.channel_max = 0
+        """How many channels the last node has allowed on it; 0: any number, or not known."""
+
+    @property
+    def node(self) -> HostPort:
+        """The node of the connection, or of the next one."""
+        return self._options.nodes[self._next % len(self._options.nodes)]
+
+    def lacks_permission(self, error: BaseException) -> ClusterError:
+        """Return the error for a user to whom RabbitMQ denies something."""
+        user, vhost = self._options.user, self._options.vhost
+        command = shlex.join(["rabbitmqctl", "set_permissions", "-p", vhost, user, *[".*"] * 3])
+        return ClusterError(
+            f"the user {user!r} needs all permissions in RabbitMQ's virtual host {vhost!r}: run "
+            f"`{command}` ({error})"
+        )
+
+    async def open(self) -> NodeConnection:
+        """Return the connection, made anew if it is lost.
+
+        Raises `ClusterError` if no node accepts one.
+        """
+        async with self._opening:
+            if self._connection is not None:
+                if not self._connection.is_closed:
+                    return self._connection
+                self._next += 1  # that node may be gone
+            try:
+                self._connection = await self._connect_to_any()
+            except ClusterError as error:
+                self.failure = str(error)
+                raise
+            self.failure = None
+            self.channel_max = self._connection.connection_tune.channel_max
+            return self._connection
+
+    async def _connect_to_any(self) -> NodeConnection:
+        """Try the nodes one after the other, and the next one also if one does not answer soon."""
+        nodes, now = self._options.nodes, asyncio.get_running_loop().time()
+        left = deque(
+            sorted(
+                range(self._next, self._next + len(nodes)),
+                key=lambda number: self._avoided.get(nodes[number % len(nodes)], 0) > now,
+            )
+        )
+        trying: dict[asyncio.Task[NodeConnection], int] = {}
+        reasons = []
+        try:
+            while left or trying:
+                if left:
+                    number = left.popleft()
+                    connecting = self._connect(nodes[number % len(nodes)])
+                    trying[asyncio.create_task(connecting)] = number
+                done, _ = await asyncio.wait(
+                    trying,
+                    timeout=_HEAD_START if left else None,
+                    return_when=asyncio.FIRST_COMPLETED,
+                )
+                for task in done:
+                    try:
+                        connected = task.result()
+                    except FAILURES as error:
+                        node = nodes[trying.pop(task) % len(nodes)]
+                        reasons.append(f"{format_address(node)}: {self._explain(error)}")
+                    else:
+                        self._next = trying.pop(task)
+                        return connected
+        finally:
+            for task in trying:
+                self._discard(task)
+        raise ClusterError(f"no RabbitMQ node lets this server in: {'; '.join(reasons)}")
+
+    def _discard(self, connecting: asyncio.Task[NodeConnection]) -> None:
+        """End an attempt that nobody waits for, even if it succeeds."""
+
+        def ended(task: asyncio.Task[NodeConnection]) -> None:
+            self._discarded.discard(task)
+            if not task.cancelled() and task.exception() is None:
+                task.result().abort()
+
+        self._discarded.add(connecting)
+        connecting.cancel()
+        connecting.add_done_callback(ended)
+
+    def leave(self) -> None:
+        """Close the connection at once, though it seems to work. The next is to another node."""
+        if self._connection is not None:
+            self._connection.abort()
+
+    async def channel(self, *, confirms: bool = False) -> Channel:
+        """Return a new channel; wait for the cluster if necessary.
+
+        Raises `Unavailable` if none can be had within the time-out.
+        """
+        problem: BaseException | None = None
+        try:
+            async with asyncio.timeout(self._options.timeout):
+                while not self._closed:
+                    try:
+                        connection = await self.open()
+                        channel = await connection.channel(publisher_confirms=confirms)
+                        return cast("Channel", channel)
+                    except (ClusterError, *FAILURES) as error:
+                        problem = error
+                    await asyncio.sleep(_PAUSE)
+        except TimeoutError:
+            pass
+        if self._closed:
+            raise Unavailable("the broker is stopping")
+        raise Unavailable(str(problem) or "RabbitMQ does not answer")
+
+    def blocked(self) -> bool:
+        """Whether RabbitMQ has an alarm and reads no publishes."""
+        connection = self._connection
+        if connection is None or connection.is_closed:
+            return False
+        ready = connection.ready()
+        try:
+            ready.send(None)
+        except StopIteration:
+            return False
+        ready.close()
+        return True
+
+    async def close(self) -> None:
+        """Close it for good."""
+        self._closed = True
+        if self._connection is not None:
+            with suppress(*FAILURES):
+                async with asyncio.timeout(_CLOSE_TIMEOUT):
+                    await self._connection.close()
+
+    async def _connect(self, node: HostPort) -> NodeConnection:
+        options = self._options
+        login = f"{quote(options.user, safe='')}:{quote(options.password, safe='')}"
+        where = f"{format_address(node)}/{quote(options.vhost, safe='')}?heartbeat={HEARTBEAT}"
+        connection = NodeConnection(
+            f"{'amqps' if options.tls else 'amqp'}://{login}@{where}",
+            tls=options.tls,
+            name=f"ciphermq: {self._purpose}",
+        )
+        async with asyncio.timeout(_CONNECT_TIMEOUT):
+            await connection.connect()
+        return connection
+
+    def _explain(self, error: BaseException) -> str:
+        """Return what went wrong and what to do, without the password."""
+        options = self._options
+        while isinstance(error.__cause__, OSError):
+            error = error.__cause__
+        said = str(error)
+        # aiormq says only that the virtual host was not opened, and not RabbitMQ's reason.
+        if "vhost" in said or "Connection.OpenOk" in said:
+            return (
+                f"the virtual host {options.vhost!r} is missing there, or the user "
+                f"{options.user!r} has no permission for it (`rabbitmqctl add_vhost`, "
+                "`rabbitmqctl set_permissions`)"
+            )
+        if "ACCESS_REFUSED" in said:
+            return f"the log-in of the user {options.user!r} was refused: check its password"
+        match error:
+            case TimeoutError():
+                return f"it did not answer within {_CONNECT_TIMEOUT:g} s"
+            case ssl.SSLCertVerificationError():
+                return f"its certificate can't be verified ({error.verify_message})"
+            case ssl.SSLError() if error.reason == "WRONG_VERSION_NUMBER":
+                return "that port has no TLS: name the node's TLS port, or set engine.tls = false"
+            case ssl.SSLError():
+                return f"TLS failed: {error.reason or error}"
+            case gaierror():
+                return f"the host's name is unknown ({error.strerror})"
+            case ConnectionRefusedError():
+                return "nothing listens there (connection refused)"
+            case _:
+                secret = options.password
+                return (said.replace(secret, "(hidden)") if secret else said) or repr(error)
+
+
+class ConnectionPool:
+    """As many connections as readers of queues need.
+
+    RabbitMQ allows 2047 channels on a connection unless its `channel_max` says otherwise, and ends
+    the connection that opens one more.
+    """
+
+    def __init__(self, options: ClusterOptions, purpose: str) -> None:
+        self._options = options
+        self._purpose = purpose
+        self._users: dict[ClusterConnection, int] = {}
+        self._avoided: dict[HostPort, float] = {}
+
+    def __len__(self) -> int:
+        return len(self._users)
+
+    def take(self) -> ClusterConnection:
+        """Return a connection that has room for one more channel."""
+        now = asyncio.get_running_loop().time()
+        allowed = [max(1, each.channel_max // 2) for each in self._users if each.channel_max]
+        most = min([MOST_CHANNELS, *allowed])
+        room = (
+            each
+            for each, users in self._users.items()
+            if users < most and self._avoided.get(each.node, 0) <= now
+        )
+        connection = next(room, None) or ClusterConnection(
+            self._options, self._purpose, avoided=self._avoided
+        )
+        self._users[connection] = self._users.get(connection, 0) + 1
+        return connection
+
+    def avoid(self, node: HostPort) -> None:
+        """Take connections to other nodes for a while."""
+        self._avoided[node] = asyncio.get_running_loop().time() + _AVOIDED
+
+    def give_back(self, connection: ClusterConnection) -> None:
+        """Note that a channel is not needed any more."""
+        self._users[connection] -= 1
+
+    async def close(self) -> None:
+        """Close all connections for good."""
+        await asyncio.gather(*(connection.close() for connection in self._users))

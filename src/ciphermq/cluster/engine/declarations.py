@@ -1,0 +1,354 @@
+"""Queues, exchanges and bindings in RabbitMQ itself: how they are declared, and what they hold."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+from typing import Any, Final, NamedTuple
+
+import msgspec
+from aiormq import Channel
+from aiormq.abc import DeliveredMessage
+from aiormq.exceptions import (
+    ChannelAccessRefused,
+    ChannelLockedResource,
+    ChannelNotFoundEntity,
+    ChannelPreconditionFailed,
+)
+
+from ciphermq.cluster.engine.connections import (
+    FAILURES,
+    ClusterConnection,
+    close_channel,
+    end_tasks,
+)
+from ciphermq.cluster.engine.messages import foreign_properties
+from ciphermq.cluster.engine.names import RESERVED
+from ciphermq.cluster.engine.probe import ExactCounts, QueueProbe
+from ciphermq.cluster.engine.publisher import ConfirmedPublisher
+from ciphermq.errors import (
+    BadRequest,
+    NotFound,
+    PreconditionFailed,
+    Refused,
+    ResourceLimit,
+    Unavailable,
+)
+from ciphermq.protocol.ids import DEAD_PREFIX
+from ciphermq.protocol.topology import Binding, ExchangeSpec, QueueSpec
+
+EXPIRED: Final = "ciphermq.expired"
+"""The queue to which RabbitMQ moves what has expired in any other."""
+DUE: Final = "ciphermq.due"
+"""The queue to which RabbitMQ moves delayed batches after a part of their time."""
+DELAY: Final = "ciphermq.delay."
+"""Begins the names of the queues in which they wait, see `delays`."""
+FOREIGN: Final = "ciphermq.foreign"
+"""The queue of messages that no server has published."""
+
+_QUORUM: Final = {"x-queue-type": "quorum", "x-overflow": "reject-publish"}
+_NO_DELIVERY_LIMIT: Final = {"x-delivery-limit": 2**31 - 1}
+"""RabbitMQ 4 drops a message after 20 deliveries unless a queue says otherwise, and 3 doesn't know
+its -1. The servers count the tries."""
+_EXPIRES: Final = {
+    "x-dead-letter-exchange": "",
+    "x-dead-letter-routing-key": EXPIRED,
+    "x-dead-letter-strategy": "at-least-once",
+}
+_PROMPT_RETURN: Final = "x-consumer-disconnected-timeout"
+"""RabbitMQ 4.3 keeps a lost node's deliveries for so many ms, by default for longer than `order`
+waits for them. Older versions return them at once, and ignore this argument."""
+_FRESH: Final = 0.25
+"""Seconds for which a queue's counts are not asked again."""
+_ROUND: Final = 5.0
+"""Seconds between two counts of all queues, or more if a count takes long:"""
+_SHARE: Final = 10
+"""so many times as long as it takes."""
+_DEFAULTS: Final = QueueSpec("")
+
+# RabbitMQ's reasons are told apart by their beginnings: a client's name follows, which could
+# imitate any words, and after 255 bytes the text is cut off.
+_ABSENT: Final = ("NOT_FOUND - no queue", "NOT_FOUND - no exchange")
+"""RabbitMQ has the same code, with other words, for a queue that it can't reach."""
+_OTHER_SETTINGS: Final = "PRECONDITION_FAILED - inequivalent arg"
+_AT_LIMIT: Final = "PRECONDITION_FAILED - cannot declare"
+
+
+class _Counts(NamedTuple):
+    at: float
+    batches: int
+    consumers: int
+    """Those of other servers."""
+
+
+def has_limit(spec: QueueSpec) -> bool:
+    """Whether the queue can be full."""
+    return (spec.max_messages, spec.max_bytes) != (_DEFAULTS.max_messages, _DEFAULTS.max_bytes)
+
+
+def exceeded(spec: QueueSpec) -> list[str]:
+    """Return the limits, of those that RabbitMQ knows, that are higher than they were declared."""
+    declared = spec.declared or spec
+    return [
+        member
+        for member in ("max_messages", "max_bytes", "ttl_ms")
+        if (getattr(spec, member) or math.inf) > (getattr(declared, member) or math.inf)
+    ]
+
+
+def arguments(spec: QueueSpec) -> dict[str, Any]:
+    """Return the arguments of a queue in RabbitMQ, where they can never change.
+
+    They are those of its declaration, without the limits that another engine has raised since.
+    """
+    if spec.declared is not None:
+        unlimited = {member: getattr(_DEFAULTS, member) for member in exceeded(spec)}
+        spec = msgspec.structs.replace(spec.declared, **unlimited)
+    found: dict[str, Any] = {**_QUORUM, **_NO_DELIVERY_LIMIT}
+    if spec.name.startswith(DEAD_PREFIX) or spec.name in {EXPIRED, DUE, FOREIGN}:
+        return found
+    found |= _EXPIRES
+    if spec.ttl_ms:
+        found["x-message-ttl"] = spec.ttl_ms
+    if spec.name.startswith(DELAY):
+        found["x-dead-letter-routing-key"] = DUE
+    if spec.max_messages != _DEFAULTS.max_messages:
+        found["x-max-length"] = spec.max_messages
+    if spec.max_bytes != _DEFAULTS.max_bytes:
+        found["x-max-length-bytes"] = spec.max_bytes
+    return found
+
+
+def explain(what: str, error: BaseException) -> Refused:
+    """Return the error for a client, with the cause for which RabbitMQ has refused `what`."""
+    said = str(error)
+    match error:
+        case ChannelPreconditionFailed() if said.startswith(_AT_LIMIT):
+            return ResourceLimit(
+                f"{what} can't be made: RabbitMQ has as many as its limit allows ({said}). Delete "
+                "some, or raise the limit: max-queues of the virtual host (`rabbitmqctl "
+                "set_vhost_limits`), or cluster_queue_limit or cluster_exchange_limit in "
+                "rabbitmq.conf"
+            )
+        case ChannelPreconditionFailed() if not said.startswith(_OTHER_SETTINGS):
+            return PreconditionFailed(f"RabbitMQ refuses {what}: {said}")
+        case ChannelPreconditionFailed() | ChannelLockedResource():
+            return PreconditionFailed(
+                f"{what} exists in RabbitMQ with other settings than a server gives it ({said}). "
+                "Another program may have made it, as a classic queue for example, and may have "
+                "messages in it. It was not changed: use another name or virtual host, or delete "
+                "it there"
+            )
+        case ChannelAccessRefused():
+            return BadRequest(f"RabbitMQ does not allow {what}: {said}")
+        case ChannelNotFoundEntity() if said.startswith(_ABSENT):
+            return NotFound(f"{what} is not in RabbitMQ: {said}")
+        case _:
+            return Unavailable(f"RabbitMQ can't be asked for {what}: {said}")
+
+
+class Declarations:
+    """Declares and deletes, each on a channel of its own, which an error closes."""
+
+    def __init__(self, connection: ClusterConnection) -> None:
+        self._connection = connection
+        self._counts: dict[str, _Counts] = {}
+        self._asked: set[str] = set()
+        self._wake = asyncio.Event()
+        self._counter: asyncio.Task[None] | None = None
+        self.on_count: Callable[[str, int], None] = lambda _name, _batches: None
+        """Is called with a queue's name and its waiting batches whenever it is counted."""
+        self.on_missing: Callable[[str], None] = lambda _: None
+        """Is called with the name of a queue that can't be counted, since RabbitMQ lacks it."""
+
+    @asynccontextmanager
+    async def _channel(self, what: str) -> AsyncIterator[Channel]:
+        """Lend a channel, and explain why RabbitMQ refuses `what`."""
+        channel = await self._connection.channel()
+        try:
+            yield channel
+        except FAILURES as error:
+            raise explain(what, error) from error
+        finally:
+            await close_channel(channel)
+
+    # --- declaring ----------------------------------------------------------------------------
+
+    async def queue(self, spec: QueueSpec) -> None:
+        """Declare a queue."""
+        # The servers' own queues need no order, and older servers declare them at their start.
+        prompt = {} if spec.name.startswith(RESERVED) else {_PROMPT_RETURN: 0}
+        try:
+            await self._declare(spec.name, arguments(spec) | prompt)
+        except PreconditionFailed as error:
+            # RabbitMQ 4.3 compares it, and a queue of an older server lacks it.
+            if not str(error.__cause__).startswith(f"{_OTHER_SETTINGS} '{_PROMPT_RETURN}'"):
+                raise
+            await self._declare(spec.name, arguments(spec))
+
+    async def _declare(self, name: str, found: dict[str, Any]) -> None:
+        async with self._channel(f"queue {name!r}") as channel:
+            await channel.queue_declare(name, durable=True, arguments=found)
+
+    async def exchange(self, spec: ExchangeSpec) -> None:
+        """Declare an exchange."""
+        async with self._channel(f"exchange {spec.name!r}") as channel:
+            await channel.exchange_declare(spec.name, exchange_type=spec.type.value, durable=True)
+
+    async def exists(self, spec: QueueSpec | ExchangeSpec) -> bool:
+        """Whether RabbitMQ has a queue, or an exchange, of that name."""
+        is_queue = isinstance(spec, QueueSpec)
+        what = f"{'queue' if is_queue else 'exchange'} {spec.name!r}"
+        try:
+            async with self._channel(what) as channel:
+                if is_queue:
+                    await channel.queue_declare(spec.name, passive=True)
+                else:
+                    await channel.exchange_declare(spec.name, passive=True)
+        except NotFound:
+            return False
+        return True
+
+    async def check(self, spec: QueueSpec | ExchangeSpec) -> None:
+        """Raise `PreconditionFailed` if it exists with other settings; declare nothing new."""
+        if not await self.exists(spec):
+            return
+        # Declaring what exists compares the settings, and changes nothing.
+        await (self.queue(spec) if isinstance(spec, QueueSpec) else self.exchange(spec))
+
+    async def delete_queue(self, name: str) -> int:
+        """Delete a queue; return how many batches were in it."""
+        self._counts.pop(name, None)
+        async with self._channel(f"queue {name!r}") as channel:
+            return (await channel.queue_delete(name)).message_count or 0
+
+    async def delete_exchange(self, name: str) -> None:
+        """Delete an exchange and its bindings."""
+        async with self._channel(f"exchange {name!r}") as channel:
+            await channel.exchange_delete(name)
+
+    async def bind(self, *bindings: Binding) -> None:
+        """Bind queues."""
+        what = f"the binding of queue {bindings[0].queue!r}" if len(bindings) == 1 else "bindings"
+        async with self._channel(what) as channel:
+            for binding in bindings:
+                await channel.queue_bind(binding.queue, binding.exchange, binding.routing_key)
+
+    async def unbind(self, binding: Binding) -> None:
+        """Remove a binding."""
+        async with self._channel(f"queue {binding.queue!r}") as channel:
+            await channel.queue_unbind(binding.queue, binding.exchange, binding.routing_key)
+
+    async def purge(self, name: str) -> int:
+        """Remove all batches that RabbitMQ has not delivered; return how many."""
+        async with self._channel(f"queue {name!r}") as channel:
+            return (await channel.queue_purge(name)).message_count or 0
+
+    # --- counting -----------------------------------------------------------------------------
+
+    async def counts(self, name: str) -> tuple[int, int]:
+        """Return how many batches wait in RabbitMQ, and how many consumers a queue has there.
+
+        Both are 0 if the queue's leader is slow. Use `exact_counts` for a destructive decision.
+        """
+        async with self._channel(f"queue {name!r}") as channel:
+            found = await channel.queue_declare(name, passive=True)
+            return found.message_count or 0, found.consumer_count or 0
+
+    @asynccontextmanager
+    async def probe(self, name: str) -> AsyncIterator[QueueProbe]:
+        """Lend a probe of a queue."""
+        async with self._channel(f"queue {name!r}") as channel:
+            probe = QueueProbe(channel, name)
+            try:
+                yield probe
+            finally:
+                await probe.leave()
+
+    async def exact_counts(self, name: str) -> ExactCounts:
+        """Return the counts of a queue's leader, however long it takes; see `probe`."""
+        async with self.probe(name) as probe:
+            return await probe.counts()
+
+    def recent_counts(self, name: str) -> tuple[int, int]:
+        """Return the last known numbers of waiting batches and of other servers' consumers.
+
+        Old numbers are asked again, for the next call.
+        """
+        found = self._counts.get(name, _Counts(0, 0, 0))
+        if time.monotonic() - found.at > _FRESH:
+            self._asked.add(name)
+            self._wake.set()
+        return found.batches, found.consumers
+
+    def start_counting(self, names: Callable[[], list[str]], here: Callable[[str], int]) -> None:
+        """Count what is asked for at once, and all queues from time to time.
+
+        `here` returns how many of RabbitMQ's consumers of a queue are this server's.
+        """
+        self._counter = asyncio.get_running_loop().create_task(self._count(names, here))
+
+    async def _count(self, names: Callable[[], list[str]], here: Callable[[str], int]) -> None:
+        loop = asyncio.get_running_loop()
+        took, all_at = 0.0, loop.time()
+        while True:
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(all_at):
+                    await self._wake.wait()
+            self._wake.clear()
+            asked, self._asked = self._asked, set()
+            began = loop.time()
+            if began >= all_at:
+                asked = set(names())
+            await self._count_these(asked, here)
+            if began >= all_at:
+                took = loop.time() - began
+                all_at = loop.time() + max(_ROUND, _SHARE * took)
+
+    async def _count_these(self, names: set[str], here: Callable[[str], int]) -> None:
+        """Count on one channel; a queue that is gone closes it."""
+        left = 0
+        while 0 < len(names) != left:  # without a channel none is counted, until the next round
+            left = len(names)
+            name = ""
+            try:
+                async with self._channel("a queue") as channel:
+                    while names:
+                        name = names.pop()
+                        found = await channel.queue_declare(name, passive=True)
+                        self._counts[name] = _Counts(
+                            time.monotonic(),
+                            found.message_count or 0,
+                            max(0, (found.consumer_count or 0) - here(name)),
+                        )
+                        self.on_count(name, found.message_count or 0)
+            except NotFound:
+                self._counts.pop(name, None)
+                self.on_missing(name)
+            except Refused:
+                continue
+
+    async def stop(self) -> None:
+        """Stop counting."""
+        if self._counter is not None:
+            await end_tasks(self._counter)
+
+
+class ForeignMessages:
+    """Keeps messages that no server has published in a queue of their own, where they harm
+    nothing."""
+
+    def __init__(self, declarations: Declarations, publisher: ConfirmedPublisher) -> None:
+        self._declarations = declarations
+        self._publisher = publisher
+        self._kept = 0
+
+    async def keep(self, message: DeliveredMessage) -> None:
+        """Store a message there. Raises `Unavailable`."""
+        await self._declarations.queue(QueueSpec(FOREIGN))
+        self._kept += 1
+        properties = foreign_properties(message.header.properties, f"foreign.{self._kept}")
+        await self._publisher.publish(message.body, properties, exchange="", key=FOREIGN)

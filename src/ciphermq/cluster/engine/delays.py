@@ -1,0 +1,134 @@
+"""Where delayed batches wait in RabbitMQ.
+
+A quorum queue lets messages expire only in their order. So there is a queue for each of some times:
+1, 2, 4 … seconds. A batch waits in the one with the longest time that ends before the batch is due.
+It then expires into the queue `DUE`, and a server sends it on: to the next such queue or, during
+the last second, to its own. Whoever reads it there holds it back until it is due.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from typing import Final
+
+import msgspec
+
+from ciphermq._common import limits
+from ciphermq._common.telemetry import get_logger
+from ciphermq.cluster.engine import messages
+from ciphermq.cluster.engine.declarations import DELAY
+from ciphermq.cluster.engine.messages import BatchState
+from ciphermq.cluster.engine.publisher import ConfirmedPublisher
+from ciphermq.cluster.engine.repair import TopologyRepair
+from ciphermq.errors import (
+    BadRequest,
+    NotFound,
+    PreconditionFailed,
+    QueueFull,
+    Refused,
+    Unavailable,
+    Unroutable,
+)
+from ciphermq.protocol.topology import QueueSpec
+from ciphermq.server.engine.clock import BrokerClock
+from ciphermq.server.engine.interface import Sealed
+
+_SECOND: Final = 1000
+_LEVELS: Final = int(limits.MAX_DELAY + limits.CLOCK_SKEW).bit_length()
+
+QUEUES: Final = tuple(
+    QueueSpec(f"{DELAY}{1 << level}", ttl_ms=_SECOND << level) for level in range(_LEVELS)
+)
+"""The queues with a time each, the shortest first."""
+_AGAIN_MS: Final = 1500
+"""After which a batch is sent again whose queue is full."""
+_MOST_KNOWN: Final = 10_000
+"""Messages that were sent on last, and are recognised if RabbitMQ delivers them again."""
+
+_log = get_logger("engine")
+
+
+def next_queue(left_ms: int) -> QueueSpec | None:
+    """Return where a batch waits that is due in `left_ms`; None: in its own queue."""
+    level = (left_ms // _SECOND).bit_length() - 1 if left_ms > 0 else -1
+    return QUEUES[min(level, _LEVELS - 1)] if level >= 0 else None
+
+
+class DelayedBatches:
+    """Sends delayed batches to where they wait, and on from there."""
+
+    def __init__(
+        self, publisher: ConfirmedPublisher, repair: TopologyRepair, clock: BrokerClock
+    ) -> None:
+        self._publisher = publisher
+        self._repair = repair
+        self._clock = clock
+        self._doubted: set[str] = set()
+        """The queues that have refused their last batch."""
+        self._sent = 0
+        self._server = secrets.token_hex(4)
+        """In the ids of messages: no two of a batch may have the same one."""
+        self._sent_on: dict[str, asyncio.Task[None]] = {}
+
+    async def send(self, sealed: Sealed, state: BatchState, names: list[str]) -> None:
+        """Publish a batch to where it waits next, on its way to the queues `names`.
+
+        Raises `Unavailable` if it can't wait there now, and otherwise what is wrong with `names`.
+        """
+        self._sent += 1
+        now, message_id = self._clock.time_of_day(), f"{state.id}.{self._server}.{self._sent}"
+        waits = next_queue(state.due_ms - now)
+        if waits is None:
+            left = self._clock.left_until(state.expires_ms)
+            properties = messages.properties(
+                state, message_id, expires_in_ms=left, copies=names[1:]
+            )
+            await self._publisher.publish(sealed, properties, exchange="", key=names[0])
+            return
+        properties = messages.properties(state, message_id, expires_in_ms=None, copies=[], to=names)
+        try:
+            await self._repair.declare_own(waits)
+            if waits.name in self._doubted:
+                await self._repair.queue(waits.name)
+                self._doubted.discard(waits.name)
+            await self._publisher.publish(sealed, properties, exchange="", key=waits.name)
+        except (BadRequest, NotFound, PreconditionFailed, QueueFull, Unroutable) as error:
+            # The queue has no leader, or somebody has deleted it: the next attempt declares it.
+            self._doubted.add(waits.name)
+            raise Unavailable(f"no batch can be delayed now: {error}") from error
+
+    async def send_on(
+        self, message_id: str, sealed: Sealed, state: BatchState, names: list[str]
+    ) -> None:
+        """Publish a batch that has waited for a part of its time.
+
+        When the channel is lost meanwhile, RabbitMQ delivers the same message again. It is not sent
+        twice then.
+
+        Raises `Unavailable` if it must be tried again.
+        """
+        sending = self._sent_on.get(message_id)
+        if sending is None:
+            sending = asyncio.create_task(self._send_on(message_id, sealed, state, names))
+            self._sent_on[message_id] = sending
+            if len(self._sent_on) > _MOST_KNOWN:
+                del self._sent_on[next(iter(self._sent_on))]
+        await asyncio.shield(sending)
+
+    async def _send_on(
+        self, message_id: str, sealed: Sealed, state: BatchState, names: list[str]
+    ) -> None:
+        try:
+            try:
+                await self.send(sealed, state, names)
+            except QueueFull:
+                again = msgspec.structs.replace(state, due_ms=self._clock.time_of_day() + _AGAIN_MS)
+                await self.send(sealed, again, names)
+            except (Unroutable, NotFound) as error:
+                if any([await self._repair.queue(name) for name in names]):
+                    raise Unavailable(str(error)) from error
+                _log.warning("a delayed batch is dropped: its queue was deleted", queue=names[0])
+        except Refused as error:  # also if a limit is lower now
+            self._sent_on.pop(message_id, None)
+            raise Unavailable(str(error)) from error

@@ -1,0 +1,218 @@
+"""Deletes a queue only if it is empty or unused, which RabbitMQ can't do for a quorum queue.
+
+A `QueueProbe` decides. Other servers publish meanwhile, until they hear of the `DeletionFence`, and
+released ones never do. So the queue may get a batch between that decision and the deletion. The
+probe consumes the queue to its end, and so has such a batch. The queue is then declared again with
+it, and the client is told that it was not empty.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
+from typing import Final
+
+from aiormq.abc import DeliveredMessage
+
+from ciphermq._common.telemetry import get_logger
+from ciphermq.cluster.catalog.topology_locks import TopologyLocks
+from ciphermq.cluster.engine import messages
+from ciphermq.cluster.engine.connections import FAILURES
+from ciphermq.cluster.engine.declarations import Declarations
+from ciphermq.cluster.engine.deliveries.returns import Returns
+from ciphermq.cluster.engine.fence import DeletionFence, DeletionOutcome
+from ciphermq.cluster.engine.probe import ExactCounts, QueueProbe
+from ciphermq.cluster.engine.publisher import ConfirmedPublisher
+from ciphermq.cluster.engine.reader import QueueReaders
+from ciphermq.cluster.engine.repair import TopologyRepair
+from ciphermq.cluster.engine.tasks import EngineTasks
+from ciphermq.cluster.engine.topology import ClusterTopology, available
+from ciphermq.errors import NotFound, PreconditionFailed, QueueFull, Refused, Unavailable
+from ciphermq.protocol.topology import QueueSpec
+from ciphermq.server.broker.queues import Queue
+from ciphermq.server.engine.clock import BrokerClock
+
+_RELEASE: Final = 3.0
+"""Seconds to wait for consumers to go: a server keeps its own for a second after its client's."""
+_PAUSE: Final = 0.1
+
+_log = get_logger("engine")
+
+
+class ConditionalDeletion:
+    """Deletes queues with ``if_empty`` or ``if_unused``."""
+
+    def __init__(
+        self,
+        topology: ClusterTopology,
+        locks: TopologyLocks,
+        declarations: Declarations,
+        repair: TopologyRepair,
+        fence: DeletionFence,
+        readers: QueueReaders,
+        returns: Returns,
+        publisher: ConfirmedPublisher,
+        clock: BrokerClock,
+        tasks: EngineTasks,
+    ) -> None:
+        self._topology = topology
+        self._locks = locks
+        self._declarations = declarations
+        self._repair = repair
+        self._fence = fence
+        self._readers = readers
+        self._returns = returns
+        self._publisher = publisher
+        self._clock = clock
+        self._tasks = tasks
+
+    async def delete(self, queue: Queue, *, if_empty: bool, if_unused: bool) -> int:
+        """Delete a queue; return how many batches were lost with it.
+
+        Raises `PreconditionFailed` unless the conditions hold for certain, `NotFound`, and
+        `Unavailable`.
+        """
+        # The client's disconnection must not end this between the deletion and the rescue.
+        task = self._tasks.track(self._delete(queue, if_empty=if_empty, if_unused=if_unused))
+        return await asyncio.shield(task)
+
+    async def _delete(self, queue: Queue, *, if_empty: bool, if_unused: bool) -> int:
+        name = queue.spec.name
+        self._check_here(name, if_empty=if_empty, if_unused=if_unused)
+        async with self._without_readers(name):
+            await self._wait_for_consumers(name, if_empty=if_empty)
+            if if_empty:
+                await self._delete_empty(queue, if_unused=if_unused)
+                return 0
+            return await self._topology.delete_queue(queue, partial(self._require_unused, name))
+
+    async def _require_unused(self, name: str) -> None:
+        if consumers := (await self._declarations.exact_counts(name)).consumers:
+            raise _in_use(name, consumers)
+        # RabbitMQ doesn't know a consumer that has begun at a paused reader.
+        self._check_here(name, if_empty=False, if_unused=True)
+
+    def _check_here(self, name: str, *, if_empty: bool, if_unused: bool) -> None:
+        here = [reader.queue for reader in self._readers.of(name)]
+        if if_empty and (held := sum(each.messages for each in here)):
+            waiting, _ = self._declarations.recent_counts(name)
+            raise _not_empty(name, held + waiting)
+        if if_unused and (consumers := sum(len(each.consumers) for each in here)):
+            raise PreconditionFailed(f"queue {name!r} has {consumers} consumers")
+
+    @asynccontextmanager
+    async def _without_readers(self, name: str) -> AsyncIterator[None]:
+        """Pause this server's readers, so that RabbitMQ counts only those that hold messages."""
+        readers = self._readers.of(name)
+        try:
+            for reader in readers:
+                with suppress(Refused, *FAILURES):  # a lost channel has returned everything
+                    await reader.stop()
+                await self._returns.return_ready(reader)
+                await reader.flush()
+            yield
+        finally:
+            for reader in readers:
+                reader.go_on()
+
+    async def _wait_for_consumers(self, name: str, *, if_empty: bool) -> None:
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + _RELEASE
+        while loop.time() < deadline:
+            waiting, consumers = await self._declarations.counts(name)
+            if not consumers or (if_empty and waiting):
+                return
+            await asyncio.sleep(_PAUSE)
+
+    async def _delete_empty(self, queue: Queue, *, if_unused: bool) -> None:
+        name = queue.spec.name
+        late: list[DeliveredMessage] = []
+        fence = AsyncExitStack()
+
+        async def delete(spec: QueueSpec) -> None:
+            async with self._declarations.probe(name) as probe:
+                _require_empty(name, await probe.counts(), if_unused=if_unused)
+                # Only now: a refusal is not to disturb senders.
+                deletion = await fence.enter_async_context(self._fence.around(name))
+                _require_empty(name, await probe.counts(), if_unused=if_unused)
+                self._check_here(name, if_empty=True, if_unused=if_unused)
+                deletion.outcome = DeletionOutcome.UNKNOWN
+                await self._delete_behind(probe, name, late)
+            if late:
+                # Still under the lock, or another server would report the queue as lost.
+                await self._declarations.queue(spec)
+                raise _not_empty(name, len(late))
+            deletion.outcome = DeletionOutcome.DELETED
+
+        async with fence:
+            try:
+                found = await available(self._locks.remove_queue(name, delete))
+            finally:
+                if late:
+                    await self._rescue(name, late)
+            await self._topology.deleted(queue)
+        if not found:
+            raise NotFound(f"there is no queue {name!r}")
+
+    async def _delete_behind(
+        self, probe: QueueProbe, name: str, late: list[DeliveredMessage]
+    ) -> None:
+        """Delete a queue in RabbitMQ; add to `late` what has come into it since it was empty."""
+        try:
+            await self._declarations.delete_queue(name)
+            await probe.wait_for_deletion()
+        finally:  # without an answer, it may be deleted all the same
+            late += probe.received
+
+    async def _rescue(self, name: str, late: list[DeliveredMessage]) -> None:
+        """Publish again what was confirmed while the queue was being deleted."""
+        until_done = self._tasks.until_done
+        try:
+            if await until_done(partial(self._repair.queue, name, rebind=True)):
+                for message in late:
+                    await until_done(partial(self._publish, name, message))
+        except Refused as error:
+            _log.error(
+                "batches that came while a queue was being deleted are lost",
+                queue=name,
+                reason=str(error),
+            )
+
+    async def _publish(self, name: str, message: DeliveredMessage) -> None:
+        found, message_id = message.header.properties, f"rescued.{secrets.token_hex(8)}"
+        if (state := messages.read(found)) is None:
+            properties = messages.foreign_properties(found, message_id)
+        else:
+            left_ms = self._clock.left_until(state.expires_ms) if state.dead is None else None
+            properties = messages.properties(state, message_id, expires_in_ms=left_ms, copies=[])
+        try:
+            await self._publisher.publish(message.body, properties, exchange="", key=name)
+        except QueueFull as error:  # until somebody receives
+            raise Unavailable(str(error)) from error
+
+
+def _require_empty(name: str, counts: ExactCounts, *, if_unused: bool) -> None:
+    if counts.batches:
+        raise _not_empty(name, counts.batches)
+    if counts.consumers and if_unused:
+        raise _in_use(name, counts.consumers)
+    if counts.consumers:
+        raise PreconditionFailed(
+            f"queue {name!r} may hold unacknowledged messages: it has {counts.consumers} "
+            "consumers, and RabbitMQ doesn't tell what they hold. Stop them first, or delete the "
+            "queue without if_empty"
+        )
+
+
+def _not_empty(name: str, batches: int) -> PreconditionFailed:
+    return PreconditionFailed(f"queue {name!r} holds {batches} messages")
+
+
+def _in_use(name: str, consumers: int) -> PreconditionFailed:
+    return PreconditionFailed(
+        f"queue {name!r} has {consumers} consumers; in a cluster, a client that holds "
+        "unacknowledged messages counts as one"
+    )

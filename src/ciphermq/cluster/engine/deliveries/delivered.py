@@ -1,0 +1,278 @@
+"""What RabbitMQ has delivered to this server, in memory, until it is acknowledged to RabbitMQ."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections import deque
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple, Protocol
+
+import msgspec
+
+from ciphermq.cluster.engine.messages import BatchState
+from ciphermq.protocol.payload import may_announce
+from ciphermq.server.broker.payloads import UnfinishedPayload
+from ciphermq.server.broker.queues import StoredBatch
+from ciphermq.server.broker.records import RecordKind
+from ciphermq.server.engine.dispatch import Callback, Event
+from ciphermq.server.engine.interface import Sealed
+from ciphermq.server.engine.queue_state import log_abandoned
+
+_LATELY: Final = 4096
+"""How many of the last settled batches are remembered, since their acks may be on their way."""
+
+
+class Acknowledger(Protocol):
+    """Something to which RabbitMQ has delivered messages."""
+
+    @property
+    def channel(self) -> object:
+        """The channel to which the tags belong."""
+
+    def ack(self, tag: int) -> None:
+        """Acknowledge the delivery with this tag."""
+
+    async def flush(self) -> None:
+        """Wait until RabbitMQ has read all that was acknowledged."""
+
+
+class Origin(NamedTuple):
+    """Where a batch came from, and as what."""
+
+    reader: Acknowledger
+    tag: int
+    state: BatchState
+    queue: str
+    at_ms: int
+    """When it came."""
+    message_id: str | None
+
+    @property
+    def key(self) -> str:
+        """See `delivery_key`."""
+        return delivery_key(self.queue, self.message_id, self.state)
+
+
+def delivery_key(queue: str, message_id: str | None, state: BatchState) -> str:
+    """Return what is the same, at all servers, each time that RabbitMQ delivers a message.
+
+    A batch's id is not enough: its sender chooses it, and the rest of a batch has it, too.
+    """
+    return hashlib.sha256(msgspec.json.encode((queue, message_id, state))).hexdigest()[:32]
+
+
+class KeptBatch:
+    """The `Acknowledger` of a batch whose channel has timed out, see `timeouts`."""
+
+    def __init__(self, seq: int, origin: Origin, on_ack: Callable[[KeptBatch], None]) -> None:
+        self.seq = seq
+        self.reader = origin.reader
+        self.key = origin.key
+        self._on_ack = on_ack
+
+    @property
+    def channel(self) -> object:
+        """None, which never changes."""
+        return None
+
+    def ack(self, tag: int) -> None:
+        """Have the batch acknowledged wherever RabbitMQ delivers it again."""
+        self._on_ack(self)
+
+    async def flush(self) -> None:
+        """Do nothing: no channel has the batch."""
+
+
+class V1Acks:
+    """Readers of which messages of 1.x are acknowledged at this moment.
+
+    A client of 1.x has no Inbox that would drop a message which comes again. So its ack is
+    confirmed when RabbitMQ has read it: then a crash of this server can't undo it.
+    """
+
+    def __init__(self) -> None:
+        self._readers: dict[Acknowledger, None] = {}
+        self._read: asyncio.Future[None] | None = None
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def __bool__(self) -> bool:
+        """Whether there are any."""
+        return bool(self._readers)
+
+    def add(self, reader: Acknowledger) -> None:
+        """Note that a message is acknowledged."""
+        self._readers[reader] = None
+
+    def read_after(self, outcome: asyncio.Future[Any]) -> asyncio.Future[Any]:
+        """Return the outcome of an ack when RabbitMQ has read all acks of this moment, too."""
+        if self._read is None:
+            loop = asyncio.get_running_loop()
+            self._read = loop.create_future()
+            loop.call_soon(self._flush, self._read)
+        return asyncio.gather(outcome, asyncio.shield(self._read))
+
+    def _flush(self, read: asyncio.Future[None]) -> None:
+        readers, self._readers, self._read = self._readers, {}, None
+
+        async def flush() -> None:
+            # A lost connection is no error: the message comes again, and its client acks it again.
+            await asyncio.gather(*(each.flush() for each in readers), return_exceptions=True)
+            read.set_result(None)
+
+        task = asyncio.get_running_loop().create_task(flush())
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+
+class DeliveredBatches:
+    """The broker's `JournalPort`, without a journal, and the dispatch's storage.
+
+    The broker's records need not be kept: whatever a server forgets, RabbitMQ delivers again.
+    """
+
+    def __init__(self, clock: Callable[[], int]) -> None:
+        self._clock = clock
+        self._bodies: dict[int, Sealed] = {}
+        self._origins: dict[int, Origin] = {}
+        self._by_reader: dict[Acknowledger, dict[int, None]] = {}
+        self._settled: deque[Origin] = deque(maxlen=_LATELY)
+        self.last_lsn = 0
+        self.events: list[Event] = []
+        self.acked = self.dead = 0
+        self.on_move: Callable[[], None] = _ignore
+        """Is called when the broker moves messages to other queues."""
+        self.on_announcement: Callable[[StoredBatch, Origin], None] = _acknowledge
+        """Is called when a message is settled that may announce a payload, and acknowledges it."""
+        self.v1_acks = V1Acks()
+
+    @property
+    def failure(self) -> Exception | None:
+        """None: a lost cluster is waited for."""
+        return None
+
+    @property
+    def size(self) -> int:
+        """The bytes in memory."""
+        return sum(map(len, self._bodies.values()))
+
+    def add(self, sealed: Sealed, origin: Origin) -> int:
+        """Keep a delivered batch; return its seq."""
+        self.last_lsn += 1
+        self._bodies[self.last_lsn] = sealed
+        self._origins[self.last_lsn] = origin
+        self._by_reader.setdefault(origin.reader, {})[self.last_lsn] = None
+        return self.last_lsn
+
+    def origin(self, batch: StoredBatch) -> Origin | None:
+        """Return where the batch came from; None if that is gone."""
+        return self._origins.get(batch.seq)
+
+    def disown(self, seq: int) -> Origin | None:
+        """Forget where a batch came from, so that it isn't acknowledged; return it."""
+        origin = self._origins.pop(seq, None)
+        if origin is not None:
+            of_reader = self._by_reader[origin.reader]
+            del of_reader[seq]
+            if not of_reader:
+                del self._by_reader[origin.reader]
+        return origin
+
+    def disown_all(self, reader: Acknowledger) -> list[int]:
+        """Forget where all batches of a reader came from, whose channel is lost; return their
+        seqs."""
+        seqs = list(self._by_reader.get(reader, ()))
+        for seq in seqs:
+            self.disown(seq)
+        return seqs
+
+    # --- after a timeout of RabbitMQ ----------------------------------------------------------
+
+    def keep(self, reader: Acknowledger, on_ack: Callable[[KeptBatch], None]) -> list[KeptBatch]:
+        """Detach the batches of a reader from its channel."""
+        kept = []
+        for seq in self._by_reader.pop(reader, ()):
+            kept.append(batch := KeptBatch(seq, self._origins[seq], on_ack))
+            self._origins[seq] = self._origins[seq]._replace(reader=batch)
+            self._by_reader[batch] = {seq: None}
+        return kept
+
+    def holds(self, kept: KeptBatch) -> bool:
+        """Whether a batch is still here, and without a channel."""
+        return kept in self._by_reader
+
+    def resume(self, kept: KeptBatch, tag: int) -> None:
+        """Attach a batch to the delivery by which its reader has got it again."""
+        del self._by_reader[kept]
+        self._origins[kept.seq] = self._origins[kept.seq]._replace(reader=kept.reader, tag=tag)
+        self._by_reader.setdefault(kept.reader, {})[kept.seq] = None
+
+    def lately_settled(self, reader: Acknowledger) -> list[str]:
+        """Return the keys of a reader's last settled batches."""
+        return [each.key for each in self._settled if each.reader is reader]
+
+    # --- for the broker -----------------------------------------------------------------------
+
+    def append(self, kind: int, meta: bytes, payload: Sealed | None = None) -> int:
+        """Number a record."""
+        self.last_lsn += 1
+        if kind == RecordKind.DEAD:
+            self.on_move()
+        return self.last_lsn
+
+    def finished(self, batch: StoredBatch) -> None:
+        """Acknowledge a batch that is settled."""
+        self._bodies.pop(batch.seq, None)
+        origin = self.disown(batch.seq)
+        if origin is None:
+            return
+        self._settled.append(origin)
+        if batch.count == 1 and batch.v1:
+            self.v1_acks.add(origin.reader)
+        elif batch.count == 1 and may_announce(batch.id):
+            self.on_announcement(batch, origin)
+            # A kept batch can't wait for the database: another server would give it out meanwhile.
+            if not isinstance(origin.reader, KeptBatch):
+                return
+        origin.reader.ack(origin.tag)
+
+    def count(self, event: str, batch: StoredBatch, messages: int) -> None:
+        """Count acknowledged messages and dead letters."""
+        if event == "acked":
+            self.acked += messages
+        else:
+            self.dead += messages
+        self.emit(event, batch.batch_id, messages)
+
+    def abandoned(self, payload: UnfinishedPayload) -> None:
+        """Log a payload that is deleted because its sender did not finish it."""
+        log_abandoned(payload)
+
+    # --- for the dispatch ---------------------------------------------------------------------
+
+    def emit(self, event: str, batch_id: bytes, messages: int) -> None:
+        """Tell who wants to know of an event."""
+        for callback in self.events:
+            callback(event, batch_id, messages, self._clock())
+
+    def fresh(self, seq: int) -> Sealed | None:
+        """Return a batch's bytes."""
+        return self._bodies.get(seq)
+
+    def load(self, batch: StoredBatch) -> asyncio.Future[Sealed]:
+        """Return a batch's bytes as a future that is done."""
+        future: asyncio.Future[Sealed] = asyncio.get_running_loop().create_future()
+        future.set_result(self._bodies[batch.seq])
+        return future
+
+    def read(self, batch: StoredBatch, callback: Callback) -> None:
+        """Give a batch's bytes to the callback."""
+        asyncio.get_running_loop().call_soon(callback, self._bodies[batch.seq])
+
+
+def _ignore() -> None:
+    pass
+
+
+def _acknowledge(_batch: StoredBatch, origin: Origin) -> None:
+    origin.reader.ack(origin.tag)

@@ -1,0 +1,270 @@
+"""Takes what RabbitMQ delivers, and puts it into the broker's queues."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+from aiormq.abc import DeliveredMessage
+
+from ciphermq._common.telemetry import get_logger
+from ciphermq.cluster.engine import messages
+from ciphermq.cluster.engine.connections import FAILURES
+from ciphermq.cluster.engine.declarations import DUE, EXPIRED, ForeignMessages
+from ciphermq.cluster.engine.delays import DelayedBatches
+from ciphermq.cluster.engine.deliveries.delivered import DeliveredBatches, Origin
+from ciphermq.cluster.engine.deliveries.timeouts import ConsumerTimeouts
+from ciphermq.cluster.engine.messages import BatchState
+from ciphermq.cluster.engine.order import ArrivalOrder
+from ciphermq.cluster.engine.reader import QueueReader
+from ciphermq.cluster.engine.tasks import EngineTasks
+from ciphermq.cluster.engine.topology import ClusterTopology
+from ciphermq.errors import NotFound, Refused
+from ciphermq.protocol import bitmap
+from ciphermq.server.broker import Broker
+from ciphermq.server.broker.queues import Queue, QueueEntry
+
+_HELD: Final = 2.0
+"""Seconds that a batch waits for an earlier one of its sender, see `order`."""
+_LOOK: Final = 0.25
+"""Seconds between two looks whether a consumer of a lost channel is still there."""
+
+_Delivered = tuple[DeliveredMessage, BatchState]
+
+_log = get_logger("engine")
+
+
+class DeliveryIntake:
+    """The messages that RabbitMQ gives to this server's readers."""
+
+    def __init__(
+        self,
+        broker: Broker,
+        store: DeliveredBatches,
+        topology: ClusterTopology,
+        foreign: ForeignMessages,
+        delayed: DelayedBatches,
+        clock: Callable[[], int],
+        tasks: EngineTasks,
+        *,
+        is_repeat: Callable[[QueueEntry], bool],
+        wake: Callable[[], None],
+    ) -> None:
+        """`is_repeat`: whether an announced payload has come before. `wake`: deliver to clients."""
+        self._broker = broker
+        self._store = store
+        self._topology = topology
+        self._foreign = foreign
+        self._delayed = delayed
+        self._clock = clock
+        self._tasks = tasks
+        self._is_repeat = is_repeat
+        self._wake = wake
+        self.timeouts = ConsumerTimeouts(store, tasks, self._give_out_later)
+
+    def take(self, reader: QueueReader, message: DeliveredMessage) -> None:
+        """Take a message from the queue that the reader reads."""
+        if reader.key == EXPIRED:
+            self._on_expired(reader, message)
+        elif reader.key == DUE:
+            self._on_due(reader, message)
+        else:
+            self._on_batch(reader, message)
+
+    # --- clients' queues ----------------------------------------------------------------------
+
+    def _on_batch(self, reader: QueueReader, message: DeliveredMessage) -> None:
+        """Put a message from RabbitMQ into the reader's queue."""
+        state = messages.read(message.header.properties)
+        if state is None:
+            self._tasks.start(self._set_aside(reader, message))
+            return
+        reader.identify(message, state.id, state.sender)
+        if (order := reader.order) is None:
+            self._give_out(reader, [(message, state)])
+            return
+        after, now = messages.sent_after(message), asyncio.get_running_loop().time()
+        ready = order.add(
+            (message, state),
+            state.id,
+            sender=state.sender,
+            after=after,
+            now=now,
+            published_ms=state.published_ms,
+        )
+        if ready:
+            self._give_out(reader, ready)
+            return
+        if not order.watched:
+            self._hold_until(now + _HELD, reader, order)
+        reader.adjust()  # what it waits for may not fit otherwise
+
+    def _hold_until(self, end: float, reader: QueueReader, order: ArrivalOrder[_Delivered]) -> None:
+        order.watched = True
+        asyncio.get_running_loop().call_at(end, self._look_at_held, reader, order)
+
+    def _look_at_held(self, reader: QueueReader, order: ArrivalOrder[_Delivered]) -> None:
+        """Give out all that waits if one has waited for long: others may have had the earlier."""
+        order.watched = False
+        if not order or reader.order is not order or reader.closed:
+            return
+        if (end := order.since + _HELD) > asyncio.get_running_loop().time():
+            self._hold_until(end, reader, order)
+        elif reader.is_wary():
+            order.watched = True
+            self._tasks.start(self._outlast_former_consumer(reader, order, order.since))
+        else:
+            self._give_up(reader, order)
+
+    async def _outlast_former_consumer(
+        self, reader: QueueReader, order: ArrivalOrder[_Delivered], since: float
+    ) -> None:
+        """Hold back for as long as the earlier batch may be with a consumer of a lost channel.
+
+        A node that hangs while it stops keeps such consumers for many seconds.
+        """
+        patience = _LOOK
+
+        def waits() -> bool:
+            return bool(order) and order.since == since and reader.order is order
+
+        with suppress(Refused, *FAILURES):  # a lost channel has ended this order
+            while waits() and await reader.has_former_consumer():
+                patience = _HELD
+                await asyncio.sleep(_LOOK)
+            if waits():
+                await reader.get()  # the consumers may have all that they can, so that none comes
+                await asyncio.sleep(patience)
+        if waits() and not reader.closed:
+            self._give_up(reader, order)
+        else:
+            self._look_at_held(reader, order)
+
+    def _give_up(self, reader: QueueReader, order: ArrivalOrder[_Delivered]) -> None:
+        reader.order = None
+        self._give_out(reader, order.give_up())
+
+    def _give_out(self, reader: QueueReader, delivered: list[_Delivered]) -> None:
+        for message, state in delivered:
+            if self.timeouts.admit(reader, message, state, reader.name):
+                self._enqueue(reader, message, state)
+
+    def _give_out_later(
+        self, reader: QueueReader, message: DeliveredMessage, state: BatchState
+    ) -> None:
+        if reader.key == EXPIRED:
+            self._on_expired(reader, message, admitted=True)
+        else:
+            self._enqueue(reader, message, state)
+
+    def _enqueue(self, reader: QueueReader, message: DeliveredMessage, state: BatchState) -> None:
+        entry = self._place(reader, message, state, reader.queue)
+        if entry.batch.count == 1 and self._is_repeat(entry):
+            self.remove(entry)
+        self._broker.durable(self._store.last_lsn)
+        self._wake()
+
+    def _place(
+        self, reader: QueueReader, message: DeliveredMessage, state: BatchState, queue: Queue
+    ) -> QueueEntry:
+        tag, message_id = message.delivery_tag or 0, message.header.properties.message_id
+        seq = self._store.add(
+            message.body, Origin(reader, tag, state, queue.spec.name, self._clock(), message_id)
+        )
+        batch = self._broker.state.add_batch(seq, *messages.facts_of(state, len(message.body)))
+        history = messages.history_of(state, redelivered=messages.was_delivered(message))
+        live = bitmap.decode(state.live, state.messages)
+        return self._broker.state.place(batch, queue, seq, live, history)
+
+    async def _set_aside(self, reader: QueueReader, message: DeliveredMessage) -> None:
+        """Move a message that is no batch of ours to a queue of its own, where it harms nothing."""
+        _log.error("a message in RabbitMQ is no batch, and set aside", queue=reader.name)
+        await self._tasks.until_done(lambda: self._foreign.keep(message))
+        reader.ack_message(message)
+
+    def lose_channel(self, reader: QueueReader) -> set[str]:
+        """Forget what a lost channel has delivered, or keep it if the channel has timed out.
+
+        RabbitMQ delivers it again. Return the ids of the forgotten batches that no client had.
+        """
+        if reader.timed_out and reader.key not in (EXPIRED, DUE):
+            self.timeouts.keep(reader)
+        return self._drop(reader, self._store.disown_all(reader))
+
+    def drop(self, reader: QueueReader) -> set[str]:
+        """Forget all batches of a reader that ends; return the ids of those that no client had."""
+        return self._drop(reader, self._store.disown_all(reader) + self.timeouts.let_go(reader))
+
+    def _drop(self, reader: QueueReader, seqs: list[int]) -> set[str]:
+        unread = self.timeouts.forget_arrivals(reader)
+        for seq in seqs:
+            for entry in self._broker.state.batches[seq].all_entries():
+                if not entry.queue.unacked_in(entry):
+                    unread.add(entry.batch.batch_id.hex())
+                self.remove(entry)
+        return unread
+
+    def remove(self, entry: QueueEntry) -> None:
+        """Remove an entry, whoever has it."""
+        state = self._broker.state
+        if entry.queue.unacked_in(entry):
+            for held in [each for each in entry.queue.held.values() if each.entry is entry]:
+                state.deliveries.take_back(held, held.bits)
+        state.remove_ready(entry, entry.live)
+
+    # --- the servers' own queues --------------------------------------------------------------
+
+    def _on_expired(
+        self, reader: QueueReader, message: DeliveredMessage, *, admitted: bool = False
+    ) -> None:
+        """Make a dead letter of a message that RabbitMQ has taken out of its queue in time."""
+        found = message.header.properties
+        state, name = messages.read(found), messages.expired_in(found)
+        source = self._broker.state.queues.get(name)
+        if state is None or source is None:
+            self._tasks.start(self._expired_elsewhere(reader, message, name))
+            return
+        if not (admitted or self.timeouts.admit(reader, message, state, name)):
+            return
+        entry = self._place(reader, message, state, source)
+        self._broker.dead_letters.dead_letter(entry, entry.live, "expired", "", self._clock())
+
+    async def _expired_elsewhere(
+        self, reader: QueueReader, message: DeliveredMessage, name: str
+    ) -> None:
+        """Handle an expired message that is no batch, or whose queue this server doesn't know."""
+        if messages.read(message.header.properties) is None:
+            await self._set_aside(reader, message)
+            return
+
+        async def find() -> bool:
+            try:
+                await self._topology.find(name)
+            except NotFound:
+                return False
+            return True
+
+        if not await self._tasks.until_done(find):  # the queue was deleted, with its messages
+            reader.ack_message(message)
+        elif reader.has(message):
+            self._on_expired(reader, message)
+
+    def _on_due(self, reader: QueueReader, message: DeliveredMessage) -> None:
+        """Send a delayed batch on, after a part of its time."""
+        found = message.header.properties
+        state, names = messages.read(found), messages.bound_for(found)
+        if state is None or not names:
+            self._tasks.start(self._set_aside(reader, message))
+        else:
+            self._tasks.track(self._send_on(reader, message, state, names))
+
+    async def _send_on(
+        self, reader: QueueReader, message: DeliveredMessage, state: BatchState, names: list[str]
+    ) -> None:
+        message_id = message.header.properties.message_id or state.id
+        await self._tasks.until_done(
+            lambda: self._delayed.send_on(message_id, message.body, state, names)
+        )
+        reader.ack_message(message)

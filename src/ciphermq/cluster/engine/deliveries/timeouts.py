@@ -1,0 +1,250 @@
+"""Hides RabbitMQ's `consumer_timeout` from clients.
+
+RabbitMQ closes a channel on which a delivery has waited for that long, and delivers all of its
+messages again. A delivery is a whole batch, so slow clients reach the timeout although each message
+is quick. No server can know the value: a policy may set it.
+
+So the server *keeps* the batches of such a channel, and its clients go on with them. What RabbitMQ
+delivers again is recognised by its `Origin.key`:
+
+* The same reader gets a batch that it keeps: the new delivery takes the place of the former one.
+* Any other reader, at any server, gets it: that one *parks* it. It acknowledges the delivery when
+  the batch is settled, and gives it to its own client if the keeper lets go of it or is gone.
+
+RabbitMQ has the batch all the time, so a crash loses nothing. `claims` informs the other servers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from aiormq.abc import DeliveredMessage
+
+from ciphermq._common.telemetry import get_logger
+from ciphermq.cluster.engine.connections import ClusterConnection
+from ciphermq.cluster.engine.declarations import DUE, EXPIRED
+from ciphermq.cluster.engine.deliveries.claims import ServerClaims
+from ciphermq.cluster.engine.deliveries.delivered import (
+    DeliveredBatches,
+    KeptBatch,
+    delivery_key,
+)
+from ciphermq.cluster.engine.messages import BatchState
+from ciphermq.cluster.engine.reader import QueueReader, QueueReaders
+from ciphermq.cluster.engine.tasks import EngineTasks
+from ciphermq.errors import Refused
+
+_SLOW_BEATS: Final = 3
+"""For how many beats a reader stays slow: its last ack may have crossed the timeout."""
+_LOOK: Final = 0.25
+_LOOKS: Final = 20
+"""How often to look for the batches of a closed channel: RabbitMQ takes a moment to return them."""
+
+_log = get_logger("engine")
+
+
+class _Arrival(NamedTuple):
+    """A delivery that no client has yet."""
+
+    message: DeliveredMessage
+    state: BatchState
+    queue: str
+    key: str
+    """Empty if it can't have been delivered before."""
+
+
+class ConsumerTimeouts:
+    """The batches that this server keeps, and those that it parks."""
+
+    def __init__(
+        self,
+        store: DeliveredBatches,
+        tasks: EngineTasks,
+        give_out: Callable[[QueueReader, DeliveredMessage, BatchState], None],
+    ) -> None:
+        """`give_out` gets a delivery that `admit` has held back."""
+        self._store = store
+        self._tasks = tasks
+        self._give_out = give_out
+        self._claims = ServerClaims(self, tasks)
+        self._readers = QueueReaders()
+        self._kept: dict[QueueReader, list[KeptBatch]] = {}
+        self._by_key: dict[str, KeptBatch] = {}
+        self._parked: dict[QueueReader, list[_Arrival]] = {}
+        self._unchecked: dict[QueueReader, deque[_Arrival]] = {}
+        """What waits for the answers to a question, and all that came behind it."""
+        self._oldest: dict[QueueReader, object] = {}
+        """Each reader's oldest delivery at the last beat."""
+        self._slow: dict[QueueReader, int] = {}
+        """For how many more beats."""
+
+    def start(self, readers: QueueReaders, connection: ClusterConnection, exchange: str) -> None:
+        """Begin to watch the readers. `exchange`: that of the servers' notices."""
+        self._readers = readers
+        self._claims.start(connection, exchange)
+
+    def hear(self, notice: str) -> None:
+        """Take any notice of a server."""
+        self._claims.hear(notice)
+
+    async def stop(self) -> None:
+        """Tell the other servers that this one keeps nothing any more."""
+        self._readers, self._slow, self._kept, self._by_key = QueueReaders(), {}, {}, {}
+        await self._claims.report()
+
+    # --- when a channel is lost ---------------------------------------------------------------
+
+    def keep(self, reader: QueueReader) -> None:
+        """Keep the batches of a channel that has timed out."""
+        kept = self._store.keep(reader, self._settled)
+        self._kept.setdefault(reader, []).extend(kept)
+        self._by_key.update((each.key, each) for each in kept)
+        self._slow[reader] = _SLOW_BEATS
+        # RabbitMQ has ignored the acks that were on their way.
+        self._claims.settled(self._store.lately_settled(reader))
+        _log.warning(
+            "RabbitMQ's consumer_timeout has passed: the server keeps what its client works on",
+            queue=reader.name,
+            batches=len(kept),
+        )
+        if not len(reader.queue.consumers):
+            self._tasks.start(self._take_back(reader, len(kept)))
+
+    async def _take_back(self, reader: QueueReader, batches: int) -> None:
+        """Fetch what no consumer brings. Left in the queue, it would outlast what servers know."""
+        with suppress(Refused):
+            for _ in range(_LOOKS):
+                await asyncio.sleep(_LOOK)
+                while batches and await reader.get():
+                    batches -= 1
+                if not batches or len(reader.queue.consumers):
+                    return
+
+    def _settled(self, batch: KeptBatch) -> None:
+        self._claims.settled([batch.key])
+        # Not at once: the broker is in the middle of a step.
+        asyncio.get_running_loop().call_soon(self.review)
+
+    def forget_arrivals(self, reader: QueueReader) -> set[str]:
+        """Forget what a lost channel has delivered and no client had; return the batches' ids."""
+        reader.parked, reader.checking = 0, None
+        arrivals = *self._parked.pop(reader, ()), *self._unchecked.pop(reader, ())
+        return {each.state.id for each in arrivals}
+
+    def let_go(self, reader: QueueReader) -> list[int]:
+        """Keep nothing for a reader that ends; return the batches' seqs."""
+        return [seq for each in self._kept.pop(reader, ()) for seq in self._store.disown_all(each)]
+
+    # --- what RabbitMQ delivers ---------------------------------------------------------------
+
+    def admit(
+        self, reader: QueueReader, message: DeliveredMessage, state: BatchState, queue: str
+    ) -> bool:
+        """Return whether a delivery of a batch in `queue` goes on now; otherwise it is handled."""
+        # What has expired in its queue after a timeout comes as a new message.
+        again = message.redelivered or reader.key == EXPIRED
+        if not (again and (self._slow or self._claims)) and reader.checking is None:
+            return True
+        key = delivery_key(queue, message.header.properties.message_id, state) if again else ""
+        arrival = _Arrival(message, state, queue, key)
+        if self._recognise(reader, arrival):
+            return False
+        if reader.checking is None:
+            if not (self._claims.is_slow(queue) or self._slow_here({queue}, reader)):
+                return True
+            self._unchecked[reader] = deque()
+            self._tasks.start(self._check(reader, self._unchecked[reader]))
+            reader.checking = asyncio.Event()
+        self._unchecked[reader].append(arrival)
+        return False
+
+    def _recognise(self, reader: QueueReader, arrival: _Arrival) -> bool:
+        """Handle a delivery if its batch is settled or kept anywhere; return whether it is."""
+        message, kept = arrival.message, self._kept_here(arrival.key)
+        if kept is not None and kept.reader is reader:
+            self._store.resume(kept, message.delivery_tag or 0)
+        elif self._claims.is_done(arrival.key):
+            reader.ack_message(message)
+        elif kept is not None or self._claims.is_kept(arrival.key):
+            self._parked.setdefault(reader, []).append(arrival)
+            reader.parked += 1
+            reader.adjust()
+        else:
+            return False
+        return True
+
+    def _kept_here(self, key: str) -> KeptBatch | None:
+        kept = self._by_key.get(key)
+        return kept if kept is not None and self._store.holds(kept) else None
+
+    async def _check(self, reader: QueueReader, arrivals: deque[_Arrival]) -> None:
+        """Give out deliveries in their order, each after a question that was put since it came."""
+        checked = reader.checking
+        try:
+            while arrivals and self._unchecked.get(reader) is arrivals:
+                count, queues = len(arrivals), {each.queue for each in arrivals if each.key}
+                await asyncio.gather(self.catch_up(queues, reader), *map(self._claims.ask, queues))
+                for _ in range(count):
+                    self._go_on(reader, arrivals.popleft())
+        finally:
+            if self._unchecked.get(reader) is arrivals:
+                del self._unchecked[reader]
+                reader.checking = None
+            if checked is not None:
+                checked.set()
+
+    def _go_on(self, reader: QueueReader, arrival: _Arrival) -> None:
+        has = not reader.closed and reader.has(arrival.message)
+        if has and not self._recognise(reader, arrival):
+            self._give_out(reader, arrival.message, arrival.state)
+
+    # --- for `ServerClaims` -------------------------------------------------------------------
+
+    def look(self) -> None:
+        """Note which readers are slow, and forget the batches that are not kept any more."""
+        self._kept = {
+            reader: left
+            for reader, kept in self._kept.items()
+            if (left := list(filter(self._store.holds, kept)))
+        }
+        self._by_key = {each.key: each for kept in self._kept.values() for each in kept}
+        before = self._oldest
+        self._oldest = {
+            reader: oldest
+            for reader in self._readers
+            if reader.key not in (EXPIRED, DUE) and (oldest := reader.oldest()) is not None
+        }
+        waiting = [
+            reader for reader, oldest in self._oldest.items() if before.get(reader) == oldest
+        ]
+        self._slow = {reader: beats - 1 for reader, beats in self._slow.items() if beats > 1}
+        self._slow |= dict.fromkeys([*waiting, *self._kept], _SLOW_BEATS)
+
+    def claims(self) -> tuple[frozenset[str], frozenset[str]]:
+        """Return the slow queues, and the batches that are kept."""
+        kept = frozenset(filter(self._kept_here, self._by_key))
+        return frozenset(reader.name for reader in self._slow), kept
+
+    async def catch_up(self, queues: Collection[str], besides: QueueReader | None = None) -> None:
+        """Return when all timeouts are known that have happened in these queues."""
+        await asyncio.gather(*(reader.flush() for reader in self._slow_here(queues, besides)))
+
+    def _slow_here(self, queues: Collection[str], besides: QueueReader | None) -> list[QueueReader]:
+        return [
+            reader
+            for name in queues
+            for reader in self._readers.of(name)
+            if reader in self._slow and reader is not besides and reader.channel is not None
+        ]
+
+    def review(self) -> None:
+        """Acknowledge parked batches that are settled, and give out those that nobody keeps."""
+        for reader, arrivals in list(self._parked.items()):
+            del self._parked[reader]
+            reader.parked = 0
+            for arrival in arrivals:
+                self._go_on(reader, arrival)

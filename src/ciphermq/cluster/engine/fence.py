@@ -1,0 +1,133 @@
+"""Keeps senders away from a queue that is being deleted because it is empty.
+
+RabbitMQ confirms a message that is on its way to a queue when the queue is deleted, and stores it
+nowhere. So the deleting server first tells all servers. Until it has finished, they refuse batches
+for that queue, and hold back the confirms of those under way. The outcome then tells whether such a
+confirm is true.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Iterable, Sequence
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, field
+from enum import StrEnum
+from typing import Final
+
+from ciphermq.cluster.engine.notices import ServerNotices
+from ciphermq.errors import Unavailable
+
+_BEGINS: Final = "deletion begins "
+_ENDS: Final = "deletion ends "
+"""The outcome and the queue's name follow."""
+_LONGEST: Final = 60.0
+"""Seconds after which a queue is open again, if the deleting server has crashed. That is more than
+the timeouts of a deletion's notice and probe together."""
+_NOTICE_TIMEOUT: Final = 5.0
+"""RabbitMQ takes no notice during an alarm. It takes no batch then, either."""
+_REMEMBERED: Final = 600.0
+"""Seconds for which an outcome is kept: longer than a publish waits for its confirm."""
+
+
+class DeletionOutcome(StrEnum):
+    """What has become of the batches that RabbitMQ confirmed during a deletion."""
+
+    KEPT = "kept"
+    """The queue was not touched, and has them all."""
+    DELETED = "deleted"
+    """The queue is gone, and had none of them."""
+    UNKNOWN = "unknown"
+
+
+@dataclass
+class FencedDeletion:
+    """A deletion that is under way."""
+
+    deadline: float
+    outcome: DeletionOutcome = DeletionOutcome.KEPT
+    ended: asyncio.Event = field(default_factory=asyncio.Event)
+
+
+class DeletionFence:
+    """The queues that any server is deleting with ``if_empty``."""
+
+    def __init__(self, notices: ServerNotices) -> None:
+        self._notices = notices
+        self._running: dict[str, FencedDeletion] = {}
+        self._ended: dict[str, tuple[float, DeletionOutcome]] = {}
+        """The last deletion that has touched each queue, and its end; the oldest comes first."""
+
+    @asynccontextmanager
+    async def around(self, name: str) -> AsyncIterator[FencedDeletion]:
+        """Keep all servers' senders away from a queue. The caller keeps the outcome up to date."""
+        deletion = self._begin(name)
+        try:
+            await self._notices.send_and_wait(_BEGINS + name, _NOTICE_TIMEOUT)
+            yield deletion
+        finally:
+            self._end(name, deletion.outcome)
+            self._notices.send(f"{_ENDS}{deletion.outcome} {name}")
+
+    def on_notice(self, notice: str) -> None:
+        """Follow a deletion that a server has announced."""
+        if notice.startswith(_BEGINS):
+            self._begin(notice.removeprefix(_BEGINS))
+        elif notice.startswith(_ENDS):
+            word, _, name = notice.removeprefix(_ENDS).partition(" ")
+            known = word in set(DeletionOutcome)
+            self._end(name, DeletionOutcome(word) if known else DeletionOutcome.UNKNOWN)
+
+    def _begin(self, name: str) -> FencedDeletion:
+        deletion = self._running.setdefault(name, FencedDeletion(0.0))
+        deletion.deadline = time.monotonic() + _LONGEST
+        return deletion
+
+    def _end(self, name: str, outcome: DeletionOutcome) -> None:
+        if (deletion := self._running.pop(name, None)) is None:  # this server's own notice
+            return
+        deletion.ended.set()
+        if outcome is not DeletionOutcome.KEPT:
+            now, ended = time.monotonic(), self._ended
+            ended.pop(name, None)
+            ended[name] = now, outcome
+            while ended[oldest := next(iter(ended))][0] < now - _REMEMBERED:
+                del ended[oldest]
+
+    def _under_way(self, name: str) -> FencedDeletion | None:
+        deletion = self._running.get(name)
+        if deletion is not None and deletion.deadline <= time.monotonic():
+            self._end(name, DeletionOutcome.UNKNOWN)
+            return None
+        return deletion
+
+    def check(self, queues: Iterable[str]) -> None:
+        """Raise `Unavailable` if one of the queues is being deleted."""
+        for name in queues if self._running else ():
+            if self._under_way(name) is not None:
+                raise _send_again(name)
+
+    async def check_confirm(self, queues: Sequence[str], since: float, *, needs_all: bool) -> None:
+        """Raise `Unavailable` if a deletion makes the confirm of a batch untrue or uncertain.
+
+        `since`: when it was published, by `time.monotonic`.
+        `needs_all`: its sender has named the queues. An exchange's batch needs only one of them.
+        """
+        deleted = []
+        for name in queues if self._running or self._ended else ():
+            while (deletion := self._under_way(name)) is not None:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(deletion.deadline - time.monotonic()):
+                        await deletion.ended.wait()
+            at, outcome = self._ended.get(name, (since, DeletionOutcome.KEPT))
+            if at > since and outcome is DeletionOutcome.UNKNOWN:
+                raise _send_again(name)
+            if at > since:
+                deleted.append(name)
+        if deleted and (needs_all or len(deleted) == len(queues)):
+            raise _send_again(deleted[0])
+
+
+def _send_again(name: str) -> Unavailable:
+    return Unavailable(f"queue {name!r} is being deleted; send the batch again")

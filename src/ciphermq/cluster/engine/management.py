@@ -1,0 +1,124 @@
+"""Reads from RabbitMQ's management API, about one virtual host."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import Sequence
+from typing import Final, TypeVar
+from urllib.parse import quote
+
+import httpx
+import msgspec
+
+from ciphermq._common.limits import MIB
+from ciphermq.crypto.pki.tls import client_context
+from ciphermq.errors import ClusterError, ConfigError
+from ciphermq.server.settings.engine import EngineSection
+
+T = TypeVar("T")
+
+_CONNECT_TIMEOUT: Final = 5.0
+_TIMEOUT: Final = 30.0
+"""Seconds for a whole request. A busy node takes many to list thousands of queues."""
+_MAX_ANSWER: Final = 64 * MIB
+"""Bytes of an answer: about 1 KiB for each of `max_queues`, and a bound if the URL is wrong."""
+
+
+class ManagementApi:
+    """A read-only client. It connects for each request, so it has nothing to close."""
+
+    def __init__(
+        self, urls: Sequence[str], vhost: str, user: str, password: str, tls: ssl.SSLContext
+    ) -> None:
+        """`urls`: those of one cluster's nodes, without ``/api``. `tls` verifies them."""
+        self._urls = list(urls)
+        self._vhost = vhost
+        self._user = user
+        self._auth = httpx.BasicAuth(user, password)
+        self._tls = tls
+
+    async def read(self, resource: str, kind: type[T], columns: Sequence[str] = ()) -> list[T]:
+        """Return the virtual host's `resource`, such as "policies", from the first node that can.
+
+        Raises `ClusterError` with each node's reason.
+        """
+        reasons = []
+        for url in list(self._urls):
+            try:
+                body = await self._get(url, resource, columns)
+                found = msgspec.json.decode(body, type=list[kind])  # type: ignore[valid-type]
+            except ClusterError as error:
+                reasons.append(f"{url}: {error}")
+            except (msgspec.DecodeError, UnicodeDecodeError):
+                reasons.append(f"{url}: the answer is not a list of {resource}")
+            else:
+                self._urls.sort(key=url.__ne__)  # the next request doesn't wait for a dead node
+                return found
+        raise ClusterError("; ".join(reasons))
+
+    async def _get(self, url: str, resource: str, columns: Sequence[str]) -> bytes:
+        # The password goes to the configured host only: not to a proxy that the environment names,
+        # and not to the target of a redirect.
+        client = httpx.AsyncClient(
+            auth=self._auth,
+            verify=self._tls,
+            trust_env=False,
+            follow_redirects=False,
+            timeout=httpx.Timeout(None, connect=_CONNECT_TIMEOUT),
+            headers={"Accept-Encoding": "identity"},
+        )
+        where = f"{url}/api/{resource}/{quote(self._vhost, safe='')}"
+        query = {"columns": ",".join(columns)} if columns else None
+        body = bytearray()
+        try:
+            async with (
+                asyncio.timeout(_TIMEOUT),
+                client,
+                client.stream("GET", where, params=query) as answer,
+            ):
+                if answer.status_code != httpx.codes.OK:
+                    raise ClusterError(self._explain(answer.status_code))
+                async for chunk in answer.aiter_raw():
+                    body += chunk
+                    if len(body) > _MAX_ANSWER:
+                        raise ClusterError(f"the answer has more than {_MAX_ANSWER // MIB} MiB")
+        except (TimeoutError, httpx.TimeoutException):
+            raise ClusterError("no answer in time") from None
+        except (httpx.RemoteProtocolError, httpx.ReadError, httpx.WriteError):
+            raise ClusterError(
+                "no answer in HTTP; this may be the port for AMQP. The management API's is usually "
+                "15672 with http://, and 15671 with https://"
+            ) from None
+        except (httpx.HTTPError, httpx.InvalidURL, OSError) as error:
+            raise ClusterError(str(error) or type(error).__name__) from None
+        return bytes(body)
+
+    def _explain(self, status: int) -> str:
+        """Explain an HTTP status. The answer's own text is left out: it may quote the request."""
+        if status in {httpx.codes.UNAUTHORIZED, httpx.codes.FORBIDDEN}:
+            return (
+                f"HTTP {status}: user {self._user!r} needs the right password, permissions in the "
+                "virtual host and the tag management (`rabbitmqctl set_user_tags`)"
+            )
+        if status == httpx.codes.NOT_FOUND:
+            return f"HTTP {status}: no management API, or no virtual host {self._vhost!r}"
+        if httpx.codes.is_redirect(status):
+            return f"HTTP {status}: redirects are not followed; configure the final URL"
+        return f"HTTP {status}"
+
+
+def configured_api(engine: EngineSection) -> ManagementApi | None:
+    """Return a client of ``engine.management_urls``; None if there are none.
+
+    Raises `ConfigError` if the password or the CA's certificate can't be read.
+    """
+    if not engine.management_urls:
+        return None
+    try:
+        tls = client_context(engine.ca_cert_path)
+    except OSError as error:
+        raise ConfigError(
+            f"engine.ca_cert_path = {engine.ca_cert_path}: can't be read: {error}"
+        ) from None
+    return ManagementApi(engine.management_urls, engine.vhost, engine.user, engine.secret(), tls)

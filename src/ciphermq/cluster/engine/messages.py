@@ -1,0 +1,255 @@
+"""How a batch becomes a message of RabbitMQ, and back.
+
+The message's body is the sealed batch. All that a server must know of it is in one header, as JSON,
+so that a person can read it on RabbitMQ's management page.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Sequence
+from typing import Annotated, Any, Final
+
+import msgspec
+from aiormq.abc import DeliveredMessage
+from pamqp import encode
+from pamqp.commands import Basic
+
+from ciphermq._common.limits import MAX_BATCH_MESSAGES
+from ciphermq.protocol import bitmap
+from ciphermq.protocol.bitmap import Levels
+from ciphermq.protocol.envelope import MAX_TIME_MS
+from ciphermq.protocol.topology import DeadInfo
+from ciphermq.server.broker.queues import UNTIL_DUE, DeliveryHistory, QueueEntry, pack
+from ciphermq.server.engine.interface import PublishRequest
+
+HEADER: Final = "ciphermq"
+_MOVED: Final = "ciphermq-moved"
+"""Marks what came from another engine, and copies: a client may have had them."""
+_AFTER: Final = "ciphermq-after"
+"""The id of the batch that the same sender has sent to the same queues before."""
+_TO: Final = "ciphermq-to"
+"""The queues to which a delayed batch goes when it is due."""
+_PERSISTENT: Final = 2
+_MAX_EXPIRATION_MS: Final = 315_360_000_000
+"""Ten years. For more, RabbitMQ closes the channel that all senders share. A batch that lives
+longer expires when a server reads it."""
+_ROUTES: Final = frozenset({"CC", "BCC"})
+
+
+class BatchState(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What is known of a batch in a queue, without reading it. Bitmaps are encoded."""
+
+    id: Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{32}$")]
+    sender: str
+    messages: Annotated[int, msgspec.Meta(ge=1, le=MAX_BATCH_MESSAGES)]
+    published_ms: Annotated[int, msgspec.Meta(ge=0, le=MAX_TIME_MS)]
+    routing_key: str = ""
+    expires_ms: int = 0
+    live: bytes = b""
+    """The messages that are still in the queue."""
+    placed_ms: int = 0
+    """When it came into the queue; 0: when it was published."""
+    tries: dict[int, bytes] = {}
+    """The messages by how often a delivery of them failed."""
+    losses: dict[int, bytes] = {}
+    """The messages by how often their consumers were lost."""
+    dead: DeadInfo | None = None
+    due_ms: int = 0
+    """When its messages may be delivered again; 0: at once."""
+
+
+_encode: Final = msgspec.json.Encoder().encode
+_decode: Final = msgspec.json.Decoder(BatchState).decode
+
+
+def published(request: PublishRequest, now: int) -> BatchState:
+    """Return the state of a new batch."""
+    header = request.header
+    return BatchState(
+        id=header.batch_id.hex(),
+        sender=request.client,
+        messages=header.count,
+        published_ms=now,
+        routing_key=header.routing_key,
+        expires_ms=header.expires_ms,
+        due_ms=request.due_ms if request.due_ms > now else 0,
+    )
+
+
+def state_of(entry: QueueEntry, offset_ms: int = 0) -> BatchState:
+    """Return the present state of a batch that a server has in memory.
+
+    `offset_ms`: the time of day less the steady time, in which the end of a back-off is given.
+    """
+    batch, history = entry.batch, entry.history
+    parked = entry.queue.parked.get(entry, {})
+    all_parked = sum(bits.bit_count() for bits in parked.values()) == entry.live.bit_count()
+    until_ms = min(parked, default=0)
+    if until_ms:
+        until_ms = entry.due_ms if until_ms == UNTIL_DUE else until_ms + offset_ms
+    return BatchState(
+        id=batch.batch_id.hex(),
+        sender=batch.sender,
+        messages=batch.count,
+        published_ms=batch.published_ms,
+        routing_key=batch.routing_key,
+        expires_ms=batch.expires_ms,
+        live=bitmap.encode(entry.live, batch.count),
+        placed_ms=history.placed_ms if history else 0,
+        tries=_levels(history.tries if history else {}, entry),
+        losses=_levels(entry.losses, entry),
+        dead=entry.dead,
+        due_ms=until_ms if all_parked else 0,
+    )
+
+
+def is_unchanged(entry: QueueEntry, state: BatchState, now: int) -> bool:
+    """Whether a batch is still as it was delivered; `state`: how that was."""
+    if 0 < state.due_ms <= now:
+        state = msgspec.structs.replace(state, due_ms=0)
+    return state_of(entry) == state
+
+
+def _levels(levels: Levels, entry: QueueEntry) -> dict[int, bytes]:
+    return {
+        times: bitmap.encode(here, entry.batch.count)
+        for times, bits in sorted(levels.items())
+        if (here := bits & entry.live)
+    }
+
+
+def history_of(state: BatchState, *, redelivered: bool) -> DeliveryHistory | None:
+    """Return the history of a delivered batch's entry; `redelivered`: it may not be the first."""
+    if not redelivered and state == _without_history(state):
+        return None
+    tries = _decoded(state.tries, state.messages)
+    given = dict(tries)
+    if redelivered and not given:
+        given = {1: bitmap.decode(state.live, state.messages)}
+    losses = _decoded(state.losses, state.messages) or None
+    return DeliveryHistory(state.placed_ms, state.dead, tries, given, losses, state.due_ms)
+
+
+def _without_history(state: BatchState) -> BatchState:
+    return msgspec.structs.replace(state, placed_ms=0, tries={}, losses={}, dead=None, due_ms=0)
+
+
+def _decoded(encoded: dict[int, bytes], count: int) -> Levels:
+    return {times: bitmap.decode(bits, count) for times, bits in encoded.items()}
+
+
+def facts_of(state: BatchState, size: int) -> tuple[int, str, str, int, int, int]:
+    """Return what a `StoredBatch` consists of, after its seq."""
+    return (
+        int(state.id, 16),
+        state.sender,
+        state.routing_key,
+        state.messages,
+        state.expires_ms,
+        pack(state.published_ms, size),
+    )
+
+
+def properties(
+    state: BatchState,
+    message_id: str,
+    *,
+    expires_in_ms: int | None,
+    copies: list[str],
+    moved: bool = False,
+    after: str = "",
+    to: Sequence[str] = (),
+) -> Basic.Properties:
+    """Return a message's properties.
+
+    `message_id`: unique among those that are not confirmed yet.
+    `expires_in_ms`: when RabbitMQ is to take it out of its queue; None: never.
+    `copies`: further queues that it goes to.
+    `moved`: it may have been delivered, by another engine or as the message that it is a copy of.
+    `after`: the id of the batch that its sender has sent to the same queues before.
+    `to`: the queues to which it goes when it is due.
+    """
+    headers: dict[str, Any] = {HEADER: _encode(state).decode()}
+    if copies:
+        headers["CC"] = list(copies)
+    if moved:
+        headers[_MOVED] = True
+    if after:
+        headers[_AFTER] = after
+    if to:
+        headers[_TO] = list(to)
+    if expires_in_ms is not None and expires_in_ms > _MAX_EXPIRATION_MS:
+        expires_in_ms = None
+    return Basic.Properties(
+        app_id="ciphermq",
+        content_type="application/octet-stream",
+        delivery_mode=_PERSISTENT,
+        message_id=message_id,
+        expiration=None if expires_in_ms is None else str(expires_in_ms),
+        headers=headers,
+    )
+
+
+def was_delivered(message: DeliveredMessage) -> bool:
+    """Whether a message may have been delivered before."""
+    headers = message.header.properties.headers or {}
+    return bool(message.redelivered) or _MOVED in headers
+
+
+def sent_after(message: DeliveredMessage) -> str:
+    """Return the id of the batch that its sender has sent before; empty: not known."""
+    return str((message.header.properties.headers or {}).get(_AFTER, ""))
+
+
+def bound_for(found: Basic.Properties) -> list[str]:
+    """Return the queues to which a delayed batch goes when it is due."""
+    names = (found.headers or {}).get(_TO)
+    return [str(name) for name in names] if isinstance(names, list) else []
+
+
+def foreign_properties(found: Basic.Properties, message_id: str) -> Basic.Properties:
+    """Return the properties for keeping another program's message.
+
+    Those by which RabbitMQ would route it again, let it expire or refuse it are left out, and
+    headers that can be read but not written: text that isn't UTF-8.
+    """
+    headers = {
+        name: value
+        for name, value in (found.headers or {}).items()
+        if name not in _ROUTES and _can_be_written(name, value)
+    }
+    return Basic.Properties(
+        content_type=found.content_type,
+        content_encoding=found.content_encoding,
+        correlation_id=found.message_id or found.correlation_id,
+        delivery_mode=_PERSISTENT,
+        headers=headers,
+        message_id=message_id,
+    )
+
+
+def _can_be_written(name: str, value: Any) -> bool:
+    try:
+        encode.field_table({name: value})
+    except (TypeError, ValueError, struct.error):
+        return False
+    return True
+
+
+def expired_in(found: Basic.Properties) -> str:
+    """Return the queue in which a message has expired."""
+    deaths = (found.headers or {}).get("x-death")
+    first = deaths[0] if isinstance(deaths, list) and deaths else None
+    return str(first.get("queue")) if isinstance(first, dict) else ""
+
+
+def read(found: Basic.Properties) -> BatchState | None:
+    """Return the state in a delivered message's properties; None if no server has published it."""
+    text = (found.headers or {}).get(HEADER)
+    if not isinstance(text, str | bytes):
+        return None
+    try:
+        return _decode(text)
+    except msgspec.MsgspecError:
+        return None

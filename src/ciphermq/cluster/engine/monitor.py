@@ -1,0 +1,107 @@
+"""Reports RabbitMQ's harmful policies and its backlog in the log, the metrics and the page."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from typing import Final
+
+from ciphermq._common import limits
+from ciphermq._common.http.metrics import Values
+from ciphermq._common.telemetry import get_logger
+from ciphermq.cluster.engine.backlog import Backlog
+from ciphermq.cluster.engine.management import ManagementApi
+from ciphermq.cluster.engine.policies import PolicyHazard, read_hazards
+from ciphermq.errors import ClusterError
+
+POLICIES_NOT_CHECKED: Final = (
+    "RabbitMQ's policies were not checked, and some lose confirmed messages without a trace: set "
+    "engine.management_urls"
+)
+POLICIES_UNREADABLE: Final = "RabbitMQ's policies can't be read, so a harmful one goes unnoticed"
+
+_POLICY_INTERVAL: Final = 30.0
+"""Seconds between two checks. A check is two small requests unless it finds something."""
+
+_log = get_logger("engine")
+
+
+class RabbitMonitor:
+    """Implements `ciphermq.server.cluster_monitor.ClusterMonitor`."""
+
+    def __init__(
+        self, backlog: Backlog, api: ManagementApi | None, catalog_identity: Callable[[], str]
+    ) -> None:
+        """`api`: None without access. `catalog_identity` is called once the catalog is started."""
+        self._backlog = backlog
+        self._api = api
+        self._catalog_identity = catalog_identity
+        self._hazards: list[PolicyHazard] = []
+        self._checked = False
+        self._failure: str | None = None
+        self._logged: dict[tuple[str, str, str, bool], float] = {}
+        """When each hazard was last logged."""
+
+    @property
+    def cluster_id(self) -> str:
+        """The end of the catalog's identity: servers may know RabbitMQ by different addresses."""
+        return self._catalog_identity()[-8:]
+
+    def shared_batches(self, queue: str) -> int:
+        """Return how many batches of a queue wait in RabbitMQ."""
+        return self._backlog.batches(queue)
+
+    def warnings(self) -> list[str]:
+        """Return a sentence for each harmful key, and one if the policies can't be read."""
+        failure = [] if self._failure is None else [f"{POLICIES_UNREADABLE}: {self._failure}"]
+        return [*map(str, self._hazards), *failure]
+
+    def metrics(self) -> dict[str, Values]:
+        """Return the metrics of policies; none without access, or before the first check ends."""
+        if not self._checked:
+            return {}
+        return {
+            "rabbitmq_policies_readable": [((), self._failure is None)],
+            "rabbitmq_policy_hazard": [
+                ((*each.identity, each.effect.value), len(each.in_force)) for each in self._hazards
+            ],
+        }
+
+    async def watch(self) -> None:
+        """Check the policies regularly, until cancelled."""
+        if self._api is None:
+            _log.info(POLICIES_NOT_CHECKED)
+            return
+        while True:
+            await self._check(self._api)
+            await asyncio.sleep(_POLICY_INTERVAL)
+
+    async def _check(self, api: ManagementApi) -> None:
+        """Read the policies. After a failure the known hazards stay, so that their alerts do."""
+        try:
+            self._hazards = await read_hazards(api, self._hazards)
+        except Exception as error:  # noqa: BLE001  (a watcher that died would report all as well)
+            expected = isinstance(error, ClusterError)
+            reason = str(error) if expected else type(error).__name__
+            if reason != self._failure:
+                _log.warning(POLICIES_UNREADABLE, reason=reason, exc_info=not expected)
+            self._failure = reason
+        else:
+            if self._failure is not None:
+                _log.info("RabbitMQ's policies can be read again")
+            self._failure = None
+            self._log_hazards()
+        self._checked = True
+
+    def _log_hazards(self) -> None:
+        """Log each hazard when it is new, when it comes into force, and every day."""
+        before, self._logged, now = self._logged, {}, time.monotonic()
+        for hazard in self._hazards:
+            key = *hazard.identity, bool(hazard.in_force)
+            if key not in before or now - before[key] >= limits.DAY:
+                _log.warning(str(hazard))
+                before[key] = now
+            self._logged[key] = before[key]
+        if before and not self._logged:
+            _log.info("RabbitMQ has no harmful policy any more")

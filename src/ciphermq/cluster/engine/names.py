@@ -1,0 +1,75 @@
+"""The names and patterns that a cluster takes: fewer than one broker does."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import Final
+
+from ciphermq.errors import BadRequest, ResourceLimit
+from ciphermq.protocol.topology import Binding, ExchangeSpec, ExchangeType, QueueSpec
+
+RESERVED: Final = "ciphermq."
+"""Begins the names that are the servers' own."""
+BUILT_IN: Final = frozenset({"amq.direct", "amq.fanout", "amq.topic"})
+"""Exchanges of every virtual host. Clients may declare them, and RabbitMQ never deletes them."""
+
+# RabbitMQ itself takes any UTF-8. But the AMQP library doesn't, and a released server that learns
+# such a name from the catalog stops counting all queues.
+_FORBIDDEN: Final = re.compile(r"[^A-Za-z0-9 _.:@#,/+-]")
+_MAX_EXCHANGE_NAME: Final = 127
+_MAX_HASHES: Final = 4
+"""RabbitMQ tries every way to divide a key's words among a pattern's ``#``, on the channel that all
+senders share. Four of them and `_MAX_WORDS` words make some thousand ways."""
+_MAX_WORDS: Final = 16
+_MAX_LISTED: Final = 120_000
+"""Bytes of queue names in a message's header. RabbitMQ closes the connection for a header above its
+``frame_max``, which is 128 KiB by default."""
+_LIST_OVERHEAD: Final = 5
+"""Bytes that AMQP adds to each name in a list."""
+
+
+def check_declaration(spec: QueueSpec | ExchangeSpec) -> None:
+    """Raise `BadRequest` for a name that a queue or an exchange can't have in a cluster."""
+    name, is_exchange = spec.name, isinstance(spec, ExchangeSpec)
+    if name.startswith(RESERVED):
+        raise BadRequest(f"{name!r} can't be declared: {RESERVED}… is for the servers themselves")
+    if name.startswith("amq.") and not (is_exchange and name in BUILT_IN):
+        raise BadRequest(f"{name!r} can't be declared: amq.… is reserved by RabbitMQ")
+    if found := _FORBIDDEN.search(name):
+        raise BadRequest(
+            f"{name[:80]!r} can't be declared, because of its {found[0]!r}: in a cluster, names "
+            "have only letters of a to z or A to Z, digits, spaces and - _ . : @ # , / +"
+        )
+    if is_exchange and len(name) > _MAX_EXCHANGE_NAME:
+        raise BadRequest(
+            f"{name[:40]!r}… can't be declared: in a cluster, the name of an exchange has "
+            f"{_MAX_EXCHANGE_NAME} characters at most, not {len(name)}"
+        )
+
+
+def check_pattern(binding: Binding, exchange: ExchangeSpec) -> None:
+    """Raise `BadRequest` for a pattern whose matching would delay all senders."""
+    hashes = binding.routing_key.split(".").count("#")
+    if exchange.type is ExchangeType.TOPIC and hashes > _MAX_HASHES:
+        raise BadRequest(
+            f"the pattern {binding.routing_key!r} has {hashes} words '#'; in a cluster, "
+            f"{_MAX_HASHES} at most are allowed"
+        )
+
+
+def is_costly(exchange: ExchangeSpec | None, key: str) -> bool:
+    """Whether RabbitMQ could take long to route a key, so that the server must do it."""
+    is_topic = exchange is not None and exchange.type is ExchangeType.TOPIC
+    return is_topic and key.count(".") >= _MAX_WORDS
+
+
+def check_listed(queues: Sequence[str]) -> None:
+    """Raise `ResourceLimit` if a message's header has no room for the names of its queues."""
+    size = sum(map(len, queues)) + _LIST_OVERHEAD * len(queues)
+    if size > _MAX_LISTED:
+        raise ResourceLimit(
+            f"the names of this batch's {len(queues)} queues need {size} bytes; in a cluster, "
+            f"{_MAX_LISTED} at most are allowed for a delayed batch, a large payload, or a routing "
+            f"key of over {_MAX_WORDS} words. Bind fewer queues, or give them shorter names"
+        )

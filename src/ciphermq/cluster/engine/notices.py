@@ -1,0 +1,164 @@
+"""Notices between the servers of a cluster: what has changed in the catalog that they share.
+
+A notice is a message to a fanout exchange, from which each server has a queue of its own while it
+is connected. What a server has missed, it reads when it is connected again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from typing import Any, Final
+
+from aiormq import Channel
+from aiormq.abc import DeliveredMessage
+from aiormq.exceptions import ChannelAccessRefused, ChannelNotFoundEntity, ChannelPreconditionFailed
+from pamqp.commands import Basic
+
+from ciphermq._common.telemetry import get_logger
+from ciphermq.cluster.engine.connections import (
+    FAILURES,
+    ClusterConnection,
+    close_channel,
+    end_tasks,
+)
+from ciphermq.cluster.engine.declarations import explain
+from ciphermq.cluster.engine.publisher import ConfirmedPublisher
+from ciphermq.errors import ClusterError, Refused, Unavailable
+
+EVERYTHING: Final = ""
+"""Anything may have changed."""
+EXCHANGES: Final = "exchanges"
+"""Exchanges or bindings have changed."""
+QUEUE: Final = "queue "
+"""Begins the notice that the queue of this name was declared or deleted."""
+GROUP: Final = "group "
+"""Begins the notice that the group of this name has changed."""
+RESEND: Final = "resend "
+"""Begins a client's request for its 1.x message, by whichever server has it. The id follows."""
+
+CHANGES: Final = "ciphermq.changes"
+"""The exchange of all notices."""
+_PAUSE: Final = 0.5
+_CHECK: Final = 5.0
+"""Seconds between two checks that RabbitMQ still has the exchange, the queue and their binding."""
+_WHAT: Final = "this server's queue for notices"
+
+_log = get_logger("engine")
+
+
+class ServerNotices:
+    """Sends and receives notices."""
+
+    def __init__(
+        self,
+        connection: ClusterConnection,
+        publisher: ConfirmedPublisher,
+        on_notice: Callable[[str], None],
+    ) -> None:
+        """`on_notice` is called with each notice of another server, and of this one."""
+        self._connection = connection
+        self._publisher = publisher
+        self._on_notice = on_notice
+        self._sending: set[asyncio.Task[None]] = set()
+        self._sent = 0
+        self._queue = ""
+        self.refused = False
+        """Whether RabbitMQ refuses what this server needs to get notices."""
+        self._task: asyncio.Task[None] | None = None
+
+    async def start(self) -> None:
+        """Listen, and go on listening after each lost connection.
+
+        Raises `ClusterError`. This needs all three of RabbitMQ's permissions.
+        """
+        try:
+            channel = await self._listen()
+        except ChannelAccessRefused as error:
+            raise self._connection.lacks_permission(error) from error
+        except ChannelPreconditionFailed as error:
+            raise ClusterError(str(explain(_WHAT, error))) from error
+        self._task = asyncio.get_running_loop().create_task(self._keep(channel))
+
+    async def _listen(self) -> Channel:
+        channel = await self._connection.channel()
+        await channel.exchange_declare(CHANGES, exchange_type="fanout", durable=True)
+        found = await channel.queue_declare("", exclusive=True, auto_delete=True)
+        self._queue = found.queue or ""
+        await channel.queue_bind(self._queue, CHANGES)
+        await channel.basic_consume(self._queue, self._receive, no_ack=True)
+        return channel
+
+    async def _keep(self, channel: Channel) -> None:
+        while True:
+            was_removed = await self._watch(channel)
+            await close_channel(channel)
+            channel = await self._listen_again()
+            self._on_notice(EVERYTHING)
+            if was_removed:
+                # A server that finds the new exchange binds its queue without noticing the gap.
+                self._start(self._send(EVERYTHING, after=2 * _CHECK))
+
+    async def _watch(self, channel: Channel) -> bool:
+        """Wait until notices can't arrive; return whether RabbitMQ lacks something for them."""
+        try:
+            while not (await asyncio.wait([channel.closing], timeout=_CHECK))[0]:
+                await channel.queue_bind(self._queue, CHANGES)
+        except ChannelNotFoundEntity as error:
+            _log.error("the way for notices was gone from RabbitMQ", reason=str(error))
+            return True
+        except FAILURES:
+            pass
+        return False
+
+    async def _listen_again(self) -> Channel:
+        while True:
+            try:
+                channel = await self._listen()
+            except (ChannelAccessRefused, ChannelPreconditionFailed) as error:
+                if not self.refused:  # once: it can take hours
+                    _log.error("this server gets no notices", reason=str(explain(_WHAT, error)))
+                self.refused = True
+            except (Unavailable, *FAILURES):
+                pass
+            else:
+                if self.refused:
+                    _log.info("this server gets notices again")
+                self.refused = False
+                return channel
+            await asyncio.sleep(_PAUSE)
+
+    async def _receive(self, message: DeliveredMessage) -> None:
+        self._on_notice(message.body.decode(errors="replace"))
+
+    def send(self, notice: str) -> None:
+        """Tell all servers that are connected.
+
+        This waits for nothing. RabbitMQ takes no publishes during an alarm, and queues must work
+        then.
+        """
+        self._start(self._send(notice))
+
+    async def send_and_wait(self, notice: str, seconds: float) -> None:
+        """Tell all servers, and wait up to `seconds` until their queues have the notice."""
+        await asyncio.wait([self._start(self._send(notice))], timeout=seconds)
+
+    def _start(self, sending: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = asyncio.get_running_loop().create_task(sending)
+        self._sending.add(task)
+        task.add_done_callback(self._sending.discard)
+        return task
+
+    async def _send(self, notice: str, *, after: float = 0.0) -> None:
+        if after:
+            await asyncio.sleep(after)
+        self._sent += 1
+        properties = Basic.Properties(message_id=f"notice.{self._sent}")
+        with suppress(Refused):
+            await self._publisher.publish(notice.encode(), properties, exchange=CHANGES, key="")
+
+    async def stop(self) -> None:
+        """Stop listening."""
+        if self._task is not None:
+            await end_tasks(self._task, *self._sending)

@@ -1,0 +1,275 @@
+"""Finds the keys of RabbitMQ's policies that can lose, misroute or hold up messages.
+
+A policy overrides or lowers the arguments with which the servers declare a queue, and AMQP shows
+nothing of that. So the virtual host's policies and operator policies are read from the management
+API, and every key is reported that is not known to be harmless.
+
+Patterns are never evaluated here. They are PCRE, and Python's `re` has no limit on backtracking, so
+a client could stall the server with the name of a queue. RabbitMQ says where a policy is in force.
+Any other policy is reported too, since clients choose names and the servers declare their own
+queues on demand, unless a policy of higher priority always takes its place.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from enum import StrEnum
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from ciphermq.cluster.engine.management import ManagementApi
+from ciphermq.errors import ClusterError
+
+
+class PolicyEffect(StrEnum):
+    """What a key can do to messages."""
+
+    LOSS = "loss"
+    MISROUTING = "misrouting"
+    DISRUPTION = "disruption"
+    UNKNOWN = "unknown"
+
+
+class _Harm(NamedTuple):
+    effect: PolicyEffect
+    explanation: str
+
+
+_REFUSES: Final = _Harm(PolicyEffect.DISRUPTION, "senders are refused before a queue is full")
+_DIVERTS: Final = _Harm(
+    PolicyEffect.MISROUTING, "what RabbitMQ drops from dead.… and ciphermq.… is sent elsewhere"
+)
+_FEDERATES: Final = _Harm(
+    PolicyEffect.MISROUTING, "messages of another broker arrive without the servers' checks"
+)
+_QUEUE_HARMS: Final = {
+    # A quorum queue takes reject-publish-dlx for drop-head.
+    "overflow": _Harm(
+        PolicyEffect.LOSS, "a full queue drops confirmed messages, and expired ones can be lost"
+    ),
+    "expires": _Harm(PolicyEffect.LOSS, "an unused queue is deleted with its messages"),
+    "message-ttl": _Harm(
+        PolicyEffect.LOSS, "messages expire early, and are dropped from dead.… and ciphermq.…"
+    ),
+    "delivery-limit": _Harm(
+        PolicyEffect.LOSS,
+        "redelivered messages become dead letters, and are dropped from dead.… and ciphermq.…",
+    ),
+    "max-length": _REFUSES,
+    "max-length-bytes": _REFUSES,
+    "dead-letter-exchange": _DIVERTS,
+    "dead-letter-routing-key": _DIVERTS,
+    "consumer-timeout": _Harm(
+        PolicyEffect.DISRUPTION, "a receiver that takes longer gets its messages again"
+    ),
+    "delayed-retry-type": _Harm(PolicyEffect.DISRUPTION, "requeued messages lose their order"),
+    "federation-upstream": _FEDERATES,
+    "federation-upstream-set": _FEDERATES,
+    "federation-upstream-pattern": _FEDERATES,
+}
+_EXCHANGE_HARMS: Final = {
+    "alternate-exchange": _Harm(
+        PolicyEffect.MISROUTING, "a message without a binding is confirmed and sent elsewhere"
+    ),
+    **{key: harm for key, harm in _QUEUE_HARMS.items() if harm is _FEDERATES},
+}
+_UNKNOWN: Final = _Harm(PolicyEffect.UNKNOWN, "CipherMQ doesn't know what this key does")
+
+_NOT_FOR_QUORUM: Final = frozenset(
+    {
+        "ha-mode",
+        "ha-params",
+        "ha-promote-on-failure",
+        "ha-promote-on-shutdown",
+        "ha-sync-mode",
+        "initial-cluster-size",
+        "max-age",
+        "queue-master-locator",
+        "queue-mode",
+        "stream-max-segment-size-bytes",
+    }
+)
+"""RabbitMQ applies no part of a policy to a quorum queue if it has one of these keys."""
+_HARMLESS: Final = _NOT_FOR_QUORUM | {
+    "consumer-disconnected-timeout",  # can only lower a queue's own value
+    "dead-letter-strategy",  # a queue's own value wins
+    "delayed-retry-max",  # these two need delayed-retry-type
+    "delayed-retry-min",
+    "ha-sync-batch-size",
+    "max-in-memory-bytes",
+    "max-in-memory-length",
+    "member-placement-tag",
+    "queue-leader-locator",
+    "queue-version",
+    "stream-filter-size-bytes",
+    "target-group-size",
+}
+_DECLARED_DELIVERY_LIMIT: Final = 2**31 - 1
+_MATCH_ALL: Final = frozenset({"", "^", ".", ".*", ".+", "^.*", "^.+", "^.*$", "^.+$"})
+_MAX_NAMED: Final = 3
+"""Queues or exchanges that one warning names."""
+
+
+class RabbitPolicy(msgspec.Struct, frozen=True, rename="kebab"):
+    """A policy or an operator policy, as the management API lists it."""
+
+    name: str
+    pattern: str
+    definition: dict[str, Any]
+    apply_to: str = "all"
+    priority: float = 0
+
+
+class PolicyTarget(msgspec.Struct, frozen=True):
+    """A queue or an exchange, as the management API lists it.
+
+    RabbitMQ takes a queue's policies from its statistics, which are some seconds old. Without
+    statistics it names at most the `policy`.
+    """
+
+    name: str
+    type: str = ""
+    policy: str | None = None
+    operator_policy: str | None = None
+    effective_policy_definition: dict[str, Any] | list[Any] | None = None
+    """An empty one is a list in some versions."""
+
+
+class PolicyHazard(NamedTuple):
+    """One harmful key of one policy."""
+
+    kind: str
+    """``policy`` or ``operator_policy``."""
+    policy: RabbitPolicy
+    key: str
+    effect: PolicyEffect
+    explanation: str
+    in_force: tuple[str, ...] = ()
+    """The quorum queues and exchanges to which RabbitMQ says that it applies the key."""
+
+    @property
+    def identity(self) -> tuple[str, str, str]:
+        """Kind, policy name and key: what tells it from other hazards."""
+        return self.kind, self.policy.name, self.key
+
+    def __str__(self) -> str:
+        policy = self.policy
+        where = f"It applies to names that match {policy.pattern!r}, now or once they are declared"
+        if self.in_force:
+            more = len(self.in_force) - _MAX_NAMED
+            named = ", ".join(map(repr, self.in_force[:_MAX_NAMED]))
+            where = f"It is in force for {named}{f' and {more:,} more' if more > 0 else ''}"
+        return (
+            f"RabbitMQ's {self.kind.replace('_', ' ')} {policy.name!r} sets {self.key} = "
+            f"{json.dumps(policy.definition[self.key])}: {self.explanation}. {where}. Remove the "
+            "key from the policy"
+        )
+
+
+async def read_hazards(
+    api: ManagementApi, before: Sequence[PolicyHazard] = ()
+) -> list[PolicyHazard]:
+    """Return the harmful keys of the virtual host's policies. Raises `ClusterError`.
+
+    `before`: the last result, which says where they are in force if RabbitMQ doesn't now.
+    """
+    found = [
+        *find_hazards("policy", await api.read("policies", RabbitPolicy)),
+        *find_hazards("operator_policy", await api.read("operator-policies", RabbitPolicy)),
+    ]
+    if not found:  # the usual case; listing queues is expensive for RabbitMQ
+        return found
+    columns = PolicyTarget.__struct_fields__
+    try:
+        queues = await api.read("queues", PolicyTarget, columns)
+        exchanges = await api.read("exchanges", PolicyTarget, columns)
+    except ClusterError:  # a listing that takes too long must not hide what was found
+        known = {each.identity: each.in_force for each in before}
+        return [each._replace(in_force=known.get(each.identity, ())) for each in found]
+    # The servers use none of RabbitMQ's own exchanges that a policy can affect.
+    exchanges = [each for each in exchanges if each.name and not each.name.startswith("amq.")]
+    return [_with_expired(locate(each, queues, exchanges), before, queues) for each in found]
+
+
+def _with_expired(
+    hazard: PolicyHazard, before: Sequence[PolicyHazard], queues: Sequence[PolicyTarget]
+) -> PolicyHazard:
+    """Keep ``expires`` in force for the queues that it has deleted, or its alert would end at the
+    moment of the loss. A queue that was just declared again has no statistics yet."""
+    if hazard.key != "expires" or hazard.in_force:
+        return hazard
+    described = {each.name for each in queues if each.policy or each.operator_policy}
+    earlier = (each for each in before if each._replace(in_force=()) == hazard)
+    names = (name for each in earlier for name in each.in_force if name not in described)
+    return hazard._replace(in_force=tuple(names))
+
+
+def find_hazards(kind: str, policies: Sequence[RabbitPolicy]) -> list[PolicyHazard]:
+    """Return the harmful keys of policies of one `kind`, which compete by their priorities."""
+    found: dict[tuple[str, str], PolicyHazard] = {}
+    for harms, competing in (
+        (_QUEUE_HARMS, [each for each in policies if _is_for_quorum_queues(each)]),
+        (_EXCHANGE_HARMS, [each for each in policies if each.apply_to in {"all", "exchanges"}]),
+    ):
+        for policy in _not_overridden(competing):
+            for key, value in policy.definition.items():
+                known = key in _QUEUE_HARMS or key in _EXCHANGE_HARMS
+                harm = harms.get(key) if known else _UNKNOWN
+                if harm is not None and not _is_harmless(key, value):
+                    found[policy.name, key] = PolicyHazard(kind, policy, key, *harm)
+    return [found[each] for each in sorted(found)]
+
+
+def locate(
+    hazard: PolicyHazard, queues: Sequence[PolicyTarget], exchanges: Sequence[PolicyTarget]
+) -> PolicyHazard:
+    """Return the hazard with the queues and exchanges for which it is in force."""
+    key, unknown = hazard.key, hazard.effect is PolicyEffect.UNKNOWN
+    targets = [
+        *(each for each in queues if each.type == "quorum" and (unknown or key in _QUEUE_HARMS)),
+        *(each for each in exchanges if unknown or key in _EXCHANGE_HARMS),
+    ]
+    names = [
+        each.name
+        for each in targets
+        if getattr(each, hazard.kind) == hazard.policy.name and not _is_corrected(each, key)
+    ]
+    return hazard._replace(in_force=tuple(sorted(names)))
+
+
+def _is_corrected(target: PolicyTarget, key: str) -> bool:
+    """Whether an operator policy has replaced the key's value with a harmless one."""
+    effective = target.effective_policy_definition
+    return isinstance(effective, dict) and key in effective and _is_harmless(key, effective[key])
+
+
+def _is_for_quorum_queues(policy: RabbitPolicy) -> bool:
+    other_kinds = {"exchanges", "classic_queues", "streams"}
+    return policy.apply_to not in other_kinds and _NOT_FOR_QUORUM.isdisjoint(policy.definition)
+
+
+def _not_overridden(policies: list[RabbitPolicy]) -> list[RabbitPolicy]:
+    """Leave out each policy whose names all match one of higher priority. RabbitMQ applies only
+    one policy, and any of those with the same priority."""
+    highest: dict[str, float] = {}
+    for policy in sorted(policies, key=lambda each: each.priority):
+        highest["" if policy.pattern in _MATCH_ALL else policy.pattern] = policy.priority
+    return [
+        policy
+        for policy in policies
+        if all(highest.get(key, policy.priority) <= policy.priority for key in ("", policy.pattern))
+    ]
+
+
+def _is_harmless(key: str, value: Any) -> bool:
+    match key:
+        case "overflow":
+            return bool(value == "reject-publish")
+        case "delayed-retry-type":
+            return bool(value == "disabled")
+        case "delivery-limit":  # a negative one is no limit
+            return isinstance(value, int) and not 0 <= value < _DECLARED_DELIVERY_LIMIT
+        case _:
+            return key in _HARMLESS

@@ -1,0 +1,98 @@
+"""Finds out for certain what a quorum queue holds.
+
+RabbitMQ answers a passive declaration with the ready messages and the consumers. That is not enough
+for a destructive decision:
+
+- If the queue's leader doesn't answer within 250 ms, both numbers are 0. Any other answer is the
+  leader's. So a probe that gets two zeros becomes a consumer itself, and asks until it is counted.
+- Unacked messages are left out. But whoever holds one counts as a consumer: also after a ``get``,
+  after its consumer was cancelled, and on a node that has crashed. So a queue is empty only if it
+  has no ready messages and no consumers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from aiormq import Channel
+from aiormq.abc import DeliveredMessage
+
+from ciphermq.cluster.engine.connections import FAILURES
+from ciphermq.errors import Unavailable
+
+_TIMEOUT: Final = 20.0
+"""Seconds that a queue has to answer, which is enough for an election."""
+_PAUSE: Final = 0.05
+_PREFETCH: Final = 2000
+"""Batches that can arrive in the milliseconds for which a probe consumes an empty queue."""
+
+
+class ExactCounts(NamedTuple):
+    """What a queue's leader has said, without the probe itself."""
+
+    batches: int
+    """Those that no consumer holds."""
+    consumers: int
+    """Those that consume the queue or hold unacked messages of it."""
+
+
+class QueueProbe:
+    """One look at a queue. What it receives returns to the queue when the channel is closed."""
+
+    def __init__(self, channel: Channel, name: str) -> None:
+        self._channel = channel
+        self._name = name
+        self._consumer: str | None = None
+        self._ended = asyncio.Event()
+        self.received: list[DeliveredMessage] = []
+
+    async def counts(self) -> ExactCounts:
+        """Return the counts. After two zeros, the probe receives whatever arrives in the queue.
+
+        Raises `Unavailable` if the queue doesn't answer, and what aiormq raises.
+        """
+        try:
+            async with asyncio.timeout(_TIMEOUT):
+                while True:
+                    found = await self._channel.queue_declare(self._name, passive=True)
+                    ready, consumers = found.message_count or 0, found.consumer_count or 0
+                    own = int(self._consumer is not None or bool(self.received))
+                    if consumers or (ready and not own):
+                        return ExactCounts(ready + len(self.received), consumers - own)
+                    await (asyncio.sleep(_PAUSE) if own else self._join())
+        except TimeoutError:
+            raise Unavailable(
+                f"queue {self._name!r} does not answer within {_TIMEOUT:g} s: most of its RabbitMQ "
+                "nodes may be down"
+            ) from None
+
+    async def _join(self) -> None:
+        """Become a consumer. Both requests go through the queue's log, and wait for a leader."""
+        message = await self._channel.basic_get(self._name)
+        if message.delivery_tag is not None:
+            self.received.append(message)
+            return
+        self._channel.on_consumer_cancel_callbacks.add(lambda _: self._ended.set())
+        self._channel.closing.add_done_callback(lambda _: self._ended.set())
+        await self._channel.basic_qos(prefetch_count=_PREFETCH)
+        started = await self._channel.basic_consume(self._name, self._receive)
+        self._consumer = str(started.consumer_tag)
+
+    async def _receive(self, message: DeliveredMessage) -> None:
+        self.received.append(message)
+
+    async def wait_for_deletion(self) -> None:
+        """Wait until all has come that the queue had when it was deleted."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_TIMEOUT):
+                await self._ended.wait()
+
+    async def leave(self) -> None:
+        """Stop consuming. RabbitMQ would count the probe for a moment after its channel's end."""
+        # A cancelled consumer's messages would not return if its node crashed.
+        if self._consumer is not None and not self.received and not self._ended.is_set():
+            with suppress(*FAILURES):
+                async with asyncio.timeout(_TIMEOUT):
+                    await self._channel.basic_cancel(self._consumer)

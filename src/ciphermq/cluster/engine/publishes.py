@@ -1,0 +1,276 @@
+"""Publishes what clients send, and recognises repeats."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import Counter
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from itertools import dropwhile
+from typing import Final, NoReturn
+from weakref import WeakValueDictionary
+
+from ciphermq.cluster.engine import messages
+from ciphermq.cluster.engine.declarations import has_limit
+from ciphermq.cluster.engine.delays import DelayedBatches
+from ciphermq.cluster.engine.fence import DeletionFence
+from ciphermq.cluster.engine.names import check_listed, is_costly
+from ciphermq.cluster.engine.publisher import ConfirmedPublisher
+from ciphermq.cluster.engine.repair import TopologyRepair
+from ciphermq.cluster.engine.topology import ClusterTopology
+from ciphermq.cluster.engine.updated_limits import UpdatedLimits, updated_ttl_ms
+from ciphermq.errors import (
+    AfterRefusal,
+    ConflictingDuplicate,
+    NotFound,
+    QueueFull,
+    Refused,
+    Unavailable,
+    Unroutable,
+)
+from ciphermq.protocol.envelope import Header
+from ciphermq.server.broker import Broker
+from ciphermq.server.broker.queues import Queue
+from ciphermq.server.engine.arrivals import Arrivals
+from ciphermq.server.engine.clock import BrokerClock
+from ciphermq.server.engine.fingerprints import Fingerprints, new_key
+from ciphermq.server.engine.interface import Published, PublishRequest
+
+_MOST_ROUTES: Final = 10_000
+_FOR_NOW: Final = (QueueFull, Unavailable)
+"""Refusals after which a client sends the batch again."""
+
+_Key = tuple[str, bytes]
+"""A client and the id of its batch."""
+
+
+class ClientPublishes:
+    """The batches that clients send to this server."""
+
+    def __init__(
+        self,
+        broker: Broker,
+        topology: ClusterTopology,
+        repair: TopologyRepair,
+        fence: DeletionFence,
+        publisher: ConfirmedPublisher,
+        delayed: DelayedBatches,
+        limits: UpdatedLimits,
+        arrivals: Arrivals,
+        clock: BrokerClock,
+        on_published: Callable[[Header], None],
+    ) -> None:
+        """`on_published` is called when RabbitMQ has confirmed a batch."""
+        self._broker = broker
+        self._topology = topology
+        self._repair = repair
+        self._fence = fence
+        self._publisher = publisher
+        self._delayed = delayed
+        self._limits = limits
+        self._arrivals = arrivals
+        self._clock = clock
+        self._on_published = on_published
+        self._fingerprint = Fingerprints(new_key()).of
+        self._running: dict[_Key, tuple[bytes, asyncio.Task[Published]]] = {}
+        """In the order in which they came."""
+        self._refused: dict[_Key, dict[str, str]] = {}
+        """For those behind a refused batch, or refused themselves: its queues, and the reason."""
+        self._sends = 0
+        self._last_confirmed: dict[tuple[str, ...], tuple[int, str]] = {}
+        """For the routes in `_last`: the number of the latest confirmed send, and its batch."""
+        self._last: dict[tuple[str, ...], str] = {}
+        """The id of the last batch from each client to the same queues."""
+        self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        """For the clients that have a batch whose queues are being looked up."""
+        self._stopping = False
+        self.counters: Counter[str] = Counter()
+
+    def __len__(self) -> int:
+        return len(self._running)
+
+    def recognise(self, key: bytes) -> None:
+        """Recognise repeats by another engine's key for fingerprints."""
+        self._fingerprint = Fingerprints(key).of
+
+    async def stop(self) -> None:
+        """Accept nothing more, and wait for what was accepted."""
+        self._stopping = True
+        running = [task for _, task in self._running.values()]
+        await asyncio.gather(*running, return_exceptions=True)
+
+    def publish(
+        self, publish: PublishRequest, to: list[str] | None = None
+    ) -> asyncio.Task[Published]:
+        """Publish a batch; the task ends with RabbitMQ's confirm.
+
+        `to`: the queues that it goes to, whatever is bound to its exchange by now.
+        """
+        loop = asyncio.get_running_loop()
+        mark = self._fingerprint(publish.sealed)
+        key = (publish.client, publish.header.batch_id)
+        before = self._running.get(key)
+        if before is not None:
+            return loop.create_task(self._repeat(publish, mark, *before))
+        task = loop.create_task(self._publish(publish, mark, to))
+        self._running[key] = mark, task
+        size = len(publish.sealed)
+        self._publisher.pending_bytes += size
+
+        def done(_: object) -> None:
+            queues = self._refused.get(key)
+            if queues and not task.cancelled() and isinstance(task.exception(), _FOR_NOW):
+                self._refuse_behind(key, queues)  # more may have come before its session hears it
+            self._refused.pop(key, None)
+            del self._running[key]
+            self._publisher.relieve(size)
+
+        task.add_done_callback(done)
+        return task
+
+    async def _repeat(
+        self, publish: PublishRequest, mark: bytes, first: bytes, task: asyncio.Task[Published]
+    ) -> Published:
+        _check_same(publish, mark == first)
+        await asyncio.shield(task)
+        return Published(duplicate=True, queues=0)
+
+    async def _publish(
+        self, publish: PublishRequest, mark: bytes, to: list[str] | None
+    ) -> Published:
+        if self._stopping:
+            raise Unavailable("the broker is stopping")
+        client, header = publish.client, publish.header
+        now = self._broker.state.times.of_publish(self._clock.steady(), header.created_ms)
+        batch_id = int.from_bytes(header.batch_id, "big")
+        fingerprint = int.from_bytes(mark, "big")
+        dedup = self._broker.state.dedup
+        known = dedup.find(client, batch_id)
+        if known is not None:
+            _check_same(publish, known == fingerprint)
+            self.counters["duplicate_batches"] += 1
+            return Published(duplicate=True, queues=0)
+        names = to or [queue.spec.name for queue in await self._targets(client, header)]
+        if self._arrivals:
+            await self._arrivals.wait(client, names)
+        self.counters["published_batches"] += 1
+        try:
+            if publish.due_ms > now:
+                check_listed(names)
+                await self._delayed.send(publish.sealed, messages.published(publish, now), names)
+            else:
+                await self._send(publish, names, now, exactly=to is not None)
+        except (NotFound, Unroutable) as error:
+            await self._repair_route(publish, names, error)
+        self.counters["confirmed_batches"] += 1
+        self.counters["published_messages"] += header.count
+        dedup.add(client, batch_id, fingerprint, 0, self._clock.steady())
+        self._on_published(header)
+        return Published(duplicate=False, queues=len(names))
+
+    async def _repair_route(
+        self, publish: PublishRequest, names: list[str], error: Refused
+    ) -> NoReturn:
+        """Repair what RabbitMQ lacks of a batch's way, and have the client send it again."""
+        header = publish.header
+        self._refuse_behind((publish.client, header.batch_id), dict.fromkeys(names, str(error)))
+        await self._repair.route(header.exchange, names)
+        self._broker.targets(header)  # raises if another server has deleted or unbound its queues
+        raise Unavailable(f"{error}; that is repaired now, so send the batch again") from error
+
+    async def _send(
+        self, publish: PublishRequest, names: list[str], now: int, *, exactly: bool
+    ) -> None:
+        """Publish a batch that may be delivered at once."""
+        client, header = publish.client, publish.header
+        # Without an exchange and a key, it goes to the inboxes of its receivers.
+        exactly = exactly or (not header.exchange and not header.routing_key)
+        exactly |= is_costly(self._broker.topology.exchange(header.exchange), header.routing_key)
+        if exactly:
+            check_listed(names)
+        route, batch = (client, *names), header.batch_id.hex()
+        after = self._last.pop(route, "")
+        self._last[route] = batch
+        if len(self._last) > _MOST_ROUTES:
+            del self._last[oldest := next(iter(self._last))]
+            self._last_confirmed.pop(oldest, None)
+        number = self._sends = self._sends + 1
+        key, queues = (client, header.batch_id), self._broker.state.queues
+        targets = [queues[name] for name in names if name in queues]
+        updated = [queue for queue in targets if self._limits.applies_to(queue)]
+        left_ms = updated_ttl_ms(targets)
+        if (own_ms := self._clock.left_until(header.expires_ms)) is not None:
+            left_ms = min(own_ms, left_ms or own_ms)
+        properties = messages.properties(
+            messages.published(publish, now),
+            batch,
+            expires_in_ms=left_ms,
+            copies=names[1:] if exactly else [],
+            after=after,
+        )
+        began = time.monotonic()
+        try:
+            await self._publisher.publish(
+                publish.sealed,
+                properties,
+                exchange="" if exactly else header.exchange,
+                key=names[0] if exactly else header.routing_key,
+                sender=client,
+                limited=any(name not in queues or has_limit(queues[name].spec) for name in names),
+                check=partial(self._check_turn, key, [*names, _route_of(header)]),
+                admit=partial(self._limits.admit, updated, len(publish.sealed))
+                if updated
+                else None,
+            )
+            await self._fence.check_confirm(names, began, needs_all=not header.exchange)
+        except Refused as error:
+            if isinstance(error, _FOR_NOW):
+                self._refuse_behind(key, dict.fromkeys(names, str(error)))
+            # The client sends it again, and perhaps earlier ones before it. Those must not name it,
+            # but they must still wait for what was confirmed before.
+            if route in self._last:
+                earlier, confirmed = self._last_confirmed.get(route, (0, ""))
+                self._last[route] = confirmed if earlier < number else ""
+            raise
+        if route in self._last and number > self._last_confirmed.get(route, (0, ""))[0]:
+            self._last_confirmed[route] = number, batch
+
+    def _refuse_behind(self, key: _Key, queues: dict[str, str]) -> None:
+        """Let no later batch of the client overtake one that it will send again."""
+        for each in dropwhile(key.__ne__, self._running):
+            if each[0] == key[0]:
+                self._refused.setdefault(each, {}).update(queues)
+
+    def _check_turn(self, key: _Key, names: list[str]) -> None:
+        self._fence.check(names)
+        refused = self._refused.get(key, {})
+        for name in refused.keys() & names:
+            raise AfterRefusal(f"this batch must not overtake a refused one ({refused[name]})")
+
+    async def _targets(self, client: str, header: Header) -> tuple[Queue, ...]:
+        """Return the queues that a batch goes to, those of other servers included."""
+        # In turns, or a later batch finds what this one has looked up and overtakes those between.
+        async with self._turns.setdefault(client, asyncio.Lock()):
+            with suppress(NotFound, Unroutable):
+                return self._broker.targets(header)
+            try:
+                await self._topology.learn()
+            except Unavailable as error:
+                self._refuse_behind((client, header.batch_id), {_route_of(header): str(error)})
+                raise
+            return self._broker.targets(header)
+
+
+def _route_of(header: Header) -> str:
+    """Return what stands for a batch's queues while they are unknown; no queue has such a name."""
+    return f"{header.exchange}\0{header.routing_key}"
+
+
+def _check_same(publish: PublishRequest, same: bool) -> None:
+    if not same:
+        raise ConflictingDuplicate(
+            f"client {publish.client!r} published batch {publish.header.batch_id.hex()} before, "
+            "with other bytes; a changed batch needs an id of its own"
+        )

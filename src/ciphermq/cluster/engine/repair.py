@@ -1,0 +1,251 @@
+"""Declares again in RabbitMQ what the catalog has and RabbitMQ lacks.
+
+An operator, an ``expires`` policy or a rebuilt cluster can remove anything there. A server notices
+a missing queue when it uses it, and when it counts all queues. AMQP can't list bindings, so all of
+them are added again from time to time, which changes nothing if they exist.
+
+A repair only creates. It holds the lock of the catalog's row meanwhile, so that it can't bring back
+what another server is deleting, and only one server reports each loss: see `topology_locks`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Hashable, Iterable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final, TypeVar
+
+from ciphermq._common.telemetry import get_logger
+from ciphermq.cluster.catalog.topology import PostgresTopology
+from ciphermq.cluster.engine.declarations import Declarations
+from ciphermq.cluster.engine.tasks import EngineTasks
+from ciphermq.cluster.engine.topology import ClusterTopology, available
+from ciphermq.errors import NotFound, Refused, Unavailable
+from ciphermq.protocol.topology import Binding, ExchangeSpec, QueueSpec
+from ciphermq.server.broker import Broker
+
+T = TypeVar("T")
+
+_ROUND: Final = 30.0
+"""Seconds between two checks of all exchanges and bindings, or more if a check takes long:"""
+_SHARE: Final = 20
+"""so many times as long as it takes."""
+_LOCKED_TOGETHER: Final = 100
+"""Bindings that are added under one lock. A client that removes one of them waits for all."""
+
+_log = get_logger("engine")
+
+
+class TopologyRepair:
+    """Keeps RabbitMQ's queues, exchanges and bindings complete.
+
+    The methods raise `Unavailable`, or why RabbitMQ refuses a declaration.
+    """
+
+    def __init__(
+        self,
+        broker: Broker,
+        topology: ClusterTopology,
+        shared: PostgresTopology,
+        declarations: Declarations,
+        tasks: EngineTasks,
+        on_loss: Callable[[str], None],
+    ) -> None:
+        """`on_loss` is called with the name of a queue that was declared again."""
+        self._on_loss = on_loss
+        self._broker = broker
+        self._topology = topology
+        self._shared = shared
+        self._declarations = declarations
+        self._tasks = tasks
+        self._running: dict[Hashable, asyncio.Task[Any]] = {}
+        self._missing: set[str] = set()
+        self._check_at = 0.0
+        self._wake = asyncio.Event()
+        self._failures: set[str] = set()
+        """What could not be repaired since the last check of everything. It is logged once."""
+        self._earlier_failures: set[str] = set()
+        """The failures of the round before, which may not have been tried again yet."""
+        self.own: dict[str, QueueSpec] = {}
+        """The servers' own queues that this server has declared. The catalog doesn't have them."""
+        self.queues_recreated = 0
+
+    @property
+    def refused(self) -> int:
+        """How many queues and exchanges RabbitMQ has lately refused to declare again."""
+        return len(self._failures | self._earlier_failures)
+
+    async def _once(self, key: Hashable, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        """Return the result of `work`, which callers with the same key share."""
+        task = self._running.get(key)
+        if task is None or task.done():
+            task = self._running[key] = self._tasks.start(work())
+            task.add_done_callback(partial(self._forget, key))
+        await asyncio.wait([task])
+        if task.cancelled():
+            raise Unavailable("the broker is stopping")
+        result: T = task.result()
+        return result
+
+    def _forget(self, key: Hashable, task: asyncio.Task[Any]) -> None:
+        if self._running.get(key) is task:
+            del self._running[key]
+        if not task.cancelled():
+            task.exception()  # retrieved, since all callers may have left
+
+    # --- queues -------------------------------------------------------------------------------
+
+    async def declare_own(self, spec: QueueSpec) -> None:
+        """Declare one of the servers' own queues at its first use."""
+        if spec.name not in self.own:
+            await self._declarations.queue(spec)
+            self.own[spec.name] = spec
+
+    async def queue(self, name: str, *, rebind: bool = False) -> bool:
+        """Declare a queue again if it is missing; return False if a client has deleted it.
+
+        `rebind`: add its bindings again even if it is there.
+        """
+        return await self._once(("queue", name, rebind), partial(self._queue, name, rebind=rebind))
+
+    async def _queue(self, name: str, *, rebind: bool) -> bool:
+        if name in self.own:
+            await self._recreate(self.own[name])
+            return True
+        if not rebind and await self._declarations.exists(QueueSpec(name)):
+            return True
+        bindings = await available(self._shared.locks.queue(name, self._recreate))
+        if bindings is None:
+            await self._topology.learn_queue(name)
+            return False
+        await self._bindings(bindings)
+        return True
+
+    async def _recreate(self, spec: QueueSpec) -> None:
+        if not await self._declarations.exists(spec):
+            await self._declarations.queue(spec)
+            self.queues_recreated += 1
+            self._on_loss(spec.name)
+            _log.error(
+                "a queue was gone from RabbitMQ and was declared again: its messages are lost",
+                queue=spec.name,
+            )
+
+    # --- exchanges and bindings ---------------------------------------------------------------
+
+    async def route(self, exchange: str, queues: Sequence[str]) -> None:
+        """Repair the way to these queues, which RabbitMQ has not found for a batch."""
+        await self._once(("route", exchange, *queues), partial(self._route, exchange, set(queues)))
+
+    async def _route(self, exchange: str, queues: set[str]) -> None:
+        await self._topology.learn()
+        for name in queues:
+            await self.queue(name)
+        if (found := self._broker.state.exchanges.get(exchange)) is not None:
+            await self._bindings([each for each in found.bindings if each.queue in queues])
+
+    async def exchange(self, name: str) -> None:
+        """Declare an exchange again if it is missing, with all its bindings."""
+        await self._once(("exchange", name), partial(self._exchange, name))
+
+    async def _exchange(self, name: str) -> None:
+        if await self._declarations.exists(ExchangeSpec(name)):
+            return
+        await available(self._shared.locks.exchange(name, self._recreate_exchange))
+        if (found := self._broker.state.exchanges.get(name)) is not None:
+            await self._bind(list(found.bindings))
+
+    async def _recreate_exchange(self, spec: ExchangeSpec) -> None:
+        if not await self._declarations.exists(spec):
+            await self._declarations.exchange(spec)
+            _log.error(
+                "an exchange was gone from RabbitMQ and was declared again", exchange=spec.name
+            )
+
+    async def _bindings(self, bindings: list[Binding]) -> None:
+        for name in {each.exchange for each in bindings}:
+            await self.exchange(name)
+        await self._bind(bindings)
+
+    async def _bind(self, bindings: list[Binding]) -> None:
+        for first in range(0, len(bindings), _LOCKED_TOGETHER):
+            some = bindings[first : first + _LOCKED_TOGETHER]
+            await available(self._shared.locks.bindings(some, self._bind_locked))
+
+    async def _bind_locked(self, bindings: list[Binding]) -> None:
+        with suppress(NotFound):
+            await self._declarations.bind(*bindings)
+            return
+        for binding in bindings:
+            with suppress(NotFound):  # the repair of its queue or its exchange adds it
+                await self._declarations.bind(binding)
+
+    # --- in the background --------------------------------------------------------------------
+
+    def note_missing(self, queue: str) -> None:
+        """Repair a queue soon."""
+        self._missing.add(queue)
+        self._wake.set()
+
+    def check_soon(self) -> None:
+        """Check all exchanges and bindings soon: RabbitMQ may be another cluster by now."""
+        self._check_at = 0.0
+        self._wake.set()
+
+    async def watch(self) -> None:
+        """Repair what is noted as missing, and check everything from time to time, for ever."""
+        loop = asyncio.get_running_loop()
+        while True:
+            self._wake.clear()
+            if missing := self._missing:
+                self._missing = set()
+                with suppress(Refused):  # the next count notes them again
+                    await self._queues(missing)
+            if (began := loop.time()) >= self._check_at:
+                self._check_at = began + _ROUND
+                with suppress(Refused):
+                    await self._check_all()
+                if self._check_at:
+                    self._check_at = loop.time() + max(_ROUND, _SHARE * (loop.time() - began))
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(self._check_at):
+                    await self._wake.wait()
+
+    async def _queues(self, names: set[str]) -> None:
+        if not names <= self.own.keys():
+            # Operators are told to remove what a move back has left.
+            names -= await available(self._shared.leftovers())
+        await self._each((f"queue {name!r}", partial(self.queue, name)) for name in names)
+
+    async def _check_all(self) -> None:
+        self._earlier_failures, self._failures = self._failures, set()
+        await self._topology.learn()
+        await self._each(
+            (f"exchange {name!r}", partial(self._check_exchange, name))
+            for name in list(self._broker.state.exchanges)
+        )
+
+    async def _check_exchange(self, name: str) -> None:
+        await self.exchange(name)
+        if (found := self._broker.state.exchanges.get(name)) is not None:
+            await self._bind(list(found.bindings))
+
+    async def _each(
+        self, repairs: Iterable[tuple[str, Callable[[], Coroutine[Any, Any, object]]]]
+    ) -> None:
+        """Make repairs, each with its subject. One that RabbitMQ refuses doesn't stop the rest."""
+        for what, repair in repairs:
+            try:
+                await repair()
+            except Unavailable:  # the outage is logged elsewhere, and would fail the rest, too
+                return
+            except Refused as error:
+                if what not in self._failures:
+                    self._failures.add(what)
+                    _log.error(
+                        "RabbitMQ's topology can't be repaired", what=what, reason=str(error)
+                    )
+            else:
+                self._failures.discard(what)
+                self._earlier_failures.discard(what)

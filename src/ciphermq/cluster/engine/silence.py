@@ -1,0 +1,62 @@
+"""Finds readers whose node does not deliver, and gives them another one.
+
+A node delivers a queue's messages by its own replica of the queue. A full disk can end that replica
+while the node goes on. Then RabbitMQ assigns messages to the node's consumers, and nobody delivers
+them. They are not counted as waiting either, until the channel is closed. A replica that starts
+again by itself may have lost entries, so what such a node delivers afterwards can't be trusted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+from ciphermq._common.telemetry import get_logger
+from ciphermq.cluster.engine.connections import FAILURES, ConnectionPool
+from ciphermq.cluster.engine.reader import QueueReader, QueueReaders
+from ciphermq.errors import Refused
+from ciphermq.transport.address import format_address
+
+_LOOK: Final = 2.0
+"""Seconds between two looks for readers that get nothing."""
+_AT_ONCE: Final = 16
+
+_log = get_logger("engine")
+
+
+class SilentNodes:
+    """Watches the readers of a server."""
+
+    def __init__(self, readers: QueueReaders, pool: ConnectionPool) -> None:
+        self._readers = readers
+        self._pool = pool
+        self.found = 0
+        """How many times a node did not deliver a queue."""
+
+    async def watch(self) -> None:
+        """Look at the readers again and again."""
+        while True:
+            await asyncio.sleep(_LOOK)
+            silent = [reader for reader in self._readers if reader.is_silent()]
+            for at in range(0, len(silent), _AT_ONCE):
+                await asyncio.gather(*map(self._check, silent[at : at + _AT_ONCE]))
+
+    async def _check(self, reader: QueueReader) -> None:
+        node = reader.connection.node
+        try:
+            if await reader.delivers():
+                return
+        except (Refused, *FAILURES):  # it reconnects, to any node
+            reader.adjust()
+            return
+        self.found += 1
+        _log.error(
+            "a RabbitMQ node has messages for this server and does not deliver them: another node "
+            "does now. A full disk may have ended the queue's replica there: free some space, and "
+            "start that node again",
+            node=format_address(node),
+            queue=reader.name,
+        )
+        self._pool.avoid(node)
+        self._pool.give_back(reader.connection)
+        reader.read_by(self._pool.take())

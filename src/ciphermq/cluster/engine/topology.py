@@ -1,0 +1,467 @@
+"""Queues, exchanges and bindings as all servers of a cluster know them.
+
+Their settings and owners are in PostgreSQL, they themselves in RabbitMQ, and a copy of the settings
+is in the broker's state, by which a server checks, routes and answers without waiting. A change is
+made in RabbitMQ and PostgreSQL, then here, and then the other servers are told.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from functools import lru_cache, partial
+from typing import Any, Final, Protocol, TypeVar
+
+from asyncpg import DiskFullError
+
+from ciphermq._common.telemetry import get_logger
+from ciphermq.cluster.catalog.topology import PostgresTopology
+from ciphermq.cluster.engine.declarations import Declarations
+from ciphermq.cluster.engine.names import (
+    BUILT_IN,
+    check_declaration,
+    check_pattern,
+)
+from ciphermq.cluster.engine.notices import (
+    EVERYTHING,
+    EXCHANGES,
+    QUEUE,
+    ServerNotices,
+)
+from ciphermq.cluster.engine.updated_limits import check_update
+from ciphermq.errors import (
+    CatalogError,
+    NoSpace,
+    NotFound,
+    PreconditionFailed,
+    Refused,
+    ResourceLimit,
+    Unavailable,
+    Unroutable,
+)
+from ciphermq.protocol.envelope import Header
+from ciphermq.protocol.ids import DEAD_PREFIX
+from ciphermq.protocol.topology import Binding, ExchangeSpec, QueueSpec
+from ciphermq.server.broker import Broker
+from ciphermq.server.broker.queues import Queue
+from ciphermq.server.broker.topology import updated_spec
+
+_log = get_logger("engine")
+
+T = TypeVar("T")
+Spec = TypeVar("Spec", QueueSpec, ExchangeSpec)
+
+_AT_ONCE: Final = 16
+"""Queues that are declared at the same time: each waits for the disks of RabbitMQ's nodes."""
+
+_PAUSE: Final = 1.0
+_SILENT: Final = 10.0
+"""Seconds in which the same failure of the database is logged once."""
+_TOGETHER: Final = 0.01
+"""Seconds in which several notices lead to one look at everything."""
+
+READER: Final = "\x00"
+"""Begins the keys of readers' queues in the broker's state. No queue's name can have it."""
+
+
+class Repairs(Protocol):
+    """Declares again what the catalog has and RabbitMQ lacks, see `repair`."""
+
+    async def queue(self, name: str) -> bool: ...
+    async def exchange(self, name: str) -> None: ...
+
+
+class ClusterTopology:
+    """What is declared, by any server."""
+
+    repair: Repairs
+    """Is set before the first use: it needs this object itself."""
+
+    def __init__(
+        self,
+        broker: Broker,
+        shared: PostgresTopology,
+        declarations: Declarations,
+        notices: ServerNotices,
+        *,
+        max_queues: int,
+        on_delete: Callable[[str], None],
+        on_update: Callable[[], None],
+    ) -> None:
+        """`on_delete` is called with the name of a queue before it is forgotten, `on_update`
+        after a queue has got other properties."""
+        self._broker = broker
+        self._shared = shared
+        self._declarations = declarations
+        self._notices = notices
+        self.max_queues = max_queues
+        self._on_delete = on_delete
+        self._on_update = on_update
+        self._changing = asyncio.Lock()
+        """Held from reading the catalog until the answer is followed, or an older answer could undo
+        a newer one."""
+        self._learning = False
+        """Whether everything is to be learnt in a moment."""
+        self._declared: set[str] = set()
+        """The queues that are in the catalog. The broker makes dead-letter queues itself."""
+
+    def queues(self) -> list[Queue]:
+        """Return the queues that exist, without those of readers."""
+        queues = self._broker.state.queues
+        return [queue for key, queue in queues.items() if not key.startswith(READER)]
+
+    async def targets(self, header: Header) -> tuple[Queue, ...]:
+        """Return the queues that a batch goes to, those of other servers included."""
+        try:
+            return self._broker.targets(header)
+        except (NotFound, Unroutable):
+            await self.learn()
+            return self._broker.targets(header)
+
+    # --- following the catalog ----------------------------------------------------------------
+
+    async def learn(self) -> None:
+        """Learn of everything that is declared now."""
+        async with self._changing:
+            shared = await available(self._shared.read())
+            queues = {spec.name: spec for spec in shared.queues}
+            for queue in self.queues():
+                if queue.spec.name not in queues:
+                    self._follow_queue(queue.spec.name, None)
+            for name, spec in queues.items():
+                self._follow_queue(name, spec)
+            self._follow_exchanges({spec.name: spec for spec in shared.exchanges})
+            self._follow_bindings(set(shared.bindings))
+
+    def follows(self, notice: str) -> Callable[[], Awaitable[None]] | None:
+        """Return what must be done since another server has changed something, or None."""
+        if notice.startswith(QUEUE):
+            return partial(self.learn_queue, notice.removeprefix(QUEUE))
+        if notice in {EXCHANGES, EVERYTHING} and not self._learning:
+            self._learning = True
+            return self._learn_soon
+        return None
+
+    async def _learn_soon(self) -> None:
+        """Learn of everything: once for all notices of a moment."""
+        await asyncio.sleep(_TOGETHER)
+        self._learning = False
+        await self.learn()
+
+    async def learn_queue(self, name: str) -> None:
+        """Learn whether a queue is declared, and how."""
+        if not name.isprintable():  # no queue has such a name, and PostgreSQL fails on a NUL
+            return
+        async with self._changing:
+            self._follow_queue(name, await available(self._shared.queue(name)))
+
+    def _follow_queue(self, name: str, spec: QueueSpec | None) -> None:
+        queue = self._broker.state.queues.get(name)
+        if queue is not None and spec is not None and _is_update(queue.spec, spec):
+            self._follow_update(spec)
+        # Messages may be on their way to a dead-letter queue that is not declared yet.
+        expected = queue is not None and queue.is_dead and name not in self._declared
+        if queue is not None and queue.spec != spec and not (expected and spec is None):
+            self.forget_queue(queue)
+        if spec is not None:
+            self._declared.add(name)
+            if name not in self._broker.state.queues:
+                self._broker.topology.add_queue(self._broker.state.port.append(0, b""), spec)
+
+    def _follow_update(self, spec: QueueSpec) -> None:
+        """Give a queue its new properties, and so the queues of its readers."""
+        for queue in self._broker.state.queues.values():
+            if queue.spec.name == spec.name:
+                self._broker.topology.change_queue(queue, spec, queue.entries())
+        self._on_update()
+
+    def forget_queue(self, queue: Queue) -> None:
+        """Forget a queue that is deleted."""
+        self._on_delete(queue.spec.name)
+        self._declared.discard(queue.spec.name)
+        self._broker.topology.remove_queue(queue)
+
+    def _follow_exchanges(self, exchanges: dict[str, ExchangeSpec]) -> None:
+        state, topology = self._broker.state, self._broker.topology
+        for exchange in list(state.exchanges.values()):
+            if exchanges.get(exchange.spec.name) != exchange.spec:
+                topology.remove_exchange(exchange)
+        for name, spec in exchanges.items():
+            if name not in state.exchanges:
+                topology.add_exchange(spec)
+
+    def _follow_bindings(self, bindings: set[Binding]) -> None:
+        topology, exchanges = self._broker.topology, self._broker.state.exchanges
+        known = set(topology.bindings())
+        for binding in known - bindings:
+            topology.remove_binding(exchanges[binding.exchange], binding)
+        for binding in bindings - known:
+            topology.add_binding(exchanges[binding.exchange], binding)
+
+    # --- queues -------------------------------------------------------------------------------
+
+    async def find(self, name: str) -> Queue:
+        """Return a queue that any server has declared, or raise `NotFound`."""
+        if name.startswith(READER):
+            raise NotFound(f"there is no queue {name!r}; declare it first")
+        if name not in self._broker.state.queues:
+            await self.learn_queue(name)
+        queue = self._broker.state.queue(name)
+        if name not in self._declared:  # a dead-letter queue that the broker has made
+            await self._add(queue.spec)
+        return queue
+
+    async def declare_queue(self, spec: QueueSpec) -> Queue:
+        """Create a queue, or check that the existing one is the same."""
+        check_declaration(spec)
+        source = spec.name.removeprefix(DEAD_PREFIX)
+        try:
+            for name in {source, spec.name}:
+                await self.learn_queue(name)
+        except Unavailable:
+            # Programs declare at each start, and go on without the database if nothing is new.
+            if spec.name in self._declared and _passes(self._broker.topology.check_queue, spec):
+                return self._broker.state.queue(spec.name)
+            raise
+        queues = self._broker.state.queues
+        wanted = self._broker.topology.check_queue(spec)
+        if spec.name not in queues and len(self.queues()) >= self.max_queues:
+            raise ResourceLimit(
+                f"queue {spec.name!r} can't be made: there are {len(self.queues())} queues, and "
+                f"max_queues is {self.max_queues}"
+            )
+        await self._add(wanted)
+        # Another server may have declared it meanwhile, with other settings.
+        self._broker.topology.check_queue(spec)
+        return self._broker.state.queue(spec.name)
+
+    async def update_queue(self, name: str, changes: Mapping[str, Any]) -> None:
+        """Change properties of a queue."""
+
+        def change(before: QueueSpec) -> QueueSpec:
+            spec = updated_spec(before, changes)
+            check_update(before, spec)
+            return spec
+
+        async with self._changing:
+            self._follow_queue(name, await available(self._shared.update(name, change)))
+        self._notices.send(QUEUE + name)
+        self._broker.state.queue(name)  # another server may have deleted it
+
+    async def _add(self, spec: QueueSpec) -> None:
+        if spec.name in self._declared:  # declaring it would hide a loss, and omit its bindings
+            await self.repair.queue(spec.name)
+        try:
+            await self._declarations.queue(spec)
+        except PreconditionFailed:
+            # An updated queue that came from another engine may have got other arguments then.
+            if spec.declared is None:
+                raise
+        async with self._changing:
+            self._follow_queue(spec.name, await available(self._shared.add(spec)))
+        self._notices.send(QUEUE + spec.name)
+
+    async def declare_dead(self, queue: Queue) -> None:
+        """Declare a dead-letter queue that the broker has made; do nothing for any other.
+
+        Raises `Unavailable` for as long as RabbitMQ refuses it.
+        """
+        if queue.spec.name not in self._declared:
+            await self.redeclare_dead(queue)
+
+    async def redeclare_dead(self, queue: Queue) -> None:
+        """Declare a dead-letter queue that RabbitMQ lacks; raise as `declare_dead` does."""
+        try:
+            await self._add(queue.spec)
+        except (PreconditionFailed, ResourceLimit) as error:  # the dead letters must wait
+            raise Unavailable(str(error)) from error
+
+    async def delete_queue(
+        self, queue: Queue, check: Callable[[], Awaitable[None]] | None = None
+    ) -> int:
+        """Delete a queue; return how many batches were in RabbitMQ.
+
+        `check` is awaited right before, and raises why the queue must stay.
+        """
+        name, lost = queue.spec.name, 0
+
+        async def delete(_: QueueSpec) -> None:
+            nonlocal lost
+            if check is not None:
+                await check()
+            lost = await self._declarations.delete_queue(name)
+
+        # Under the lock, or a queue that a client declares again at once would be deleted instead.
+        await available(self._shared.locks.remove_queue(name, delete))
+        await self.deleted(queue)
+        return lost
+
+    async def deleted(self, queue: Queue) -> None:
+        """Follow the deletion of a queue from the catalog and RabbitMQ, and tell the others."""
+        async with self._changing:
+            if self._broker.state.queues.get(queue.spec.name) is queue:
+                self.forget_queue(queue)
+        self._notices.send(QUEUE + queue.spec.name)
+
+    async def adopt(
+        self,
+        queues: Iterable[QueueSpec],
+        exchanges: Iterable[ExchangeSpec],
+        bindings: Iterable[Binding],
+    ) -> None:
+        """Declare what another engine has had, with its owners.
+
+        Raises `PreconditionFailed` if anything exists here with another owner or other settings.
+        """
+        turns = asyncio.Semaphore(_AT_ONCE)
+
+        async def declare(spec: Spec, there: Callable[[Spec], Awaitable[None]]) -> None:
+            async with turns:
+                check_declaration(spec)
+                check_adopted(spec, await available(self._shared.find(spec)))
+                await there(spec)
+                check_adopted(spec, await available(self._shared.add(spec)))
+
+        async def bind(binding: Binding) -> None:
+            async with turns:
+                await self._declarations.bind(binding)
+                await available(self._shared.bind(binding))
+
+        await _all(declare(spec, self._declarations.queue) for spec in queues)
+        await _all(declare(spec, self._declarations.exchange) for spec in exchanges)
+        await _all(map(bind, bindings))
+        await self.learn()
+        self._notices.send(EVERYTHING)
+
+    # --- exchanges and bindings ---------------------------------------------------------------
+
+    async def declare_exchange(self, spec: ExchangeSpec) -> None:
+        """Create an exchange, or check that the existing one is the same."""
+        check_declaration(spec)
+        topology = self._broker.topology
+        try:
+            await self.learn()
+        except Unavailable:
+            if topology.exchange(spec.name) is not None and _passes(topology.check_exchange, spec):
+                return
+            raise
+        if not topology.check_exchange(spec):
+            await self.repair.exchange(spec.name)
+        await self._declarations.exchange(spec)
+        await self._change(self._shared.add(spec))
+        self._broker.topology.check_exchange(spec)
+
+    async def delete_exchange(self, name: str, *, if_unused: bool) -> None:
+        """Delete an exchange and its bindings."""
+        await self.learn()
+        exchange = self._broker.state.exchange(name)
+        if if_unused and exchange.bindings:
+            raise PreconditionFailed(f"exchange {name!r} has {len(exchange.bindings)} bindings")
+        bindings = list(exchange.bindings)
+        await self._change(self._shared.remove(exchange.spec))
+        if name not in BUILT_IN:
+            await self._declarations.delete_exchange(name)
+            return
+        for binding in bindings:
+            await self._declarations.unbind(binding)
+
+    async def bind(self, binding: Binding) -> None:
+        """Add a binding; do nothing if it exists."""
+        try:
+            await self.learn()
+        except Unavailable:
+            known = self._broker.state.exchanges.get(binding.exchange)
+            if known is not None and binding in known.bindings:
+                return
+            raise
+        if self._broker.topology.check_binding(binding):
+            check_pattern(binding, self._broker.state.exchange(binding.exchange).spec)
+        await self.find(binding.queue)
+        try:
+            await self._declarations.bind(binding)
+        except NotFound:
+            await self.repair.exchange(binding.exchange)
+            await self.repair.queue(binding.queue)
+            await self._declarations.bind(binding)
+        await self._change(self._shared.bind(binding))
+
+    async def unbind(self, binding: Binding) -> None:
+        """Remove a binding; raise `NotFound` if there is none."""
+        await self.learn()
+        self._broker.topology.unbind(binding)
+        await self._change(self._shared.unbind(binding))
+        await self._declarations.unbind(binding)
+
+    async def _change(self, work: Awaitable[Any]) -> None:
+        """Change shared exchanges or bindings, follow the change, and tell the other servers."""
+        await available(work)
+        await self.learn()
+        self._notices.send(EXCHANGES)
+
+
+def _passes(check: Callable[[Spec], object], spec: Spec) -> bool:
+    try:
+        check(spec)
+    except Refused:
+        return False
+    return True
+
+
+def _is_update(before: QueueSpec, spec: QueueSpec) -> bool:
+    """Whether these are other settings of the same queue, and not those of a new one."""
+    return spec != before and spec.declared == (before.declared or before)
+
+
+async def until_done(work: Callable[[], Awaitable[T]], goes_on: Callable[[], bool]) -> T:
+    """Repeat `work` until RabbitMQ and the catalog let it succeed, while `goes_on` is true."""
+    logged = False
+    while True:
+        try:
+            return await work()
+        except Unavailable as error:
+            if not goes_on():
+                raise
+            if not logged:  # once: it can take hours
+                _log.warning("waits for the cluster", reason=str(error))
+                logged = True
+            await asyncio.sleep(_PAUSE)
+
+
+async def available(work: Awaitable[T]) -> T:
+    """Return the catalog's answer. Without one, raise `Unavailable`: clients try again then."""
+    try:
+        return await work
+    except CatalogError as error:
+        # Clients must not learn the database's address and user name.
+        _tell(str(error), time.monotonic() // _SILENT)
+        if isinstance(error.__cause__, DiskFullError):
+            raise NoSpace("the disk of the broker's database is full") from error
+        raise Unavailable(
+            "the broker can't use its database for this; its log has the reason"
+        ) from error
+
+
+@lru_cache(maxsize=1)
+def _tell(reason: str, _when: float) -> None:
+    """Log why the database can't be used, once in a while."""
+    _log.error("the database can't be used", reason=reason)
+
+
+async def _all(works: Iterable[Awaitable[None]]) -> None:
+    """Await all; then raise the first error."""
+    for outcome in await asyncio.gather(*works, return_exceptions=True):
+        if outcome is not None:
+            raise outcome
+
+
+def check_adopted(
+    spec: QueueSpec | ExchangeSpec, existing: QueueSpec | ExchangeSpec | None
+) -> None:
+    """Raise `PreconditionFailed` if `existing`, of the same name, is not the same."""
+    if existing is not None and existing != spec:
+        what = "queue" if isinstance(spec, QueueSpec) else "exchange"
+        raise PreconditionFailed(
+            f"{what} {spec.name!r} of {existing.owner or 'an administrator'!r} is in the cluster "
+            "already, with another owner or other settings; delete or rename one of the two"
+        )

@@ -1,0 +1,78 @@
+"""Limits that an update has set, which the servers enforce in RabbitMQ's place.
+
+The arguments of a quorum queue can't be changed over AMQP, and a queue can't be replaced without a
+moment in which confirmed messages could be lost. So RabbitMQ keeps the limits of the declaration,
+and an update can set any below them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+from weakref import WeakKeyDictionary
+
+from ciphermq.cluster.engine.declarations import Declarations, exceeded, has_limit
+from ciphermq.errors import PreconditionFailed, QueueFull
+from ciphermq.protocol.topology import QueueSpec
+from ciphermq.server.broker.queues import Queue
+
+_MOST_AVERAGED: Final = 1024
+"""The mean size of a queue's waiting batches is that of so many at most."""
+
+
+def check_update(before: QueueSpec, spec: QueueSpec) -> None:
+    """Raise `PreconditionFailed` for a limit that RabbitMQ's own would make void."""
+    for member in exceeded(spec):
+        if member not in exceeded(before):
+            raise PreconditionFailed(
+                f"{member} of queue {spec.name!r} can't be above the "
+                f"{getattr(spec.declared, member)} of its declaration, which RabbitMQ keeps for as "
+                "long as the queue exists. Empty and delete the queue, declare it without that "
+                "limit, and set the limit by an update: then it can be changed freely"
+            )
+
+
+def updated_ttl_ms(queues: Sequence[Queue]) -> int | None:
+    """Return when RabbitMQ may take a new batch out of all these queues; None: it knows itself.
+
+    A message has one expiration for all its queues. A server that reads it earlier applies each
+    queue's own time to live.
+    """
+    if all(queue.spec.declared is None for queue in queues):
+        return None
+    times = [queue.spec.ttl_ms for queue in queues]
+    return max(times) if all(times) else None
+
+
+class UpdatedLimits:
+    """Refuses batches for which a queue has no room by its updated limits."""
+
+    def __init__(self, declarations: Declarations) -> None:
+        self._declarations = declarations
+        self._mean_size: WeakKeyDictionary[Queue, float] = WeakKeyDictionary()
+
+    @staticmethod
+    def applies_to(queue: Queue) -> bool:
+        """Whether a queue may have a limit that RabbitMQ doesn't know."""
+        return queue.spec.declared is not None and has_limit(queue.spec)
+
+    async def admit(self, queues: Sequence[Queue], size: int) -> None:
+        """Raise `QueueFull` unless a batch of `size` bytes fits all queues; an empty one takes any.
+
+        RabbitMQ tells how many batches wait, and not their bytes. These are estimated from the
+        last so many batches that this server has admitted.
+        """
+        means = []
+        for queue in queues:
+            spec = queue.spec
+            waiting, _ = await self._declarations.counts(spec.name)
+            mean = self._mean_size.get(queue, size)
+            if waiting >= spec.max_messages:
+                raise QueueFull(
+                    f"queue {spec.name!r} is full: {waiting} batches wait, and its max_messages "
+                    f"is {spec.max_messages}; receive some or raise it"
+                )
+            if waiting:
+                queue.check_bytes(round(waiting * mean), size)
+            means.append(mean + (size - mean) / min(waiting + 1, _MOST_AVERAGED))
+        self._mean_size.update(zip(queues, means, strict=True))

@@ -1,0 +1,54 @@
+"""Copies key records and metadata from a server's own catalog to the one that servers share."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+from ciphermq._common.telemetry import get_logger
+from ciphermq.errors import CatalogError, KeyRecordRolledBack
+from ciphermq.server.catalog import PostgresCatalog, SqliteCatalog
+
+_PAUSE: Final = 5.0
+
+_log = get_logger("move")
+
+
+async def copy_keys(source: SqliteCatalog, target: PostgresCatalog) -> int:
+    """Copy the newest record of each client and group; return how many were missing in `target`.
+
+    A newer record in `target` stays.
+    """
+    there = {entry.client: entry.version for entry in await target.keys()}
+    copied = 0
+    for entry in await source.keys():
+        record = await source.get_key(entry.client)
+        if record is None or there.get(entry.client, -1) >= entry.version:
+            continue
+        try:
+            await target.put_key(entry.client, entry.version, record)
+        except KeyRecordRolledBack:  # its client has just registered a newer one elsewhere
+            continue
+        copied += 1
+    return copied
+
+
+async def copy_metadata(source: SqliteCatalog, target: PostgresCatalog) -> None:
+    """Copy what is recorded of batches, each row once, however often this is called.
+
+    While the database is away, this waits for it.
+    """
+    group, failed = 0, False
+    while True:
+        try:
+            name = await source.name()
+            while (rows := await source.recorded(group)) is not None:
+                await target.merge(name, group + 1, rows)
+                group += 1
+        except CatalogError as error:
+            if not failed:
+                _log.warning("metadata can't be copied for now", reason=str(error))
+            failed = True
+            await asyncio.sleep(_PAUSE)
+        else:
+            return

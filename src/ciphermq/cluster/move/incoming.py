@@ -1,0 +1,113 @@
+"""Takes queues and their messages over from another engine."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from ciphermq.cluster.engine import messages
+from ciphermq.cluster.engine.declarations import Declarations
+from ciphermq.cluster.engine.publisher import ConfirmedPublisher
+from ciphermq.cluster.engine.topology import ClusterTopology
+from ciphermq.errors import Refused
+from ciphermq.protocol.topology import Binding, ExchangeSpec, QueueSpec
+from ciphermq.server.broker.dedup import Dedup
+from ciphermq.server.broker.queues import QueueEntry
+from ciphermq.server.broker.records import DedupRecord
+from ciphermq.server.engine.clock import BrokerClock
+from ciphermq.server.engine.interface import Sealed
+
+_QUEUE: Final = "\x00"
+"""Begins what the publisher takes for a sender, whose messages keep their order. No client's name
+has it."""
+_DEFAULTS: Final = QueueSpec("")
+
+
+class IncomingQueues:
+    """Declares what the other engine has had, and publishes its messages as they were there."""
+
+    def __init__(
+        self,
+        topology: ClusterTopology,
+        declarations: Declarations,
+        publisher: ConfirmedPublisher,
+        published: Dedup,
+        clock: BrokerClock,
+    ) -> None:
+        """`published`: by which this engine recognises repeats."""
+        self._topology = topology
+        self._declarations = declarations
+        self._publisher = publisher
+        self._published = published
+        self._clock = clock
+        self._count = 0
+        self._roomy: set[str] = set()
+        """Queues that can't become full by what moves: they were empty, with the same limits."""
+
+    def remember(self, published: Iterable[DedupRecord]) -> None:
+        """Remember batches that were published at the other engine."""
+        for record in published:
+            self._published.replay(record, 0)
+        self._published.recovered(self._clock.steady())
+
+    async def declare(
+        self,
+        queues: Iterable[QueueSpec],
+        exchanges: Iterable[ExchangeSpec] = (),
+        bindings: Iterable[Binding] = (),
+    ) -> None:
+        """Declare queues and exchanges with their owners, and bindings.
+
+        Raises `PreconditionFailed` if anything exists here with another owner or other settings.
+        """
+        await self._topology.adopt(queues, exchanges, bindings)
+
+    def trust(self, queue: str) -> None:
+        """Note that a queue can't become full by what moves."""
+        self._roomy.add(queue)
+
+    async def has_room(self, spec: QueueSpec) -> bool:
+        """Whether a queue can't become full by what moves."""
+        await self.room(spec, 1)
+        return spec.name in self._roomy
+
+    async def room(self, spec: QueueSpec, most: int) -> int:
+        """Return how many batches, `most` at most, can go to a queue together.
+
+        When a queue is full, RabbitMQ refuses one, and may accept the next a moment later. So those
+        that may not fit go one after the other.
+        """
+        if spec.name in self._roomy:
+            return most
+        few_bytes = spec.max_bytes != _DEFAULTS.max_bytes
+        if few_bytes or spec.max_messages != _DEFAULTS.max_messages:
+            try:
+                waiting, _ = await self._declarations.exact_counts(spec.name)
+            except Refused:
+                return 1
+            if waiting:
+                return 1 if few_bytes else max(1, min(most, spec.max_messages - waiting))
+        self._roomy.add(spec.name)
+        return most
+
+    async def put(self, entry: QueueEntry, sealed: Sealed) -> None:
+        """Store a batch in the queue of the same name, with its history and what is left of its
+        time.
+
+        Raises what `ConfirmedPublisher.publish` raises.
+        """
+        self._count += 1
+        state, ends_ms, queue = messages.state_of(entry), entry.expires_ms, entry.queue.spec.name
+        await self._publisher.publish(
+            sealed,
+            messages.properties(
+                state,
+                f"{state.id}.moved.{self._count}",
+                expires_in_ms=self._clock.left_until(ends_ms),
+                copies=[],
+                moved=True,
+            ),
+            exchange="",
+            key=queue,
+            sender=f"{_QUEUE}{queue}",
+        )

@@ -1,0 +1,218 @@
+"""Moves the pieces of large payloads between a journal and PostgreSQL.
+
+A payload is copied before any message that announces it, piece by piece, and removed where it was
+after the last of them. So a crash at any moment loses nothing, and the next start goes on behind
+the pieces that are there.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager
+from typing import Final
+
+from ciphermq._common.telemetry import get_logger
+from ciphermq.cluster.catalog.payloads import PayloadState, PostgresPayloads
+from ciphermq.cluster.engine.topology import available
+from ciphermq.errors import PayloadDamaged, PreconditionFailed
+from ciphermq.protocol import payload as naming
+from ciphermq.protocol.envelope import read_header
+from ciphermq.protocol.topology import QueueSpec
+from ciphermq.server.broker.queues import QueueEntry, pack
+from ciphermq.server.engine.embedded import EmbeddedEngine
+from ciphermq.server.engine.embedded.intake import MovedBatch
+from ciphermq.server.engine.embedded.outgoing import OutgoingQueues
+
+_ANY_SIZE: Final = 2**62
+
+_log = get_logger("move")
+
+
+class PayloadsToCluster:
+    """The large payloads of a journal, on their way to PostgreSQL.
+
+    All methods raise `Unavailable` when the database fails, and can be called again then.
+    """
+
+    def __init__(
+        self,
+        source: OutgoingQueues,
+        target: PostgresPayloads,
+        clock: Callable[[], int],
+        on_piece: Callable[[], None],
+    ) -> None:
+        """`on_piece` is called for each piece that has moved."""
+        self._source = source
+        self._target = target
+        self._clock = clock
+        self._on_piece = on_piece
+        self._turns: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+
+    async def begin(self) -> None:
+        """Have the senders of unfinished payloads wait for them, and keep announced ones."""
+        here = self._source.payloads()
+        for each in await available(self._target.begun()):
+            if each.state == PayloadState.MOVING and each.name not in here:
+                await self._announced(each.name)
+        for name in here:
+            if self._source.is_announced(name):
+                # After a move back was turned round, RabbitMQ may have the message in other queues.
+                # Their last ack must not delete the pieces before the messages here have moved.
+                await available(self._target.hold(name, self._clock()))
+            await available(self._target.declare(name, self._clock(), PayloadState.MOVING))
+
+    async def move_unfinished(self) -> None:
+        """Move the payloads that no message has announced, the smallest first."""
+        for name in sorted(self._source.unfinished_payloads(), key=self._source.pieces):
+            await self._copy(name)
+            await available(self._target.opened(name, self._clock()))
+            self._source.remove_payload(name)
+
+    async def before(self, entry: QueueEntry, placed_ms: int) -> None:
+        """Copy the payload that a batch announces, if it does: the batch is about to move."""
+        if (name := self._source.payload_behind(entry)) is not None:
+            await self._copy(name)
+            await available(self._target.moves_in(name, entry.queue.spec.name, placed_ms))
+
+    async def after(self, name: str) -> None:
+        """Remove a payload if all batches that announce it have moved."""
+        if not self._source.is_announced(name):
+            await self._announced(name)
+            self._source.remove_payload(name)
+            self._turns.pop(name, None)
+
+    async def _announced(self, name: str) -> None:
+        await available(self._target.announced(name, self._clock(), PayloadState.MOVING))
+
+    async def _copy(self, name: str) -> None:
+        async with self._turns[name]:
+            found = await available(self._target.find(name))
+            if found is None or found.state != PayloadState.MOVING:
+                return
+            for number in range(found.pieces + 1, self._source.pieces(name) + 1):
+                try:
+                    sealed = await self._source.load_piece(name, number)
+                except PayloadDamaged as error:
+                    _log.error("a piece of a payload can't move", queue=name, reason=str(error))
+                    return
+                stored = self._target.store(
+                    name,
+                    number,
+                    sealed,
+                    self._clock(),
+                    most_bytes=_ANY_SIZE,
+                    state=PayloadState.MOVING,
+                )
+                if not await available(stored):  # its sender has deleted it
+                    return
+                self._on_piece()
+
+
+class PayloadsToJournal:
+    """The large payloads of a cluster, on their way to a journal.
+
+    All methods raise `Unavailable` when the database fails, and can be called again then.
+    """
+
+    def __init__(
+        self,
+        source: PostgresPayloads,
+        target: EmbeddedEngine,
+        clock: Callable[[], int],
+        on_piece: Callable[[], None],
+    ) -> None:
+        """`on_piece` is called for each piece that has moved."""
+        self._source = source
+        self._target = target
+        self._clock = clock
+        self._on_piece = on_piece
+        self._unfinished: list[str] = []
+        self._turns: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+
+    async def begin(self) -> None:
+        """Have the senders of unfinished payloads wait for them."""
+        for each in await available(self._source.begun()):
+            if each.state == PayloadState.OPEN:
+                await self._declare(each.name)
+                self._target.arrivals.expect(each.name, each.pieces)
+                self._unfinished.append(each.name)
+
+    async def move_unfinished(self) -> None:
+        """Move the payloads that no message has announced."""
+        while self._unfinished:
+            name = self._unfinished[0]
+            await self._copy(name)
+            await available(self._source.delete(name))
+            self._target.arrivals.done(name)
+            del self._unfinished[0]
+
+    @asynccontextmanager
+    async def moving(
+        self, queue: str, batches: Sequence[MovedBatch]
+    ) -> AsyncIterator[Sequence[MovedBatch]]:
+        """Copy what these batches announce, before they are stored in a queue during the block.
+
+        Gives the batches without those that were acknowledged before.
+        """
+        places: list[tuple[str, int]] = []
+        left = []
+        try:
+            for batch in batches:
+                batch_id, sender, _, count, *_ = batch.facts
+                if count == 1 and naming.may_announce(batch_id):
+                    name = naming.queue_of(sender, naming.announced_by(batch_id))
+                    found = await available(self._source.find(name))
+                    if found is not None and found.state == PayloadState.ENDED:
+                        continue
+                    if found is not None and found.state != PayloadState.DELETED:
+                        await self._declare(name)
+                        self._target.incoming.hold_payload(name)
+                        places.append((name, batch.history.placed_ms if batch.history else 0))
+                        await self._copy(name)
+                left.append(batch)
+            yield left
+            for name, placed_ms in places:
+                await available(self._source.settle(name, queue, placed_ms, self._clock()))
+        finally:
+            for name, _ in places:
+                self._target.incoming.release_payload(name)
+
+    async def end(self) -> None:
+        """Delete the pieces in PostgreSQL, but not those whose message may still turn up."""
+        for each in await available(self._source.begun()):
+            if each.state == PayloadState.MOVING:  # a move to the cluster was turned round
+                await available(
+                    self._source.announced(each.name, self._clock(), PayloadState.MOVING)
+                )
+        # The rows of ended payloads stay: a late copy of their message is recognised by them.
+        await available(self._source.clean(self._clock(), 0))
+
+    async def _declare(self, name: str) -> None:
+        client, _ = naming.parse_queue(name) or ("", 0)
+        try:
+            await self._target.incoming.declare([QueueSpec(name, owner=client)])
+        except PreconditionFailed as error:  # an administrator has declared it
+            _log.warning("a payload is another client's", reason=str(error))
+
+    async def _copy(self, name: str) -> None:
+        async with self._turns[name]:
+            found = await available(self._source.find(name))
+            if found is None or not self._target.incoming.has(name):
+                return
+            for number in range(self._target.outgoing.pieces(name) + 1, found.pieces + 1):
+                sealed = await available(self._source.read(name, number))
+                if sealed is None or not self._target.incoming.has(name):
+                    return
+                header = read_header(sealed)
+                facts = (
+                    int.from_bytes(header.batch_id, "big"),
+                    header.sender,
+                    header.routing_key,
+                    header.count,
+                    header.expires_ms,
+                    pack(self._clock(), len(sealed)),
+                )
+                await self._target.incoming.put(name, [MovedBatch(facts, 1, None, sealed)])
+                self._on_piece()

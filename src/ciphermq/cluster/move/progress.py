@@ -1,0 +1,145 @@
+"""How far a move is: counted by what moves the messages, written down twice a second."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from ciphermq._common.telemetry import get_logger
+from ciphermq._common.threads import in_thread
+from ciphermq.server.storage.move_note import MoveFile, MoveNote, MoveStep
+
+_EVERY: Final = 0.5
+_LOOK: Final = 0.05
+_STILL: Final = 15.0
+"""Seconds without a moved message after which queues that are partly moved are given up."""
+
+_log = get_logger("move")
+
+
+class LeftMessages(NamedTuple):
+    """The messages that are not over yet."""
+
+    to_move: int
+    """All that can move, also those that are not due yet."""
+    delayed: int
+    kept: Mapping[str, int]
+    """Those that can't, by queue."""
+
+
+class MoveProgress:
+    """Keeps the note of a move up to date."""
+
+    def __init__(self, file: MoveFile, note: MoveNote, left: Callable[[], LeftMessages]) -> None:
+        self._file = file
+        self._written = note
+        self._left = left
+        self._writing = asyncio.Lock()
+        self._task: asyncio.Task[None] | None = None
+        self.step = note.step
+        self.moved = note.moved
+        """Messages that are over."""
+        self.pieces = 0
+        """Pieces of large payloads that are over."""
+        self.problem = ""
+        """Why nothing moves now."""
+        self.finishing = False
+        """Whether no further queue may begin to move."""
+        self._partly_moved: set[str] = set()
+        self.roomy = set(note.roomy)
+        """Queues that have begun to move, and that nothing which moves can make full."""
+
+    async def begin(self) -> None:
+        """Write down that messages move, now and from time to time."""
+        await self._write(MoveStep.MOVING)
+        self._task = asyncio.get_running_loop().create_task(self._keep_writing())
+
+    async def _keep_writing(self) -> None:
+        while self.step is not MoveStep.DONE:
+            await asyncio.sleep(_EVERY)
+            await self._write(MoveStep.MOVING)
+
+    async def stop(self) -> None:
+        """Write down how far the move is, for the last time unless it is `done`."""
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.gather(self._task, return_exceptions=True)
+            await self._write(MoveStep.MOVING)
+
+    @contextmanager
+    def moving(self, queue: str) -> Iterator[None]:
+        """Note that a part of a queue may be over, and a part not, during the block."""
+        self._partly_moved.add(queue)
+        try:
+            yield
+        finally:
+            self._partly_moved.discard(queue)
+
+    def piece_moved(self) -> None:
+        """Count a piece of a large payload."""
+        self.pieces += 1
+
+    async def finish(self) -> None:
+        """Let no further queue begin, and return when none is partly moved.
+
+        While nothing moves, this does not wait for long: the cluster may have failed.
+        """
+        self.finishing = True
+        loop = asyncio.get_running_loop()
+        moved, since = (self.moved, self.pieces), loop.time()
+        while self._partly_moved:
+            await asyncio.sleep(_LOOK)
+            if (self.moved, self.pieces) != moved:
+                moved, since = (self.moved, self.pieces), loop.time()
+            elif loop.time() - since > _STILL:
+                _log.warning(
+                    "queues are partly moved and don't move on: when they come back, what had "
+                    "moved comes after what had not",
+                    queues=sorted(self._partly_moved),
+                    reason=self.problem,
+                )
+                return
+
+    async def done(self) -> None:
+        """Write down that the move is complete."""
+        await self._write(MoveStep.DONE)
+
+    async def _write(self, step: MoveStep) -> None:
+        async with self._writing:
+            if self.step is MoveStep.DONE:
+                return
+            self.step, left = step, self._left()
+            note = msgspec.structs.replace(
+                self._written,
+                step=step,
+                moved=self.moved,
+                left=left.to_move,
+                delayed=left.delayed,
+                kept=dict(left.kept),
+                roomy=sorted(self.roomy),
+                reason=self.problem,
+            )
+            if note != self._written:
+                self._written = note
+                await in_thread(self._file.update, note)
+
+
+def fail_after(
+    work: Coroutine[Any, Any, None], on_failure: Callable[[Exception], None]
+) -> asyncio.Task[None]:
+    """Start `work`, and call `on_failure` with the error that ends it, if there is one."""
+
+    def ended(task: asyncio.Task[None]) -> None:
+        error = None if task.cancelled() else task.exception()
+        while isinstance(error, BaseExceptionGroup):
+            error = error.exceptions[0]
+        if isinstance(error, Exception):
+            on_failure(error)
+
+    task = asyncio.get_running_loop().create_task(work)
+    task.add_done_callback(ended)
+    return task

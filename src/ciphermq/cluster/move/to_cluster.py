@@ -1,0 +1,295 @@
+"""Moves what is in a journal to a RabbitMQ cluster, while the cluster's engine serves clients."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from ciphermq._common.clock import now_ms
+from ciphermq._common.limits import MIB
+from ciphermq._common.telemetry import get_logger
+from ciphermq._common.threads import in_thread
+from ciphermq.cluster.engine import RabbitEngine
+from ciphermq.cluster.engine.connections import end_tasks
+from ciphermq.cluster.move.catalogs import copy_keys, copy_metadata
+from ciphermq.cluster.move.payloads import PayloadsToCluster
+from ciphermq.cluster.move.progress import LeftMessages, MoveProgress, fail_after
+from ciphermq.errors import (
+    NotFound,
+    PayloadDamaged,
+    PreconditionFailed,
+    Refused,
+    ResourceLimit,
+    Unroutable,
+)
+from ciphermq.protocol.topology import QueueSpec
+from ciphermq.server.broker.queues import QueueEntry
+from ciphermq.server.catalog import PostgresCatalog, SqliteCatalog
+from ciphermq.server.engine.embedded import EmbeddedEngine
+from ciphermq.server.engine.embedded.outgoing import OutgoingQueues
+from ciphermq.server.engine.interface import Sealed
+from ciphermq.server.journal import removal
+from ciphermq.server.storage.move_note import MoveFile, MoveNote, MoveStep
+
+_TOGETHER: Final = 256
+_TOGETHER_BYTES: Final = 8 * MIB
+"""How much of a queue is on its way at the same time."""
+_QUEUES: Final = 4
+"""How many queues move at the same time."""
+_PAUSE: Final = 0.25
+_STOP_TIMEOUT: Final = 10.0
+
+_log = get_logger("move")
+
+
+class MoveToCluster:
+    """A move from `source` to `target`, which the server runs beside its clients.
+
+    `source` has no clients. It is started and stopped here.
+    """
+
+    def __init__(
+        self,
+        file: MoveFile,
+        note: MoveNote,
+        journal: Path,
+        source: EmbeddedEngine,
+        target: RabbitEngine,
+        *,
+        catalogs: tuple[SqliteCatalog, PostgresCatalog] | None,
+    ) -> None:
+        """`journal`: the directory of `source`; `catalogs`: the former one and the new one, or None
+        if they are the same."""
+        self._begun = note.step is MoveStep.MOVING
+        self._progress = MoveProgress(file, note, self._left)
+        self._journal = journal
+        self._source = source
+        self._target = target
+        self._catalogs = catalogs
+        self._copying: asyncio.Task[None] | None = None
+        self._outgoing: OutgoingQueues
+        self._payloads: PayloadsToCluster
+        self._stopping = False
+        self._moving: asyncio.Task[None] | None = None
+
+    # --- for the server -----------------------------------------------------------------------
+
+    async def copy_catalog(self) -> None:
+        """Copy key records to the new catalog, which is started, and metadata from now on."""
+        if self._catalogs is None:
+            return
+        former, new = self._catalogs
+        await former.start()
+        copied = await copy_keys(former, new)
+        _log.info("key records copied", records=copied)
+        self._copying = asyncio.get_running_loop().create_task(copy_metadata(former, new))
+
+    async def _end_copying(self) -> None:
+        if self._catalogs is not None:
+            if self._copying is not None:
+                self._copying.cancel()
+                await asyncio.gather(self._copying, return_exceptions=True)
+            await self._catalogs[0].stop()
+
+    async def start(self, on_failure: Callable[[Exception], None]) -> None:
+        """Declare everything at the new engine, which is started, and begin to move messages.
+
+        `on_failure` is called if the move can't go on before the next start.
+        """
+        source, target = self._source, self._target
+        source.on_failure(on_failure)
+        await source.start()
+        outgoing = self._outgoing = source.outgoing
+        target.recognise(*outgoing.published())
+        await self._declare()
+        self._payloads = PayloadsToCluster(
+            outgoing, target.shared_payloads, now_ms, self._progress.piece_moved
+        )
+        await self._payloads.begin()
+        for name in outgoing.ready():
+            target.arrivals.expect(name, outgoing.messages(name))
+        await self._progress.begin()
+        _log.info("messages move to RabbitMQ", messages=self._left().to_move)
+        self._moving = fail_after(self._move(), on_failure)
+
+    async def _declare(self) -> None:
+        """Declare at the new engine what the journal has."""
+        outgoing, incoming = self._outgoing, self._target.incoming
+        if self._begun:
+            # What clients have deleted since then must not come back.
+            left = [each for each in outgoing.queues() if outgoing.messages(each.name)]
+            try:
+                await incoming.declare(left)
+            except PreconditionFailed as error:
+                # Somebody has deleted such a queue and made another one, which gets the messages.
+                _log.warning("a queue has changed since the move began", reason=str(error))
+        else:
+            await incoming.declare(outgoing.queues(), outgoing.exchanges(), outgoing.bindings())
+
+    def _left(self) -> LeftMessages:
+        outgoing = self._outgoing
+        messages = sum(outgoing.messages(spec.name) for spec in outgoing.queues())
+        kept = outgoing.kept
+        return LeftMessages(messages - kept.total(), outgoing.delayed(), kept)
+
+    async def finish_queues(self) -> None:
+        """Move what is left of queues that are partly moved, and begin no others."""
+        await self._progress.finish()
+
+    async def stop(self) -> None:
+        """Let what is on its way arrive, and stop; the next start goes on."""
+        self._stopping = True
+        await self._end_copying()
+        if self._moving is not None:
+            await asyncio.wait({self._moving}, timeout=_STOP_TIMEOUT)
+            await end_tasks(self._moving)
+        await self._progress.stop()
+        await self._source.stop()
+
+    # --- moving -------------------------------------------------------------------------------
+
+    async def _move(self) -> None:
+        outgoing = self._outgoing
+        unfinished = asyncio.create_task(self._until_done(self._payloads.move_unfinished))
+        try:
+            while not (self._stopping or self._progress.finishing):
+                if ready := outgoing.ready():
+                    await self._move_queues(deque(ready))
+                elif outgoing.delayed():
+                    await asyncio.sleep(_PAUSE)
+                else:
+                    await unfinished
+                    if not self._stopping:
+                        await self._finish()
+                    return
+        finally:
+            await end_tasks(unfinished)
+
+    async def _move_queues(self, names: deque[str]) -> None:
+        async def move_some() -> None:
+            while names and not (self._stopping or self._progress.finishing):
+                name = names.popleft()
+                with self._progress.moving(name):
+                    await self._move_queue(name)
+
+        async with asyncio.TaskGroup() as tasks:
+            for _ in range(_QUEUES):
+                tasks.create_task(move_some())
+
+    async def _move_queue(self, name: str) -> None:
+        spec, incoming = self._outgoing.spec(name), self._target.incoming
+        if name in self._progress.roomy:  # it was empty there before this server was started again
+            incoming.trust(name)
+        elif await incoming.has_room(spec) and self._could_repeat(spec):
+            self._progress.roomy.add(name)
+        while entries := self._outgoing.take(
+            name, await incoming.room(spec, _TOGETHER), _TOGETHER_BYTES
+        ):
+            await self._move_entries(entries)
+            if self._stopping:
+                return
+        self._progress.roomy.discard(name)
+        self._target.arrivals.done(name)
+
+    def _could_repeat(self, spec: QueueSpec) -> bool:
+        """Whether a queue has room for all of its messages, and for what a crash would repeat."""
+        outgoing, name = self._outgoing, spec.name
+        return (
+            outgoing.bytes(name) + 2 * _TOGETHER_BYTES <= spec.max_bytes
+            and outgoing.messages(name) + 2 * _TOGETHER <= spec.max_messages
+        )
+
+    async def _move_entries(self, entries: list[QueueEntry]) -> None:
+        """Publish batches in order, and remove each when it is confirmed."""
+        loading = [self._outgoing.load(entry) for entry in entries]
+        loaded = await asyncio.gather(*loading, return_exceptions=True)
+        left: list[tuple[QueueEntry, Sealed]] = []
+        for entry, sealed in zip(entries, loaded, strict=True):
+            if isinstance(sealed, PayloadDamaged):
+                self._keep(entry, sealed)
+            elif isinstance(sealed, BaseException):
+                raise sealed
+            else:
+                left.append((entry, sealed))
+        for entry, _ in left:
+            placed_ms = entry.history.placed_ms if entry.history else 0
+            await self._until_done(partial(self._payloads.before, entry, placed_ms))
+        behind = {self._outgoing.payload_behind(entry) for entry, _ in left}
+        while left and not self._stopping:
+            putting = [self._target.incoming.put(*each) for each in left]
+            outcomes = await asyncio.gather(*putting, return_exceptions=True)
+            failed = []
+            for each, outcome in zip(left, outcomes, strict=True):
+                if outcome is None:
+                    self._moved(each[0])
+                elif isinstance(outcome, ResourceLimit):
+                    self._keep(each[0], outcome)
+                elif isinstance(outcome, Refused):
+                    failed.append((each, outcome))
+                else:
+                    raise outcome
+            left = [each for each, _ in failed]
+            if failed:
+                await self._wait_after(failed[0][1], left[0][0])
+        for name in filter(None, behind):
+            await self._until_done(partial(self._payloads.after, name))
+        self._progress.problem = ""
+
+    async def _until_done(self, work: Callable[[], Awaitable[None]]) -> None:
+        """Repeat `work` until PostgreSQL lets it succeed, or the server stops."""
+        while not self._stopping:
+            try:
+                await work()
+            except Refused as problem:
+                await self._pause(problem)
+            else:
+                return
+
+    def _moved(self, entry: QueueEntry) -> None:
+        messages = entry.live.bit_count()
+        self._outgoing.moved(entry)
+        self._target.arrivals.arrived(entry.queue.spec.name, messages)
+        self._progress.moved += messages
+
+    def _keep(self, entry: QueueEntry, reason: Exception) -> None:
+        """Leave a batch in the journal: it can never move."""
+        _log.error(
+            "a batch can't move, and stays in the journal",
+            queue=entry.queue.spec.name,
+            batch_id=entry.batch.batch_id,
+            sender=entry.batch.sender,
+            reason=str(reason),
+        )
+        self._outgoing.keep(entry)
+
+    async def _pause(self, problem: Refused) -> None:
+        if str(problem) != self._progress.problem:
+            _log.warning("messages can't move for now", reason=str(problem))
+        self._progress.problem = str(problem)
+        await asyncio.sleep(_PAUSE)
+
+    async def _wait_after(self, problem: Refused, entry: QueueEntry) -> None:
+        """Wait before a refused batch is tried again: the cluster may be down, the queue full."""
+        await self._pause(problem)
+        if isinstance(problem, NotFound | Unroutable):
+            # Somebody has deleted the queue in RabbitMQ, but these messages are not lost yet.
+            try:
+                await self._target.incoming.declare([entry.queue.spec])
+            except Refused as error:
+                self._progress.problem = str(error)
+
+    # --- the end ------------------------------------------------------------------------------
+
+    async def _finish(self) -> None:
+        kept = self._outgoing.kept
+        if self._copying is not None:
+            await self._copying
+        await self._source.stop()
+        if not kept:
+            await in_thread(removal.remove, self._journal)
+        await self._progress.done()
+        _log.info("all messages are in RabbitMQ", moved=self._progress.moved, kept=kept.total())

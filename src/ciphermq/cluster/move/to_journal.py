@@ -1,0 +1,297 @@
+"""Moves what is in a RabbitMQ cluster to the journal, while the embedded engine serves clients."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Final
+
+from aiormq.abc import DeliveredMessage
+
+from ciphermq._common.clock import now_ms
+from ciphermq._common.telemetry import get_logger
+from ciphermq.cluster.catalog.topology import SharedTopology
+from ciphermq.cluster.engine import messages
+from ciphermq.cluster.engine.connections import end_tasks
+from ciphermq.cluster.engine.declarations import DUE, EXPIRED
+from ciphermq.cluster.move.outgoing import OWN_QUEUES, ClusterQueues
+from ciphermq.cluster.move.payloads import PayloadsToJournal
+from ciphermq.cluster.move.progress import LeftMessages, MoveProgress, fail_after
+from ciphermq.errors import NoSpace, NotFound, PreconditionFailed, Refused
+from ciphermq.protocol import bitmap
+from ciphermq.protocol.topology import QueueSpec
+from ciphermq.server.engine.embedded import EmbeddedEngine
+from ciphermq.server.engine.embedded.intake import MovedBatch
+from ciphermq.server.storage.move_note import MoveFile, MoveNote, MoveStep
+
+_QUEUES: Final = 8
+"""How many queues move at the same time."""
+_PAUSE: Final = 0.25
+_STOP_TIMEOUT: Final = 10.0
+_SETTLE: Final = 1.0
+"""Seconds without anything new after which nothing more is expected,"""
+_SETTLE_MISSING: Final = 60.0
+"""or so many if fewer messages have come than were counted: RabbitMQ may be slow, and what comes
+later needs another move."""
+_GONE: Final = 5.0
+"""Seconds within which RabbitMQ notices that this server's former engine has left."""
+
+_LAST: Final = (EXPIRED, DUE)
+"""Queues to which RabbitMQ moves messages from others. They are emptied last."""
+
+_log = get_logger("move")
+
+
+class MoveToJournal:
+    """A move from `source` to `target`, which the server runs beside its clients."""
+
+    def __init__(
+        self, file: MoveFile, note: MoveNote, source: ClusterQueues, target: EmbeddedEngine
+    ) -> None:
+        self._begun = note.step is MoveStep.MOVING
+        self._progress = MoveProgress(file, note, self._left)
+        self._source = source
+        self._target = target
+        self._payloads = PayloadsToJournal(
+            source.payloads, target, now_ms, self._progress.piece_moved
+        )
+        self._shared = SharedTopology([], [], [])
+        self._leftovers: set[str] = set()
+        """Queues that an earlier move has emptied."""
+        self._batches: dict[str, int] = {}
+        """How many batches each queue still has in RabbitMQ."""
+        self._stopping = False
+        self._moving: asyncio.Task[None] | None = None
+
+    # --- for the server -----------------------------------------------------------------------
+
+    async def copy_catalog(self) -> None:
+        """Do nothing: the catalog stays in PostgreSQL."""
+
+    async def start(self, on_failure: Callable[[Exception], None]) -> None:
+        """Declare everything at the new engine, which is started, and begin to move messages.
+
+        `on_failure` is called if the move can't go on before the next start. Raises
+        `PreconditionFailed` while other servers use the cluster. A move that has begun waits for
+        them to stop instead.
+        """
+        self._shared = await self._source.start()
+        self._leftovers = await self._source.leftovers()
+        if not self._begun:
+            await self._require_alone()
+        await self._count()
+        await self._declare()
+        await self._payloads.begin()
+        for name, batches in self._batches.items():
+            self._target.arrivals.expect(name, batches)
+        await self._progress.begin()
+        _log.info("messages move to the journal", batches=sum(self._batches.values()))
+        self._moving = fail_after(self._move(), on_failure)
+
+    async def _require_alone(self) -> None:
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + _GONE
+        while servers := await self._source.servers():
+            if loop.time() > deadline:
+                raise PreconditionFailed(
+                    f"{servers} other servers use the cluster: stop them first, or they would "
+                    "take messages that are to move"
+                )
+            await asyncio.sleep(_PAUSE)
+
+    async def _count(self) -> None:
+        names = [*_LAST, *(spec.name for spec in self._shared.queues)]
+        self._batches = dict.fromkeys(names, 0) | await self._source.batches({*names, *OWN_QUEUES})
+
+    async def _declare(self) -> None:
+        """Declare at the new engine what the cluster has."""
+        queues, exchanges, bindings = self._shared
+        # What clients have deleted here since it was declared must not come back without need.
+        known = {each.name for each in queues} if self._begun else self._leftovers
+        bound = set() if self._begun else {each.queue for each in bindings}
+        for each in queues:
+            if each.name in known and (self._batches[each.name] or each.name in bound):
+                await self._declare_left(each)
+        if not self._begun:
+            new = [each for each in queues if each.name not in known]
+            await self._target.incoming.declare(new, exchanges, bindings)
+
+    async def _declare_left(self, spec: QueueSpec) -> None:
+        """Declare a queue that may have changed here since the move began: it gets the messages."""
+        try:
+            await self._target.incoming.declare([spec])
+        except PreconditionFailed as error:
+            _log.warning("a queue has changed since the move began", reason=str(error))
+
+    def _left(self) -> LeftMessages:
+        return LeftMessages(sum(self._batches.values()), 0, {})
+
+    async def finish_queues(self) -> None:
+        """Move what is left of queues that are partly moved, and begin no others."""
+        await self._progress.finish()
+
+    async def stop(self) -> None:
+        """Let what is on its way arrive, and stop; the next start goes on."""
+        self._stopping = True
+        if self._moving is not None:
+            await asyncio.wait({self._moving}, timeout=_STOP_TIMEOUT)
+            await end_tasks(self._moving)
+        await self._progress.stop()
+        await self._source.stop()
+
+    # --- moving -------------------------------------------------------------------------------
+
+    async def _move(self) -> None:
+        await self._until_done(self._source.keep_servers_out)
+        await self._until_done(self._require_alone)
+        # Those that have least come first: their senders wait.
+        names = sorted(self._batches, key=lambda name: self._batches[name])
+        unfinished = asyncio.create_task(self._until_done(self._payloads.move_unfinished))
+        try:
+            await self._for_each(names, self._move_queue)
+            if self._progress.finishing:
+                return
+            await unfinished
+        finally:
+            await end_tasks(unfinished)
+        await self._until_done(self._read_expired)
+        names = [name for name in names if name not in _LAST]
+        await self._for_each(names, self._empty_again)
+        await self._for_each(list(_LAST), self._empty_again)
+        await self._finish()
+
+    async def _finish(self) -> None:
+        """Remove from the cluster what holds no messages, and leave its queues."""
+        if self._progress.finishing:
+            return
+        for spec in self._shared.exchanges:
+            await self._until_done(partial(self._source.remove_exchange, spec))
+        await self._until_done(self._payloads.end)
+        queues = [spec.name for spec in self._shared.queues]
+        await self._until_done(partial(self._source.leave, queues))
+        if not self._stopping:
+            await self._progress.done()
+            _log.info("all messages are in the journal", moved=self._progress.moved)
+
+    async def _for_each(self, names: list[str], work: Callable[[str], Awaitable[None]]) -> None:
+        """Do `work` for each queue, some at a time."""
+        left = iter(names)
+
+        async def do_some() -> None:
+            for name in left:
+                if self._progress.finishing:
+                    return
+                with self._progress.moving(name):
+                    await self._until_done(partial(work, name))
+
+        async with asyncio.TaskGroup() as tasks:
+            for _ in range(_QUEUES):
+                tasks.create_task(do_some())
+
+    async def _until_done(self, work: Callable[[], Awaitable[None]]) -> None:
+        """Repeat `work` until the cluster lets it succeed, or the server stops."""
+        while not self._stopping:
+            try:
+                await work()
+            except Refused as problem:
+                if str(problem) != self._progress.problem:
+                    _log.warning("messages can't move for now", reason=str(problem))
+                self._progress.problem = str(problem)
+                await asyncio.sleep(_PAUSE)
+            else:
+                self._progress.problem = ""
+                return
+
+    async def _move_queue(self, name: str) -> None:
+        await self._empty(name)
+        if not self._stopping:
+            self._target.arrivals.done(name)
+
+    async def _read_expired(self) -> None:
+        """Store what expires, until nothing has come for a while.
+
+        RabbitMQ takes expired messages out of their queue together, and moves them one by one.
+        Those that it has not moved would stay behind. What a lost connection had comes back in this
+        time, too.
+        """
+        loop = asyncio.get_running_loop()
+        since = loop.time()
+        while not self._stopping:
+            missing = sum(self._batches.values())
+            if loop.time() - since > (_SETTLE_MISSING if missing else _SETTLE):
+                if missing:
+                    _log.warning("RabbitMQ has dropped expired messages", batches=missing)
+                return
+            await asyncio.sleep(_PAUSE)
+            await self._require_alone()
+            if sum([await self._empty(name) for name in _LAST]):
+                since = loop.time()
+
+    async def _empty_again(self, name: str) -> None:
+        """Read a queue until nothing comes out of it any more."""
+        # A server that was started meanwhile has messages, which would stay behind.
+        await self._require_alone()
+        while await self._empty(name):
+            pass
+        if not self._stopping:
+            self._batches[name] = 0
+
+    async def _empty(self, name: str) -> int:
+        """Store all that is in a queue; return how many messages of RabbitMQ that were."""
+        count = 0
+        try:
+            async with self._source.reading(name) as reading:
+                while not self._stopping:
+                    if self._target.disk().full:
+                        raise NoSpace("the disk of the journal is full")
+                    found, tag = await reading.next()
+                    if not found:
+                        break
+                    await self._store(name, found)
+                    await reading.ack(tag)
+                    count += len(found)
+                    self._count_out(name, found)
+                    self._target.arrivals.arrived(name, len(found))
+                self._batches[name] = max(0, self._batches[name] - reading.old_marks)
+        except NotFound:  # somebody has deleted it in RabbitMQ
+            self._batches[name] = 0
+        return count
+
+    def _count_out(self, name: str, found: list[DeliveredMessage]) -> None:
+        """Count messages that have left RabbitMQ, in the queue where they were counted at first."""
+        for message in found:
+            counted = name
+            if name in _LAST and not self._batches[name]:
+                counted = messages.expired_in(message.header.properties)
+            self._batches[counted] = max(0, self._batches.get(counted, 0) - 1)
+
+    async def _store(self, name: str, found: list[DeliveredMessage]) -> None:
+        """Store messages durably in their queue."""
+        batches: dict[str, list[MovedBatch]] = {}
+        for message in found:
+            state = messages.read(message.header.properties)
+            if state is None:
+                await self._source.set_aside(message)
+                continue
+            batch = MovedBatch(
+                messages.facts_of(state, len(message.body)),
+                bitmap.decode(state.live, state.messages),
+                messages.history_of(state, redelivered=messages.was_delivered(message)),
+                message.body,
+            )
+            found_in = messages.expired_in(message.header.properties) if name == EXPIRED else name
+            for queue in messages.bound_for(message.header.properties) or [found_in]:
+                batches.setdefault(queue, []).append(batch)
+        for queue, some in batches.items():
+            if not self._target.incoming.has(queue):
+                await self._declare_again(queue)
+            if self._target.incoming.has(queue):
+                async with self._payloads.moving(queue, some) as new:
+                    await self._target.incoming.put(queue, new)
+                self._progress.moved += sum(each.live.bit_count() for each in some)
+
+    async def _declare_again(self, queue: str) -> None:
+        """Declare a queue that was deleted here, since the cluster still has messages for it."""
+        known = [spec for spec in self._shared.queues if spec.name == queue]
+        await self._target.incoming.declare(known)

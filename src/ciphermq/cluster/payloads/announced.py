@@ -1,0 +1,211 @@
+"""Gives out payloads, and deletes them when no queue has their messages any more."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
+from typing import Any, Final
+
+from ciphermq._common.telemetry import get_logger
+from ciphermq.cluster.catalog.payloads import PayloadState, PostgresPayloads
+from ciphermq.cluster.engine.deliveries.delivered import DeliveredBatches, Origin
+from ciphermq.cluster.engine.messages import BatchState
+from ciphermq.cluster.engine.topology import available
+from ciphermq.errors import NoSpace, Refused, Unavailable
+from ciphermq.protocol import payload as naming
+from ciphermq.server.broker import Broker
+from ciphermq.server.broker import payloads as rules
+from ciphermq.server.broker.queues import QueueEntry, StoredBatch
+from ciphermq.server.engine.clock import BrokerClock
+from ciphermq.server.engine.interface import Sealed
+
+_COUNT: Final = 5.0
+"""Seconds between two looks at how much is stored,"""
+_CLEAN: Final = 60.0
+"""and at what can be deleted, unless this server knows of something."""
+
+_log = get_logger("engine")
+
+
+class AnnouncedPayloads:
+    """The payloads whose messages are in RabbitMQ."""
+
+    def __init__(
+        self,
+        store: PostgresPayloads,
+        broker: Broker,
+        delivered: DeliveredBatches,
+        clock: BrokerClock,
+        until_done: Callable[[Callable[[], Awaitable[Any]]], Awaitable[Any]],
+        track: Callable[[Coroutine[Any, Any, None]], object],
+    ) -> None:
+        """`until_done` repeats something until PostgreSQL lets it succeed. `track` starts something
+        that the engine's end waits for."""
+        self._store = store
+        self._broker = broker
+        self._delivered = delivered
+        self._clock = clock
+        self._until_done = until_done
+        self._track = track
+        self._wake = asyncio.Event()
+        self._totals = 0, 0
+        self._abandoned = 0
+        delivered.on_announcement = self._settled
+
+    # --- receiving ----------------------------------------------------------------------------
+
+    async def read(self, owner: object, tag: int, number: int) -> Sealed:
+        """Return a piece of the payload that an unacked message announces."""
+        batch = self._broker.reading(owner, tag, self._clock.steady()).batch
+        name = _name(batch)
+        sealed = await available(self._store.read(name, number))
+        if sealed is not None:
+            return sealed
+        found = await available(self._store.find(name))
+        if found is None or found.state == PayloadState.DELETED:
+            raise rules.no_payload()
+        if found.state == PayloadState.ENDED:
+            # RabbitMQ has delivered it again, since a server or a connection was lost.
+            with suppress(Refused):
+                self._broker.ack(owner, tag, None, self._clock.steady())
+            raise Unavailable("the message was acknowledged before, and does not come again")
+        raise rules.no_such_piece(found.pieces, number)
+
+    def is_repeat(self, entry: QueueEntry) -> bool:
+        """Whether a message has come that the same client has already.
+
+        Its sender has published it again, since it has heard no answer. One of the two is enough,
+        so this one is acknowledged.
+        """
+        batch, origin = entry.batch, self._delivered.origin(entry.batch)
+        if not naming.may_announce(batch.id) or origin is None:
+            return False
+        if not any(
+            each.batch.id == batch.id and each.batch.sender == batch.sender and each is not entry
+            for each in entry.queue.entries()
+        ):
+            return False
+        self._delivered.disown(batch.seq)
+        origin.reader.ack(origin.tag)
+        return True
+
+    def _settled(self, batch: StoredBatch, origin: Origin) -> None:
+        """Note that a message which may announce a payload is over here, then acknowledge it."""
+        channel = origin.reader.channel
+
+        async def settle() -> None:
+            with suppress(Unavailable):  # the server stops, and RabbitMQ delivers it again
+                await self._leave(_name(batch), (origin.queue, origin.state.placed_ms))
+                if origin.reader.channel is channel:
+                    origin.reader.ack(origin.tag)
+
+        self._track(settle())
+
+    async def moved(self, entry: QueueEntry, queue: str, state: BatchState) -> None:
+        """Note that RabbitMQ has a message in another queue now, or anew in the same."""
+        batch = entry.batch
+        if batch.count > 1 or not naming.may_announce(batch.id):
+            return
+        origin, place = self._delivered.origin(batch), (queue, state.placed_ms)
+        if origin is None:
+            return
+        before = (origin.queue, origin.state.placed_ms)
+        if place == before:
+            # Still there: only this copy of the message goes.
+            self._delivered.disown(batch.seq)
+            origin.reader.ack(origin.tag)
+        else:
+            # The batch leaves its old place when all copies are made, of which others may be late.
+            await self._note(lambda: self._store.place(_name(batch), [place]))
+
+    async def brought_back(self, state: BatchState, before: str, queue: str, at_ms: int) -> None:
+        """Note that a dead letter is in its queue again, at `at_ms`."""
+        batch = int(state.id, 16)
+        if state.messages == 1 and naming.may_announce(batch):
+            name = naming.queue_of(state.sender, naming.announced_by(batch))
+            await self._leave(name, (before, state.placed_ms), (queue, at_ms))
+
+    async def purged(self, states: list[BatchState], queue: str) -> None:
+        """Note that messages are removed from a queue."""
+        for state in states:
+            batch = int(state.id, 16)
+            if state.messages == 1 and naming.may_announce(batch):
+                name = naming.queue_of(state.sender, naming.announced_by(batch))
+                await self._leave(name, (queue, state.placed_ms))
+
+    async def _leave(
+        self, name: str, place: tuple[str, int], moved_to: tuple[str, int] | None = None
+    ) -> None:
+        queue, placed_ms = place
+        await self._note(
+            lambda: self._store.settle(
+                name, queue, placed_ms, self._clock.time_of_day(), moved_to=moved_to
+            )
+        )
+        self._wake.set()
+
+    async def _note(self, work: Callable[[], Awaitable[None]]) -> None:
+        """Repeat `work` until the database lets it succeed, even if its disk is full."""
+
+        async def try_it() -> None:
+            try:
+                await available(work())
+            except NoSpace as error:
+                raise Unavailable(str(error)) from error
+
+        await self._until_done(try_it)
+
+    async def announces(self, queue: str) -> bool:
+        """Whether a queue has a message that announces a payload."""
+        return await available(self._store.announces(queue))
+
+    # --- cleaning up --------------------------------------------------------------------------
+
+    def clean_soon(self) -> None:
+        """Delete what nobody needs any more: a queue is gone, perhaps."""
+        self._wake.set()
+
+    async def watch(self) -> None:
+        """Delete what nobody needs, and count the rest, for ever."""
+        loop = asyncio.get_running_loop()
+        clean_at, logged = loop.time(), False
+        while True:
+            try:
+                if self._wake.is_set() or loop.time() >= clean_at:
+                    self._wake.clear()
+                    clean_at = loop.time() + _CLEAN
+                    await self._clean()
+                self._totals = await available(self._store.totals())
+                logged = False
+            except Refused as error:
+                if not logged:  # once: it can take hours
+                    _log.warning("large payloads can't be looked after now", reason=str(error))
+                logged = True
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_COUNT):
+                    await self._wake.wait()
+
+    async def _clean(self) -> None:
+        clock, idle_ms = self._clock, self._broker.state.bounds.payload_idle_ms
+        before = 0 if clock.expiry_paused else clock.retention() - idle_ms
+        for each in await available(self._store.abandon(before)):
+            client, _ = naming.parse_queue(each.name) or ("", 0)
+            self._abandoned += 1
+            self._delivered.abandoned(
+                rules.UnfinishedPayload(client, each.name, each.pieces, each.size)
+            )
+        await available(self._store.clean(clock.time_of_day(), before))
+
+    def counts(self) -> dict[str, int]:
+        """Return the figures for the status, a moment old."""
+        count, size = self._totals
+        return {
+            "payloads": count,
+            "payload_bytes": size,
+            "payloads_abandoned": self._abandoned,
+        }
+
+
+def _name(batch: StoredBatch) -> str:
+    return naming.queue_of(batch.sender, naming.announced_by(batch.id))

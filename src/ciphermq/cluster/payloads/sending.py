@@ -1,0 +1,229 @@
+"""Takes payloads from their senders: the pieces, and the messages that announce them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from ciphermq.cluster.catalog.payloads import PayloadState, SharedPayload
+from ciphermq.cluster.catalog.topology import PostgresTopology
+from ciphermq.cluster.engine.publisher import ConfirmedPublisher
+from ciphermq.cluster.engine.publishes import ClientPublishes
+from ciphermq.cluster.engine.topology import ClusterTopology, available
+from ciphermq.cluster.payloads.turns import PublishTurns, done
+from ciphermq.cluster.v1.publishes import V1Publishes
+from ciphermq.errors import (
+    BadRequest,
+    ConflictingDuplicate,
+    NotFound,
+    QueueFull,
+    ResourceLimit,
+    Unavailable,
+    Unroutable,
+)
+from ciphermq.protocol import payload as naming
+from ciphermq.protocol.topology import QueueInfo, QueueSpec
+from ciphermq.server.broker import Broker
+from ciphermq.server.broker import payloads as rules
+from ciphermq.server.engine.clock import BrokerClock
+from ciphermq.server.engine.interface import Published, PublishRequest
+from ciphermq.v1.message import is_internal_id
+
+_UNLIMITED: Final = QueueSpec("").max_bytes
+
+
+class PayloadPublishes:
+    """What clients publish: pieces go to PostgreSQL, everything else to RabbitMQ."""
+
+    def __init__(
+        self,
+        shared: PostgresTopology,
+        broker: Broker,
+        topology: ClusterTopology,
+        publishes: ClientPublishes,
+        publisher: ConfirmedPublisher,
+        clock: BrokerClock,
+        on_delete: Callable[[], None],
+    ) -> None:
+        """`on_delete` is called when there are pieces that nobody needs."""
+        self._store = shared.payloads
+        self._v1 = V1Publishes(
+            shared.v1_published,
+            publishes.publish,
+            publisher,
+            clock.retention,
+            broker.state.bounds.dedup_window_ms,
+        )
+        self._broker = broker
+        self._topology = topology
+        self._publishes = publishes
+        self._publisher = publisher
+        self._clock = clock.time_of_day
+        self._on_delete = on_delete
+        self._turns = PublishTurns(publisher)
+        """By client for messages, by queue for pieces."""
+        self._announcing: dict[str, asyncio.Task[Published]] = {}
+        """The messages on their way to RabbitMQ, by the queue for their pieces."""
+
+    # --- queues for pieces --------------------------------------------------------------------
+
+    async def declare(self, spec: QueueSpec) -> QueueInfo:
+        """Begin a payload, or return what there is of it."""
+        name = spec.name
+        client, payload = naming.parse_queue(name) or ("", 0)
+        if not naming.may_announce(int.from_bytes(naming.batch_id(payload, 0, 0), "big")):
+            raise BadRequest(
+                f"{name!r} is no payload id of this version of cmq/2: upgrade the client, or send "
+                "the file again"
+            )
+        if await available(self._store.find(name)) is None:
+            others, _ = await available(self._store.totals())
+            queues, most = len(self._topology.queues()), self._topology.max_queues
+            if others + queues >= most:
+                raise ResourceLimit(
+                    f"queue {name!r} can't be made: there are {queues} queues and {others} large "
+                    f"payloads, and max_queues is {most}"
+                )
+        return _info(await available(self._store.declare(name, self._clock())), client)
+
+    async def begun(self, prefix: str) -> list[QueueInfo]:
+        """Return the payloads whose queues' names begin so.
+
+        Without the database, only the look-up of one payload fails, and a listing has none. Clients
+        list queues to find any queue's properties, as Celery does at each declaration.
+        """
+        if (exact := naming.parse_queue(prefix)) is not None:
+            found = await available(self._store.find(prefix))
+            alive = found is not None and found.state < PayloadState.ENDED
+            return [_info(found, exact[0])] if found is not None and alive else []
+        try:
+            begun = await available(self._store.begun(prefix))
+        except Unavailable:
+            return []
+        return [
+            _info(each, client[0])
+            for each in begun
+            if (client := naming.parse_queue(each.name)) is not None
+        ]
+
+    async def delete(self, name: str) -> int:
+        """Delete a payload; return how many pieces it had."""
+        found = await available(self._store.delete(name))
+        if found is None:
+            raise NotFound(f"there is no queue {name!r}")
+        self._on_delete()
+        return found.pieces
+
+    # --- publishing ---------------------------------------------------------------------------
+
+    def publish(self, publish: PublishRequest) -> Awaitable[Published]:
+        """Store a piece, or publish a message."""
+        header, client = publish.header, publish.client
+        if not header.exchange and naming.parse_queue(header.routing_key) is not None:
+            return self._turns.take(header.routing_key, publish, self._store_piece)
+        if header.count == 1 and is_internal_id(header.batch_id):
+            return self._v1.publish(publish)
+        if header.count == 1 and naming.may_announce(int.from_bytes(header.batch_id, "big")):
+            return self._turns.take(client, publish, self._announce)
+        if client in self._turns:  # later messages must not overtake one that waits for PostgreSQL
+            return self._turns.take(client, publish, self._pass_on)
+        return self._publishes.publish(publish)
+
+    async def _pass_on(self, publish: PublishRequest) -> Awaitable[Published]:
+        return self._publishes.publish(publish)
+
+    async def _store_piece(self, publish: PublishRequest) -> Awaitable[Published]:
+        name, most = publish.header.routing_key, self._broker.state.bounds.max_payload
+        _, payload = naming.parse_queue(name) or ("", 0)
+        number = naming.number_of(payload, int.from_bytes(publish.header.batch_id, "big"))
+        stored = await available(
+            self._store.store(
+                name,
+                # Any other batch has a huge number, and is never the next piece.
+                number,
+                publish.sealed,
+                self._clock(),
+                most_bytes=rules.most_sealed(most),
+            )
+        )
+        if not stored:
+            found = await available(self._store.find(name))
+            if found is None or found.state == PayloadState.DELETED:
+                self._broker.targets(publish.header)  # says that there is no such queue
+                raise NotFound(f"there is no queue {name!r}")
+            if found.state == PayloadState.MOVING:
+                raise _moving(name)
+            if not 0 < number <= found.pieces:
+                complete = found.state != PayloadState.OPEN
+                if complete or number != found.pieces + 1:
+                    raise rules.not_the_next(name, found.pieces, complete=complete)
+                raise rules.too_large(most)
+        return done(Published(duplicate=not stored, queues=int(stored)))
+
+    async def _announce(self, publish: PublishRequest) -> Awaitable[Published]:
+        """Publish a message that may announce a payload."""
+        header = publish.header
+        payload = naming.announced_by(int.from_bytes(header.batch_id, "big"))
+        name = naming.queue_of(publish.client, payload)
+        if (first := self._announcing.get(name)) is not None:
+            return self._repeat(first)
+        found = await available(self._store.find(name))
+        if found is None or found.state == PayloadState.DELETED:
+            return self._publishes.publish(publish)
+        if found.state == PayloadState.MOVING:
+            raise _moving(name)
+        if found.state == PayloadState.OPEN:
+            queues = await self._topology.targets(header)
+            size = found.size + len(publish.sealed)
+            for queue in queues:
+                if queue.spec.max_bytes != _UNLIMITED:
+                    waiting = await available(self._store.waiting_bytes(queue.spec.name, name))
+                    queue.check_bytes(waiting, size)
+            names = [queue.spec.name for queue in queues]
+            found = await available(self._store.announce(name, names, self._clock()))
+            if found is None or found.state == PayloadState.DELETED:
+                raise Unavailable("the payload was deleted while its message was published")
+        if found.state != PayloadState.OPEN:
+            return done(Published(duplicate=True, queues=0))
+        # Exactly to these queues: another would not keep the payload.
+        task = asyncio.get_running_loop().create_task(
+            self._confirm(name, self._publishes.publish(publish, names))
+        )
+        self._announcing[name] = task
+        task.add_done_callback(lambda _: self._announcing.pop(name))
+        return task
+
+    async def _repeat(self, first: asyncio.Task[Published]) -> Published:
+        await asyncio.wait([first])
+        if first.cancelled() or first.exception() is not None:
+            raise Unavailable("the same message was published before, and refused; send it again")
+        return Published(duplicate=True, queues=0)
+
+    async def _confirm(self, name: str, sending: Awaitable[Published]) -> Published:
+        """Note that RabbitMQ has the message, before its sender is told."""
+        try:
+            published = await sending
+        except ConflictingDuplicate:  # it has it as another process of the sender has sealed it
+            await available(self._store.announced(name, self._clock()))
+            raise
+        except (NotFound, QueueFull, ResourceLimit, Unroutable):
+            await available(self._store.refused(name))
+            raise
+        await available(self._store.announced(name, self._clock()))
+        return published
+
+
+def _info(payload: SharedPayload, client: str) -> QueueInfo:
+    return QueueInfo(
+        QueueSpec(payload.name, owner=client),
+        messages_ready=payload.pieces,
+        messages_unacked=0,
+        batches=payload.pieces,
+        bytes=payload.size,
+        consumers=0,
+    )
+
+
+def _moving(name: str) -> Unavailable:
+    return Unavailable(f"payload {name!r} is being moved to this engine; send it again")

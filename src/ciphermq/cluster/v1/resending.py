@@ -1,0 +1,44 @@
+"""Has a message of 1.x delivered again, at its sender's request, by whichever server has it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+
+from ciphermq.cluster.engine.notices import RESEND, ServerNotices
+from ciphermq.errors import NotFound, Refused
+from ciphermq.server.broker import Broker
+
+
+class V1Resends:
+    """The requests of clients, and of other servers."""
+
+    def __init__(
+        self,
+        broker: Broker,
+        notices: ServerNotices,
+        clock: Callable[[], int],
+        wake: Callable[[], None],
+    ) -> None:
+        """`wake`: deliver."""
+        self._broker = broker
+        self._notices = notices
+        self._clock = clock
+        self._wake = wake
+
+    def request(self, client: str, batch_id: bytes) -> bool:
+        """Deliver a client's message again; return false if other servers are asked for it."""
+        try:
+            self._broker.requeue(client, batch_id, self._clock())
+        except NotFound:
+            self._notices.send(f"{RESEND}{client} {batch_id.hex()}")
+            return False
+        self._wake()
+        return True
+
+    def asked(self, notice: str) -> None:
+        """Follow a notice that begins with `RESEND`."""
+        client, batch_id = notice.removeprefix(RESEND).split()
+        with suppress(Refused):
+            self._broker.requeue(client, bytes.fromhex(batch_id), self._clock())
+            self._wake()

@@ -1,0 +1,166 @@
+"""Makes and verifies group records, so that nobody need trust the directory that serves them.
+
+A group's name contains its owner's, and only the owner's certificate key can sign its record. So
+the broker can't say who owns a group or who is in it. It can withhold a record, and serve an old
+one to those who have seen no newer one, until that record ends.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from ciphermq._common import limits
+from ciphermq.crypto.keystore.interface import Signer
+from ciphermq.crypto.keystore.keys import key_id
+from ciphermq.crypto.pki import dates
+from ciphermq.crypto.pki.verify import ChainVerifier, SignerInfo
+from ciphermq.errors import (
+    KeyRecordExpired,
+    KeyRecordForged,
+    KeyRecordNotYetValid,
+    KeyRecordRevoked,
+    KeyRecordRolledBack,
+    KeyRecordSwapped,
+    SenderCertificateNotValid,
+    SenderRevoked,
+    UntrustedSender,
+)
+from ciphermq.protocol import grouprecord, ids
+from ciphermq.protocol.grouprecord import GroupRecord
+from ciphermq.protocol.signedrecord import SignedRecord
+
+_SKEW_MS: Final = limits.CLOCK_SKEW * 1000
+
+
+class VerifiedGroup(GroupRecord, frozen=True):
+    """A group record that passed every check; only `verify` makes one."""
+
+    certificate_key_sha256: bytes
+    """SHA-256 of the owner's certificate key, which others pin."""
+
+    @property
+    def owner(self) -> str:
+        """The client that owns the group."""
+        return ids.check_group(self.group)
+
+    @property
+    def key_id(self) -> bytes:
+        """The id of the key that messages for the group are sealed to."""
+        return key_id(self.suite, self.public_key)
+
+
+def make(signer: Signer, record: GroupRecord) -> bytes:
+    """Sign `record`, which names the signer's certificate. `UsageError` when every client would
+    refuse it."""
+    body = grouprecord.encode_body(record)
+    return grouprecord.build(body, signer.chain, signer.sign(grouprecord.signed_bytes(body)))
+
+
+def verify(
+    record: bytes, *, expected_group: str, verifier: ChainVerifier, now_ms: int, ended: bool = False
+) -> VerifiedGroup:
+    """Verify `record` at `now_ms` and return it; `expected_group` is the group that was asked for.
+
+    `ended`: accept a record whose time is over, or whose owner's certificate has expired since.
+    Members do, because messages that were sealed before may still wait. Raises a `KeyRecordError`
+    for each kind of fault, and `RevocationListStale` or `ClockWrong` when this machine can't check
+    the record. `check_version` and `key_records.check_pin` compare it with what was seen before.
+    """
+    # 1. The record is well formed.
+    signed = grouprecord.parse(record)
+    said = signed.record
+    # 2. The certificate is valid, not revoked, and issued by the trusted CA.
+    signer = _signer(signed, verifier, said.not_before_ms if ended else now_ms, now_ms)
+    # 3. The record is signed with the certificate of the client that the group's name contains, so
+    # neither the broker nor a member can have made or changed it.
+    _check_signature(signed, signer)
+    # 4. The record is of the group that was asked for: a broker could serve another group's.
+    if said.group != expected_group:
+        raise KeyRecordSwapped(
+            f"the broker answered a request for the group {expected_group!r} with {said.group!r}: "
+            "it was not used. Tell the broker's operator"
+        )
+    # 5. The record is valid now.
+    _check_dates(said, now_ms, ended=ended)
+    return VerifiedGroup(
+        **{name: getattr(said, name) for name in said.__struct_fields__},
+        certificate_key_sha256=signer.key_sha256,
+    )
+
+
+def check_version(record: VerifiedGroup, highest_version: int) -> None:
+    """Raise `KeyRecordRolledBack` when a higher version was seen: members that were removed since
+    would get what is sealed to this one."""
+    if record.version < highest_version:
+        raise KeyRecordRolledBack(
+            f"the broker sent version {record.version} of the group {record.group!r}, although "
+            f"{highest_version} was seen before: it was not used. If the broker was restored from "
+            f"a backup, have {record.owner!r} run `ciphermq groups renew`"
+        )
+
+
+def warning(record: GroupRecord, now_ms: int) -> str | None:
+    """A warning for those who send to the group; None while the record is valid for long enough."""
+    notice_ms = (record.not_after_ms - record.not_before_ms) // 4
+    what = f"the record of the group {record.group!r}"
+    ending = dates.ending(what, record.not_after_ms, notice_ms, now_ms)
+    return ending and (
+        f"{ending}, and nobody can send to it from then on. It is renewed when "
+        f"{ids.group_owner(record.group)!r} next connects, and by `ciphermq groups renew` there"
+    )
+
+
+def _signer(
+    signed: SignedRecord[GroupRecord], verifier: ChainVerifier, at_ms: int, now_ms: int
+) -> SignerInfo:
+    group = signed.record.group
+    try:
+        return verifier.check_signer(signed.chain, at_ms, now_ms)
+    except SenderRevoked as error:
+        raise KeyRecordRevoked(
+            f"{error}: the record of the group {group!r} does not count until its owner has a new "
+            "certificate and has run `ciphermq groups renew`"
+        ) from error
+    except SenderCertificateNotValid as error:
+        raise KeyRecordExpired(
+            f"{error}: the owner of the group {group!r} must renew it (`ciphermq identity renew`), "
+            "and then the group's record (`ciphermq groups renew`). If it has, this machine's "
+            "clock is wrong"
+        ) from error
+    except UntrustedSender as error:
+        raise KeyRecordForged(
+            f"the record of the group {group!r} is not signed by one of ours ({error}): it was not "
+            "used. Somebody tampers with the key directory"
+        ) from error
+
+
+def _check_signature(signed: SignedRecord[GroupRecord], signer: SignerInfo) -> None:
+    said = signed.record
+    owner = ids.group_owner(said.group)
+    wrong = None
+    if not signer.verifies(signed.signature, grouprecord.signed_bytes(signed.body)):
+        wrong = "its signature is not its owner's"
+    elif said.certificate_sha256 != signer.certificate_sha256:
+        wrong = "the certificate with it is not the one that it names"
+    elif owner != signer.client_id:
+        wrong = f"it is signed by {signer.client_id!r}"
+    if wrong:
+        raise KeyRecordForged(
+            f"the record of the group {said.group!r} is forged: {wrong}. It was not used; somebody "
+            "tampers with the key directory"
+        )
+
+
+def _check_dates(said: GroupRecord, now_ms: int, *, ended: bool) -> None:
+    if now_ms > said.not_after_ms + _SKEW_MS and not ended:
+        raise KeyRecordExpired(
+            f"the record of the group {said.group!r} ended on {dates.to_text(said.not_after_ms)}: "
+            f"it is renewed when {ids.group_owner(said.group)!r} next connects, or have it run "
+            "`ciphermq groups renew`"
+        )
+    if now_ms < said.not_before_ms - _SKEW_MS:
+        raise KeyRecordNotYetValid(
+            f"the record of the group {said.group!r} is valid from "
+            f"{dates.to_text(said.not_before_ms)}, but this machine's clock says "
+            f"{dates.to_text(now_ms)}: one of the two clocks is wrong"
+        )

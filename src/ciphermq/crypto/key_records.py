@@ -1,0 +1,250 @@
+"""Makes and verifies key records, so that clients need not trust the directory that serves them.
+
+The broker that stores and serves the records is the adversary here. It can withhold a record, but
+it can't forge one (its signature), serve it as another client's (the client id) or serve an old one
+again (the version). Once a client has been seen, even the CA can't help the broker to replace the
+client's key unnoticed (the pin on the client's certificate key).
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from ciphermq._common import limits
+from ciphermq.crypto.keystore.interface import Signer
+from ciphermq.crypto.keystore.keys import key_id
+from ciphermq.crypto.pki import dates, names
+from ciphermq.crypto.pki.verify import ChainVerifier, SignerInfo
+from ciphermq.errors import (
+    CertificateKeyChanged,
+    KeyRecordError,
+    KeyRecordExpired,
+    KeyRecordForged,
+    KeyRecordMalformed,
+    KeyRecordNotYetValid,
+    KeyRecordRevoked,
+    KeyRecordRolledBack,
+    KeyRecordSwapped,
+    SenderCertificateNotValid,
+    SenderRevoked,
+    UntrustedSender,
+    UsageError,
+)
+from ciphermq.protocol import keyrecord
+from ciphermq.protocol.keyrecord import KeyRecord
+from ciphermq.protocol.signedrecord import MAX_VERSION, SignedRecord
+from ciphermq.protocol.suites import Suite
+
+_SKEW_MS: Final = limits.CLOCK_SKEW * 1000
+_GROUP: Final = 4
+
+
+class VerifiedRecord(KeyRecord, frozen=True):
+    """A key record that passed every check; only `verify` makes one."""
+
+    certificate_key_sha256: bytes
+    """SHA-256 of the owner's certificate key, which senders pin."""
+    certificate_serial: int
+    """The certificate's serial number, by which CRLs name it."""
+
+
+def make(
+    signer: Signer,
+    *,
+    client: str,
+    suite: Suite,
+    public_key: bytes,
+    version: int,
+    not_before_ms: int,
+    not_after_ms: int,
+) -> bytes:
+    """Make a signed key record. `UsageError` when every client would refuse it."""
+    record = KeyRecord(
+        client=client,
+        suite=suite,
+        public_key=public_key,
+        key_id=key_id(suite, public_key),
+        version=version,
+        not_before_ms=not_before_ms,
+        not_after_ms=not_after_ms,
+        certificate_sha256=signer.certificate_sha256,
+    )
+    body = keyrecord.encode_body(record)
+    return keyrecord.build(body, signer.chain, signer.sign(keyrecord.signed_bytes(body)))
+
+
+def next_version(last: int, now_ms: int) -> int:
+    """The version of the record that follows version `last`; it rises even when the clock is set
+    back."""
+    version = max(last + 1, now_ms)
+    if version > MAX_VERSION:
+        raise UsageError(f"no version follows {last}: this identity's key records are used up")
+    return version
+
+
+def verify(
+    record: bytes,
+    *,
+    expected_client: str,
+    verifier: ChainVerifier,
+    now_ms: int,
+    highest_version: int = 0,
+    pinned_key_sha256: bytes | None = None,
+) -> VerifiedRecord:
+    """Verify `record` at `now_ms` and return it; `expected_client` is the client that was asked
+    for.
+
+    `highest_version` is the highest seen of that client, `pinned_key_sha256` the hash of the
+    certificate key it had (None: never seen). Raises a `KeyRecordError` for each kind of fault, and
+    `RevocationListStale` or `ClockWrong` when this machine can't check the record.
+    """
+    # 1. The record is well formed, and its key id belongs to its key.
+    signed = keyrecord.parse(record)
+    said = signed.record
+    if said.key_id != key_id(said.suite, said.public_key):
+        raise KeyRecordMalformed(
+            f"the key record of {said.client!r} names another key than it holds"
+        )
+    # 2. The certificate is valid now, not revoked, and issued by the trusted CA.
+    signer = _signer(signed, verifier, now_ms)
+    # 3. The record is signed with that certificate, so nobody else can have made or changed it.
+    _check_signature(signed, signer)
+    # 4. The record is of the client that was asked for: a broker could serve another client's
+    # genuine one.
+    if said.client != expected_client:
+        raise KeyRecordSwapped(
+            f"the broker answered a request for the key of {expected_client!r} with that of "
+            f"{said.client!r}: nothing was sealed. Tell the broker's operator, and have "
+            f"{expected_client!r} register again"
+        )
+    # 5. The record is valid now.
+    _check_dates(said, now_ms)
+    verified = VerifiedRecord(
+        client=said.client,
+        suite=said.suite,
+        public_key=said.public_key,
+        key_id=said.key_id,
+        version=said.version,
+        not_before_ms=said.not_before_ms,
+        not_after_ms=said.not_after_ms,
+        certificate_sha256=said.certificate_sha256,
+        certificate_key_sha256=signer.key_sha256,
+        certificate_serial=signer.serial,
+    )
+    # 6. The certificate key is the pinned one: the CA may certify a new key, but senders
+    # must notice.
+    check_pin(verified.client, verified.certificate_key_sha256, pinned_key_sha256)
+    # 7. The record is not an older one, whose private key others may know by now.
+    check_version(verified, highest_version)
+    return verified
+
+
+def check_pin(client: str, key_sha256: bytes, pinned_key_sha256: bytes | None) -> None:
+    """Raise `CertificateKeyChanged` when another certificate key of `client` is pinned (None: none
+    is)."""
+    if pinned_key_sha256 is None or key_sha256 == pinned_key_sha256:
+        return
+    raise CertificateKeyChanged(
+        f"the certificate key of {client!r} changed from {fingerprint(pinned_key_sha256)} to "
+        f"{fingerprint(key_sha256)}: nothing was sealed. Ask {client!r} for the new fingerprint, "
+        f"not through the broker, and if it is this one: ciphermq keys trust {client} "
+        f"--fingerprint {key_sha256.hex()}"
+    )
+
+
+def check_version(record: VerifiedRecord, highest_version: int) -> None:
+    """Raise `KeyRecordRolledBack` when a higher version was seen under the same certificate key."""
+    if record.version < highest_version:
+        raise KeyRecordRolledBack(
+            f"the broker sent version {record.version} of the key of {record.client!r}, although "
+            f"{highest_version} was seen before: nothing was sealed. If the broker was restored "
+            f"from a backup, have {record.client!r} run `ciphermq keys renew`"
+        )
+
+
+def warning(record: KeyRecord, now_ms: int) -> str | None:
+    """A warning for those who send to the record's client; None while the record is valid for long
+    enough."""
+    notice_ms = limits.KEY_RECORD_WARNING * 1000
+    ending = dates.ending(f"the key of {record.client!r}", record.not_after_ms, notice_ms, now_ms)
+    return ending and (
+        f"{ending}, and no client can send to it from then on. It is renewed when "
+        f"{record.client!r} next connects, after its certificate if that ends, too (`ciphermq "
+        "identity renew`)"
+    )
+
+
+def fingerprint(digest: bytes) -> str:
+    """Format a digest for people to compare: groups of four hexadecimal digits."""
+    text = digest.hex().upper()
+    return " ".join(text[at : at + _GROUP] for at in range(0, len(text), _GROUP))
+
+
+def parse_fingerprint(text: str) -> bytes:
+    """Parse a SHA-256 fingerprint; spaces, colons, hyphens and case are ignored."""
+    digits = text.replace(" ", "").replace(":", "").replace("-", "")
+    try:
+        digest = bytes.fromhex(digits)
+    except ValueError:
+        digest = b""
+    if len(digest) != 32:
+        raise UsageError(f"{text!r} is not a fingerprint: 64 hexadecimal digits were expected")
+    return digest
+
+
+def _signer(signed: SignedRecord[KeyRecord], verifier: ChainVerifier, now_ms: int) -> SignerInfo:
+    client = signed.record.client
+    try:
+        return verifier.check_signer(signed.chain, now_ms, now_ms)
+    except SenderRevoked as error:
+        raise KeyRecordRevoked(
+            f"{error}: nothing is sealed to {client!r} until it has a new certificate and has "
+            "registered again"
+        ) from error
+    except SenderCertificateNotValid as error:
+        raise _not_now(signed, now_ms, error) from error
+    except UntrustedSender as error:
+        raise KeyRecordForged(
+            f"the key record of {client!r} is not signed by one of ours ({error}): nothing was "
+            "sealed. Somebody tampers with the key directory, or the client is of another authority"
+        ) from error
+
+
+def _not_now(signed: SignedRecord[KeyRecord], now_ms: int, error: Exception) -> KeyRecordError:
+    """The error for an owner's certificate that has expired or is not valid yet."""
+    client = signed.record.client
+    if now_ms < dates.to_ms(names.load(signed.chain[0]).not_valid_before_utc):
+        return KeyRecordNotYetValid(f"{error}: check this machine's clock")
+    return KeyRecordExpired(
+        f"{error}: {client!r} must renew its certificate (`ciphermq identity renew`) and "
+        "register again"
+    )
+
+
+def _check_signature(signed: SignedRecord[KeyRecord], signer: SignerInfo) -> None:
+    said = signed.record
+    wrong = None
+    if not signer.verifies(signed.signature, keyrecord.signed_bytes(signed.body)):
+        wrong = "its signature is not its owner's"
+    elif said.certificate_sha256 != signer.certificate_sha256:
+        wrong = "the certificate with it is not the one that it names"
+    elif said.client != signer.client_id:
+        wrong = f"it is signed by {signer.client_id!r}"
+    if wrong:
+        raise KeyRecordForged(
+            f"the key record of {said.client!r} is forged: {wrong}. Nothing was sealed; somebody "
+            "tampers with the key directory"
+        )
+
+
+def _check_dates(said: KeyRecord, now_ms: int) -> None:
+    if now_ms > said.not_after_ms + _SKEW_MS:
+        raise KeyRecordExpired(
+            f"the key of {said.client!r} expired on {dates.to_text(said.not_after_ms)}: it is "
+            "renewed when that client next connects; or have it run `ciphermq keys renew`"
+        )
+    if now_ms < said.not_before_ms - _SKEW_MS:
+        raise KeyRecordNotYetValid(
+            f"the key of {said.client!r} is valid from {dates.to_text(said.not_before_ms)}, but "
+            f"this machine's clock says {dates.to_text(now_ms)}: one of the two clocks is wrong"
+        )

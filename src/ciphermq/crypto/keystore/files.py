@@ -1,0 +1,127 @@
+"""A receiver's private key in this process's memory, and its file format.
+
+The file is one PEM block (RFC 7468) with one of two labels::
+
+    CIPHERMQ PRIVATE KEY              u8 suite | 16 bytes key id | private key
+    CIPHERMQ ENCRYPTED PRIVATE KEY    u8 suite | 16 bytes key id | box of the private key
+
+`ciphermq.crypto.keystore.passphrase` describes the box. It authenticates the bytes before it, so
+their suite and key id can't be changed. The key id is checked when the key is loaded: a damaged
+file is reported then, and not by batches that fail to open.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+from ciphermq._common import disk, limits
+from ciphermq.crypto.keystore import keys, passphrase
+from ciphermq.crypto.keystore.armour import armour, label_of, strip_armour
+from ciphermq.errors import IdentityError, PassphraseError
+from ciphermq.protocol.envelope import KEY_ID_SIZE
+from ciphermq.protocol.suites import Suite
+
+REFERENCE: Final = "CIPHERMQ TOKEN KEY"
+"""Label of the file that stands in for a private key on a hardware token."""
+
+HSM_WRAPPED: Final = "CIPHERMQ TOKEN WRAPPED SECRET"
+"""Label of a secret encrypted with a key on a token
+(`ciphermq.crypto.keystore.pkcs11.wrapping`)."""
+
+_PLAIN: Final = "CIPHERMQ PRIVATE KEY"
+_ENCRYPTED: Final = "CIPHERMQ ENCRYPTED PRIVATE KEY"
+_BOX_LABEL: Final = b"CipherMQ/2 private key\0"
+_HEAD: Final = 1 + KEY_ID_SIZE
+
+
+class FileOpener:
+    """A receiver's private key in memory."""
+
+    blocking: Final = False
+
+    def __init__(self, suite: Suite, private_key: bytes) -> None:
+        """`IdentityError` when `private_key` is not a key of `suite`."""
+        self._key = keys.load_private(suite, private_key)
+        self._bytes = private_key
+        self.suite = suite
+        self.public_key = keys.public_bytes(suite, private_key)
+        self.key_id = keys.key_id(suite, self.public_key)
+
+    def __repr__(self) -> str:
+        return f"<{self.suite.name} private key {self.key_id.hex()}>"
+
+    def private_bytes(self) -> bytes:
+        """The private key, to be encrypted again."""
+        return self._bytes
+
+    def unwrap(self, wrap: bytes, info: bytes) -> bytes:
+        return keys.unwrap(self.suite, self._key, wrap, info)
+
+    @classmethod
+    def load(cls, path: Path, secret: bytes | None = None) -> FileOpener:
+        """The key in file `path`, decrypted with `secret` if it is encrypted.
+
+        Raises `PassphraseError` when the passphrase is missing or wrong, else `IdentityError`.
+        """
+        data = disk.read_private(path, limit=limits.MAX_KEY_FILE)
+        return decode_key(data, str(path), secret)
+
+
+def encode_key(
+    suite: Suite,
+    private_key: bytes,
+    secret: bytes | None = None,
+    cost: passphrase.Cost = passphrase.STRONG,
+) -> bytes:
+    """A receiver's private key as a file's content, encrypted if there is a `secret`."""
+    head = bytes([suite]) + keys.key_id(suite, keys.public_bytes(suite, private_key))
+    if secret is None:
+        return armour(_PLAIN, head + private_key)
+    box = passphrase.seal(secret, private_key, _BOX_LABEL + head, cost)
+    return armour(_ENCRYPTED, head + box)
+
+
+def decode_key(data: bytes, what: str, secret: bytes | None = None) -> FileOpener:
+    """The reverse of `encode_key`. Raises `IdentityError`, naming the file as `what`. Ignores
+    `secret` if the file is not encrypted."""
+    encrypted = is_encrypted(data, what)
+    try:
+        content = strip_armour(_ENCRYPTED if encrypted else _PLAIN, data)
+    except ValueError as error:
+        raise IdentityError(f"{what} is damaged: {error}") from error
+    try:
+        suite = Suite(content[0])
+    except (ValueError, IndexError):
+        raise IdentityError(f"{what} holds a key of a suite that this program lacks") from None
+    head, private_key = content[:_HEAD], content[_HEAD:]
+    if encrypted:
+        if secret is None:
+            raise PassphraseError(f"{what} is encrypted: give its passphrase")
+        private_key = passphrase.open_box(secret, private_key, _BOX_LABEL + head, what)
+    try:
+        opener = FileOpener(suite, private_key)
+    except IdentityError as error:
+        raise IdentityError(f"{what} is damaged: {error}") from error
+    if opener.key_id != head[1:]:
+        raise IdentityError(f"{what} is damaged: it does not hold the key that it names")
+    return opener
+
+
+def is_elsewhere(data: bytes) -> bool:
+    """Whether a key file's content refers to a key on a token
+    (`ciphermq.crypto.keystore.pkcs11.opener`)."""
+    return label_of(data) == REFERENCE
+
+
+def is_wrapped(data: bytes) -> bool:
+    """Whether only a token can decrypt a file's content."""
+    return label_of(data) == HSM_WRAPPED
+
+
+def is_encrypted(data: bytes, what: str) -> bool:
+    """Whether a key file's content needs a passphrase; `IdentityError` when it is no key file."""
+    label = label_of(data)
+    if label not in (_PLAIN, _ENCRYPTED):
+        raise IdentityError(f"{what} is not a CipherMQ private key file")
+    return label == _ENCRYPTED

@@ -1,0 +1,78 @@
+"""Recognises files in other formats than PEM, and says how to convert them.
+
+OpenSSL reads certificates, CRLs and keys as PEM here. CAs and operating systems also hand them out
+in other formats, for which OpenSSL only reports that it found nothing.
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives import serialization
+
+from ciphermq._common import limits, textfile
+
+_HEAD: Final = re.compile(rb"\x30(?:[\x00-\x7f]|\x81.|\x82..|\x83...|\x80)", re.DOTALL)
+_PFX: Final = b"\x02\x01\x03"
+"""The version at the start of a PKCS #12 file."""
+_PKCS7: Final = b"\x06\x09\x2a\x86\x48\x86\xf7\x0d\x01\x07\x02"
+"""The type of signed data, which contains certificates."""
+
+
+def explain(path: Path) -> str:
+    """The format of `path` if it is not PEM, after a colon, with the command that converts it;
+    ``""`` when the format is unknown or the file can't be read."""
+    try:
+        with path.open("rb") as file:
+            data = file.read(limits.MAX_CRL)
+    except OSError:
+        return ""
+    found = _other_form(data)
+    if found is None:
+        return ""
+    what, command = found
+    return f": it is {what}, and PEM is needed: {command.format(shlex.quote(str(path)))}"
+
+
+def is_behind_another(certificate: Path, key: Path, passphrase: str | None) -> bool:
+    """Whether the certificate of `key` is in the file, but not as its first."""
+    secret = passphrase.encode() if passphrase is not None else None
+    with suppress(OSError, ValueError, TypeError, UnsupportedAlgorithm):
+        public_key = serialization.load_pem_private_key(key.read_bytes(), secret).public_key()
+        _, *others = x509.load_pem_x509_certificates(certificate.read_bytes())
+        return any(other.public_key() == public_key for other in others)
+    return False
+
+
+def _other_form(data: bytes) -> tuple[str, str] | None:
+    """The format of the content, and a command for it; None for PEM and unknown formats."""
+    encoding = textfile.encoding_of(data)
+    if encoding.startswith("utf-16"):
+        return "UTF-16 text", "iconv -f UTF-16 -t UTF-8 {} > NEW.pem"
+    if b"-----BEGIN PKCS7-----" in data:
+        return "PKCS #7", "openssl pkcs7 -print_certs -in {} -out NEW.pem"
+    if b"-----BEGIN CERTIFICATE REQUEST-----" in data or b"-----BEGIN NEW CERTIF" in data:
+        return "a request for a certificate", "send {} to the authority, and use its answer"
+    head = _HEAD.match(data)
+    if head is None:
+        return None
+    inside = data[head.end() : head.end() + len(_PKCS7)]
+    if inside.startswith(_PFX):
+        return "PKCS #12", "openssl pkcs12 -nodes -in {} -out NEW.pem (certificate and key)"
+    if inside == _PKCS7:
+        return "PKCS #7", "openssl pkcs7 -print_certs -inform DER -in {} -out NEW.pem"
+    if inside.startswith(b"\x02"):
+        return "a key in DER", "openssl pkey -inform DER -in {} -out NEW.pem"
+    with suppress(ValueError):
+        x509.load_der_x509_crl(data)
+        return "a revocation list in DER", "openssl crl -inform DER -in {} -out NEW.pem"
+    with suppress(ValueError):
+        x509.load_der_x509_certificate(data)
+        return "a certificate in DER", "openssl x509 -inform DER -in {} -out NEW.pem"
+    return None

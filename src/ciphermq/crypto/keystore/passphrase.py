@@ -1,0 +1,151 @@
+"""Encrypts secrets with a passphrase: scrypt (RFC 7914), then AES-256-GCM.
+
+::
+
+    box = magic "CMQP" | u8 version = 1 | u8 log2 n | u8 r | u8 p | salt[16] | nonce[12] | sealed
+
+The header up to the nonce and the caller's label are authenticated: neither can be changed, and a
+box made for one purpose does not open for another.
+
+FIPS 140 mode excludes scrypt. There a box has version 2 and PBKDF2 with HMAC-SHA256, with 2^n
+rounds and r = p = 0.
+"""
+
+from __future__ import annotations
+
+import os
+import struct
+import unicodedata
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from cryptography.hazmat.primitives.kdf.pbkdf2 import PBKDF2HMAC
+from cryptography.hazmat.primitives.kdf.scrypt import Scrypt
+
+from ciphermq._common import limits, textfile
+from ciphermq.crypto import fips
+from ciphermq.errors import PassphraseError, SecretDamaged
+
+_HEAD: Final = struct.Struct(">4s B B B B 16s 12s")
+_MAGIC: Final = b"CMQP"
+_SCRYPT: Final = 1
+_PBKDF2: Final = 2
+_TAG: Final = 16
+
+
+class Cost(NamedTuple):
+    """The cost of one guess at a passphrase: n and r for memory (128 * n * r bytes), p passes.
+    `iterations` is for PBKDF2."""
+
+    n: int
+    r: int
+    p: int
+    iterations: int
+
+
+STRONG: Final = Cost(n=1 << 17, r=8, p=1, iterations=1 << 20)
+"""128 MiB and about half a second a guess; the strongest that OWASP recommends."""
+
+CHEAP: Final = Cost(n=1 << 4, r=8, p=1, iterations=1 << 10)
+"""Only for tests, and where the "passphrase" is 32 random bytes, which can't be guessed."""
+
+
+def seal(passphrase: bytes, secret: bytes, label: bytes, cost: Cost = STRONG) -> bytes:
+    """Encrypt `secret`; only `passphrase` with the same `label` decrypts it."""
+    salt, nonce = os.urandom(16), os.urandom(12)
+    _check_not_empty(passphrase)
+    if fips.active():
+        numbers = (_PBKDF2, cost.iterations.bit_length() - 1, 0, 0)
+        key = _pbkdf2(passphrase, salt, cost.iterations)
+    else:
+        numbers = (_SCRYPT, cost.n.bit_length() - 1, cost.r, cost.p)
+        key = _scrypt(passphrase, salt, cost.n, cost.r, cost.p)
+    head = _HEAD.pack(_MAGIC, *numbers, salt, nonce)
+    return head + AESGCM(key).encrypt(nonce, secret, head + label)
+
+
+def open_box(passphrase: bytes, box: bytes, label: bytes, what: str) -> bytes:
+    """The secret that `seal` encrypted. Raises `PassphraseError`, which calls the box `what`;
+    `SecretDamaged` when another passphrase would not help."""
+    if len(box) < _HEAD.size + _TAG:
+        raise SecretDamaged(f"{what} is cut short: copy it again from where it was made")
+    magic, version, log_n, r, p, salt, nonce = _HEAD.unpack_from(box)
+    if magic != _MAGIC or version not in (_SCRYPT, _PBKDF2):
+        raise SecretDamaged(f"{what} is of a kind this program doesn't know")
+    _check_not_empty(passphrase)
+    if version == _PBKDF2:
+        if log_n > limits.MAX_PBKDF2_LOG:
+            raise SecretDamaged(f"{what} asks for 2^{log_n} rounds of PBKDF2: it is damaged")
+        key = _pbkdf2(passphrase, salt, 1 << log_n)
+    else:
+        fips.refuse(f"{what} is encrypted with scrypt, which")
+        key = _scrypt_of_box(passphrase, salt, log_n, r, p, what)
+    try:
+        return AESGCM(key).decrypt(nonce, box[_HEAD.size :], box[: _HEAD.size] + label)
+    except InvalidTag:
+        raise PassphraseError(f"the passphrase for {what} is wrong: try again") from None
+
+
+def open_with(phrase: str, box: bytes, label: bytes, what: str) -> bytes:
+    """As `open_box`, for a typed passphrase: tries each of its `spellings`."""
+    *others, last = spellings(phrase)
+    for each in others:
+        with suppress(PassphraseError):
+            return open_box(each, box, label, what)
+    return open_box(last, box, label, what)
+
+
+def to_bytes(phrase: str) -> bytes:
+    """A typed passphrase as bytes, the same from every keyboard (RFC 8265 section 4.2) and file: a
+    byte-order mark and surrounding white space are invisible, so they are removed."""
+    phrase = phrase.removeprefix(textfile.MARK).strip()
+    _check_not_empty(phrase)
+    return unicodedata.normalize("NFC", phrase).encode()
+
+
+def spellings(phrase: str) -> tuple[bytes, ...]:
+    """The forms in which `phrase` may have encrypted a box: as `to_bytes` gives it, or with the
+    white space and the byte-order mark of a passphrase file. So a user can also type a passphrase
+    that came from a file."""
+    _check_not_empty(phrase)
+    exact = unicodedata.normalize("NFC", phrase.removeprefix(textfile.MARK))
+    plain = exact.strip()
+    found = (plain, exact, textfile.MARK + plain, textfile.MARK + exact)
+    return tuple(dict.fromkeys(each.encode() for each in found if each))
+
+
+def _check_not_empty(passphrase: bytes | str) -> None:
+    # A box encrypted with the empty passphrase would look protected, and anyone could open it.
+    if not passphrase:
+        raise PassphraseError(
+            "the passphrase is empty: give one, or choose explicitly to have none"
+        )
+
+
+def _scrypt_of_box(passphrase: bytes, salt: bytes, log_n: int, r: int, p: int, what: str) -> bytes:
+    memory = r << log_n + 7  # 128 * n * r
+    if not (log_n and 0 < memory <= limits.MAX_SCRYPT_MEMORY and 0 < p <= limits.MAX_SCRYPT_PASSES):
+        raise SecretDamaged(
+            f"{what} asks for scrypt n=2^{log_n} r={r} p={p}, far more than any of our files: it "
+            "is damaged"
+        )
+    try:
+        return _scrypt(passphrase, salt, 1 << log_n, r, p)
+    except (MemoryError, ValueError) as error:
+        # OpenSSL raises the same error for combinations that scrypt does not allow.
+        raise SecretDamaged(
+            f"{what} asks for scrypt n=2^{log_n} r={r} p={p}, which can't be done here: it is "
+            "damaged, or there is too little memory"
+        ) from error
+
+
+def _scrypt(passphrase: bytes, salt: bytes, n: int, r: int, p: int) -> bytes:
+    return Scrypt(salt=salt, length=32, n=n, r=r, p=p).derive(passphrase)
+
+
+def _pbkdf2(passphrase: bytes, salt: bytes, iterations: int) -> bytes:
+    kdf = PBKDF2HMAC(hashes.SHA256(), length=32, salt=salt, iterations=iterations)
+    return kdf.derive(passphrase)

@@ -1,0 +1,256 @@
+"""Finds modules, slots, tokens and keys, and tests a key with a round trip."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+import msgspec
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import padding, rsa
+from pkcs11 import TokenFlag
+from pkcs11.exceptions import PKCS11Error
+
+from ciphermq._common import limits
+from ciphermq.crypto.keystore import keys
+from ciphermq.crypto.keystore.pkcs11 import library, session
+from ciphermq.crypto.keystore.pkcs11.address import TokenAddress
+from ciphermq.crypto.keystore.pkcs11.opener import TokenOpener
+from ciphermq.crypto.keystore.pkcs11.pin import Pin
+from ciphermq.crypto.keystore.pkcs11.session import KeyInfo, ModuleThread, thread_of
+from ciphermq.crypto.keystore.pkcs11.token import Token
+from ciphermq.crypto.keystore.pkcs11.wrapping import Wrapped
+from ciphermq.errors import TokenAway, TokenError, UsageError, WrapRefused
+from ciphermq.protocol.suites import SESSION_KEY_SIZE, Suite
+
+_OAEP: Final = padding.OAEP(padding.MGF1(hashes.SHA1()), hashes.SHA1(), None)  # noqa: S303
+
+
+class TokenInfo(msgspec.Struct, frozen=True):
+    """A slot and the token in it."""
+
+    slot: str
+    label: str
+    serial: str
+    model: str
+    initialised: bool
+    pin_locked: bool
+    pin_last_try: bool
+    """Whether the next wrong PIN locks the token."""
+    mechanisms: list[str]
+    """Only those that CipherMQ uses."""
+
+
+class ModuleInfo(msgspec.Struct, frozen=True):
+    """A PKCS#11 module on this machine, and its tokens."""
+
+    path: str
+    description: str
+    tokens: list[TokenInfo]
+    fault: str = ""
+    """Why the module could not be read; empty if it could."""
+
+
+def look(path: str) -> ModuleInfo:
+    """The module at `path` with its tokens; needs no PIN. Raises `TokenAway`, or a kind of
+    `TokenError`."""
+    try:
+        return thread_of(path).do(_look)
+    except library.Stale as stale:
+        raise TokenAway(f"{stale}: check whether the device is connected") from stale
+
+
+def look_at_all(paths: Iterable[str]) -> list[ModuleInfo]:
+    """Each of the modules `paths`. With several, a module's error is in its `fault`; with one, this
+    raises as `look` does."""
+    known = list(paths)
+    if len(known) == 1:
+        return [look(known[0])]
+    found = []
+    for path in known:
+        try:
+            found.append(look(path))
+        except (TokenAway, TokenError) as error:
+            found.append(ModuleInfo(path, "", [], fault=str(error)))
+    return found
+
+
+def uses(key: KeyInfo) -> list[str]:
+    """What CipherMQ can use the key for."""
+    found: list[str] = []
+    if not key.public:
+        return found
+    if key.kind == "EC P-256" and "derive" in key.may:
+        found += ["receiver", "wrapping"]
+    if key.kind in {"EC P-256", "EC P-384", "EC P-521"} and "sign" in key.may:
+        found.append("certificate")
+    if key.kind.startswith("RSA") and "decrypt" in key.may:
+        found.append("wrapping")
+    return found
+
+
+def round_trip(
+    address: TokenAddress, pin: Pin, key_id: bytes, *, pkcs1: bool = False
+) -> Iterator[str]:
+    """Encrypt on the host with a key's public half, decrypt on the token; yields a sentence for
+    each step.
+
+    `pkcs1`: use PKCS#1 v1.5 instead of OAEP with an RSA key. Raises `TokenAway` or a kind of
+    `TokenError`.
+    """
+    about = look(address.module)
+    yield f"loaded and initialised {about.path} ({about.description})"
+    token = Token(address, pin)
+    found = token.private_keys()
+    yield f"opened a serial session on {address} and logged in as its user"
+    token.check_private(key_id)
+    public = token.public_key(key_id)
+    kind = next(key.kind for key in found if key.id == key_id.hex())
+    yield f"found one private and one public key of id {key_id.hex()}: {kind}"
+    if isinstance(public, rsa.RSAPublicKey):
+        yield from _round_trip_rsa(token, key_id, public, pkcs1=pkcs1)
+    else:
+        yield from _round_trip_p256(token, key_id)
+    yield "compared: equal"
+
+
+def _round_trip_rsa(
+    token: Token, key_id: bytes, public: rsa.RSAPublicKey, *, pkcs1: bool
+) -> Iterator[str]:
+    exponent = public.public_numbers().e
+    yield f"read the modulus ({public.key_size} bits) and the public exponent ({exponent})"
+    yield "built the public key on the host"
+    secret = os.urandom(SESSION_KEY_SIZE)
+    how = "PKCS#1 v1.5" if pkcs1 else "OAEP"
+    sealed = public.encrypt(secret, padding.PKCS1v15() if pkcs1 else _OAEP)
+    yield f"encrypted {len(secret)} random bytes on the host ({how}); the device can't"
+    try:
+        _compare(token.decrypt(key_id, sealed, oaep=not pkcs1), secret, token)
+    except WrapRefused as error:
+        raise TokenError(f"{error}: its key {key_id.hex()} is faulty, or can't do {how}") from error
+    yield "decrypted them on the device"
+
+
+def _round_trip_p256(token: Token, key_id: bytes) -> Iterator[str]:
+    opener = TokenOpener.find(token, key_id)
+    yield "read the public point, and built the public key on the host"
+    secret = os.urandom(SESSION_KEY_SIZE)
+    sealed = keys.wrap(Suite.P256, opener.public_key, secret, b"round trip")
+    yield f"sealed {len(secret)} random bytes on the host (HPKE, as batches are)"
+    _compare(opener.unwrap(sealed, b"round trip"), secret, token)
+    yield "computed the ECDH on the device, and decrypted them with its result"
+
+
+def _compare(got: bytes, expected: bytes, token: Token) -> None:
+    if got != expected:
+        raise TokenError(f"{token} gave back something else than was encrypted to its key")
+
+
+def _look(owner: ModuleThread) -> ModuleInfo:
+    module = owner.module()
+    with library.explained(f"the module {owner.path}"):
+        found = []
+        for slot in module.get_slots(token_present=True):
+            try:
+                token = slot.get_token()
+            except PKCS11Error:
+                continue  # unplugged since, or not readable
+            flags = token.flags
+            found.append(
+                TokenInfo(
+                    slot=f"{slot.slot_id:#x}",
+                    label=token.label,
+                    serial=session.serial_of(token),
+                    model=token.model,
+                    initialised=TokenFlag.TOKEN_INITIALIZED in flags,
+                    pin_locked=TokenFlag.USER_PIN_LOCKED in flags,
+                    pin_last_try=TokenFlag.USER_PIN_FINAL_TRY in flags,
+                    mechanisms=sorted(session.mechanisms_of(token)),
+                )
+            )
+        version = ".".join(map(str, module.library_version))
+    description = f"{module.manufacturer_id}, {module.library_description} {version}"
+    return ModuleInfo(owner.path, description, found)
+
+
+def key_id(text: str) -> bytes:
+    """Parse a key id in hexadecimal."""
+    try:
+        found = bytes.fromhex(text)
+    except ValueError:
+        found = b""
+    if not 0 < len(found) <= limits.MAX_TOKEN_KEY_ID:
+        raise UsageError(f"{text!r} is no key's id: pairs of hexadecimal digits, such as 01")
+    return found
+
+
+def find_module(path: str | None) -> str:
+    """The module at `path`, or else the only one installed; `UsageError` when there is none or
+    several."""
+    if path is not None:
+        return path
+    found = library.known()
+    if len(found) == 1:
+        return found[0]
+    if not found:
+        raise UsageError(
+            "no PKCS#11 module is installed where they usually are: install one (Debian: "
+            "opensc-pkcs11 for smart cards, softhsm2), or name it with --module"
+        )
+    raise UsageError(f"there are several PKCS#11 modules, {', '.join(found)}: use --module")
+
+
+def find_address(module: str | None, token: str | None) -> TokenAddress:
+    """The token with this label or serial number, or else the only one."""
+    path = _module_with(token) if module is None else module
+    there = [each for each in look(path).tokens if each.initialised]
+    fits = [each for each in there if token in {None, each.label, each.serial}]
+    if token is None and len(fits) > 1:
+        names = ", ".join(repr(each.label) for each in fits)
+        raise UsageError(f"there are several tokens, {names}: use --token")
+    if not fits:
+        named = f"no token {token!r}" if token else "no token"
+        others = ", ".join(repr(each.label) for each in there) or "none at all"
+        raise TokenAway(f"{path} shows {named}: there is {others}")
+    if len(fits) > 1:
+        serials = ", ".join(each.serial for each in fits)
+        raise UsageError(
+            f"several tokens are labelled {token!r}: use --token with one of {serials}"
+        )
+    found = fits[0]
+    if found.label and token in {None, found.label}:
+        # Without the serial number, a spare token with the same label can take its place.
+        return TokenAddress(path, label=found.label)
+    return TokenAddress(path, serial=found.serial)
+
+
+def find_for(module: str | None, wrapped: Wrapped) -> TokenAddress:
+    """The token that opens `wrapped`: the one that it names, or else the only token there, if it
+    has a key of the same id (a spare may have another name).
+
+    Any other token would be offered a wrong PIN, and count a failed try.
+    """
+    try:
+        return find_address(module, wrapped.token_name or None)
+    except (TokenAway, UsageError) as missing:
+        try:
+            spare = find_address(module, None)
+            Token(spare, None).public_key(wrapped.id)
+        except (TokenAway, TokenError, UsageError):
+            raise missing from None
+        return spare
+
+
+def _module_with(token: str | None) -> str:
+    """The only module that has the token; `UsageError` when there is none or several."""
+    found = library.known()
+    if len(found) > 1:
+        found = [
+            each.path
+            for each in look_at_all(found)
+            if any(
+                one.initialised and token in {None, one.label, one.serial} for one in each.tokens
+            )
+        ]
+    return found[0] if len(found) == 1 else find_module(None)

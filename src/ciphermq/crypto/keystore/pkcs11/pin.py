@@ -1,0 +1,91 @@
+"""A token's PIN and where it comes from.
+
+In a configuration the source is ``env:NAME``, ``file:PATH`` or ``prompt``, never the PIN itself:
+configurations are copied, shown and backed up.
+"""
+
+from __future__ import annotations
+
+import io
+import os
+from pathlib import Path
+from typing import Final
+
+from ciphermq._common import disk, limits, textfile
+from ciphermq.errors import ConfigError, PinError
+
+VARIABLE: Final = "CIPHERMQ_PIN"
+PROMPT: Final = "prompt"
+_ENVIRONMENT: Final = "env:"
+_FILE: Final = "file:"
+
+
+class Pin:
+    """A PIN that appears in no log or traceback."""
+
+    __slots__ = ("_value",)
+
+    def __init__(self, value: str) -> None:
+        """Strips the white space that files and secret stores add: a token locks itself after a few
+        wrong PINs. `PinError` for a value that no token accepts."""
+        value = value.removeprefix(textfile.MARK).strip()
+        if not 0 < len(value.encode()) <= limits.MAX_PIN or not value.isprintable():
+            raise PinError(f"a PIN has 1 to {limits.MAX_PIN} bytes, all of them printable")
+        self._value = value
+
+    def reveal(self) -> str:
+        """The PIN itself: for the module only."""
+        return self._value
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Pin) and self._value == other._value
+
+    def __hash__(self) -> int:
+        # The record of refused PINs uses this, so it holds no plain text that a traceback would
+        # show.
+        return hash(self._value)
+
+    def __repr__(self) -> str:
+        return "<a PIN>"
+
+    def __reduce__(self) -> str:
+        raise TypeError("a PIN is not stored")
+
+
+def check_source(source: str, where: str) -> str:
+    """Return `source` if it is valid; else raise `ConfigError`, which names `where`."""
+    for prefix in (_ENVIRONMENT, _FILE):
+        if source.startswith(prefix) and source != prefix and source.isprintable():
+            return source
+    if source != PROMPT:
+        raise ConfigError(
+            f'{where}: the PIN\'s source must be "env:NAME", "file:PATH" or "prompt" (never the '
+            "PIN itself)"
+        )
+    return source
+
+
+def read(source: str, base: Path) -> Pin:
+    """The PIN from `source`; a relative path counts from `base`.
+
+    For ``prompt`` this reads $CIPHERMQ_PIN; commands ask the user themselves. Raises `PinError`
+    when there is no PIN, `IdentityError` for a file that others may read.
+    """
+    if source.startswith(_FILE):
+        return read_file(textfile.written_path(source.removeprefix(_FILE), base))
+    name = source.removeprefix(_ENVIRONMENT) if source.startswith(_ENVIRONMENT) else VARIABLE
+    value = os.environ.get(name)
+    if value is None:
+        hint = "" if name != VARIABLE else ", or at the prompt of a command at a terminal"
+        raise PinError(f"the token's PIN is missing: give it in ${name}{hint}")
+    return Pin(value)
+
+
+def read_file(path: Path) -> Pin:
+    """The PIN in the first line of `path` that is not blank. Only the owner may have access to the
+    file."""
+    content = disk.read_private(path, limit=limits.MAX_KEY_FILE)
+    try:
+        return Pin(textfile.first_line(io.StringIO(textfile.decode(content), newline=None)))
+    except UnicodeDecodeError:
+        raise PinError(f"{path} holds no PIN: its first line is not text") from None

@@ -1,0 +1,129 @@
+"""Signs, decrypts and derives with a private key on a token.
+
+Some keys need the PIN for each use (CKA_ALWAYS_AUTHENTICATE): those in a YubiKey's slot 9c, the
+signature keys of OpenPGP cards and identity cards. The PIN is sent after the operation has begun;
+the methods below take it as `pin`. ECDH has no such beginning, and no rule says when its PIN is
+due: it is sent before the call, to a token that refused the call without it.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final, NoReturn
+
+from cryptography.hazmat.primitives.asymmetric.utils import encode_dss_signature
+from pkcs11 import KDF, MGF, Attribute, KeyType, Mechanism
+from pkcs11.exceptions import (
+    FunctionNotSupported,
+    MechanismInvalid,
+    MechanismParamInvalid,
+)
+
+from ciphermq.crypto.keystore.pkcs11.library import format_module
+from ciphermq.crypto.keystore.pkcs11.oaep import unpadded
+from ciphermq.crypto.keystore.pkcs11.objects import get
+from ciphermq.errors import TokenError, WrapRefused
+
+_SECRET: Final = {Attribute.SENSITIVE: False, Attribute.EXTRACTABLE: True}
+"""Template for the result of ECDH: a session object, read and then destroyed."""
+_P256_BYTES: Final = 32
+_LACKING: Final = (MechanismInvalid, MechanismParamInvalid, FunctionNotSupported)
+"""Errors for an operation that the token does not support."""
+
+
+class PrivateKey:
+    """One private key. Its methods raise python-pkcs11's errors, or `TokenError`."""
+
+    def __init__(self, key: Any, session: Any, name: str) -> None:
+        """`name`: the key's name in errors."""
+        self._key = key
+        self._session = session
+        self._name = name
+        self.wants_pin: bool = bool(get(key, Attribute.ALWAYS_AUTHENTICATE, False))
+        """Whether the key's attributes say that it needs the PIN for each use."""
+
+    def sign(self, digest: bytes, pin: str | None) -> bytes:
+        """The ECDSA signature over `digest`, in DER; `s` may be high or low, as the device gives
+        it."""
+        self._check_right("sign", "CKA_SIGN", "--usage-sign")
+        try:
+            raw: bytes = self._key.sign(digest, mechanism=Mechanism.ECDSA, pin=pin)
+        except _LACKING as error:
+            self._lacks("sign with ECDSA (CKM_ECDSA)", error)
+        half = len(raw) // 2
+        r, s = int.from_bytes(raw[:half], "big"), int.from_bytes(raw[half:], "big")
+        return encode_dss_signature(r, s)
+
+    def ecdh(self, point: bytes, pin: str | None) -> bytes:
+        """ECDH with the P-256 key and `point`: the x-coordinate, 32 bytes."""
+        self._check_right("derive_key", "CKA_DERIVE", "--usage-derive")
+        if pin is not None:
+            self._session.reaffirm_credentials(pin)
+        try:
+            secret = self._key.derive_key(
+                KeyType.GENERIC_SECRET,
+                8 * _P256_BYTES,
+                mechanism=Mechanism.ECDH1_DERIVE,
+                mechanism_param=(KDF.NULL, None, point),
+                store=False,
+                template=_SECRET,
+            )
+        except _LACKING as error:
+            self._lacks("exchange keys (CKM_ECDH1_DERIVE)", error)
+        try:
+            shared: bytes = secret[Attribute.VALUE]
+        finally:
+            secret.destroy()
+        # Some devices drop leading zeros.
+        return shared.rjust(_P256_BYTES, b"\0")
+
+    def decrypt_oaep(self, ciphertext: bytes, pin: str | None) -> bytes:
+        """Decrypt with the RSA key and OAEP with SHA-1. Where the token lacks OAEP, its padding is
+        removed here. `WrapRefused` when the padding is wrong."""
+        self._check_right("decrypt", "CKA_DECRYPT", "--usage-decrypt")
+        try:
+            plaintext: bytes = self._key.decrypt(
+                ciphertext,
+                mechanism=Mechanism.RSA_PKCS_OAEP,
+                mechanism_param=(Mechanism.SHA_1, MGF.SHA1, None),
+                pin=pin,
+            )
+        except _LACKING:
+            return self._decrypt_plain(ciphertext, pin)
+        return plaintext
+
+    def decrypt_pkcs1(self, ciphertext: bytes, pin: str | None) -> bytes:
+        """Decrypt with the RSA key and PKCS#1 v1.5."""
+        self._check_right("decrypt", "CKA_DECRYPT", "--usage-decrypt")
+        try:
+            plaintext: bytes = self._key.decrypt(ciphertext, mechanism=Mechanism.RSA_PKCS, pin=pin)
+        except _LACKING as error:
+            self._lacks("decrypt with PKCS#1 v1.5 (CKM_RSA_PKCS)", error)
+        return plaintext
+
+    def _decrypt_plain(self, ciphertext: bytes, pin: str | None) -> bytes:
+        try:
+            block: bytes = self._key.decrypt(ciphertext, mechanism=Mechanism.RSA_X_509, pin=pin)
+        except _LACKING as error:
+            raise TokenError(
+                f"{self._name} can't decrypt with OAEP, nor without any padding: OpenSC has OAEP "
+                "for smart cards from 0.23 on, so upgrade it; or wrap with --pkcs1, for PKCS#1 v1.5"
+            ) from error
+        try:
+            return unpadded(block.rjust(len(ciphertext), b"\0"))
+        except ValueError as error:
+            raise WrapRefused(f"{self._name} does not decrypt it: {error}") from None
+
+    def _check_right(self, method: str, attribute: str, option: str) -> None:
+        """python-pkcs11 gives a key only the methods that its attributes allow."""
+        if not hasattr(self._key, method):
+            raise TokenError(
+                f"{self._name} may not be used for this: it lacks the right {attribute}, which a "
+                f"key gets when it is made or imported. pkcs11-tool does so with {option}; "
+                "softhsm2-util --import gives no right to derive; `ciphermq hsm make-key` makes a "
+                "key that has what it needs"
+            )
+
+    def _lacks(self, what: str, error: Exception) -> NoReturn:
+        raise TokenError(
+            f"{self._name} can't {what}: the token refuses that ({format_module(error)})"
+        ) from error

@@ -1,0 +1,483 @@
+"""The one thread that calls a PKCS#11 module, and its sessions on tokens.
+
+A PKCS#11 module keeps state for the whole process (a logout in one session logs all of them out),
+does not survive a fork, and blocks for as long as the device does. So each module has its own
+thread. It starts at the first use, and again in a child process; it loads the module and runs jobs
+one after the other. No other thread touches the module's objects.
+
+Callers wait for the result up to a time limit. A call that hangs can't be cancelled: its caller
+gets `TokenAway`, and waiting jobs whose callers have given up are dropped.
+"""
+
+from __future__ import annotations
+
+import os
+import queue
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+
+import msgspec
+import pkcs11
+from pkcs11 import Attribute, KeyType, Mechanism, ObjectClass, TokenFlag
+from pkcs11.exceptions import PKCS11Error
+
+from ciphermq._common import limits
+from ciphermq.crypto.keystore.guarded import Guarded
+from ciphermq.crypto.keystore.pkcs11 import library, objects
+from ciphermq.crypto.keystore.pkcs11.address import TokenAddress
+from ciphermq.crypto.keystore.pkcs11.library import Stale, explained
+from ciphermq.crypto.keystore.pkcs11.objects import PublicKey, get
+from ciphermq.crypto.keystore.pkcs11.pin import Pin
+from ciphermq.crypto.keystore.pkcs11.private_key import PrivateKey
+from ciphermq.errors import TokenAway, TokenError, TokenKeyUnclear
+
+if TYPE_CHECKING:
+    from ciphermq.crypto.keystore.pkcs11.address import TokenAddress
+
+
+T = TypeVar("T")
+
+
+class _Job(Generic[T]):
+    """A function to run in the module's thread, and its result."""
+
+    def __init__(self, work: Callable[[ModuleThread], T]) -> None:
+        self._work = work
+        self._ended = threading.Event()
+        self._result: T
+        self._error: BaseException | None = None
+        self._abandoned = False
+
+    def run(self, owner: ModuleThread) -> None:
+        """Run the job. Called in the module's thread."""
+        if self._abandoned:  # the caller has given up
+            return
+        try:
+            self._result = self._work(owner)
+        except BaseException as error:  # noqa: BLE001 - raised again in `wait`
+            self._error = error
+        self._ended.set()
+
+    def wait(self, seconds: float, what: str) -> T:
+        """Wait for the job's result. Called in the caller's thread."""
+        if not self._ended.wait(seconds):
+            self._abandoned = True
+            raise TokenAway(
+                f"{what} has not answered within {seconds:g} s: check whether the device is "
+                "connected and its driver runs"
+            )
+        if self._error is not None:
+            try:
+                raise self._error
+            finally:
+                self._error = None  # avoids a reference cycle of frame and error
+        return self._result
+
+
+class ModuleThread:
+    """The thread for the module at `path`. Get it from `thread_of`."""
+
+    def __init__(self, path: str) -> None:
+        self.path = path
+        self.calls: Guarded[str, int] = Guarded()
+        """Number of calls to tokens, by operation: a token's time is spent on them."""
+        self.sessions: dict[tuple[TokenAddress, bool], TokenSession] = {}
+        """Open sessions. Only the module's thread may use them."""
+        self._module: Any = None
+        self._jobs: queue.SimpleQueue[_Job[Any]] = queue.SimpleQueue()
+        threading.Thread(target=self._work, name=f"ciphermq token {path}", daemon=True).start()
+
+    def do(self, work: Callable[[ModuleThread], T], *, timeout: float = limits.TOKEN_TIMEOUT) -> T:
+        """Run `work` in the module's thread, and return its result or raise its error.
+
+        `TokenAway` when that takes longer than `timeout` seconds, waiting for earlier jobs
+        included.
+        """
+        job = _Job(work)
+        self._jobs.put(job)
+        return job.wait(timeout, f"the token module {self.path}")
+
+    def module(self) -> Any:
+        """The module, loaded at its first use. In the module's thread only."""
+        if self._module is None:
+            self._module = library.load(self.path)
+        library.initialise(self._module, self.path)
+        return self._module
+
+    def begin_anew(self) -> None:
+        """Initialise the module again: some modules find a token that was put back only then. This
+        ends every session. In the module's thread only."""
+        self.sessions.clear()
+        library.finalise(self.module())
+
+    def count(self, what: str) -> None:
+        """Count a call to a token."""
+        with self.calls.lock() as calls:
+            calls[what] = calls.get(what, 0) + 1
+
+    def _work(self) -> None:
+        while True:
+            # No variable for the job: it would keep the last job, and its data, while the thread
+            # waits.
+            self._jobs.get().run(self)
+
+
+_owners: Guarded[tuple[int, str], ModuleThread] = Guarded[
+    tuple[int, str], ModuleThread
+]().kept_at_forks()
+"""By process and path. A child keeps its parent's entries too, so that nothing finalises the
+parent's module."""
+
+
+def thread_of(path: str) -> ModuleThread:
+    """The thread for the module at `path` in this process.
+
+    A forked child gets a new one: its parent's thread did not survive the fork, and its parent's
+    sessions can't be used.
+    """
+    key = (os.getpid(), path)
+    with _owners.lock() as owners:
+        owner = owners.get(key)
+        if owner is None:
+            owner = owners[key] = ModuleThread(path)
+        return owner
+
+
+_MAY: Final = {
+    "sign": Attribute.SIGN,
+    "decrypt": Attribute.DECRYPT,
+    "derive": Attribute.DERIVE,
+}
+
+
+class KeyInfo(msgspec.Struct, frozen=True):
+    """A private key on a token, as the token describes it."""
+
+    id: str
+    """Hexadecimal."""
+    label: str
+    kind: str
+    """For example ``EC P-256`` or ``RSA 2048``."""
+    may: tuple[str, ...]
+    """Any of ``sign``, ``decrypt``, ``derive``."""
+    extractable: bool
+    made_here: bool
+    """Whether the key was made on the token and never left it; otherwise it was imported."""
+    wants_pin: bool = False
+    """Whether the key needs the PIN for each use, and not only at the login."""
+    public: bool = True
+    """Whether its public half is on the token too: CipherMQ can't use a key without it."""
+
+
+class TokenSession:
+    """An open session, logged in as the user if there is a PIN."""
+
+    def __init__(
+        self, address: TokenAddress, token: Any, session: Any, owner: ModuleThread
+    ) -> None:
+        """Use `open_session` instead."""
+        self.address = address
+        self._token = token
+        self._session = session
+        self._owner = owner
+        self._private: dict[bytes, PrivateKey] = {}
+
+    @contextmanager
+    def calling(self, what: str) -> Iterator[None]:
+        """Count a call to the token, and translate its errors."""
+        self._owner.count(what)
+        with explained(str(self.address)):
+            yield
+
+    # --- keys -----------------------------------------------------------------------------------
+
+    def private(self, key_id: bytes) -> PrivateKey:
+        """The one private key of that id, cached for the life of the session."""
+        if key_id not in self._private:
+            found = self._only(ObjectClass.PRIVATE_KEY, key_id)
+            with self.calling("read"):
+                self._private[key_id] = PrivateKey(found, self._session, self._name(key_id))
+        return self._private[key_id]
+
+    def public(self, key_id: bytes) -> PublicKey:
+        """The public half of the key of that id, from any object that has it."""
+        with self.calling("find"):
+            alone = not self._find(ObjectClass.PUBLIC_KEY, key_id) and (
+                self._find(ObjectClass.PRIVATE_KEY, key_id)
+                or self._find(ObjectClass.CERTIFICATE, key_id)
+            )
+        if alone:
+            return self._public_elsewhere(key_id)
+        found = self._only(ObjectClass.PUBLIC_KEY, key_id)
+        with self.calling("read"):
+            return objects.of_public_object(found, self._name(key_id))
+
+    def _public_elsewhere(self, key_id: bytes) -> PublicKey:
+        """The public half of a key without a public object."""
+        with self.calling("read"):
+            found = self._told_elsewhere(key_id)
+        if found is None:
+            raise TokenKeyUnclear(
+                f"{self._name(key_id)} has no public half there, neither an object of its own nor "
+                f"a certificate: {objects.how_to_add(key_id.hex())}"
+            )
+        return found
+
+    def _told_elsewhere(self, key_id: bytes) -> PublicKey | None:
+        found = objects.of_certificates(self._find(ObjectClass.CERTIFICATE, key_id))
+        for key in self._find(ObjectClass.PRIVATE_KEY, key_id):
+            found = found or objects.of_private_object(key)
+        return found
+
+    def private_keys(self) -> list[KeyInfo]:
+        with self.calling("find"):
+            found = list(self._session.get_objects({Attribute.CLASS: ObjectClass.PRIVATE_KEY}))
+            return [self._describe(key) for key in found]
+
+    def _describe(self, key: Any) -> KeyInfo:
+        key_id = get(key, Attribute.ID, b"")
+        return KeyInfo(
+            id=key_id.hex(),
+            label=get(key, Attribute.LABEL, ""),
+            kind=_kind(key),
+            may=tuple(name for name, attribute in _MAY.items() if get(key, attribute, False)),
+            extractable=bool(get(key, Attribute.EXTRACTABLE, False)),
+            made_here=bool(get(key, Attribute.LOCAL, False)),
+            wants_pin=bool(get(key, Attribute.ALWAYS_AUTHENTICATE, False)),
+            public=bool(self._find(ObjectClass.PUBLIC_KEY, key_id))
+            or self._told_elsewhere(key_id) is not None,
+        )
+
+    def ids(self) -> set[bytes]:
+        """The ids in use, of all kinds of objects."""
+        with self.calling("find"):
+            return {get(each, Attribute.ID, b"") for each in self._session.get_objects()}
+
+    def answers(self) -> bool:
+        """Whether the session works and the token is present."""
+        try:
+            with self.calling("find"):
+                list(self._session.get_objects({Attribute.CLASS: ObjectClass.PRIVATE_KEY}))
+                # Some modules still list the objects of a missing token.
+                return TokenFlag.TOKEN_INITIALIZED in self._token.slot.get_token().flags
+        except (Stale, TokenError):
+            return False
+
+    def _name(self, key_id: bytes) -> str:
+        return f"the key {key_id.hex()} on {self.address}"
+
+    def _find(self, kind: ObjectClass, key_id: bytes) -> list[Any]:
+        return list(self._session.get_objects({Attribute.CLASS: kind, Attribute.ID: key_id}))
+
+    def _only(self, kind: ObjectClass, key_id: bytes) -> Any:
+        with self.calling("find"):
+            found = self._find(kind, key_id)
+            if len(found) == 1:
+                return found[0]
+            names = [f"{_kind(key)} {get(key, Attribute.LABEL, '')!r}" for key in found]
+        what = "private" if kind is ObjectClass.PRIVATE_KEY else "public"
+        if found:
+            raise TokenKeyUnclear(
+                f"{self.address} holds {len(found)} {what} keys of id {key_id.hex()}: "
+                f"{'; '.join(names)}. Give each an id of its own"
+            )
+        others = sorted({info.id for info in self.private_keys()})
+        raise TokenKeyUnclear(
+            f"{self.address} holds no {what} key of id {key_id.hex()}; its private keys have "
+            f"{', '.join(others) or 'none at all'}"
+        )
+
+    # --- changes: each in a read-write session of its own ----------------------------------------
+
+    def make_p256(self, key_id: bytes, label: str, *, may: Sequence[str]) -> None:
+        """Make a P-256 key pair whose private half never leaves the token."""
+        private = {
+            Attribute.SIGN: "sign" in may,
+            Attribute.DERIVE: "derive" in may,
+            **_NEVER_LEAVES,
+        }
+        public = {Attribute.VERIFY: "sign" in may, Attribute.DERIVE: "derive" in may}
+
+        def make(session: Any) -> None:
+            curve = session.create_domain_parameters(
+                KeyType.EC,
+                {Attribute.EC_PARAMS: pkcs11.util.ec.encode_named_curve_parameters("secp256r1")},
+                local=True,
+            )
+            curve.generate_keypair(
+                id=key_id,
+                label=label,
+                store=True,
+                capabilities=0,
+                public_template=public,
+                private_template=private,
+            )
+
+        self._write(make)
+
+    def make_rsa(self, key_id: bytes, label: str, bits: int) -> None:
+        """Make an RSA key pair for decryption, whose private half never leaves the token."""
+
+        def make(session: Any) -> None:
+            session.generate_keypair(
+                KeyType.RSA,
+                bits,
+                id=key_id,
+                label=label,
+                store=True,
+                capabilities=0,
+                public_template={Attribute.ENCRYPT: True},
+                private_template={Attribute.DECRYPT: True, **_NEVER_LEAVES},
+            )
+
+        self._write(make)
+
+    def import_p256(self, key_id: bytes, label: str, scalar: bytes, point: bytes) -> None:
+        """Import a private key for ECDH."""
+        parameters = pkcs11.util.ec.encode_named_curve_parameters("secp256r1")
+        common = {
+            Attribute.KEY_TYPE: KeyType.EC,
+            Attribute.TOKEN: True,
+            Attribute.ID: key_id,
+            Attribute.LABEL: label,
+            Attribute.EC_PARAMS: parameters,
+            Attribute.DERIVE: True,
+        }
+
+        def bring(session: Any) -> None:
+            session.create_object(
+                {
+                    **common,
+                    Attribute.CLASS: ObjectClass.PRIVATE_KEY,
+                    Attribute.PRIVATE: True,
+                    Attribute.VALUE: scalar,
+                    **_NEVER_LEAVES,
+                }
+            )
+            session.create_object(
+                {
+                    **common,
+                    Attribute.CLASS: ObjectClass.PUBLIC_KEY,
+                    Attribute.EC_POINT: b"\x04" + bytes([len(point)]) + point,
+                }
+            )
+
+        self._write(bring)
+
+    def destroy(self, key_id: bytes) -> None:
+        """Delete both halves of the key of that id; no error if they don't exist."""
+        self._private.pop(key_id, None)
+
+        def delete(session: Any) -> None:
+            for each in list(session.get_objects({Attribute.ID: key_id})):
+                each.destroy()
+
+        self._write(delete)
+
+    def change_pin(self, old: Pin, new: Pin) -> None:
+        self._write(lambda session: session.set_pin(old.reveal(), new.reveal()))
+
+    def _write(self, change: Callable[[Any], None]) -> None:
+        with self.calling("write"):
+            # No PIN: a login counts for all sessions of a module.
+            session = self._token.open(rw=True)
+            try:
+                change(session)
+            finally:
+                session.close()
+
+    def close(self) -> None:
+        """End the session, if the token still knows it."""
+        with suppress(PKCS11Error):  # the session may be closed because it failed
+            self._session.close()
+
+
+_NEVER_LEAVES: Final = {Attribute.SENSITIVE: True, Attribute.EXTRACTABLE: False}
+
+
+def open_session(owner: ModuleThread, address: TokenAddress, pin: Pin | None) -> TokenSession:
+    """Open a session on the token at `address`. Raises `TokenAway`, `PinError`, `TokenError`."""
+    token = find_token(owner, address)
+    with explained(str(address)):
+        try:
+            owner.count("login")
+            session = token.open(
+                user_pin=pin.reveal() if pin is not None else None,
+                attribute_mapper=objects.mapper(),
+            )
+        except pkcs11.UserAlreadyLoggedIn:
+            session = token.open(attribute_mapper=objects.mapper())
+    return TokenSession(address, token, session, owner)
+
+
+def find_token(owner: ModuleThread, address: TokenAddress) -> Any:
+    """The one token that matches. `TokenAway` when none does, `TokenError` when several do."""
+    try:
+        found = [token for token in tokens(owner) if _fits(address, token)]
+        if not found:
+            owner.begin_anew()
+            found = [token for token in tokens(owner) if _fits(address, token)]
+    except Stale as stale:
+        raise library.away(str(address)) from stale
+    if not found:
+        raise library.away(str(address))
+    if len(found) > 1:
+        serials = ", ".join(serial_of(token) for token in found)
+        raise TokenError(
+            f"several tokens are labelled {address.label!r}, with the serial numbers {serials}: "
+            "choose one by its serial number"
+        )
+    return found[0]
+
+
+def _fits(address: TokenAddress, token: Any) -> bool:
+    return (not address.label or token.label == address.label) and (
+        not address.serial or serial_of(token) == address.serial
+    )
+
+
+def tokens(owner: ModuleThread) -> list[Any]:
+    """Every initialised token that is present."""
+    module = owner.module()
+    with explained(f"the module {owner.path}"):
+        found = []
+        for slot in module.get_slots(token_present=True):
+            try:
+                token = slot.get_token()
+            except PKCS11Error:
+                continue  # unplugged since, or not readable
+            if TokenFlag.TOKEN_INITIALIZED in token.flags:
+                found.append(token)
+    return found
+
+
+def serial_of(token: Any) -> str:
+    """A token's serial number as text."""
+    serial: bytes = token.serial
+    return serial.decode("ascii", "replace").strip()
+
+
+def mechanisms_of(token: Any) -> set[str]:
+    """The token's mechanisms that CipherMQ uses, by their PKCS#11 names."""
+    wanted = (
+        Mechanism.ECDH1_DERIVE,
+        Mechanism.ECDSA,
+        Mechanism.RSA_PKCS_OAEP,
+        Mechanism.RSA_PKCS,
+        Mechanism.EC_KEY_PAIR_GEN,
+        Mechanism.RSA_PKCS_KEY_PAIR_GEN,
+    )
+    with explained("the token"):
+        has = token.slot.get_mechanisms()
+    return {mechanism.name for mechanism in wanted if mechanism in has}
+
+
+def _kind(key: Any) -> str:
+    if key.key_type is KeyType.RSA:
+        return f"RSA {8 * len(get(key, Attribute.MODULUS, b''))}"
+    if key.key_type is KeyType.EC:
+        curve = objects.CURVES.get(get(key, Attribute.EC_PARAMS, b""))
+        return f"EC P-{curve.key_size}" if curve is not None else "EC, another curve"
+    return str(getattr(key.key_type, "name", key.key_type))

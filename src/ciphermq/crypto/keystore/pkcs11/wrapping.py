@@ -1,0 +1,177 @@
+"""Encrypts secrets for storage with a key-encryption key on a token.
+
+A fresh 256-bit key encrypts the secret. The host encrypts that key with the token's public key, and
+only the token can decrypt it. Apart from the PIN, the file says all that is needed to do so::
+
+    CIPHERMQ TOKEN WRAPPED SECRET
+        msgpack {format, method, purpose, label, serial, id, wrapped, nonce, sealed}
+
+    method      rsa-oaep        RSAES-OAEP with SHA-1 and MGF1-SHA-1 (RFC 8017, section 7.1)
+                rsa-pkcs1-v1.5  RSAES-PKCS1-v1_5 (section 7.2), for devices that lack OAEP
+                p256            HPKE (RFC 9180) to the token's P-256 key, as in batches
+    sealed      AES-256-GCM of the secret; all other members but nonce are its associated data
+
+Every device has OAEP with SHA-1, and SoftHSM has no other; OAEP does not depend on collision
+resistance. An attacker who can send a token many ciphertexts and see how it refuses them can
+decrypt PKCS#1 v1.5 without the key, so it is used only on request. A program decrypts a file once,
+at its start, and shows only whether that worked.
+"""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Annotated, Final, Literal
+
+import msgspec
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import padding, rsa
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+from ciphermq._common import disk, limits
+from ciphermq.crypto.keystore import keys
+from ciphermq.crypto.keystore.armour import armour, strip_armour
+from ciphermq.crypto.keystore.files import HSM_WRAPPED
+from ciphermq.crypto.keystore.pkcs11.address import TokenAddress
+from ciphermq.crypto.keystore.pkcs11.objects import PublicKey
+from ciphermq.crypto.keystore.pkcs11.opener import TokenOpener, receiving_point
+from ciphermq.crypto.keystore.pkcs11.token import Token
+from ciphermq.errors import IdentityError, TokenError, WrapRefused
+from ciphermq.protocol.suites import Suite
+
+FILE: Final = "CipherMQ file"
+"""Purpose of a whole wrapped file, such as the broker's at-rest key."""
+
+_FORMAT: Final = 1
+_KEY_SIZE: Final = 32
+_INFO: Final = b"CipherMQ/2 token wrap\0"
+_OAEP: Final = padding.OAEP(padding.MGF1(hashes.SHA1()), hashes.SHA1(), None)  # noqa: S303
+
+Method = Literal["rsa-oaep", "rsa-pkcs1-v1.5", "p256"]
+
+
+class Wrapped(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The file's content."""
+
+    method: Method
+    purpose: str
+    """What the secret is for: a file wrapped for one purpose does not open for another."""
+    label: str
+    """The token's label, to help find the token."""
+    serial: str
+    id: bytes
+    """The key's id on the token."""
+    wrapped: bytes
+    nonce: Annotated[bytes, msgspec.Meta(min_length=12, max_length=12)]
+    sealed: bytes
+    format: int = _FORMAT
+
+    @property
+    def token_name(self) -> str:
+        """The token's serial number, or else its label."""
+        return self.serial or self.label
+
+    def encode(self) -> bytes:
+        return armour(HSM_WRAPPED, msgspec.msgpack.encode(self))
+
+    def open(self, token: Token, purpose: str, what: str) -> bytes:
+        """Decrypt the secret. Raises `TokenAway` or a kind of `TokenError`; `IdentityError`, naming
+        the file as `what`, when it has another purpose or does not decrypt."""
+        if self.purpose != purpose:
+            raise IdentityError(f"{what} holds {self.purpose!r}, not {purpose!r}")
+        try:
+            key = self._open_key(token)
+            return AESGCM(key).decrypt(self.nonce, self.sealed, self._bound())
+        except (InvalidTag, WrapRefused, ValueError):
+            raise IdentityError(
+                f"{what} can't be decrypted with the key {self.id.hex()} on {token}: it was "
+                "wrapped by another key, or is damaged"
+            ) from None
+
+    def _open_key(self, token: Token) -> bytes:
+        if self.method == "p256":
+            return TokenOpener.find(token, self.id).unwrap(self.wrapped, _INFO)
+        return token.decrypt(self.id, self.wrapped, oaep=self.method == "rsa-oaep")
+
+    def _bound(self) -> bytes:
+        return msgspec.msgpack.encode(
+            (self.format, self.method, self.purpose, self.label, self.serial, self.id, self.wrapped)
+        )
+
+
+def seal(
+    secret: bytes,
+    public: PublicKey,
+    address: TokenAddress,
+    object_id: bytes,
+    *,
+    purpose: str,
+    pkcs1: bool = False,
+) -> Wrapped:
+    """Wrap `secret` for the key `object_id` on the token at `address`, whose public half is
+    `public`. Does not call the token.
+
+    The kind of key decides the method; `pkcs1` chooses PKCS#1 v1.5 for an RSA key.
+    """
+    key, nonce = os.urandom(_KEY_SIZE), os.urandom(12)
+    name = f"the key {object_id.hex()} on {address}"
+    method: Method
+    if isinstance(public, rsa.RSAPublicKey):
+        method = "rsa-pkcs1-v1.5" if pkcs1 else "rsa-oaep"
+        wrapped = public.encrypt(key, padding.PKCS1v15() if pkcs1 else _OAEP)
+    elif pkcs1:
+        raise TokenError(f"{name} is no RSA key: PKCS#1 v1.5 is RSA's")
+    else:
+        method = "p256"
+        wrapped = keys.wrap(Suite.P256, receiving_point(public, name), key, _INFO)
+    made = Wrapped(
+        method=method,
+        purpose=purpose,
+        label=address.label,
+        serial=address.serial,
+        id=object_id,
+        wrapped=wrapped,
+        nonce=nonce,
+        sealed=b"",
+    )
+    return msgspec.structs.replace(
+        made,
+        sealed=AESGCM(key).encrypt(nonce, secret, made._bound()),  # noqa: SLF001 - our own
+    )
+
+
+def wrap(
+    secret: bytes,
+    token: Token,
+    object_id: bytes,
+    *,
+    purpose: str,
+    pkcs1: bool = False,
+) -> bytes:
+    """Wrap `secret` for the key of that id on `token`, and return the file's content.
+
+    The result is decrypted once before it is returned, so that nobody deletes a secret that the
+    token can't give back.
+    """
+    public = token.public_key(object_id)
+    made = seal(secret, public, token.address, object_id, purpose=purpose, pkcs1=pkcs1)
+    if made.open(token, purpose, "what was just wrapped") != secret:
+        raise TokenError(f"{token} does not give back what its key {object_id.hex()} wrapped")
+    return made.encode()
+
+
+def decode(data: bytes, what: str) -> Wrapped:
+    """The reverse of `Wrapped.encode`; `IdentityError` naming the file as `what`."""
+    try:
+        found = msgspec.msgpack.decode(strip_armour(HSM_WRAPPED, data), type=Wrapped)
+    except (ValueError, msgspec.DecodeError) as error:
+        raise IdentityError(f"{what} is damaged ({error}): restore it from a backup") from error
+    if found.format != _FORMAT:
+        raise IdentityError(f"{what} has format {found.format}: upgrade this program")
+    return found
+
+
+def read(path: Path) -> Wrapped:
+    """The wrapped secret in file `path`."""
+    return decode(disk.read_private(path, limit=limits.MAX_KEY_FILE), str(path))

@@ -1,0 +1,505 @@
+"""The certificate authority: a directory that is only needed to issue certificates, and best kept
+offline.
+
+::
+
+    ca.crt          its certificate, which everybody trusts
+    ca.key          its private key (P-384), PEM encrypted with a random password
+    ca.pass         that password, encrypted with scrypt of the passphrase; absent: no encryption
+    crl.pem         the newest CRL; each has a higher number than the one before
+    policy.json     its owner's choices for everything that it issues
+    issued/         every certificate it has issued, by a rising number and the serial number
+    issued.index    whose they are; may be deleted
+
+The newest CRL is valid at least as long as every issued certificate, unless the owner has chosen a
+shorter time. So a deployment that nobody maintains works until its certificates expire.
+
+Each command locks the directory, so two of them can't issue one name to two keys.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from pathlib import Path
+from typing import Annotated, Final
+
+import msgspec
+from cryptography import x509
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+
+from ciphermq._common import disk, limits
+from ciphermq.crypto.keystore import signatures
+from ciphermq.crypto.keystore.armour import without_mark
+from ciphermq.crypto.keystore.passphrase import STRONG, Cost
+from ciphermq.crypto.pki import dates, keyfile, names, pem, profiles
+from ciphermq.crypto.pki.crl import RevocationList
+from ciphermq.crypto.pki.issued import ISSUED, Issued, IssuedCertificates
+from ciphermq.crypto.pki.verify import ChainVerifier, key_sha256
+from ciphermq.errors import AuthorityError, CertificateError, RevocationListStale
+
+CERTIFICATE: Final = "ca.crt"
+KEY: Final = "ca.key"
+REVOCATION_LIST: Final = "crl.pem"
+_WRAPPED: Final = "ca.pass"
+_LOCK: Final = ".lock"
+_PURPOSE: Final = "CipherMQ authority key"
+
+_PEM: Final = serialization.Encoding.PEM
+_DER: Final = serialization.Encoding.DER
+_PublicKey = ec.EllipticCurvePublicKey
+
+
+POLICY: Final = "policy.json"
+
+MOST_DAYS: Final = limits.AUTHORITY_LIFETIME // limits.DAY
+
+
+class Policy(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The owner's choices for everything that a CA issues. Unknown members are ignored: they are of
+    a later version."""
+
+    list_days: Annotated[int, msgspec.Meta(ge=0, le=MOST_DAYS)] = 0
+    """The days that a CRL is valid; 0: as long as the issued certificates."""
+    old_usage: bool = False
+    """Whether certificates that may sign have the old usage, which every release of CipherMQ 2
+    knows, instead of the new one, which programs in Go can read too."""
+
+    @classmethod
+    def read(cls, authority: Path) -> Policy:
+        """Read the policy of the CA in this directory; `AuthorityError` when that fails."""
+        path = authority / POLICY
+        try:
+            return msgspec.json.decode(path.read_bytes(), type=cls)
+        except FileNotFoundError:
+            # An older release has made it, so its clients may only know the old usage.
+            return cls(old_usage=True)
+        except (OSError, msgspec.DecodeError) as error:
+            raise AuthorityError(f"{path} can't be read: {error}") from error
+
+    def write(self, authority: Path) -> None:
+        text = msgspec.json.format(msgspec.json.encode(self)) + b"\n"
+        disk.write_file(authority / POLICY, text, mode=disk.PUBLIC, replace=True)
+
+
+class AuthorityDirectory:
+    """The parts of a CA that can be read without its passphrase."""
+
+    def __init__(self, path: Path) -> None:
+        """Raises `AuthorityError` when there is no CA at `path`."""
+        self.path = path
+        self._issued = IssuedCertificates(path)
+        self._list: tuple[bytes, RevocationList] | None = None
+        try:
+            text = (path / CERTIFICATE).read_bytes()
+            self.certificate = x509.load_pem_x509_certificate(text)
+        except FileNotFoundError:
+            raise AuthorityError(
+                f"there is no authority in {path}: make one with `ciphermq init`, or name the "
+                "deployment with --home"
+            ) from None
+        except (OSError, *names.UNREADABLE) as error:
+            raise AuthorityError(f"{path / CERTIFICATE} can't be read: {error}") from error
+
+    @property
+    def certificate_pem(self) -> bytes:
+        return self.certificate.public_bytes(_PEM)
+
+    @property
+    def encrypted(self) -> bool:
+        return (self.path / _WRAPPED).exists()
+
+    def revocation_list(self) -> RevocationList:
+        """The newest CRL; `AuthorityError` when it is missing or not this CA's."""
+        path = self.path / REVOCATION_LIST
+        try:
+            text = path.read_bytes()
+            # Each new certificate asks for it several times, and checking its signature takes time.
+            if self._list is None or self._list[0] != text:
+                crl = x509.load_pem_x509_crl(text)
+                self._list = text, RevocationList(crl.public_bytes(_DER), [self.certificate])
+            return self._list[1]
+        except (OSError, RevocationListStale, *names.UNREADABLE) as error:
+            raise AuthorityError(
+                f"{path} can't be used ({error}): restore it from a backup; a new list would not "
+                "have the revoked certificates"
+            ) from error
+
+    @contextmanager
+    def newest_list(self) -> Iterator[RevocationList]:
+        """The newest CRL, locked so that no other is issued until the block ends: for commands that
+        copy it. Raises the errors of `revocation_list`."""
+        with self._locked():
+            yield self.revocation_list()
+
+    def _locked(self) -> AbstractContextManager[None]:
+        return disk.locked(self.path / _LOCK)
+
+    @property
+    def policy(self) -> Policy:
+        """The owner's choices for everything that the CA issues."""
+        return Policy.read(self.path)
+
+    def choose(self, policy: Policy) -> None:
+        with self._locked():
+            policy.write(self.path)
+
+    def revocations(self) -> list[x509.RevokedCertificate]:
+        """The entries of the newest CRL, with date and reason. Raises the errors of
+        `revocation_list`."""
+        return list(x509.load_der_x509_crl(self.revocation_list().der))
+
+    def issued(self) -> list[Issued]:
+        """Every certificate ever issued, oldest first."""
+        return self._issued.all()
+
+    def issued_to(self, name: str) -> list[Issued]:
+        """Every certificate ever issued to client `name`, oldest first."""
+        return self._issued.of(name)
+
+    def newest(self, name: str, *, only_connects: bool = False) -> Issued | None:
+        """The last certificate issued to client `name`, or None if there is none or it is revoked.
+        With `only_connects` it is the last one that is only for TLS, otherwise the last of the
+        others."""
+        revoked = self.revocation_list().serials
+        for item in reversed(self.issued_to(name)):
+            if item.only_connects == only_connects:
+                return None if item.certificate.serial_number in revoked else item
+        return None
+
+
+class Authority(AuthorityDirectory):
+    """A CA with its private key, which can issue certificates."""
+
+    def __init__(self, path: Path, key: ec.EllipticCurvePrivateKey) -> None:
+        """Use `open` or `create` instead."""
+        super().__init__(path)
+        if key.public_key() != self.certificate.public_key():
+            raise AuthorityError(f"{path / KEY} is not the key of {path / CERTIFICATE}")
+        self._issuer = profiles.Issuer(self.certificate, key)
+
+    @classmethod
+    def open(cls, path: Path, passphrase: str | None) -> Authority:
+        """Open the CA in `path`. Raises `PassphraseError` for a wrong or missing passphrase, else
+        `AuthorityError`."""
+        directory = AuthorityDirectory(path)
+        password = keyfile.read_password(path / _WRAPPED, passphrase, _PURPOSE)
+        return cls(directory.path, keyfile.read_key(path / KEY, password))
+
+    @classmethod
+    def create(
+        cls, path: Path, *, passphrase: str | None, now_ms: int, cost: Cost = STRONG
+    ) -> Authority:
+        """Make a CA in the new directory `path`, with its first CRL.
+
+        Without a `passphrase` its key is not encrypted, which is for demonstrations and tests.
+        """
+        key = keyfile.new_key(ec.SECP384R1())
+        certificate = profiles.authority_certificate(key, now_ms)
+        return cls._keep_in(path, certificate, key, passphrase, now_ms, cost, new=True)
+
+    @classmethod
+    def adopt(
+        cls,
+        path: Path,
+        certificate: x509.Certificate,
+        key: ec.EllipticCurvePrivateKey,
+        *,
+        passphrase: str | None,
+        now_ms: int,
+        cost: Cost = STRONG,
+    ) -> Authority:
+        """Like `create`, for a CA that was made elsewhere and never issued a CRL.
+
+        The certificates that it has issued so far are not known here, so their names can be issued
+        again. Raises `AuthorityError` when `key` does not belong to `certificate`, and
+        `CertificateError` when that is not a CA's.
+        """
+        if key.public_key() != certificate.public_key():
+            raise AuthorityError(
+                f"the key is not that of {certificate.subject.rfc4514_string()!r}: name the "
+                "certificate and the private key of the same authority"
+            )
+        ChainVerifier([certificate.public_bytes(_DER)])
+        return cls._keep_in(path, certificate, key, passphrase, now_ms, cost, new=False)
+
+    @classmethod
+    def _keep_in(
+        cls,
+        path: Path,
+        certificate: x509.Certificate,
+        key: ec.EllipticCurvePrivateKey,
+        passphrase: str | None,
+        now_ms: int,
+        cost: Cost,
+        *,
+        new: bool,
+    ) -> Authority:
+        # A CA from elsewhere may have receivers that would show the number's header.
+        issuer = profiles.Issuer(certificate, key)
+        first = profiles.revocation_list(issuer, 1, (), now_ms, number_in_batches=new)
+        with disk.new_directory(path) as directory:
+            password = None
+            if passphrase is not None:
+                password = keyfile.new_password()
+                keyfile.write_password(directory / _WRAPPED, password, passphrase, _PURPOSE, cost)
+            keyfile.write_key(directory / KEY, key, password)
+            disk.make_private_directory(directory / ISSUED)
+            Policy(old_usage=False).write(directory)
+            for name, data in (
+                (REVOCATION_LIST, first.public_bytes(_PEM)),
+                (CERTIFICATE, certificate.public_bytes(_PEM)),
+            ):
+                disk.write_file(directory / name, data, mode=disk.PUBLIC)
+        return cls(path, key)
+
+    def issue_client(
+        self,
+        name: str,
+        public_key: _PublicKey,
+        *,
+        now_ms: int,
+        lifetime: int = limits.CERTIFICATE_LIFETIME,
+        replace: bool = False,
+        only_connects: bool = False,
+    ) -> x509.Certificate:
+        """Issue a client's certificate; `lifetime` is in seconds.
+
+        `only_connects`: issue a second certificate for the same name, which is only for TLS and
+        can't sign. It is for clients whose signing key is where TLS can't use it. The last key of a
+        name is kept separately for each kind.
+
+        Raises `AuthorityError` when the last certificate of `name`, even an expired one, is for
+        another key and is not revoked: otherwise another client could take over the name. `replace`
+        allows it. Always raises it when `public_key` was revoked: otherwise a thief of the key
+        could have the name again.
+        """
+        with self._locked():
+            last = self.newest(name, only_connects=only_connects)
+            if last and last.certificate.public_key() != public_key and not replace:
+                raise AuthorityError(
+                    f"{name!r} has a certificate with another key (serial "
+                    f"{names.format_serial(last.certificate.serial_number)}, until "
+                    f"{dates.to_text(last.not_after_ms)}). If that key is lost and the request is "
+                    "from its owner, repeat the command with --replace"
+                )
+            self._check_not_taken_back(name, public_key)
+            usage = names.OLD_SIGNING_USAGE if self.policy.old_usage else names.SIGNING_USAGE
+            issued = profiles.client_certificate(
+                self._issuer,
+                name,
+                public_key,
+                now_ms,
+                lifetime,
+                signing_usage=None if only_connects else usage,
+            )
+            return self._keep(issued, now_ms)
+
+    def issue_server(
+        self,
+        hosts: Iterable[str],
+        public_key: _PublicKey,
+        *,
+        now_ms: int,
+        lifetime: int = limits.CERTIFICATE_LIFETIME,
+    ) -> x509.Certificate:
+        """Issue a server's certificate for these host names and addresses."""
+        with self._locked():
+            issued = profiles.server_certificate(
+                self._issuer, tuple(hosts), public_key, now_ms, lifetime
+            )
+            return self._keep(issued, now_ms)
+
+    def sign_request(
+        self,
+        request: x509.CertificateSigningRequest,
+        *,
+        now_ms: int,
+        replace: bool = False,
+    ) -> x509.Certificate:
+        """Issue a client's certificate for a key that was made elsewhere.
+
+        Only the name and the key are taken from `request`; everything else in it is ignored. Raises
+        `CertificateError` for a bad name, key or proof of possession.
+        """
+        name = names.request_name(request)
+        key = request_key(request)
+        return self.issue_client(name, key, now_ms=now_ms, replace=replace)
+
+    def sign_companion(
+        self,
+        request: x509.CertificateSigningRequest,
+        companion: x509.CertificateSigningRequest,
+        *,
+        now_ms: int,
+        replace: bool = False,
+    ) -> x509.Certificate:
+        """Issue the second certificate, only for TLS, that goes with that of `request`.
+
+        Raises `CertificateError` when `request` does not name the key of `companion`, and
+        `AuthorityError` when the name has no certificate for the key of `request`.
+        """
+        name, key = check_companion(request, companion)
+        first = self.newest(name)
+        if first is None or first.certificate.public_key() != request_key(request):
+            raise AuthorityError(
+                f"{name!r} has no certificate for the key of this request: a second one, for TLS "
+                "alone, goes with that"
+            )
+        return self.issue_client(name, key, now_ms=now_ms, replace=replace, only_connects=True)
+
+    def issue_crl(
+        self,
+        *,
+        now_ms: int,
+        revoke: Iterable[int] = (),
+        reason: x509.ReasonFlags = x509.ReasonFlags.unspecified,
+        number_in_batches: bool | None = None,
+    ) -> RevocationList:
+        """Issue the next CRL: the entries of the last one, and the serial numbers `revoke`.
+        `number_in_batches`: see `names.NUMBER_IN_BATCHES`; None: as the last CRL.
+
+        Entries that exist keep their date and reason. The CRL is completely written and synced when
+        this returns. Raises `RevocationListStale` when it would be too long to use.
+        """
+        with self._locked():
+            return self._next_list(now_ms, revoke, reason, number_in_batches=number_in_batches)
+
+    def _next_list(
+        self,
+        now_ms: int,
+        revoke: Iterable[int] = (),
+        reason: x509.ReasonFlags = x509.ReasonFlags.unspecified,
+        *,
+        covers_ms: int = 0,
+        number_in_batches: bool | None = None,
+    ) -> RevocationList:
+        last = self.revocation_list()
+        if number_in_batches is None:
+            number_in_batches = last.number_in_batches
+        entries = {entry.serial_number: entry for entry in self.revocations()}
+        for serial in revoke:
+            entries.setdefault(serial, profiles.revoked_entry(serial, now_ms, reason))
+        crl = profiles.revocation_list(
+            self._issuer,
+            last.number + 1,
+            entries.values(),
+            now_ms,
+            self._list_end(now_ms, covers_ms),
+            last_ms=last.this_update_ms,
+            number_in_batches=number_in_batches,
+        )
+        new = RevocationList(crl.public_bytes(_DER), [self.certificate])
+        path = self.path / REVOCATION_LIST
+        disk.write_file(path, crl.public_bytes(_PEM), mode=disk.PUBLIC, replace=True)
+        return new
+
+    def _list_end(self, now_ms: int, covers_ms: int) -> int:
+        """The expiry of a CRL issued at `now_ms`, when a certificate valid until `covers_ms` is
+        about to be issued."""
+        if days := self.policy.list_days:
+            return now_ms + days * dates.DAY_MS
+        return max(now_ms + limits.CRL_LIFETIME * 1000, covers_ms, self._issued.last_end_ms())
+
+    def _check_not_taken_back(self, name: str, public_key: _PublicKey) -> None:
+        """Raise `AuthorityError` when every certificate for this key and `name` is revoked."""
+        serials = {
+            item.certificate.serial_number
+            for item in self.issued_to(name)
+            if item.certificate.public_key() == public_key
+        }
+        if serials and serials <= self.revocation_list().serials:
+            raise AuthorityError(
+                f"the key of {name!r} is revoked, with every certificate for it (serial "
+                f"{names.format_serial(max(serials))}). Make a new identity, or a new request with "
+                "a new key"
+            )
+
+    def _keep(self, certificate: x509.Certificate, now_ms: int) -> x509.Certificate:
+        # The CRL is renewed first: if the command is stopped in between, that CRL is only valid for
+        # longer than necessary.
+        end_ms = needed_ms = dates.to_ms(certificate.not_valid_after_utc)
+        if days := self.policy.list_days:
+            # Such a CRL may end before every certificate. Each new one goes to all identities, so
+            # there is one for many certificates.
+            needed_ms = min(end_ms, now_ms + days * dates.DAY_MS * 9 // 10)
+        if self.revocation_list().next_update_ms < needed_ms:
+            self._next_list(now_ms, covers_ms=end_ms)
+        self._issued.add(certificate)
+        return certificate
+
+
+def load_request(data: bytes) -> x509.CertificateSigningRequest:
+    """Read the certificate request in `data`, PEM or DER; `CertificateError` when there is none."""
+    data = without_mark(data)
+    try:
+        if data.lstrip().startswith(b"-----BEGIN"):
+            return x509.load_pem_x509_csr(data)
+        return x509.load_der_x509_csr(data)
+    except names.UNREADABLE as error:
+        raise CertificateError(f"not a certificate request: {error}") from error
+
+
+def load_companion(data: bytes) -> x509.CertificateSigningRequest | None:
+    """Read the second request in `data`, for a certificate only for TLS; None when there is
+    none."""
+    found = pem.blocks("CERTIFICATE REQUEST", data)
+    if len(found) > 2:
+        raise CertificateError(f"a file has one request or two, this one has {len(found)}")
+    return load_request(found[1]) if found[1:] else None
+
+
+def check_companion(
+    request: x509.CertificateSigningRequest, companion: x509.CertificateSigningRequest
+) -> tuple[str, _PublicKey]:
+    """Check that `companion` is the second request that `request` names, and return its name and
+    key.
+
+    Raises `CertificateError`. Without this check, somebody who passes the file on could put a key
+    of their own beside a genuine request, and connect as the client.
+    """
+    # This checks the signature of `request`, without which the named digest could have been
+    # replaced.
+    request_key(request)
+    name, key = names.request_name(request), request_key(companion)
+    if names.request_name(companion) != name or companion_named(request) != key_digest(key):
+        raise CertificateError(
+            f"the second request in the file is not the one that {name!r} made with the first: "
+            "have both made again with `ciphermq identity request`"
+        )
+    return name, key
+
+
+def companion_named(request: x509.CertificateSigningRequest) -> str | None:
+    """The digest of the second key, for TLS, that `request` names; None when it names none."""
+    try:
+        return request.attributes.get_attribute_for_oid(names.COMPANION).value.decode()
+    except (x509.AttributeNotFound, *names.UNREADABLE):
+        return None
+
+
+def key_digest(key: _PublicKey) -> str:
+    """The digest by which a request names the key of its companion."""
+    return key_sha256(key).hex()
+
+
+def request_key(request: x509.CertificateSigningRequest) -> _PublicKey:
+    """The public key of `request`. `CertificateError` when the request is not signed with it, or
+    when such a key may not sign batches."""
+    try:
+        key, proven = request.public_key(), request.is_signature_valid
+    except names.UNREADABLE as error:
+        raise CertificateError(f"the request can't be read: {error}") from error
+    # Without this check, somebody could have another client's public key certified under their own
+    # name.
+    if not proven:
+        raise CertificateError("the request is not signed by the key it names")
+    if not isinstance(key, _PublicKey) or key.curve.name not in signatures.CURVES:
+        raise CertificateError("the request's key must be on P-256, P-384 or P-521")
+    return key
+
+
+def key_beneath(directory: Path) -> Path | None:
+    """Find a CA's private key anywhere in `directory`; a broker must not have one."""
+    return next(directory.rglob(KEY), None)

@@ -1,0 +1,135 @@
+"""Reads CRLs and checks their signature, dates and scope.
+
+An unusable CRL is the fault of the machine that has it, not of the certificate that is checked. So
+it raises `RevocationListStale` or `ClockWrong`, which stop a receiver and leave its queue alone;
+other errors would send good batches to the dead letters.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from hashlib import sha256
+
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding
+
+from ciphermq._common import limits
+from ciphermq.crypto.pki import dates, names
+from ciphermq.crypto.pki.names import UNREADABLE
+from ciphermq.errors import ClockWrong, RevocationListStale
+
+_KNOWN_CRITICAL = frozenset({x509.CRLNumber.oid, x509.AuthorityKeyIdentifier.oid})
+
+_RENEWAL = "run `ciphermq ca crl` where the authority is; a broker elsewhere needs the new crl.pem"
+
+
+class RevocationList:
+    """The CRL of one CA, with a verified signature. Immutable."""
+
+    def __init__(self, der: bytes, authorities: Sequence[x509.Certificate]) -> None:
+        """Raises `RevocationListStale` when `der` is not a complete CRL of one of `authorities`."""
+        if len(der) > limits.MAX_CRL:
+            raise RevocationListStale(
+                f"the revocation list has {len(der)} bytes; {limits.MAX_CRL} are allowed"
+            )
+        try:
+            crl = x509.load_der_x509_crl(der)
+            self.issuer = _signer(crl, authorities)
+            # The byte before the signature counts its unused bits, and is not signed. If it is
+            # changed, `cryptography` still accepts the CRL, but TLS refuses every certificate.
+            if not der.endswith(b"\0" + crl.signature):
+                raise RevocationListStale("the revocation list's signature is malformed")
+            self.number = _number(crl)
+            self.number_in_batches = any(
+                each.oid == names.NUMBER_IN_BATCHES for each in crl.extensions
+            )
+            """Whether the CA asks clients to put this CRL's number into each batch."""
+            self.points = _points(crl)
+            """The distribution points that this CRL is restricted to: it only covers certificates
+            that name one of them. Empty: no restriction."""
+            self.serials = frozenset(entry.serial_number for entry in crl)
+            this_update, next_update = crl.last_update_utc, crl.next_update_utc
+        except UNREADABLE as error:
+            raise RevocationListStale(f"not a revocation list: {error}") from error
+        if next_update is None:
+            raise RevocationListStale("the revocation list has no date when it expires")
+        self.der = der
+        self.issuer_sha256 = sha256(self.issuer.public_bytes(Encoding.DER)).digest()
+        """Identifies the CA: only numbers of its own CRLs can be compared."""
+        self.issuer_id = self.issuer_sha256.hex()[:16]
+        """The CA as batches and HELLO name it."""
+        self.this_update_ms = dates.to_ms(this_update)
+        self.next_update_ms = dates.to_ms(next_update)
+
+    def check_current(self, now_ms: int) -> None:
+        """Raise `RevocationListStale` if the CRL has expired, `ClockWrong` if its date is in the
+        future."""
+        if now_ms > self.next_update_ms:
+            raise RevocationListStale(
+                f"revocation list {self.number} expired on {dates.to_text(self.next_update_ms)}: "
+                + _RENEWAL
+            )
+        if now_ms < self.this_update_ms - limits.CLOCK_SKEW * 1000:
+            raise ClockWrong(
+                f"revocation list {self.number} is of {dates.to_text(self.this_update_ms)}, but "
+                f"this machine's clock says {dates.to_text(now_ms)}: set the clock"
+            )
+
+    def warning(self, now_ms: int, then: str = _RENEWAL) -> str | None:
+        """A warning that the CRL expires soon, with what to do `then`; None while it is valid for
+        long enough."""
+        notice_ms = dates.list_notice_ms(self.this_update_ms, self.next_update_ms)
+        what = f"revocation list {self.number}"
+        said = dates.ending(what, self.next_update_ms, notice_ms, now_ms)
+        return said and f"{said}: {then}"
+
+
+def _signer(
+    crl: x509.CertificateRevocationList, authorities: Sequence[x509.Certificate]
+) -> x509.Certificate:
+    for authority in authorities:
+        key = authority.public_key()
+        if authority.subject == crl.issuer and crl.is_signature_valid(key):  # type: ignore[arg-type]
+            return authority
+    raise RevocationListStale(
+        f"the revocation list is not signed by our authority but by "
+        f"{crl.issuer.rfc4514_string()!r}: get the right one"
+    )
+
+
+def _points(crl: x509.CertificateRevocationList) -> frozenset[str]:
+    for extension in crl.extensions:
+        if isinstance(extension.value, x509.IssuingDistributionPoint):
+            return names.addresses(extension.value.full_name or ())
+    return frozenset()
+
+
+def _has_all_clients(found: x509.ExtensionType) -> bool:
+    """Whether the extension only names the CRL's address, or excludes CAs' certificates."""
+    return isinstance(found, x509.IssuingDistributionPoint) and not (
+        found.only_contains_ca_certs
+        or found.only_contains_attribute_certs
+        or found.indirect_crl
+        or found.only_some_reasons
+        or found.relative_name
+    )
+
+
+def _number(crl: x509.CertificateRevocationList) -> int:
+    number = None
+    for extension in crl.extensions:
+        # Otherwise a delta CRL, or one that covers only some certificates, would be taken for a
+        # complete one.
+        restricts = extension.critical and extension.oid not in _KNOWN_CRITICAL
+        if restricts and not _has_all_clients(extension.value):
+            raise RevocationListStale(
+                f"the revocation list has a restriction ({extension.oid.dotted_string}) that this "
+                "program doesn't know: a plain, complete list is needed"
+            )
+        if isinstance(extension.value, x509.CRLNumber):
+            number = extension.value.crl_number
+    if number is None:
+        raise RevocationListStale(
+            "the revocation list has no number, so an old one can't be recognised"
+        )
+    return number

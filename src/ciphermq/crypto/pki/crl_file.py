@@ -1,0 +1,57 @@
+"""A file in which a program keeps the newest CRLs that it has seen."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import Final
+
+from cryptography import x509
+
+from ciphermq._common import disk
+from ciphermq.crypto.pki import pem
+from ciphermq.crypto.pki.crl import RevocationList
+from ciphermq.errors import IdentityError, RevocationListStale
+
+_LABEL: Final = "X509 CRL"
+
+
+def read(path: Path, authorities: Sequence[x509.Certificate]) -> list[RevocationList]:
+    """Return the file's CRLs that one of `authorities` has signed; none if there is no file.
+
+    Raises `IdentityError` if the file can't be read or is damaged.
+    """
+    try:
+        ders = pem.blocks(_LABEL, path.read_bytes())
+    except FileNotFoundError:
+        return []
+    except OSError as error:
+        raise IdentityError(f"{path} can't be read: {error.strerror}") from error
+    if not ders:
+        raise IdentityError(f"there is no revocation list in {path}")
+    return signed_by(ders, authorities)
+
+
+def signed_by(
+    ders: Iterable[bytes], authorities: Sequence[x509.Certificate]
+) -> list[RevocationList]:
+    """Return the CRLs that one of `authorities` has signed; others may be of former ones."""
+    found = []
+    for der in ders:
+        with contextlib.suppress(RevocationListStale):
+            found.append(RevocationList(der, authorities))
+    return found
+
+
+def write(path: Path, lists: Iterable[RevocationList]) -> None:
+    """Make the file hold exactly `lists`, durably; raise `IdentityError` if that fails."""
+    text = b"".join(pem.block(_LABEL, crl.der) for crl in lists)
+    # A full disk is no obstacle if the file is right already.
+    with contextlib.suppress(OSError):
+        if path.read_bytes() == text:
+            return
+    try:
+        disk.write_file(path, text, mode=disk.PUBLIC, replace=True)
+    except OSError as error:
+        raise IdentityError(f"{path} can't be written: {error.strerror}") from error

@@ -1,0 +1,69 @@
+"""Converts between the times in certificates and milliseconds, and warns of what expires soon."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import Final
+
+from cryptography import x509
+
+from ciphermq._common import limits
+
+DAY_MS: Final = limits.DAY * 1000
+
+
+def to_ms(when: datetime) -> int:
+    """Convert `when`, which has a time zone, to milliseconds since 1970."""
+    return int(when.timestamp() * 1000)
+
+
+def from_ms(ms: int) -> datetime:
+    """Convert `ms` to UTC, rounded down to a second, since certificates have whole seconds only."""
+    return datetime.fromtimestamp(ms // 1000, UTC)
+
+
+def to_text(ms: int) -> str:
+    """Format `ms` for people: ``2030-01-31 09:05 UTC``."""
+    return f"{from_ms(ms):%Y-%m-%d %H:%M} UTC"
+
+
+def certificate_warning(certificate: x509.Certificate, what: str, now_ms: int) -> str | None:
+    """A warning that `certificate`, called `what`, expires soon; None while it is valid for long
+    enough.
+
+    Programs renew certificates of a few hours or days when a third of their lifetime is left. So
+    these are only warned about in their last quarter, when the renewal has failed."""
+    begin_ms, end_ms = (
+        to_ms(certificate.not_valid_before_utc),
+        to_ms(certificate.not_valid_after_utc),
+    )
+    notice_ms = min(limits.CERTIFICATE_WARNING * 1000, (end_ms - begin_ms) // 4)
+    return ending(what, end_ms, notice_ms, now_ms)
+
+
+def authority_warning(certificate: x509.Certificate, now_ms: int) -> str | None:
+    """Like `certificate_warning`, for a CA. It is warned about early, because its certificates
+    expire with it, and replacing it takes a change at every client."""
+    end_ms = to_ms(certificate.not_valid_after_utc)
+    said = ending("the authority", end_ms, limits.AUTHORITY_WARNING * 1000, now_ms)
+    return said and (
+        f"{said}, and so do all its certificates: make the next authority in time with `ciphermq "
+        "init`, and have broker and clients trust both"
+    )
+
+
+def list_notice_ms(begin_ms: int, end_ms: int) -> int:
+    """How long before its expiry a CRL with these dates is warned about, in milliseconds."""
+    return min(limits.CRL_WARNING * 1000, (end_ms - begin_ms) // 3)
+
+
+def ending(what: str, end_ms: int, notice_ms: int, now_ms: int) -> str | None:
+    """A sentence if `what` has expired or expires within `notice_ms`; else None."""
+    left_ms = end_ms - now_ms
+    if left_ms <= 0:
+        return f"{what} expired on {to_text(end_ms)}"
+    if left_ms <= notice_ms:
+        days = left_ms // DAY_MS
+        when = "today" if days == 0 else f"in {days} day{'s' if days > 1 else ''}"
+        return f"{what} expires {when}, on {to_text(end_ms)}"
+    return None

@@ -1,0 +1,178 @@
+"""The certificates that a CA has issued, and an index of their names.
+
+The directory ``issued/`` has a file for each certificate, which never changes. To read ten thousand
+of them takes seconds, and the CA must know which certificates a name has before it issues another.
+So ``issued.index`` has a line of JSON for each: file name, client, and when it ends.
+
+The index is only a cache. A file that has no line, because an older release wrote it or the machine
+failed, is read itself, and gets its line with the next certificate. A line without its file is
+ignored.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import msgspec
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding
+
+from ciphermq._common import disk
+from ciphermq.crypto.pki import dates, names, profiles
+from ciphermq.errors import AuthorityError, CertificateError
+
+ISSUED: Final = "issued"
+_INDEX: Final = "issued.index"
+
+
+class Issued(NamedTuple):
+    """A certificate that the CA issued."""
+
+    name: str
+    """The client id, or `profiles.SERVER_COMMON_NAME` for a server."""
+    is_client: bool
+    certificate: x509.Certificate
+
+    @property
+    def only_connects(self) -> bool:
+        """Whether this is a client's second certificate, which is only for TLS."""
+        return self.is_client and names.only_connects(self.certificate)
+
+    @property
+    def not_after_ms(self) -> int:
+        return dates.to_ms(self.certificate.not_valid_after_utc)
+
+
+def issued_as(certificate: x509.Certificate) -> Issued:
+    """An issued certificate with the name of its holder."""
+    try:
+        return Issued(names.client_id_of(certificate), True, certificate)
+    except CertificateError:
+        return Issued(profiles.SERVER_COMMON_NAME, False, certificate)
+
+
+class _IndexLine(NamedTuple):
+    """A line of the index."""
+
+    file: str
+    client: str | None
+    """None: the certificate is a server's."""
+    not_after_ms: int
+
+
+_decode = msgspec.json.Decoder(_IndexLine).decode
+
+
+class IssuedCertificates:
+    """The issued certificates of the CA in a directory.
+
+    Only the holder of the CA's lock may call `add`. The others may be called at any time.
+    """
+
+    def __init__(self, authority: Path) -> None:
+        self._directory = authority / ISSUED
+        self._index = authority / _INDEX
+        self._entries: dict[str, _IndexLine] = {}
+        self._of_client: dict[str, list[str]] = {}
+        self._last = 0
+        self._without_line: list[_IndexLine] = []
+        self._seen: tuple[int, int] | None = None
+
+    def all(self) -> list[Issued]:
+        """Every certificate, oldest first. `AuthorityError` for a file that can't be read."""
+        return [self._read(name) for name in _certificates(self._directory)]
+
+    def of(self, client: str) -> list[Issued]:
+        """Every certificate of this client, oldest first."""
+        self._refresh()
+        return [self._read(name) for name in self._of_client.get(client, ())]
+
+    def last_end_ms(self) -> int:
+        """When the last of all certificates ends; 0 without any."""
+        self._refresh()
+        return max((entry.not_after_ms for entry in self._entries.values()), default=0)
+
+    def add(self, certificate: x509.Certificate) -> None:
+        """Keep a new certificate: its file is synced when this returns."""
+        self._refresh()
+        name = f"{self._last + 1:06}-{certificate.serial_number:x}.crt"
+        text = certificate.public_bytes(Encoding.PEM)
+        disk.write_file(self._directory / name, text, mode=disk.PUBLIC)
+        self._know(_line_of(name, issued_as(certificate)))
+        # The newline comes first, so that a last line that is there in part spoils no other.
+        lines = b"".join(b"\n" + msgspec.json.encode(entry) for entry in self._without_line)
+        with suppress(OSError):
+            descriptor = os.open(
+                self._index, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, disk.PRIVATE
+            )
+            with os.fdopen(descriptor, "wb", buffering=0) as file:
+                file.write(lines)
+            self._without_line.clear()
+        self._seen = self._state()
+
+    def _refresh(self) -> None:
+        """Learn what other processes have issued since the last call."""
+        # The index grows with each certificate, so its size tells of every one that this release
+        # has issued, however quickly. The directory's time tells of those of older releases.
+        state = self._state()
+        if state is not None and state == self._seen:
+            return
+        files = _certificates(self._directory)
+        indexed = self._read_index()
+        self._entries, self._of_client, self._without_line = {}, {}, []
+        for name in files:
+            entry = indexed.get(name)
+            self._know(entry or _line_of(name, self._read(name)), has_line=entry is not None)
+        self._seen = state
+
+    def _know(self, entry: _IndexLine, *, has_line: bool = False) -> None:
+        self._entries[entry.file] = entry
+        if entry.client is not None:
+            self._of_client.setdefault(entry.client, []).append(entry.file)
+        if not has_line:
+            self._without_line.append(entry)
+        number = entry.file.partition("-")[0]
+        if number.isdecimal():  # not of a file that somebody else has put there
+            self._last = int(number)
+
+    def _state(self) -> tuple[int, int] | None:
+        try:
+            return self._directory.stat().st_mtime_ns, self._index.stat().st_size
+        except FileNotFoundError:
+            return None
+
+    def _read_index(self) -> dict[str, _IndexLine]:
+        found = {}
+        with suppress(OSError):
+            for line in self._index.read_bytes().splitlines():
+                # After a power failure, a line may be there in part.
+                with suppress(msgspec.DecodeError):
+                    entry = _decode(line)
+                    found[entry.file] = entry
+        return found
+
+    def _read(self, name: str) -> Issued:
+        path = self._directory / name
+        try:
+            return issued_as(x509.load_pem_x509_certificate(path.read_bytes()))
+        except (OSError, *names.UNREADABLE) as error:
+            raise AuthorityError(f"{path} can't be read: {error}") from error
+
+
+def _certificates(directory: Path) -> list[str]:
+    """The names of the certificates' files, in the order of their numbers."""
+    try:
+        found = os.listdir(directory)  # noqa: PTH208 - a path for each takes four times as long
+    except FileNotFoundError:
+        return []
+    # More digits are a greater number.
+    return sorted(
+        (name for name in found if name.endswith(".crt")), key=lambda name: (name.find("-"), name)
+    )
+
+
+def _line_of(file: str, issued: Issued) -> _IndexLine:
+    return _IndexLine(file, issued.name if issued.is_client else None, issued.not_after_ms)

@@ -1,0 +1,99 @@
+"""Stores certificate keys as PKCS #8 PEM, encrypted with a random password, which the passphrase
+encrypts.
+
+The PEM format derives its key from a passphrase with a few thousand rounds of PBKDF2, and a
+graphics card tries millions of passphrases a second. So the PEM password is 256 random bits, which
+are stored in a file of their own, encrypted with the passphrase through scrypt. OpenSSL and
+Python's ``ssl`` can read the PEM file unchanged.
+"""
+
+from __future__ import annotations
+
+import base64
+import os
+from pathlib import Path
+from typing import Final
+
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+
+from ciphermq._common import disk, limits
+from ciphermq.crypto.keystore import formats, passphrase, signatures
+from ciphermq.crypto.keystore.armour import armour, strip_armour
+from ciphermq.errors import IdentityError, PassphraseError, SecretDamaged
+
+_WRAPPED_LABEL: Final = "CIPHERMQ WRAPPED PASSWORD"
+
+
+def new_password() -> bytes:
+    """A random password of 256 bits, in printable characters that every PEM reader accepts."""
+    return base64.urlsafe_b64encode(os.urandom(32)).rstrip(b"=")
+
+
+def write_password(
+    path: Path,
+    password: bytes,
+    phrase: str,
+    purpose: str,
+    cost: passphrase.Cost = passphrase.STRONG,
+) -> None:
+    """Write `password` to `path`, encrypted with the passphrase `phrase`."""
+    box = passphrase.seal(passphrase.to_bytes(phrase), password, purpose.encode(), cost)
+    disk.write_file(path, armour(_WRAPPED_LABEL, box))
+
+
+def read_password(path: Path, phrase: str | None, purpose: str) -> bytes | None:
+    """Read the password in `path` with the passphrase `phrase`; None when there is no such file.
+
+    Raises `PassphraseError` when `phrase` is wrong, or is missing although it is needed.
+    """
+    if not path.exists():
+        return None
+    if phrase is None:
+        raise PassphraseError(
+            f"{path.parent} is encrypted: give its passphrase at the prompt, with "
+            "--passphrase-file, or in CIPHERMQ_PASSPHRASE (in Python, with passphrase=)"
+        )
+    try:
+        box = strip_armour(_WRAPPED_LABEL, disk.read_private(path, limit=limits.MAX_KEY_FILE))
+    except ValueError as error:
+        raise SecretDamaged(f"{path} is damaged ({error}): restore it from a backup") from error
+    return passphrase.open_with(phrase, box, purpose.encode(), str(path.parent))
+
+
+def new_key(curve: ec.EllipticCurve) -> ec.EllipticCurvePrivateKey:
+    """Generate a key: clients and servers have P-256 (`client.enrol.KEY_CURVE`), CAs P-384."""
+    return ec.generate_private_key(curve)
+
+
+def write_key(
+    path: Path, key: ec.EllipticCurvePrivateKey, password: bytes | None, *, replace: bool = False
+) -> None:
+    """Write `key` as PEM, mode 0600, encrypted when there is a `password`."""
+    encryption: serialization.KeySerializationEncryption = serialization.NoEncryption()
+    if password is not None:
+        encryption = serialization.BestAvailableEncryption(password)
+    pem = key.private_bytes(
+        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, encryption
+    )
+    disk.write_file(path, pem, replace=replace)
+
+
+def read_key(path: Path, password: bytes | None) -> ec.EllipticCurvePrivateKey:
+    """Read the private key in `path`. `password` is ignored if the key is not encrypted.
+
+    Raises `IdentityError` when there is no usable key, `PassphraseError` when the password is
+    wrong.
+    """
+    pem = disk.read_private(path, limit=limits.MAX_KEY_FILE)
+    try:
+        key = serialization.load_pem_private_key(pem, password if b"ENCRYPTED" in pem else None)
+    except (ValueError, TypeError, UnsupportedAlgorithm) as error:
+        if b"ENCRYPTED" in pem:
+            raise PassphraseError(f"{path} can't be decrypted with that passphrase") from error
+        why = formats.explain(path) or f": {error}"
+        raise IdentityError(f"{path} holds no usable private key{why}") from error
+    if not isinstance(key, ec.EllipticCurvePrivateKey) or key.curve.name not in signatures.CURVES:
+        raise IdentityError(f"the key in {path} is not on P-256, P-384 or P-521")
+    return key

@@ -1,0 +1,294 @@
+"""Reads from a certificate the client id of its holder, and what its key may do.
+
+A client's certificate has one CN, the client id. If it also has a URI ``ciphermq:NAME`` among its
+alternative names, both must agree. Certificates of other CAs may have another kind of name as CN,
+or none. Then the id is that URI's NAME, or derived from a SPIFFE id or an e-mail address, or a
+single DNS name: see `client_id_of`. The extended key usage has clientAuth, and also `SIGNING_USAGE`
+when the key may sign batches and key records: a key that is only for TLS can't sign.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Iterable
+from typing import Final
+
+from cryptography import x509
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+
+from ciphermq.errors import CertificateError, UsageError
+from ciphermq.protocol import ids
+
+SIGNING_USAGE: Final = x509.ObjectIdentifier(
+    "1.2.840.113556.1.8000.2554.52462.49138.34864.17454.44566.7199977.8724048"
+)
+"""The extended key usage of keys that may sign CipherMQ batches and key records. It is in an arc
+that needs no registration (Microsoft's, for a UUID in seven parts) and has small numbers, because
+programs in Go can't read an identifier with a number of 2³¹ or more, nor a certificate that has
+one."""
+
+OLD_SIGNING_USAGE: Final = x509.ObjectIdentifier("2.25.272402170948052064726047398667311455824")
+"""The same usage for releases older than `SIGNING_USAGE`, which know no other: the same UUID as one
+number (ITU-T X.667)."""
+
+_SIGNING_USAGES: Final = frozenset({SIGNING_USAGE, OLD_SIGNING_USAGE})
+
+COMPANION: Final = x509.ObjectIdentifier(f"{OLD_SIGNING_USAGE.dotted_string}.1")
+"""The attribute of a certificate request with the SHA-256, in hexadecimal, of another key, for
+which the same client wants a certificate only for TLS."""
+
+NUMBER_IN_BATCHES: Final = x509.ObjectIdentifier(f"{SIGNING_USAGE.dotted_string}.1")
+"""An extension of a CRL, with the value NULL: clients put the CRL's number into each batch. As a
+part of the CRL, this setting reaches every client, and the broker can't change it."""
+
+URI_SCHEME: Final = "ciphermq:"
+
+_CN: Final = NameOID.COMMON_NAME
+_TELLING: Final = 39
+
+UNREADABLE: Final = (
+    ValueError,
+    TypeError,
+    KeyError,  # before version 50: a name with text of an unknown type
+    x509.InvalidVersion,
+    x509.DuplicateExtension,
+    x509.UnsupportedGeneralNameType,
+    UnsupportedAlgorithm,
+)
+"""The errors of `cryptography` for malformed certificates, CRLs and requests. Some are only raised
+when the faulty part is read."""
+
+
+def load(der: bytes) -> x509.Certificate:
+    """Read the certificate in `der`; `CertificateError` when there is none."""
+    try:
+        return x509.load_der_x509_certificate(der)
+    except UNREADABLE as error:
+        raise CertificateError(f"not a certificate: {error}") from error
+
+
+def format_serial(serial: int) -> str:
+    """Format a serial number like ``openssl x509``, in whole bytes, but in lower case."""
+    digits = f"{serial:x}"
+    return digits if len(digits) % 2 == 0 else f"0{digits}"
+
+
+def check_issuable(name: str) -> str:
+    """Return `name` if a certificate and a directory may be made for it; else raise
+    `UsageError`."""
+    ids.check_client_id(name)
+    if not name.strip("."):
+        raise UsageError(f"{name!r} can't be a client id: it would name a directory's parent")
+    return name
+
+
+def client_id_of(certificate: x509.Certificate | bytes, *, usage_required: bool = True) -> str:
+    """The client id that `certificate` (or its DER) authenticates.
+
+    `usage_required` is False where certificates of CipherMQ 1.x are accepted, which have no
+    extended key usage. A certificate that has one must still name clientAuth. If the CN is a client
+    id, that is the result. Otherwise it is the first of these kinds of alternative name that the
+    certificate has exactly once: a URI ``ciphermq:NAME``; a SPIFFE id or an e-mail address, from
+    which an id is `derived`; or, without a CN, a DNS name. Raises `CertificateError` with the rule
+    that the certificate breaks.
+    """
+    if isinstance(certificate, bytes):
+        certificate = load(certificate)
+    try:
+        name = _other_name(certificate) or _one_common_name(certificate.subject)
+        _check_is_client(certificate, name, usage_required)
+        _check_alternative_name(certificate, name)
+    except UNREADABLE as error:
+        raise CertificateError(f"the certificate can't be read: {error}") from error
+    return name
+
+
+def derived(name: str) -> str:
+    """Derive a client id from a SPIFFE id or an e-mail address: its most descriptive part, and 24
+    digits of its SHA-256, so that two of them can't become one client."""
+    part = name.partition("@")[0] if "@" in name else name.rpartition("/")[2]
+    telling = re.sub(r"[^A-Za-z0-9._-]+", "-", part)[:_TELLING].strip(".-") or "client"
+    return f"{telling}-{hashlib.sha256(name.encode()).hexdigest()[:24]}"
+
+
+def _other_name(certificate: x509.Certificate) -> str | None:
+    """The client id from an alternative name; None when the CN applies."""
+    common = [str(each.value) for each in certificate.subject.get_attributes_for_oid(_CN)]
+    if len(common) > 1 or (common and ids.is_client_id(common[0])):
+        return None
+    try:
+        found = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    except x509.ExtensionNotFound:
+        return None
+    uris = found.get_values_for_type(x509.UniformResourceIdentifier)
+    own = [uri[len(URI_SCHEME) :] for uri in uris if uri.startswith(URI_SCHEME)]
+    if len(own) == 1 and ids.is_client_id(own[0]):
+        return own[0]
+    spiffe = [uri for uri in uris if uri.startswith("spiffe://")]
+    addresses = [each.lower() for each in found.get_values_for_type(x509.RFC822Name)]
+    for kind in (spiffe, addresses):
+        if len(kind) == 1:
+            return derived(kind[0])
+    hosts = found.get_values_for_type(x509.DNSName)
+    if not common and len(hosts) == 1 and ids.is_client_id(hosts[0]):
+        return hosts[0]
+    return None
+
+
+def check_not_server(certificate: bytes, server: x509.Certificate) -> None:
+    """Raise `CertificateError` if a client's `certificate` (DER) has the key of `server`'s
+    certificate or one of its host names.
+
+    Certificates of CipherMQ 1.x have no extended key usage. So the server's own certificate could
+    be used to connect as the client ``localhost``, and a client with the server's name could pose
+    as the server."""
+    try:
+        presented = load(certificate)
+        same_key = presented.public_key() == server.public_key()
+        shared = sorted(_hosts(presented) & _hosts(server))
+    except UNREADABLE as error:
+        raise CertificateError(f"the certificate can't be read: {error}") from error
+    if same_key:
+        raise CertificateError("the certificate is of the server's own key, which is no client's")
+    if shared:
+        raise CertificateError(
+            f"the certificate names {shared[0]!r}, which is this server: no client may have that "
+            "name"
+        )
+
+
+def _hosts(certificate: x509.Certificate) -> set[str]:
+    """All host names and addresses in the certificate."""
+    found = {
+        str(name.value).lower()
+        for name in certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
+    }
+    try:
+        others = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    except x509.ExtensionNotFound:
+        return found
+    found.update(name.lower() for name in others.get_values_for_type(x509.DNSName))
+    found.update(map(str, others.get_values_for_type(x509.IPAddress)))
+    return found
+
+
+def may_sign(certificate: x509.Certificate) -> bool:
+    """Whether the certificate's key may sign batches and key records."""
+    return _allows_signing(certificate) is True
+
+
+def only_connects(certificate: x509.Certificate) -> bool:
+    """Whether this is a client's second certificate: its extended key usage allows TLS and not
+    signing. A certificate of CipherMQ 1.x has no extended key usage, so it is not one."""
+    return _allows_signing(certificate) is False
+
+
+def _allows_signing(certificate: x509.Certificate) -> bool | None:
+    try:
+        usages = _extended_usages(certificate)
+    except UNREADABLE:
+        return None
+    return None if usages is None else not _SIGNING_USAGES.isdisjoint(usages)
+
+
+def request_name(request: x509.CertificateSigningRequest) -> str:
+    """The client id that `request` asks for: its only CN. Everything else in it is ignored."""
+    try:
+        return check_issuable(_one_common_name(request.subject))
+    except UNREADABLE as error:
+        raise CertificateError(f"the request's subject can't be read: {error}") from error
+    except UsageError as error:
+        raise CertificateError(f"the request can't be granted: {error}") from error
+
+
+def _one_common_name(subject: x509.Name) -> str:
+    found = subject.get_attributes_for_oid(NameOID.COMMON_NAME)
+    if len(found) != 1:
+        raise CertificateError(f"a client has exactly one CN, this one has {len(found)}")
+    name = found[0].value
+    if not isinstance(name, str) or not ids.is_client_id(name):
+        raise CertificateError(
+            f"CN {name!r} is no client id: 1 to 64 letters, digits, '.', '_' or '-', "
+            f"not beginning with '{ids.DEAD_PREFIX}'"
+        )
+    return name
+
+
+def _check_is_client(certificate: x509.Certificate, name: str, usage_required: bool) -> None:
+    if is_authority(certificate):
+        raise CertificateError(f"{name!r} is an authority's certificate, not a client's")
+    usages = _extended_usages(certificate)
+    if usages is None:
+        if usage_required:
+            raise CertificateError(f"the certificate of {name!r} names no usage (clientAuth)")
+        return
+    # Vault and step-ca issue certificates for both usages by default; `check_not_server` refuses a
+    # broker's own.
+    if ExtendedKeyUsageOID.CLIENT_AUTH not in usages:
+        if ExtendedKeyUsageOID.SERVER_AUTH in usages:
+            raise CertificateError(f"{name!r} has a server's certificate, which is no client's")
+        raise CertificateError(f"the certificate of {name!r} lacks the usage clientAuth")
+
+
+def _check_alternative_name(certificate: x509.Certificate, name: str) -> None:
+    try:
+        extension = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName)
+    except x509.ExtensionNotFound:
+        return
+    uris = extension.value.get_values_for_type(x509.UniformResourceIdentifier)
+    for uri in uris:
+        if uri.lower().startswith(URI_SCHEME) and uri != URI_SCHEME + name:
+            raise CertificateError(f"CN {name!r} and alternative name {uri!r} don't agree")
+
+
+def _extended_usages(certificate: x509.Certificate) -> frozenset[x509.ObjectIdentifier] | None:
+    try:
+        extension = certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage)
+    except x509.ExtensionNotFound:
+        return None
+    return frozenset(extension.value)
+
+
+def check_issued_by(certificate: x509.Certificate, authorities: Iterable[x509.Certificate]) -> None:
+    """Raise `CertificateError` when none of `authorities` has issued `certificate` directly."""
+    if not any(issued_by(certificate, authority) for authority in authorities):
+        raise CertificateError(
+            f"the certificate is of {certificate.issuer.rfc4514_string()!r}, whose clients are not "
+            "accepted here. To accept them, add that authority to the file of trusted authorities"
+        )
+
+
+def issued_by(certificate: x509.Certificate, authority: x509.Certificate) -> bool:
+    """Whether `authority` has issued `certificate` directly."""
+    try:
+        certificate.verify_directly_issued_by(authority)
+    except (ValueError, TypeError, InvalidSignature):
+        return False
+    return True
+
+
+def addresses(found: Iterable[x509.GeneralName]) -> frozenset[str]:
+    """The URIs among these names."""
+    return frozenset(
+        each.value for each in found if isinstance(each, x509.UniformResourceIdentifier)
+    )
+
+
+def list_addresses(certificate: x509.Certificate) -> frozenset[str]:
+    """The URIs at which, according to the certificate, its CRL is published."""
+    try:
+        points = certificate.extensions.get_extension_for_class(x509.CRLDistributionPoints).value
+    except x509.ExtensionNotFound:
+        return frozenset()
+    return frozenset().union(*(addresses(point.full_name or ()) for point in points))
+
+
+def is_authority(certificate: x509.Certificate) -> bool:
+    """Whether this is a CA's certificate."""
+    try:
+        extension = certificate.extensions.get_extension_for_class(x509.BasicConstraints)
+    except x509.ExtensionNotFound:
+        return False
+    return extension.value.ca

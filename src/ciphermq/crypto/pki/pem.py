@@ -1,0 +1,27 @@
+"""Reads and writes files with several certificates or CRLs, in OpenSSL's format (RFC 7468)."""
+
+from __future__ import annotations
+
+import base64
+import binascii
+import re
+
+from ciphermq.crypto.keystore.armour import armour, without_mark
+from ciphermq.errors import IdentityError
+
+
+def block(label: str, der: bytes) -> bytes:
+    """Encode `der` as a PEM block."""
+    return armour(label, der)
+
+
+def blocks(label: str, text: bytes) -> tuple[bytes, ...]:
+    """The content of each PEM block with this label; other text around them is skipped."""
+    pattern = rf"-----BEGIN {label}-----([A-Za-z0-9+/=\s]*)-----END {label}-----".encode()
+    try:
+        return tuple(
+            base64.b64decode(b"".join(body.split()), validate=True)
+            for body in re.findall(pattern, without_mark(text))
+        )
+    except binascii.Error as error:
+        raise IdentityError(f"a damaged {label.lower()} block: {error}") from error

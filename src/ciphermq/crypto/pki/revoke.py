@@ -1,0 +1,167 @@
+"""Finds the certificates that a user wants to revoke, and the state of all that were issued.
+
+There are three ways to name a certificate: by its client, which means all certificates of that
+client; by its serial number, as ``ciphermq ca list`` and ``openssl x509`` print it; or by a file
+that contains it. The last is for an adopted CA, which does not know the certificates it issued
+before.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from cryptography import x509
+from cryptography.exceptions import InvalidSignature
+
+from ciphermq._common import limits
+from ciphermq.crypto.pki import dates, names
+from ciphermq.crypto.pki.authority import AuthorityDirectory
+from ciphermq.crypto.pki.issued import Issued, issued_as
+from ciphermq.errors import AuthorityError, CertificateError, UsageError
+
+REASONS: Final[Mapping[str, x509.ReasonFlags]] = {
+    flag.value: flag
+    for flag in (
+        x509.ReasonFlags.unspecified,
+        x509.ReasonFlags.key_compromise,
+        x509.ReasonFlags.affiliation_changed,
+        x509.ReasonFlags.superseded,
+        x509.ReasonFlags.cessation_of_operation,
+        x509.ReasonFlags.privilege_withdrawn,
+    )
+}
+"""The reasons by their names in RFC 5280, section 5.3.1. Those for CAs are left out, and
+certificateHold, which can be undone: here a revocation is permanent."""
+
+_SERIAL: Final = re.compile(r"(0x)?[0-9a-f]{1,40}")
+_LONGEST_FILE: Final = limits.MAX_KEY_FILE
+
+
+class RevocationTarget(NamedTuple):
+    """A certificate to revoke."""
+
+    serial: int
+    issued: Issued | None
+    """None: the CA has no record of issuing it."""
+
+
+class CertificateStatus(NamedTuple):
+    """A certificate of this CA, and whether it is revoked."""
+
+    serial: int
+    issued: Issued | None
+    """None: it is on the CRL, but the CA has no record of it."""
+    revoked_ms: int | None
+    reason: str | None
+    """The reason of the revocation, if there is one."""
+
+    def state(self, now_ms: int) -> str:
+        """``revoked``, ``expired`` or ``valid``."""
+        if self.revoked_ms is not None:
+            return "revoked"
+        return "expired" if self.issued and self.issued.not_after_ms <= now_ms else "valid"
+
+
+def reason_named(name: str) -> x509.ReasonFlags:
+    """The reason with that name, in any case; `UsageError`, which lists the names, for another
+    one."""
+    for known, flag in REASONS.items():
+        if known.lower() == name.lower():
+            return flag
+    raise UsageError(f"--reason {name!r}: it must be one of {', '.join(REASONS)}")
+
+
+def standing(authority: AuthorityDirectory) -> list[CertificateStatus]:
+    """The state of every issued certificate, oldest first, and of any others on the CRL."""
+    revoked = {entry.serial_number: entry for entry in authority.revocations()}
+    found = []
+    for item in authority.issued():
+        serial = item.certificate.serial_number
+        found.append(_standing(serial, item, revoked.pop(serial, None)))
+    return found + [_standing(serial, None, entry) for serial, entry in revoked.items()]
+
+
+def find(
+    authority: AuthorityDirectory, words: Iterable[str], *, unknown: bool = False
+) -> list[RevocationTarget]:
+    """Find the certificates that `words` name, each once: client names, serial numbers or files.
+
+    `unknown` allows serial numbers that the CA has no record of. Raises `AuthorityError` for a word
+    that names nothing here, `CertificateError` for a certificate of another CA.
+    """
+    issued = authority.issued()
+    found: dict[int, RevocationTarget] = {}
+    for word in words:
+        for target in _meant(authority, issued, word, unknown):
+            found.setdefault(target.serial, target)
+    return list(found.values())
+
+
+def _meant(
+    authority: AuthorityDirectory, issued: list[Issued], word: str, unknown: bool
+) -> list[RevocationTarget]:
+    # Names come first: a client's name may look like a serial number or a file.
+    named = [item for item in issued if item.is_client and item.name == word]
+    if named:
+        return [RevocationTarget(item.certificate.serial_number, item) for item in named]
+    by_serial = {item.certificate.serial_number: item for item in issued}
+    if os.path.isfile(word):  # noqa: PTH113 - no word may raise, however long
+        certificate = _read(authority, Path(word))
+        item = by_serial.get(certificate.serial_number) or issued_as(certificate)
+        return [RevocationTarget(certificate.serial_number, item)]
+    spelt = word.lower().replace(":", "")
+    if _SERIAL.fullmatch(spelt):
+        serial = int(spelt, 16)
+        # A mistyped serial number must not look like a successful revocation.
+        if serial in by_serial or unknown:
+            return [RevocationTarget(serial, by_serial.get(serial))]
+    raise AuthorityError(
+        f"{word!r} is no client that this authority certified, no serial number of a certificate "
+        "it issued, and no certificate file: look with `ciphermq ca list`. An adopted authority "
+        "does not know what it certified before: give it the file, or a serial with --unknown"
+    )
+
+
+def _read(authority: AuthorityDirectory, path: Path) -> x509.Certificate:
+    try:
+        with path.open("rb") as stream:
+            data = stream.read(_LONGEST_FILE)
+        if b"-----BEGIN" in data:
+            certificate = x509.load_pem_x509_certificate(data)
+        else:
+            certificate = x509.load_der_x509_certificate(data)
+        certificate.verify_directly_issued_by(authority.certificate)
+    except (InvalidSignature, TypeError) as error:
+        raise CertificateError(
+            f"{path} was not issued by the authority in {authority.path}"
+        ) from error
+    except (OSError, *names.UNREADABLE) as error:
+        raise CertificateError(
+            f"{path} holds no certificate of the authority in {authority.path}: {error}"
+        ) from error
+    if certificate == authority.certificate:
+        raise CertificateError(
+            f"{path} is the authority's own certificate, which its list can't revoke. Remove it "
+            "from each ca.crt instead"
+        )
+    return certificate
+
+
+def _standing(
+    serial: int, issued: Issued | None, entry: x509.RevokedCertificate | None
+) -> CertificateStatus:
+    if entry is None:
+        return CertificateStatus(serial, issued, None, None)
+    return CertificateStatus(serial, issued, dates.to_ms(entry.revocation_date_utc), _reason(entry))
+
+
+def _reason(entry: x509.RevokedCertificate) -> str | None:
+    try:
+        found = entry.extensions.get_extension_for_class(x509.CRLReason)
+    except (x509.ExtensionNotFound, *names.UNREADABLE):
+        return None
+    return found.value.reason.value

@@ -1,0 +1,371 @@
+"""Verifies the certificate chains of batches and key records: trusted, valid, allowed to sign, and
+not revoked.
+
+`cryptography.x509.verification` checks the path (RFC 5280). This module defines the trusted CAs and
+the required extensions, and translates the errors.
+
+A chain is exactly one certificate, issued directly by a CA. Intermediate CAs have no use here, and
+each would need a CRL of its own.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from hashlib import sha256
+from typing import Final
+
+from cryptography import x509
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.x509 import verification
+
+from ciphermq._common import limits
+from ciphermq.crypto.keystore import signatures
+from ciphermq.crypto.pki import dates, names
+from ciphermq.crypto.pki.crl import RevocationList
+from ciphermq.errors import (
+    CertificateError,
+    RevocationListStale,
+    SenderCertificateNotValid,
+    SenderMayNotSign,
+    SenderRevoked,
+    UntrustedSender,
+)
+
+_SKEW_MS: Final = limits.CLOCK_SKEW * 1000
+
+
+@dataclass(frozen=True, slots=True)
+class SignerInfo:
+    """The facts of a verified certificate that may sign."""
+
+    client_id: str
+    public_key: ec.EllipticCurvePublicKey
+    key_sha256: bytes
+    """SHA-256 of the public key (SubjectPublicKeyInfo), which senders pin."""
+    certificate_sha256: bytes
+    not_before_ms: int
+    not_after_ms: int
+    serial: int
+
+    def verifies(self, signature: bytes, data: bytes) -> bool:
+        """Whether `signature` is a valid signature of this key over `data`."""
+        return signatures.verifies(self.public_key, signature, data)
+
+
+@dataclass(frozen=True, slots=True)
+class _Verified:
+    """A certificate with a valid path, and the CA at its end."""
+
+    info: SignerInfo
+    authority: x509.Certificate
+    points: frozenset[str]
+    """The URIs at which, according to the certificate, its CRL is published."""
+    first_ms: int
+    """When certificate and CA are both valid for the first time."""
+    last_ms: int
+
+
+class ChainVerifier:
+    """Verifies certificate chains with one set of CAs and their CRLs.
+
+    Repeated checks are cheap: a chain's path is verified once and cached, and only dates and
+    revocation are checked each time.
+    """
+
+    def __init__(
+        self, ca_ders: Sequence[bytes], crl_der: bytes | Sequence[bytes] | None = None
+    ) -> None:
+        """`crl_der`: the CRLs, one for each CA; without a CRL, nothing is trusted.
+
+        Raises `CertificateError` for a certificate that is not a CA's, `RevocationListStale` for a
+        CRL that none of the CAs has signed.
+        """
+        if not ca_ders:
+            raise CertificateError("no authority to trust: its certificate (ca.crt) is missing")
+        self.authorities = tuple(_load_authority(der) for der in ca_ders)
+        self._store = verification.Store(list(self.authorities))
+        self._lists: dict[x509.Certificate, RevocationList] = {}
+        self.revocation_lists: tuple[RevocationList, ...] = ()
+        """The CRLs in use, one for each CA that has one. Another tuple after each change."""
+        self._signers: OrderedDict[bytes, _Verified] = OrderedDict()
+        if crl_der is not None:
+            for der in [crl_der] if isinstance(crl_der, bytes) else crl_der:
+                self.use_crl(der)
+
+    @property
+    def crl_number(self) -> int:
+        """The highest number among the CRLs in use; 0 without any."""
+        return max((crl.number for crl in self._lists.values()), default=0)
+
+    def check_not_older(self, before: ChainVerifier) -> None:
+        """Raise `RevocationListStale` when the CRL of a CA in both verifiers is older here than in
+        `before`, or missing here."""
+        for issuer, old in before._lists.items():
+            new = self._lists.get(issuer)
+            if new is not None and new.number < old.number:
+                raise _older(new.number, old.number)
+            if new is None and issuer in self.authorities:
+                raise RevocationListStale(
+                    f"there is no revocation list of {issuer.subject.rfc4514_string()!r} any more"
+                )
+
+    def check_not_revoked(self, certificate: x509.Certificate) -> None:
+        """Raise `CertificateError` when `certificate` is on its issuer's CRL.
+
+        Expired CRLs are used here too, since a revocation is permanent.
+        """
+        serial = certificate.serial_number
+        for issuer, crl in self._lists.items():
+            # Two CAs may have the same name, so the name and the serial number are not enough.
+            if (
+                serial in crl.serials
+                and certificate.issuer == issuer.subject
+                and names.issued_by(certificate, issuer)
+            ):
+                raise CertificateError(
+                    f"the certificate (serial {names.format_serial(serial)}) has been revoked, "
+                    f"says revocation list {crl.number}"
+                )
+
+    def check_issued_here(self, certificate: x509.Certificate) -> None:
+        """Raise `CertificateError` when none of the CAs has issued `certificate` directly."""
+        if not any(names.issued_by(certificate, authority) for authority in self.authorities):
+            raise CertificateError(
+                f"the certificate is of {certificate.issuer.rfc4514_string()!r}, which is not "
+                "trusted here any more"
+            )
+
+    def use_crl(self, der: bytes, *, lowest: int = 0) -> RevocationList:
+        """Use this CRL from now on.
+
+        Raises `RevocationListStale` when none of the CAs has signed it, or when its number is below
+        `lowest` or that of the CRL in use: an older CRL lacks the latest revocations.
+        """
+        new = RevocationList(der, self.authorities)
+        self.use(new, lowest=lowest)
+        return new
+
+    def use(self, new: RevocationList, *, lowest: int = 0) -> None:
+        """Like `use_crl`, with a CRL that was parsed before with the same CAs: parsing a long one
+        would block an event loop for too long."""
+        old = self._lists.get(new.issuer)
+        highest = max(lowest, old.number if old else 0)
+        if new.number < highest:
+            raise _older(new.number, highest)
+        self._lists[new.issuer] = new
+        self.revocation_lists = tuple(self._lists.values())
+
+    def use_newer(self, lists: Iterable[RevocationList]) -> bool:
+        """Use those of `lists` that are of these CAs and have a higher number than the one in use;
+        return whether there were any."""
+        before = self.revocation_lists
+        for new in lists:
+            old = self._lists.get(new.issuer)
+            if new.issuer in self.authorities and (old is None or new.number > old.number):
+                self.use(new)
+        return self.revocation_lists is not before
+
+    def copy(self) -> ChainVerifier:
+        """Return a verifier with the same CAs and CRLs, whose CRLs change separately."""
+        encoding = serialization.Encoding.DER
+        other = ChainVerifier([each.public_bytes(encoding) for each in self.authorities])
+        other.use_newer(self.revocation_lists)
+        return other
+
+    def next_date_ms(self, now_ms: int) -> int:
+        """Until when `check_signer` has the same result as at `now_ms`, for any chain that is valid
+        then and outlives that time, unless a CRL is replaced."""
+        ends = [dates.to_ms(each.not_valid_after_utc) + _SKEW_MS for each in self.authorities]
+        ends += [crl.next_update_ms for crl in self.revocation_lists]
+        return min((end for end in ends if end >= now_ms), default=now_ms)
+
+    def check_signer(self, chain: Sequence[bytes], at_ms: int, now_ms: int) -> SignerInfo:
+        """Return the holder of `chain`, if its certificate could sign at `at_ms` and is not revoked
+        at `now_ms`.
+
+        Raises a kind of `UntrustedSender` when the chain is at fault, and `RevocationListStale` or
+        `ClockWrong` when it can't be checked on this machine now.
+        """
+        # 1. The chain leads to a trusted CA and its certificate may sign.
+        leaf = _only_certificate(chain)
+        verified = self._signers.get(leaf)
+        if verified is None:
+            verified = self._verify(leaf, at_ms)
+            self._remember(leaf, verified)
+        info = verified.info
+        # 2. The certificate was valid when it signed, within the allowed difference of clocks.
+        if not verified.first_ms - _SKEW_MS <= at_ms <= verified.last_ms + _SKEW_MS:
+            raise SenderCertificateNotValid(
+                f"the certificate of {info.client_id!r} is valid from "
+                f"{dates.to_text(verified.first_ms)} to {dates.to_text(verified.last_ms)}, but was "
+                f"used on {dates.to_text(at_ms)}"
+            )
+        # 3. The certificate is not revoked now, whatever the time of the signature: the thief of a
+        # key can write any date.
+        crl = self._lists.get(verified.authority)
+        if crl is None:
+            raise RevocationListStale(
+                f"no revocation list of {verified.authority.subject.rfc4514_string()!r}, so no "
+                "certificate can be checked: put the authority's crl.pem in place"
+            )
+        crl.check_current(now_ms)
+        if crl.points and crl.points.isdisjoint(verified.points):
+            raise RevocationListStale(
+                f"the revocation list is only for certificates that name {min(crl.points)}, which "
+                f"that of {info.client_id!r} does not: have it issued with that address"
+            )
+        if info.serial in crl.serials:
+            raise SenderRevoked(
+                f"the certificate of {info.client_id!r} (serial "
+                f"{names.format_serial(info.serial)}) is revoked"
+            )
+        return info
+
+    def _verify(self, leaf: bytes, at_ms: int) -> _Verified:
+        try:
+            certificate = x509.load_der_x509_certificate(leaf)
+            info = _signer_info(certificate, leaf)
+            authority = self._anchor_of(certificate, _within(certificate, at_ms))
+            points = names.list_addresses(certificate)
+        except CertificateError as error:
+            raise UntrustedSender(str(error)) from error
+        except names.UNREADABLE as error:
+            raise UntrustedSender(f"the sender's certificate can't be read: {error}") from error
+        return _Verified(
+            info,
+            authority,
+            points,
+            first_ms=max(info.not_before_ms, dates.to_ms(authority.not_valid_before_utc)),
+            last_ms=min(info.not_after_ms, dates.to_ms(authority.not_valid_after_utc)),
+        )
+
+    def _anchor_of(self, certificate: x509.Certificate, moment: datetime) -> x509.Certificate:
+        policy = (
+            verification.PolicyBuilder()
+            .store(self._store)
+            .time(moment)
+            .max_chain_depth(0)
+            .extension_policies(ca_policy=_AUTHORITY_POLICY, ee_policy=_SIGNER_POLICY)
+        )
+        try:
+            path = policy.build_client_verifier().verify(certificate, [])
+        except verification.VerificationError as error:
+            raise UntrustedSender(
+                f"the certificate of {names.client_id_of(certificate)!r} does not lead to our "
+                f"authority: {error}"
+            ) from error
+        return path.chain[-1]
+
+    def _remember(self, leaf: bytes, verified: _Verified) -> None:
+        if len(self._signers) >= limits.MAX_SIGNERS:
+            self._signers.popitem(last=False)
+        self._signers[leaf] = verified
+
+
+def _older(number: int, highest: int) -> RevocationListStale:
+    return RevocationListStale(
+        f"revocation list {number} is older than {highest}, which was seen before: somebody may "
+        "be replaying an old one; get the newest from the authority"
+    )
+
+
+def _only_certificate(chain: Sequence[bytes]) -> bytes:
+    # The header names one certificate by its hash; the signature would not cover any others.
+    if len(chain) != 1:
+        raise UntrustedSender(f"a chain has one certificate, this one has {len(chain)}")
+    if len(chain[0]) > limits.MAX_CHAIN:
+        raise UntrustedSender(f"a certificate of {len(chain[0])} bytes: over {limits.MAX_CHAIN}")
+    return bytes(chain[0])
+
+
+def _within(certificate: x509.Certificate, at_ms: int) -> datetime:
+    """`at_ms`, or the nearest time at which the certificate is valid.
+
+    The path is verified at that time; `at_ms` itself is checked later.
+    """
+    earliest, latest = certificate.not_valid_before_utc, certificate.not_valid_after_utc
+    return max(earliest, min(latest, dates.from_ms(at_ms)))
+
+
+def _signer_info(certificate: x509.Certificate, der: bytes) -> SignerInfo:
+    client_id = names.client_id_of(certificate)
+    if not names.may_sign(certificate):
+        raise SenderMayNotSign(
+            f"the certificate of {client_id!r} may not sign batches and key records "
+            f"(usage {names.SIGNING_USAGE.dotted_string})"
+        )
+    key = certificate.public_key()
+    if not isinstance(key, ec.EllipticCurvePublicKey) or key.curve.name not in signatures.CURVES:
+        raise UntrustedSender(f"the key of {client_id!r} is not on P-256, P-384 or P-521")
+    return SignerInfo(
+        client_id=client_id,
+        public_key=key,
+        key_sha256=key_sha256(key),
+        certificate_sha256=sha256(der).digest(),
+        not_before_ms=dates.to_ms(certificate.not_valid_before_utc),
+        not_after_ms=dates.to_ms(certificate.not_valid_after_utc),
+        serial=certificate.serial_number,
+    )
+
+
+def key_sha256(key: ec.EllipticCurvePublicKey) -> bytes:
+    """SHA-256 of a public key's SubjectPublicKeyInfo, which stays the same when a certificate is
+    renewed."""
+    spki = key.public_bytes(
+        serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo
+    )
+    return sha256(spki).digest()
+
+
+def _load_authority(der: bytes) -> x509.Certificate:
+    certificate = names.load(der)
+    try:
+        is_authority = names.is_authority(certificate)
+    except names.UNREADABLE as error:
+        raise CertificateError(f"the authority's certificate can't be read: {error}") from error
+    if not is_authority:
+        raise CertificateError(
+            f"{certificate.subject.rfc4514_string()!r} is not an authority's certificate: "
+            "ca.crt must hold the certificate that `ciphermq init` made, or your own authority's"
+        )
+    return certificate
+
+
+def _check_authority_constraints(
+    _policy: verification.Policy, _certificate: x509.Certificate, found: x509.BasicConstraints
+) -> None:
+    if not found.ca:
+        raise ValueError("not an authority")
+
+
+def _check_authority_usage(
+    _policy: verification.Policy, _certificate: x509.Certificate, found: x509.KeyUsage | None
+) -> None:
+    if found is not None and not found.key_cert_sign:
+        raise ValueError("the authority's key may not sign certificates")
+
+
+def _check_signer_usage(
+    _policy: verification.Policy, _certificate: x509.Certificate, found: x509.KeyUsage | None
+) -> None:
+    if found is not None and not found.digital_signature:
+        raise ValueError("the key may not make signatures")
+
+
+_AUTHORITY_POLICY: Final = (
+    verification.ExtensionPolicy.permit_all()
+    .require_present(
+        x509.BasicConstraints, verification.Criticality.AGNOSTIC, _check_authority_constraints
+    )
+    .may_be_present(x509.KeyUsage, verification.Criticality.AGNOSTIC, _check_authority_usage)
+)
+"""Less strict than the rules for the web, because CAs of CipherMQ 1.x have no key usage."""
+
+_SIGNER_POLICY: Final = verification.ExtensionPolicy.permit_all().may_be_present(
+    x509.KeyUsage, verification.Criticality.AGNOSTIC, _check_signer_usage
+)
+"""`names` checks the name and the extended key usage, with errors of its own."""

@@ -1,0 +1,68 @@
+"""The keys derived from a session key, and the hashes that bind a batch's parts together."""
+
+from __future__ import annotations
+
+import hashlib
+import struct
+from typing import Final, NamedTuple
+
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.kdf.hkdf import HKDF
+
+from ciphermq.protocol.envelope import Buffer
+
+BODY_LABEL: Final = b"CipherMQ/2 body\0"
+COMMIT_LABEL: Final = b"CipherMQ/2 commit\0"
+WRAP_LABEL: Final = b"CipherMQ/2 wrap\0"
+SIGNATURE_LABEL: Final = b"\x20" * 64 + b"CipherMQ/2 batch\0"
+AMQP_KEY_LABEL: Final = b"\x20" * 64 + b"CipherMQ/2 amqp key\0"
+"""Signs the batches that carry the data keys of sealed AMQP messages. With a label of its own, such
+a batch can't pass for a message, and no message for a data key."""
+BODY_NONCE: Final = bytes(12)
+"""Zero, since each body has a key of its own."""
+
+_SHA256: Final = hashes.SHA256()
+_U16: Final = struct.Struct(">H")
+
+
+class BatchKeys(NamedTuple):
+    """The two values derived from a session key."""
+
+    body: bytes
+    commitment: bytes
+
+
+def derive(session_key: bytes) -> BatchKeys:
+    """Derive K_body and K_commit (HKDF, RFC 5869)."""
+    return BatchKeys(
+        HKDF(_SHA256, 32, salt=None, info=BODY_LABEL).derive(session_key),
+        HKDF(_SHA256, 32, salt=None, info=COMMIT_LABEL).derive(session_key),
+    )
+
+
+def wrap_info(header_bytes: bytes, client: str, key_id: bytes) -> bytes:
+    """HPKE's info for a wrap: it names the batch, the receiver and the key that the wrap belongs
+    to."""
+    name = client.encode()
+    return b"".join(
+        (
+            WRAP_LABEL,
+            hashlib.sha256(header_bytes).digest(),
+            _U16.pack(len(name)),
+            name,
+            _U16.pack(len(key_id)),
+            key_id,
+        )
+    )
+
+
+def binding(header_bytes: bytes, wraps: Buffer) -> bytes:
+    """H, a SHA-256 hash of everything in a batch but its body."""
+    digest = hashlib.sha256(header_bytes)
+    digest.update(wraps)
+    return digest.digest()
+
+
+def signed_bytes(bound: bytes, body: Buffer, label: bytes = SIGNATURE_LABEL) -> bytes:
+    """The bytes that the sender signs; `bound` is H."""
+    return label + bound + hashlib.sha256(body).digest()

@@ -1,0 +1,143 @@
+"""A group's keys: made by its owner, opened by its members.
+
+A group has a secret of 32 random bytes. Its private key is derived from it, so that the secret fits
+where a session key does::
+
+    private key   HKDF-SHA256(secret, info "CipherMQ/2 group key" | 0 | u8 suite), as long as a
+                  private key of the suite; for P-256 48 bytes, and the scalar is
+                  1 + these modulo (the curve's order - 1), as in FIPS 186-5, A.2.1
+    wrap          HPKE of the secret to a member's key,
+                  info "CipherMQ/2 group wrap" | 0 | u16 len | group | group's key id
+                  | u16 len | member | member's key id
+    former keys   AES-256-GCM of n * (u8 suite | secret), the newest first, under
+                  HKDF-SHA256(secret, info "CipherMQ/2 group history" | 0), nonce zero,
+                  associated data u16 len | group | group's key id
+
+A wrap doesn't name the record's version: so the owner can renew a record although it has no valid
+key of some member. It is the owner's signature that binds wraps and record. The nonce can be zero
+because each secret encrypts one list: a later list has a new secret.
+
+Whoever has the present secret has all former ones, and so can open everything that was ever sealed
+to the group. Nobody gets from a former secret to a later one.
+"""
+
+from __future__ import annotations
+
+import secrets
+import struct
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from cryptography.hazmat.primitives.kdf.hkdf import HKDF
+
+from ciphermq.crypto.keystore import keys
+from ciphermq.crypto.keystore.files import FileOpener
+from ciphermq.crypto.keystore.interface import Opener
+from ciphermq.crypto.sealing.seal import ReceiverKey
+from ciphermq.errors import KeyRecordMalformed, WrapRefused
+from ciphermq.protocol.grouprecord import (
+    FORMER_KEY_SIZE,
+    SECRET_SIZE,
+    GroupMember,
+    GroupRecord,
+    WrappedSecret,
+)
+from ciphermq.protocol.suites import Suite
+
+_KEY_LABEL: Final = b"CipherMQ/2 group key\0"
+_WRAP_LABEL: Final = b"CipherMQ/2 group wrap\0"
+_HISTORY_LABEL: Final = b"CipherMQ/2 group history\0"
+_NONCE: Final = bytes(12)
+_SUITES: Final = {int(suite): suite for suite in Suite}
+_P256_ORDER: Final = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551
+_U16: Final = struct.Struct(">H")
+
+
+class GroupKey(NamedTuple):
+    """One of a group's keys, present or former."""
+
+    suite: Suite
+    secret: bytes
+
+    @classmethod
+    def create(cls, suite: Suite) -> GroupKey:
+        """Make a new key."""
+        return cls(suite, secrets.token_bytes(SECRET_SIZE))
+
+    def opener(self) -> FileOpener:
+        """The private key, which opens what was sealed to the group."""
+        info = _KEY_LABEL + bytes([self.suite])
+        size = self.suite.private_key_size
+        if self.suite is Suite.P256:
+            number = int.from_bytes(_derive(self.secret, info, size + 16))
+            return FileOpener(self.suite, (number % (_P256_ORDER - 1) + 1).to_bytes(size))
+        return FileOpener(self.suite, _derive(self.secret, info, size))
+
+
+def wrap(group: str, key: GroupKey, member: ReceiverKey) -> GroupMember:
+    """A member with the group's secret. `KeyRecordMalformed` when the member's key can't be
+    used."""
+    info = _wrap_info(group, key.opener().key_id, member.client, member.key_id)
+    wrapped = keys.wrap(member.suite, member.public_key, key.secret, info)
+    return GroupMember(member.client, WrappedSecret(member.suite, member.key_id, wrapped))
+
+
+def encrypt_former(group: str, present: GroupKey, former: Sequence[GroupKey]) -> bytes:
+    """Encrypt the `former` keys, the newest first, for those who have the `present` one. It has to
+    be new: no key may encrypt two lists."""
+    plain = b"".join(bytes([key.suite]) + key.secret for key in former)
+    return _history_cipher(present).encrypt(_NONCE, plain, _named(group, present.opener().key_id))
+
+
+def open_keys(
+    record: GroupRecord, client: str, secret: WrappedSecret, opener: Opener
+) -> tuple[GroupKey, ...]:
+    """All keys of the group, the present one first, from the `secret` of its member `client`;
+    `opener` is the key that it is wrapped for.
+
+    Raises `KeyRecordMalformed` when the owner has made the record wrongly, `TokenAway`. It may wait
+    for a token.
+    """
+    group = record.group
+    group_key_id = keys.key_id(record.suite, record.public_key)
+    info = _wrap_info(group, group_key_id, client, secret.key_id)
+    try:
+        present = GroupKey(record.suite, opener.unwrap(secret.wrap, info))
+    except WrapRefused as error:
+        raise KeyRecordMalformed(
+            f"the secret of the group {group!r} can't be opened by {client!r}: its owner "
+            "must make another record (`ciphermq groups renew`)"
+        ) from error
+    if present.opener().public_key != record.public_key:
+        raise KeyRecordMalformed(f"the group {group!r} has another key than its members got")
+    try:
+        plain = _history_cipher(present).decrypt(
+            _NONCE, record.former_keys, _named(group, group_key_id)
+        )
+        former = [
+            GroupKey(_SUITES[plain[at]], plain[at + 1 : at + FORMER_KEY_SIZE])
+            for at in range(0, len(plain), FORMER_KEY_SIZE)
+        ]
+    except (InvalidTag, KeyError):
+        raise KeyRecordMalformed(f"the former keys of the group {group!r} are damaged") from None
+    return (present, *former)
+
+
+def _wrap_info(group: str, group_key_id: bytes, member: str, key_id: bytes) -> bytes:
+    return _WRAP_LABEL + _named(group, group_key_id) + _named(member, key_id)
+
+
+def _named(name: str, key_id: bytes) -> bytes:
+    encoded = name.encode()
+    return _U16.pack(len(encoded)) + encoded + key_id
+
+
+def _history_cipher(key: GroupKey) -> AESGCM:
+    return AESGCM(_derive(key.secret, _HISTORY_LABEL, 32))
+
+
+def _derive(secret: bytes, info: bytes, size: int) -> bytes:
+    return HKDF(algorithm=hashes.SHA256(), length=size, salt=None, info=info).derive(secret)

@@ -1,0 +1,196 @@
+"""Opens a sealed batch: verifies everything about it, then decrypts its messages."""
+
+from __future__ import annotations
+
+import hmac
+import time
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+from ciphermq.crypto.keystore.guarded import Guarded
+from ciphermq.crypto.keystore.keyring import Keyring
+from ciphermq.crypto.pki.verify import ChainVerifier, SignerInfo
+from ciphermq.crypto.sealing import derivation
+from ciphermq.crypto.sealing.verify import Verified, verify
+from ciphermq.errors import BodyRefused, CommitmentMismatch, WrapRefused
+from ciphermq.protocol import body as body_codec
+from ciphermq.protocol import envelope as envelope_codec
+from ciphermq.protocol.body import Messages
+from ciphermq.protocol.envelope import Buffer, Envelope, Header
+
+_REMEMBERED: Final = 1024
+"""Session keys kept for redeliveries: more than the batches that a receiver is given at once."""
+
+
+class OpenedBatch(msgspec.Struct, frozen=True):
+    """A batch that passed every check. Nothing in it is unverified."""
+
+    header: Header
+    messages: Messages
+    signer: SignerInfo
+    """The sender's certificate; ``signer.client_id`` equals ``header.sender``."""
+    digest: bytes
+    """32 bytes, the same for equal batches only. It tells a redelivery from another batch to which
+    a faulty sender gave the same id."""
+
+
+class SessionKeys:
+    """A cache of unwrapped session keys, so that a redelivered batch is not unwrapped again.
+
+    This saves the most time with a slow token. Everything else about the batch is verified again.
+    Threads may share a cache."""
+
+    def __init__(
+        self,
+        size: int = _REMEMBERED,
+        lifetime: float | None = None,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        """Keep the latest `size` keys, each for `lifetime` seconds of `clock`; None: without a time
+        limit."""
+        self._size = size
+        self._lifetime = lifetime
+        self._clock = clock
+        self._keys: Guarded[bytes, tuple[float, bytes]] = Guarded()
+        """By the time they were added, the oldest first."""
+
+    def get(self, name: bytes) -> bytes | None:
+        """The session key stored under `name`; None when there is none."""
+        self.prune()
+        with self._keys.lock() as keys:
+            known = keys.get(name)
+        return known[1] if known is not None else None
+
+    def put(self, name: bytes, session_key: bytes) -> None:
+        """Store a session key under `name`."""
+        with self._keys.lock() as keys:
+            keys.pop(name, None)
+            keys[name] = (self._clock(), session_key)
+            while len(keys) > self._size:
+                del keys[next(iter(keys))]
+
+    def prune(self) -> None:
+        """Remove the keys whose lifetime is over."""
+        if self._lifetime is None:
+            return
+        oldest = self._clock() - self._lifetime
+        with self._keys.lock() as keys:
+            for name in [name for name, (since, _) in keys.items() if since <= oldest]:
+                del keys[name]
+
+    def __len__(self) -> int:
+        with self._keys.lock() as keys:
+            return len(keys)
+
+
+class VerifiedBatch:
+    """A batch whose signature, receiver and times were checked. It is not decrypted yet.
+
+    Each step has a method of its own, because `unwrap` uses the private key, which may be on a slow
+    token: a program with an event loop calls it in a thread."""
+
+    def __init__(self, envelope: Envelope, verified: Verified, receiver: str) -> None:
+        """Use `verify_batch`."""
+        self.header = envelope.header
+        self._envelope = envelope
+        self._verified = verified
+        self._receiver = receiver
+        self._ref = envelope.header.receivers[verified.index]
+        self._name = verified.bound + self._ref.key_id
+
+    def known(self, session_keys: SessionKeys) -> bytes | None:
+        """The session key from the cache; None when it is not there."""
+        return session_keys.get(self._name)
+
+    def blocks(self, keyring: Keyring) -> bool:
+        """Whether `unwrap` waits for a device when the session key is not known; raises
+        `KeyMissing`."""
+        return keyring.find(self._ref.key_id).blocking
+
+    def unwrap(self, keyring: Keyring, session_keys: SessionKeys | None = None) -> bytes:
+        """Unwrap the session key (step 7). Raises `KeyMissing`, `WrapRefused`, `TokenAway`."""
+        if session_keys is not None and (known := session_keys.get(self._name)) is not None:
+            return known
+        ref = self._ref
+        opener = keyring.find(ref.key_id)
+        if opener.suite is not ref.suite:
+            raise WrapRefused(
+                f"the batch uses key {ref.key_id.hex()} with suite {ref.suite.name}; it is one of "
+                f"suite {opener.suite.name}"
+            )
+        info = derivation.wrap_info(self._envelope.header_bytes, ref.client, ref.key_id)
+        session_key = opener.unwrap(self._envelope.wrap_of(self._verified.index), info)
+        if session_keys is not None:
+            session_keys.put(self._name, session_key)
+        return session_key
+
+    def open(self, session_key: bytes) -> OpenedBatch:
+        """Decrypt the messages (steps 8 to 10). Raises a kind of `BatchError`."""
+        envelope, verified = self._envelope, self._verified
+        # 8. The header commits to this session key. Without this check a sender could make one body
+        # that two receivers decrypt to two different texts.
+        batch_keys = derivation.derive(session_key)
+        if not hmac.compare_digest(batch_keys.commitment, envelope.header.commitment):
+            raise CommitmentMismatch(
+                f"{envelope.header.sender!r} wrapped another session key for {self._receiver!r} "
+                "than the one that the batch is sealed with"
+            )
+        # 9. The body decrypts with this key, this header and these wraps.
+        try:
+            plaintext = AESGCM(batch_keys.body).decrypt(
+                derivation.BODY_NONCE, envelope.body, verified.bound
+            )
+        except InvalidTag:
+            raise BodyRefused("the body can't be decrypted with its session key") from None
+        # 10. The plaintext is well formed and has as many messages as the header says: the broker
+        # counts credit and quotas by the header.
+        messages = body_codec.decode(plaintext)
+        if len(messages) != envelope.header.count:
+            raise BodyRefused(
+                f"the body holds {len(messages)} messages, the header says {envelope.header.count}"
+            )
+        return OpenedBatch(envelope.header, messages, verified.signer, verified.digest)
+
+
+def verify_batch(
+    sealed: Buffer,
+    *,
+    receiver: str,
+    verifier: ChainVerifier,
+    now_ms: int,
+    label: bytes = derivation.SIGNATURE_LABEL,
+) -> VerifiedBatch:
+    """Verify `sealed` for the client `receiver`. Needs no private key. `label`: what such a batch
+    is signed for.
+
+    Raises a kind of `BatchError` when the batch is at fault and belongs in the dead letters, and a
+    kind of `ReceiverFault` when this machine can't check the batch now.
+    """
+    # 0. The batch is well formed and within the limits, and its version and suites are known.
+    envelope = envelope_codec.parse(sealed)
+    # 1 to 6. Certificate, sender, receiver, times and signature: see `verify`.
+    verified = verify(envelope, receiver=receiver, verifier=verifier, now_ms=now_ms, label=label)
+    return VerifiedBatch(envelope, verified, receiver)
+
+
+def open_batch(
+    sealed: Buffer,
+    *,
+    receiver: str,
+    keyring: Keyring,
+    verifier: ChainVerifier,
+    now_ms: int,
+    session_keys: SessionKeys | None = None,
+) -> OpenedBatch:
+    """Open `sealed` for the client `receiver`: verify it, unwrap its session key and decrypt it.
+
+    Raises a kind of `BatchError` when the batch is at fault and belongs in the dead letters, and a
+    kind of `ReceiverFault` when this machine can't check or open the batch now.
+    """
+    batch = verify_batch(sealed, receiver=receiver, verifier=verifier, now_ms=now_ms)
+    # 7. The session key is unwrapped with the receiver's private key.
+    return batch.open(batch.unwrap(keyring, session_keys))

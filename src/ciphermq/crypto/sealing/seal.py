@@ -1,0 +1,140 @@
+"""Seals messages into a batch."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Iterable, Sequence
+
+import msgspec
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+from ciphermq.crypto.keystore import keys
+from ciphermq.crypto.keystore.interface import Signer
+from ciphermq.crypto.sealing import derivation
+from ciphermq.protocol import envelope
+from ciphermq.protocol.body import Body
+from ciphermq.protocol.envelope import HeaderTemplate, ReceiverRef
+from ciphermq.protocol.message import OutgoingMessage
+from ciphermq.protocol.suites import SESSION_KEY_SIZE, Suite
+
+
+class ReceiverKey(msgspec.Struct, frozen=True):
+    """A receiver's public key, which the caller has verified (`ciphermq.crypto.key_records`)."""
+
+    client: str
+    key_id: bytes
+    suite: Suite
+    public_key: bytes
+
+
+class BatchSealer:
+    """Seals the batches that one sender sends to the same receivers by the same route.
+
+    All that these have in common is encoded and checked once."""
+
+    def __init__(
+        self,
+        *,
+        sender: str,
+        signer: Signer,
+        receivers: Iterable[ReceiverKey],
+        exchange: str,
+        routing_key: str,
+        label: bytes = derivation.SIGNATURE_LABEL,
+    ) -> None:
+        """`sender` is the client id in the signer's certificate. `label`: what the batches are
+        signed for.
+
+        Raises `BatchTooLarge` for too many receivers, and `UsageError` for a header that a broker
+        would refuse (a receiver named twice, a bad name)."""
+        self._signer = signer
+        self._label = label
+        self._receivers = sorted(receivers, key=lambda receiver: receiver.client)
+        self._header = HeaderTemplate(
+            sender,
+            signer.certificate_sha256,
+            exchange,
+            routing_key,
+            tuple(
+                ReceiverRef(receiver.client, receiver.key_id, receiver.suite)
+                for receiver in self._receivers
+            ),
+        )
+
+    def seal(
+        self,
+        body: Body,
+        *,
+        batch_id: bytes,
+        created_ms: int,
+        expires_ms: int = 0,
+        session_key: bytes | None = None,
+    ) -> bytes:
+        """Seal messages into a batch.
+
+        Sealing the same messages again gives other bytes, so keep the result for a retry.
+
+        `session_key`: 32 new random bytes, for a caller that derives other keys from them, too; it
+        must be used for one batch only. Raises `KeyRecordMalformed` for a public key that can't be
+        used, `UsageError` for an id or a time that a broker would refuse."""
+        session_key = session_key or secrets.token_bytes(SESSION_KEY_SIZE)
+        batch_keys = derivation.derive(session_key)
+        header_bytes = self._header.encode(
+            batch_id, created_ms, expires_ms, body.count, batch_keys.commitment
+        )
+        wraps = b""
+        for receiver in self._receivers:
+            info = derivation.wrap_info(header_bytes, receiver.client, receiver.key_id)
+            wraps += keys.wrap(receiver.suite, receiver.public_key, session_key, info)
+        return assemble(header_bytes, wraps, batch_keys.body, body.data, self._signer, self._label)
+
+
+def seal(
+    messages: Body | Sequence[OutgoingMessage],
+    *,
+    sender: str,
+    signer: Signer,
+    receivers: Iterable[ReceiverKey],
+    exchange: str,
+    routing_key: str,
+    batch_id: bytes,
+    created_ms: int,
+    expires_ms: int = 0,
+    session_key: bytes | None = None,
+    label: bytes = derivation.SIGNATURE_LABEL,
+) -> bytes:
+    """Seal messages into a single batch; see `BatchSealer`. `BatchTooLarge` when they don't fit."""
+    sealer = BatchSealer(
+        sender=sender,
+        signer=signer,
+        receivers=receivers,
+        exchange=exchange,
+        routing_key=routing_key,
+        label=label,
+    )
+    return sealer.seal(
+        messages if isinstance(messages, Body) else Body.of(messages),
+        batch_id=batch_id,
+        created_ms=created_ms,
+        expires_ms=expires_ms,
+        session_key=session_key,
+    )
+
+
+def assemble(
+    header_bytes: bytes,
+    wraps: bytes,
+    body_key: bytes,
+    plaintext: bytes,
+    signer: Signer,
+    label: bytes = derivation.SIGNATURE_LABEL,
+) -> bytes:
+    """Encrypt the body, sign the batch and put its parts together. This draws no random bytes.
+
+    This is separate from `BatchSealer` so that test vectors can fix every byte. Nothing else may
+    call it: two bodies encrypted with one key would give both away.
+    """
+    bound = derivation.binding(header_bytes, wraps)
+    body = AESGCM(body_key).encrypt(derivation.BODY_NONCE, plaintext, bound)
+    signature = signer.sign(derivation.signed_bytes(bound, body, label))
+    return envelope.join(header_bytes, wraps, body, signer.chain, signature)

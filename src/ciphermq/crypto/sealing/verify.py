@@ -1,0 +1,108 @@
+"""Checks a batch before it is opened: its certificate, sender, receiver, times and signature. Needs
+no private key.
+
+The checks are in a fixed order, and each has an error of its own. After a `BatchError`, which
+blames the batch, the batch goes to the dead letters. After a `ReceiverFault`, which blames this
+machine, the receiver stops. The order matters for that: step 2 finds a clock that is far off by the
+dates of the CRL, before step 5 could call every batch expired or too new.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from typing import Final
+
+import msgspec
+
+from ciphermq._common import limits
+from ciphermq.crypto.pki.verify import ChainVerifier, SignerInfo
+from ciphermq.crypto.sealing import derivation
+from ciphermq.errors import (
+    BadSignature,
+    BatchExpired,
+    BatchFromTheFuture,
+    NotForThisReceiver,
+    SenderMismatch,
+)
+from ciphermq.protocol.envelope import Envelope, Header
+
+_SKEW_MS: Final = limits.CLOCK_SKEW * 1000
+
+
+class Verified(msgspec.Struct, frozen=True):
+    """The result of verifying a batch that passed every check."""
+
+    signer: SignerInfo
+    index: int
+    """This receiver's index among the batch's receivers."""
+    bound: bytes
+    """H, the hash of everything in the batch but its body."""
+    digest: bytes
+    """SHA-256 of the signed bytes: the same for equal batches only."""
+
+
+def verify(
+    envelope: Envelope,
+    *,
+    receiver: str,
+    verifier: ChainVerifier,
+    now_ms: int,
+    label: bytes = derivation.SIGNATURE_LABEL,
+) -> Verified:
+    """Do steps 1 to 6 of opening a batch; raises a `BatchError` or a `ReceiverFault`."""
+    header = envelope.header
+    # 1, 2. The chain leads to the trusted CA, and the sender's certificate may sign and was valid
+    # when the batch was made. It must not be revoked now, whatever creation time the header has:
+    # the holder of a revoked certificate could write any.
+    signer = verifier.check_signer(envelope.chain, header.created_ms, now_ms)
+    # 3. The header names exactly this certificate and its holder. Another client's genuine
+    # certificate, or another one of the same client, is refused.
+    _check_sender(header, signer)
+    # 4. The batch was sealed to this receiver. This refuses a batch for others that a broker puts
+    # in this receiver's queue.
+    index = _own_index(header, receiver)
+    # 5. The batch has not expired and is not from the future. Its age alone is no reason to refuse
+    # it: the Inbox tells new batches from repeated ones, and knows how far back it remembers.
+    _check_times(header, now_ms)
+    # 6. The signature covers every byte of header, wraps and body. It is checked last because it is
+    # the only expensive check.
+    bound = derivation.binding(envelope.header_bytes, envelope.wraps)
+    signed = derivation.signed_bytes(bound, envelope.body, label)
+    if not signer.verifies(envelope.signature, signed):
+        raise BadSignature(
+            f"the signature of {header.sender!r} does not fit batch {header.batch_id.hex()}: it "
+            "was changed on the way"
+        )
+    return Verified(signer, index, bound, hashlib.sha256(signed).digest())
+
+
+def _check_sender(header: Header, signer: SignerInfo) -> None:
+    if header.certificate_sha256 != signer.certificate_sha256:
+        raise SenderMismatch(
+            f"the batch of {header.sender!r} was made with another certificate than the one it "
+            "carries"
+        )
+    if header.sender != signer.client_id:
+        raise SenderMismatch(
+            f"the batch says it is from {header.sender!r}, its certificate is that of "
+            f"{signer.client_id!r}"
+        )
+
+
+def _own_index(header: Header, receiver: str) -> int:
+    for index, ref in enumerate(header.receivers):
+        if ref.client == receiver:
+            return index
+    names = ", ".join(ref.client for ref in header.receivers)
+    raise NotForThisReceiver(f"the batch was sealed for {names}; this is {receiver}")
+
+
+def _check_times(header: Header, now_ms: int) -> None:
+    age_ms = now_ms - header.created_ms
+    if age_ms < -_SKEW_MS:
+        raise BatchFromTheFuture(
+            f"the batch was made {-age_ms // 1000} s after the time of this machine's clock; "
+            f"clocks may differ by {limits.CLOCK_SKEW} s"
+        )
+    if header.expires_ms and now_ms >= header.expires_ms:
+        raise BatchExpired(f"the batch expired {(now_ms - header.expires_ms) // 1000} s ago")

@@ -1,0 +1,438 @@
+"""The plaintext of a batch: all its messages, in columns.
+
+::
+
+    plaintext  = u8 layout (1 or 2) | u16 count | count * u64 sent | count * u32 len(properties)
+                 | count * u32 len(payload) | properties ... | payloads ...
+    properties = nothing, when there is neither content type nor header; else
+                 str content type | u16 n | n * (str key | str value)       each key once
+    str        = u16 length | UTF-8
+
+The messages are in columns because both ends run in an interpreter: a thousand messages are packed
+and found again in a few steps over arrays, and a payload is only copied when it is asked for.
+Integers are big-endian, `sent` is in milliseconds since 1970 (to the end of the year 9999). The
+lengths must add up to the whole, so each batch has exactly one encoding.
+
+Layout 2 is that of a message which announces a large payload. Programs of 2.0.0a1 know no
+such messages: they refuse this layout, and make the batch a dead letter.
+
+The first message may have two more headers: `LIST_HEADER` with a CRL of the sender's CA, and
+`NUMBER_HEADER` with the numbers of the sender's CRLs. A broker that withholds a CRL can't remove
+them from the batch. They are no part of the message and are removed here; releases that don't know
+them show them as headers.
+
+The receiver has verified the sender before it decodes these bytes, but a verified sender can still
+be faulty or hostile. So everything is checked at once, and callers need no further checks. Any
+fault raises `BodyRefused`.
+"""
+
+from __future__ import annotations
+
+import base64
+import re
+import struct
+import sys
+from array import array
+from collections.abc import Iterator, Mapping, Sequence
+from functools import lru_cache
+from io import BytesIO
+from itertools import accumulate
+from pathlib import Path
+from types import MappingProxyType
+from typing import Final
+
+from ciphermq._common import limits
+from ciphermq.errors import BatchTooLarge, BodyRefused, UsageError
+from ciphermq.protocol.envelope import MAX_TIME_MS
+from ciphermq.protocol.message import NO_PROPERTIES, OpenedMessage, OutgoingMessage, Properties
+
+LAYOUT: Final = 1
+ANNOUNCING: Final = 2
+"""The layout of a message that announces a large payload."""
+HEAD_SIZE: Final = 3
+MESSAGE_OVERHEAD: Final = 16
+"""Bytes per message beside its properties and its payload: a time and two lengths."""
+
+LIST_HEADER: Final = "ciphermq-revocation-list"
+"""The header's value is the list (DER) in base64."""
+NUMBER_HEADER: Final = "ciphermq-crl-number"
+"""The header's value is ``CA.NUMBER`` for each CA, with commas between them. CA is the first 16
+hexadecimal digits of the SHA-256 of its certificate."""
+_NUMBERS: Final = re.compile(r"[0-9a-f]{16}\.[0-9]{1,49}(,[0-9a-f]{16}\.[0-9]{1,49})*")
+_NO_NUMBERS: Final[Mapping[str, int]] = MappingProxyType({})
+
+_HEAD: Final = struct.Struct(">BH")
+_U16: Final = struct.Struct(">H")
+_SWAP: Final = sys.byteorder == "little"
+
+
+class Body:
+    """A batch's plaintext, ready to be sealed. Its `data` can be kept, and sealed later."""
+
+    __slots__ = ("count", "data")
+
+    def __init__(self, data: bytes) -> None:
+        """Take the `data` of an earlier `Body`; `UsageError` when it is no batch's plaintext."""
+        try:
+            self.count = len(decode(data))
+        except BodyRefused as error:
+            raise UsageError(f"these bytes can't be sealed: {error}") from error
+        self.data = data
+
+    @classmethod
+    def of(cls, messages: Sequence[OutgoingMessage], layout: int = LAYOUT) -> Body:
+        """Encode messages. `BatchTooLarge` names the limit that they exceed."""
+        payloads, properties, sent = [], [], []
+        for message in messages:
+            payloads.append(message.payload)
+            properties.append(
+                encode_properties(message.content_type, message.headers)
+                if message.headers or message.content_type
+                else b""
+            )
+            sent.append(message.sent_ms)
+        return cls._pack(payloads, properties, sent, layout)
+
+    @classmethod
+    def of_payloads(cls, payloads: Sequence[bytes], sent_ms: int) -> Body:
+        """Encode messages without properties that all have the same sent time."""
+        return cls._pack(payloads, [], [sent_ms])
+
+    @classmethod
+    def _pack(
+        cls,
+        payloads: Sequence[bytes],
+        properties: list[bytes],
+        sent: list[int],
+        layout: int = LAYOUT,
+    ) -> Body:
+        """`properties` and `sent`: none and one when they are the same for all."""
+        count = len(payloads)
+        if not 0 < count <= limits.MAX_BATCH_MESSAGES:
+            raise BatchTooLarge(
+                f"a batch has 1 to {limits.MAX_BATCH_MESSAGES} messages; these are {count}"
+            )
+        if min(sent) < 0 or max(sent) > MAX_TIME_MS:
+            raise UsageError("a message's sent time is before 1970 or beyond the year 9999")
+        payload_sizes = list(map(len, payloads))
+        property_sizes = list(map(len, properties))
+        size = HEAD_SIZE + MESSAGE_OVERHEAD * count + sum(payload_sizes) + sum(property_sizes)
+        if size > limits.MAX_PLAINTEXT:
+            raise BatchTooLarge(
+                f"{count} messages take {size} bytes; a batch has {limits.MAX_PLAINTEXT} at most"
+            )
+        columns = array("Q", sent), array("I", property_sizes or [0]), array("I", payload_sizes)
+        if _SWAP:
+            for column in columns:
+                column.byteswap()
+        body = cls.__new__(cls)
+        body.count = count
+        times, lengths, payload_lengths = columns
+        body.data = b"".join(
+            (
+                _HEAD.pack(layout, count),
+                times * (count // len(times)),
+                lengths * (count // len(lengths)),
+                payload_lengths,
+                *properties,
+                *payloads,
+            )
+        )
+        return body
+
+    def with_list(self, der: bytes) -> Body | None:
+        """The same messages with a CRL for the receivers; None when it doesn't fit."""
+        return self._with_header(LIST_HEADER, base64.b64encode(der).decode())
+
+    def with_crl_numbers(self, numbers: Mapping[str, int]) -> Body | None:
+        """The same messages with the numbers of the sender's CRLs, by CA; None when they don't
+        fit."""
+        value = ",".join(f"{issuer}.{number}" for issuer, number in numbers.items())
+        return self._with_header(NUMBER_HEADER, value)
+
+    def _with_header(self, name: str, value: str) -> Body | None:
+        start = HEAD_SIZE + MESSAGE_OVERHEAD * self.count
+        at = HEAD_SIZE + 8 * self.count
+        size = int.from_bytes(self.data[at : at + 4], "big")
+        try:
+            if size:
+                first = decode_properties(self.data[start : start + size])
+                headers = {**first.headers, name: value}
+                properties = _encode_properties(first.content_type or "", headers)
+            else:
+                properties = _encode_header(name, value)
+        except BatchTooLarge:
+            return None
+        # The header alone must not make a batch too large for older receivers.
+        larger = len(self.data) > limits.COMMON_PLAINTEXT
+        most = limits.MAX_PLAINTEXT if larger else limits.COMMON_PLAINTEXT
+        if len(self.data) + len(properties) - size > most:
+            return None
+        body = Body.__new__(Body)
+        body.count = self.count
+        body.data = b"".join(
+            (
+                self.data[:at],
+                len(properties).to_bytes(4, "big"),
+                self.data[at + 4 : start],
+                properties,
+                memoryview(self.data)[start + size :],
+            )
+        )
+        return body
+
+
+class Messages:
+    """The messages of an opened batch. A payload is copied when it is asked for."""
+
+    __slots__ = (
+        "_bounds",
+        "_plaintext",
+        "_properties",
+        "_sent",
+        "_sizes",
+        "crl_numbers",
+        "revocation_list",
+    )
+
+    in_pieces = False
+    """Whether the payload came in pieces, after the batch."""
+    file: Path | None = None
+    """The file that has the payload; None: it is in memory."""
+
+    def __init__(
+        self,
+        plaintext: bytes,
+        sent: array[int],
+        properties: list[Properties] | None,
+        sizes: array[int],
+    ) -> None:
+        """`sizes`: of the payloads, which end with the plaintext."""
+        self._plaintext = plaintext
+        self._sent = sent
+        self._properties = properties
+        self._sizes = sizes
+        self._bounds: list[int] | None = None
+        """The offset of each payload, and the end of the plaintext."""
+        self.revocation_list = _take_list(properties) if properties else None
+        """A CRL (DER) that the sender passed on, not verified; None when there is none."""
+        self.crl_numbers = _take_numbers(properties) if properties else _NO_NUMBERS
+        """The numbers that the sender states for its CRLs, by CA."""
+
+    def __len__(self) -> int:
+        return len(self._sent)
+
+    def __getitem__(self, index: int) -> OpenedMessage:
+        return OpenedMessage(self.payload(index), self.properties(index), self._sent[index])
+
+    def __iter__(self) -> Iterator[OpenedMessage]:
+        return map(self.__getitem__, range(len(self)))
+
+    @property
+    def plaintext(self) -> bytes:
+        """The bytes given to `decode`; an Inbox that stores payloads keeps them unchanged."""
+        return self._plaintext
+
+    @property
+    def sizes(self) -> Sequence[int]:
+        """The bytes of each payload."""
+        return self._sizes
+
+    def payload(self, index: int) -> bytes:
+        """The payload of message `index`, from 0; `IndexError` beyond the batch."""
+        if index < 0:
+            raise IndexError(f"no message has the index {index}")
+        bounds = self._bounds
+        if bounds is None:
+            start = len(self._plaintext) - sum(self._sizes)
+            bounds = self._bounds = list(accumulate(self._sizes, initial=start))
+        return self._plaintext[bounds[index] : bounds[index + 1]]
+
+    def payloads(self) -> list[bytes]:
+        """All payloads, in order."""
+        # Half the time of a loop over slices.
+        stream = BytesIO(self._plaintext)
+        stream.seek(len(self._plaintext) - sum(self._sizes))
+        return list(map(stream.read, self._sizes))
+
+    def properties(self, index: int) -> Properties:
+        """Content type and headers of message `index`."""
+        return NO_PROPERTIES if self._properties is None else self._properties[index]
+
+    def sent_ms(self, index: int) -> int:
+        """When the sender's application handed over message `index`, in milliseconds since 1970."""
+        return self._sent[index]
+
+
+def decode(plaintext: bytes) -> Messages:
+    """Decode a batch's messages; `BodyRefused` when any part is not well formed."""
+    size = len(plaintext)
+    if not HEAD_SIZE <= size <= limits.MAX_PLAINTEXT:
+        raise BodyRefused(f"a batch's plaintext can't have {size} bytes")
+    layout, count = _HEAD.unpack_from(plaintext)
+    if not LAYOUT <= layout <= ANNOUNCING:
+        raise BodyRefused(f"the body has layout {layout}; this program knows 1 and 2")
+    if not 0 < count <= limits.MAX_BATCH_MESSAGES:
+        raise BodyRefused(f"the body says it has {count} messages")
+    columns = HEAD_SIZE + MESSAGE_OVERHEAD * count
+    if columns > size:
+        raise BodyRefused(f"the body is too short for its {count} messages")
+    sent = _take_column("Q", plaintext, HEAD_SIZE, 8 * count)
+    property_sizes = _take_column("I", plaintext, HEAD_SIZE + 8 * count, 4 * count)
+    payload_sizes = _take_column("I", plaintext, HEAD_SIZE + 12 * count, 4 * count)
+    payloads = columns + sum(property_sizes)
+    if payloads + sum(payload_sizes) != size:
+        raise BodyRefused(f"the messages' lengths do not add up to the body's {size} bytes")
+    if max(sent) > MAX_TIME_MS:
+        raise BodyRefused("a message's sent time is beyond the year 9999")
+    properties = _decode_all(plaintext, columns, property_sizes) if payloads > columns else None
+    if layout == ANNOUNCING and properties is None:
+        raise BodyRefused("a body of layout 2 announces a payload; this one has no headers")
+    return Messages(plaintext, sent, properties, payload_sizes)
+
+
+def encoded_size(message: OutgoingMessage, most: int = limits.MAX_PLAINTEXT) -> int:
+    """The bytes that `message` adds to a plaintext. `BatchTooLarge` when none of `most` bytes could
+    hold it."""
+    properties = b""
+    if message.headers or message.content_type:
+        properties = encode_properties(message.content_type, message.headers)
+    size = MESSAGE_OVERHEAD + len(properties) + len(message.payload)
+    if size > most - HEAD_SIZE:
+        raise BatchTooLarge(
+            f"a message of {len(message.payload)} bytes is too large: with its headers and "
+            f"framing it takes {size}, {most - HEAD_SIZE} at most. A sender's "
+            "`send` and `send_file` take any size"
+        )
+    return size
+
+
+# --- properties -------------------------------------------------------------------------------
+
+
+def encode_properties(content_type: str | None, headers: Mapping[str, str]) -> bytes:
+    """Encode content type and headers; no bytes at all when there are neither.
+
+    `BatchTooLarge` when they exceed a limit, `UsageError` when one is not text."""
+    if not headers:
+        return _encode_content_type(content_type) if content_type else b""
+    return _encode_properties(content_type or "", headers)
+
+
+@lru_cache(maxsize=256)
+def _encode_content_type(content_type: str) -> bytes:
+    # Messages with a content type only are the common case, and most have the same one.
+    return _encode_properties(content_type, {})
+
+
+@lru_cache(maxsize=8)
+def _encode_header(name: str, value: str) -> bytes:
+    # Most messages have no properties beside the CRL's number.
+    return _encode_properties("", {name: value})
+
+
+def _encode_properties(content_type: str, headers: Mapping[str, str]) -> bytes:
+    if len(headers) > limits.MAX_HEADERS:
+        raise BatchTooLarge(f"a message has {len(headers)} headers; {limits.MAX_HEADERS} at most")
+    try:
+        texts = [text.encode() for item in headers.items() for text in item]
+        texts.insert(0, content_type.encode())
+    except (AttributeError, UnicodeEncodeError) as error:
+        raise UsageError(f"a message's content type and headers are text: {error}") from error
+    size = sum(map(len, texts)) + 2 * len(texts) + 2
+    if size > limits.MAX_PROPERTIES:
+        raise BatchTooLarge(
+            f"a message's headers take {size} bytes; {limits.MAX_PROPERTIES} at most"
+        )
+    parts = [part for text in texts for part in (_U16.pack(len(text)), text)]
+    parts.insert(2, _U16.pack(len(headers)))
+    return b"".join(parts)
+
+
+def decode_properties(data: bytes) -> Properties:
+    """Decode what `encode_properties` wrote; `BodyRefused` for anything that it would not write."""
+    if not data:
+        return NO_PROPERTIES
+    if len(data) > limits.MAX_PROPERTIES:
+        raise BodyRefused(f"a message's headers take {len(data)} bytes")
+    content_type, at = _take_text(data, 0)
+    count = int.from_bytes(data[at : at + 2], "big")
+    at += 2
+    if count > limits.MAX_HEADERS:
+        raise BodyRefused(f"a message has {count} headers")
+    headers: dict[str, str] = {}
+    for _ in range(count):
+        key, at = _take_text(data, at)
+        headers[key], at = _take_text(data, at)
+    # A header given twice could be read in two ways: one reader takes the first, another the last.
+    # Properties that are empty must have no bytes at all.
+    if at != len(data) or len(headers) != count or not (content_type or headers):
+        raise BodyRefused("a message's headers are not well formed")
+    return Properties(content_type or None, MappingProxyType(headers))
+
+
+def _decode_all(plaintext: bytes, start: int, sizes: array[int]) -> list[Properties]:
+    """Decode all messages' properties. Few of them differ, so equal ones are decoded once."""
+    if sizes.count(0) == len(sizes) - 1 and sizes[0]:  # a batch with a CRL's number only
+        first = decode_properties(plaintext[start : start + sizes[0]])
+        return [first] + [NO_PROPERTIES] * (len(sizes) - 1)
+    known: dict[bytes, Properties] = {}
+    found = []
+    for size in sizes:
+        data = plaintext[start : start + size]
+        start += size
+        properties = known.get(data)
+        if properties is None:
+            properties = known[data] = decode_properties(data)
+        found.append(properties)
+    return found
+
+
+def _take_list(properties: list[Properties]) -> bytes | None:
+    """Remove the CRL from the first message's headers and return it."""
+    if (text := properties[0].headers.get(LIST_HEADER)) is None:
+        return None
+    try:
+        der = base64.b64decode(text, validate=True)
+    except ValueError:
+        return None  # the application uses a header of this name itself
+    properties[0] = _without(properties[0], LIST_HEADER)
+    return der
+
+
+def _take_numbers(properties: list[Properties]) -> Mapping[str, int]:
+    """Remove the CRLs' numbers from the first message's headers and return them."""
+    text = properties[0].headers.get(NUMBER_HEADER)
+    if text is None or not _NUMBERS.fullmatch(text):
+        return _NO_NUMBERS
+    properties[0] = _without(properties[0], NUMBER_HEADER)
+    return {each[:16]: int(each[17:]) for each in text.split(",")}
+
+
+def _without(properties: Properties, header: str) -> Properties:
+    content_type, headers = properties
+    left = {name: value for name, value in headers.items() if name != header}
+    if not left and not content_type:
+        return NO_PROPERTIES
+    return Properties(content_type, MappingProxyType(left))
+
+
+def _take_text(data: bytes, at: int) -> tuple[str, int]:
+    start = at + 2
+    end = start + int.from_bytes(data[at:start], "big")
+    if end > len(data):
+        raise BodyRefused("a message's headers are cut short")
+    try:
+        return data[start:end].decode(), end
+    except UnicodeDecodeError:
+        raise BodyRefused("a message's headers are not UTF-8") from None
+
+
+# --- columns ----------------------------------------------------------------------------------
+
+
+def _take_column(code: str, data: bytes, at: int, size: int) -> array[int]:
+    column: array[int] = array(code, data[at : at + size])
+    if _SWAP:
+        column.byteswap()
+    return column

@@ -1,0 +1,507 @@
+"""The frames of ``cmq/2``: ``u32 length | u8 type | body``, big-endian, length of type and body.
+
+Four have a fixed binary layout, because every batch needs them::
+
+    PUBLISH   u64 seq | u8 flags (1: restart, 2: due) | u64 due_ms, only if due | sealed batch
+    CONFIRM   u8 kind (0: publish, 1: ack) | u64 number
+              answers all up to `number` that have no other answer
+    DELIVER   u32 consumer | u64 tag | u32 redeliveries | u8 flags (1: redelivered)
+              | u64 published_ms | u16 n | bitmap[n] | u16 m | msgpack DeadInfo[m] | sealed batch
+              flag 2: no sealed batch; it is that in the slot `flags >> 4`, see `takes_repeats`
+    ACK       u64 number | u64 tag | u16 n | bitmap[n]          empty bitmap: all that is left
+
+The others are msgpack maps. Unknown members are ignored, so that both sides can add some. A request
+has an id chosen by its sender; the answer is OK or ERROR with that id. Publishes and acks are
+numbered for each connection, from 1 without gaps; a RETURN answers the publish that it names.
+"""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from typing import Any, ClassVar
+
+import msgspec
+
+from ciphermq._common.audit.entries import TrailHead
+
+Sealed = bytes | bytearray | memoryview
+
+
+class FrameType(IntEnum):
+    """Numbers on the wire; never reused."""
+
+    HELLO = 1
+    OK = 2
+    ERROR = 3
+    PUBLISH = 4
+    CONFIRM = 5
+    RETURN = 6
+    DELIVER = 7
+    ACK = 8
+    NACK = 9
+    DECLARE = 10
+    DELETE = 11
+    BIND = 12
+    UNBIND = 13
+    CONSUME = 14
+    CANCEL = 15
+    CREDIT = 16
+    FETCH = 17
+    PURGE = 18
+    PEEK = 19
+    REDRIVE = 20
+    LIST = 21
+    STATUS = 22
+    TRACE = 23
+    KEY_PUT = 24
+    KEY_GET = 25
+    CRL_GET = 26
+    PING = 27
+    RECONNECT = 28
+    CLOSE = 29
+    CANCELLED = 30
+    CHECK_ACCESS = 31
+    AUDIT_HEAD = 32
+    PAGE = 33
+    READ_PIECE = 34
+    CRL_PUT = 35
+    UPDATE = 36
+
+
+class ConfirmKind(IntEnum):
+    PUBLISH = 0
+    ACK = 1
+
+
+# --- fixed layout ---------------------------------------------------------------------------
+
+
+class PublishFrame(msgspec.Struct, frozen=True):
+    TYPE: ClassVar = FrameType.PUBLISH
+    seq: int
+    restart: bool
+    sealed: Sealed
+    due_ms: int = 0
+    """When the messages may first be delivered; 0: at once. Only for a server whose HELLO has the
+    guarantee `delay`."""
+
+
+class ConfirmFrame(msgspec.Struct, frozen=True):
+    TYPE: ClassVar = FrameType.CONFIRM
+    kind: ConfirmKind
+    number: int
+
+
+class DeliverFrame(msgspec.Struct, frozen=True):
+    TYPE: ClassVar = FrameType.DELIVER
+    consumer: int
+    tag: int
+    redeliveries: int
+    redelivered: bool
+    published_ms: int
+    bitmap: bytes
+    dead: bytes
+    """msgpack of `model.topology.DeadInfo`; empty outside dead-letter queues."""
+    sealed: Sealed
+
+
+class AckFrame(msgspec.Struct, frozen=True):
+    TYPE: ClassVar = FrameType.ACK
+    number: int
+    tag: int
+    bitmap: bytes
+
+
+# --- msgpack --------------------------------------------------------------------------------
+
+
+class Packed(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
+    """Base of all frames whose body is a msgpack map."""
+
+
+class Hello(Packed, frozen=True):
+    """First frame of each side. The client sends its own first."""
+
+    TYPE: ClassVar = FrameType.HELLO
+    version: int = 2
+    software: str = ""
+    now_ms: int = 0
+    """The sender's clock, so that a wrong one is reported at once."""
+    heartbeat_ms: int = 20_000
+    max_plaintext: int = 0
+    """Server only: the plaintext of the largest batch that it takes; 0: `COMMON_PLAINTEXT`."""
+    max_publish_window: int = 0
+    """Server only: how many unconfirmed batches it allows."""
+    guarantees: dict[str, bool] = {}
+    """Server only: the engine's guarantees."""
+    crl_number: int = 0
+    """Server only: the number of the newest CRL."""
+    client: str = ""
+    """Server only: the client id in the client's certificate."""
+    max_payload: int = 0
+    """Server only: the largest payload in bytes, for a server with the guarantee `payloads`."""
+    audit_head: TrailHead | None = None
+    """Server only: the newest entry of its audit trail on disk. The client may then request later
+    ones with AUDIT_HEAD."""
+    takes_crls: dict[str, int] = {}
+    """Server only: the number of its CRL for each CA whose newer CRL it takes with CRL_PUT. A CA
+    is the first 16 hexadecimal digits of the SHA-256 of its certificate."""
+    takes_updates: bool = False
+    """Server only: whether it knows UPDATE."""
+    takes_repeats: bool = False
+    """Client only: whether a DELIVER may leave out a sealed batch that it has just been sent."""
+
+
+class Ok(Packed, frozen=True):
+    TYPE: ClassVar = FrameType.OK
+    request: int
+    result: Any = None
+    """Plain msgpack values, described at each request."""
+    ack_timeout_ms: int | None = None
+    """For CONSUME: the queue's acknowledgement timeout, so that the client can extend it in
+    time."""
+    max_tries: int | None = None
+    """For CONSUME: the queue's limit of tries, for a client that stores messages before it handles
+    them."""
+
+
+class Error(Packed, frozen=True):
+    """Refuses a request; with request 0 it is the reason why the connection closes."""
+
+    TYPE: ClassVar = FrameType.ERROR
+    request: int = 0
+    code: str = "internal"
+    message: str = ""
+
+
+class Return(Packed, frozen=True):
+    """Publish `seq` was not stored; later ones are refused until one is flagged `restart`."""
+
+    TYPE: ClassVar = FrameType.RETURN
+    seq: int
+    code: str
+    message: str = ""
+
+
+class Nack(Packed, frozen=True):
+    """Return messages to the queue, or (not `requeue`) to the dead letters. OK: None, once
+    durable."""
+
+    TYPE: ClassVar = FrameType.NACK
+    request: int
+    tag: int
+    bitmap: bytes = b""
+    requeue: bool = True
+    reason: str = "rejected"
+    detail: str = ""
+    delay_ms: int | None = None
+    """With `requeue`: delay before the next delivery. None: the usual back-off."""
+    tried: bool = True
+    """With `requeue`: whether this counts as a try."""
+
+
+class MessageRoute(Packed, frozen=True):
+    """Where a message goes, as in a batch's header."""
+
+    exchange: str = ""
+    routing_key: str = ""
+    receivers: tuple[str, ...] = ()
+    size: int = 0
+    """The bytes of its payload, if they are known."""
+
+
+class Declare(Packed, frozen=True):
+    """Declare a queue or an exchange. OK: None."""
+
+    TYPE: ClassVar = FrameType.DECLARE
+    request: int
+    queue: dict[str, Any] | None = None
+    """Members of `QueueSpec` except `owner` and `inbox`, which the server decides."""
+    exchange: dict[str, Any] | None = None
+    route: MessageRoute | None = None
+    """For the queue of a payload's pieces: where the message will go that announces the payload.
+    The server refuses now what it would refuse then."""
+
+
+class Update(Packed, frozen=True):
+    """Change properties of a queue. Only for a server whose HELLO had `takes_updates`. OK: None."""
+
+    TYPE: ClassVar = FrameType.UPDATE
+    request: int
+    queue: str
+    properties: dict[str, Any] | None = None
+    """New values for some of `ciphermq.protocol.topology.QUEUE_PROPERTIES`; nil: the default."""
+
+
+class Delete(Packed, frozen=True):
+    """OK: number of messages that were in the queue."""
+
+    TYPE: ClassVar = FrameType.DELETE
+    request: int
+    queue: str | None = None
+    exchange: str | None = None
+    if_empty: bool = False
+    if_unused: bool = False
+
+
+class Bind(Packed, frozen=True):
+    TYPE: ClassVar = FrameType.BIND
+    request: int
+    exchange: str
+    queue: str
+    routing_key: str = ""
+
+
+class Unbind(Packed, frozen=True):
+    TYPE: ClassVar = FrameType.UNBIND
+    request: int
+    exchange: str
+    queue: str
+    routing_key: str = ""
+
+
+class Consume(Packed, frozen=True):
+    """OK: the consumer's number (int)."""
+
+    TYPE: ClassVar = FrameType.CONSUME
+    request: int
+    queue: str
+    name: str = ""
+    credit: int = 0
+    instance: str = ""
+    """The same on all connections of one receiver, and different for every other receiver."""
+    shares: bool = False
+    """The receiver wants few messages at a time, and leaves the rest of a batch to other
+    receivers."""
+
+
+class Cancel(Packed, frozen=True):
+    """End deliveries to this consumer. OK: None."""
+
+    TYPE: ClassVar = FrameType.CANCEL
+    request: int
+    consumer: int
+    release: bool = False
+    """Also return its unsettled messages to the queue, without counting a try: for a receiver that
+    stops."""
+
+
+class Cancelled(Packed, frozen=True):
+    """From the server: it has ended the consumer."""
+
+    TYPE: ClassVar = FrameType.CANCELLED
+    consumer: int
+    code: str
+    message: str = ""
+
+
+class Credit(Packed, frozen=True):
+    """Has no answer."""
+
+    TYPE: ClassVar = FrameType.CREDIT
+    consumer: int
+    messages: int
+
+
+class Fetch(Packed, frozen=True):
+    """DELIVER frames with consumer 0, then OK: number of messages delivered (int)."""
+
+    TYPE: ClassVar = FrameType.FETCH
+    request: int
+    queue: str
+    messages: int = 1
+
+
+class ReadPiece(Packed, frozen=True):
+    """OK: a piece (a sealed batch) of the payload that a message announces. It stays stored."""
+
+    TYPE: ClassVar = FrameType.READ_PIECE
+    request: int
+    tag: int
+    """The message's delivery, which this connection has not settled."""
+    piece: int
+    """Its number, from 1."""
+
+
+class Purge(Packed, frozen=True):
+    """OK: number of messages removed (int)."""
+
+    TYPE: ClassVar = FrameType.PURGE
+    request: int
+    queue: str
+
+
+class Peek(Packed, frozen=True):
+    """OK: list of maps, one for each batch, with what is visible without a key."""
+
+    TYPE: ClassVar = FrameType.PEEK
+    request: int
+    queue: str
+    batches: int = 10
+
+
+class Redrive(Packed, frozen=True):
+    """OK: number of messages moved (int). `queue` is the dead-letter queue; None `messages`:
+    all."""
+
+    TYPE: ClassVar = FrameType.REDRIVE
+    request: int
+    queue: str
+    messages: int | None = None
+
+
+class List(Packed, frozen=True):
+    """OK: list of maps. `what`: queues, exchanges, bindings, consumers, connections."""
+
+    TYPE: ClassVar = FrameType.LIST
+    request: int
+    what: str
+    prefix: str = ""
+    offset: int = 0
+
+
+class Status(Packed, frozen=True):
+    """OK: a map of maps: server, engine, journal, catalog, log."""
+
+    TYPE: ClassVar = FrameType.STATUS
+    request: int
+
+
+class Trace(Packed, frozen=True):
+    """OK: a map of the batch's metadata, or the 1.x message's, or None."""
+
+    TYPE: ClassVar = FrameType.TRACE
+    request: int
+    batch_id: bytes = b""
+    message_id: str = ""
+    """A 1.x message's id, instead of a batch's."""
+
+
+class Page(Packed, frozen=True):
+    """OK: a map with the ``address`` of the broker's page for operators, and a ``token`` that
+    admits a browser as this client, once."""
+
+    TYPE: ClassVar = FrameType.PAGE
+    request: int
+
+
+class KeyPut(Packed, frozen=True):
+    """A signed key record of the client itself, or the record of a group that it owns. Also makes
+    the inbox queue, or the group's queue. OK: None."""
+
+    TYPE: ClassVar = FrameType.KEY_PUT
+    request: int
+    record: bytes
+    group: str = ""
+    """The group's name; empty: it is the client's own record."""
+    replaces: int = 0
+    """The version of the group's record that this one was made from; 0: none."""
+
+
+class KeyGet(Packed, frozen=True):
+    """OK: the newest record of a client or group (bytes)."""
+
+    TYPE: ClassVar = FrameType.KEY_GET
+    request: int
+    client: str
+
+
+class CrlGet(Packed, frozen=True):
+    """OK: the newest CRL (DER bytes)."""
+
+    TYPE: ClassVar = FrameType.CRL_GET
+    request: int
+
+
+class CrlPut(Packed, frozen=True):
+    """Only for a server whose HELLO had `takes_crls`. OK: whether the CRL was newer (bool)."""
+
+    TYPE: ClassVar = FrameType.CRL_PUT
+    request: int
+    crl: bytes
+
+
+class CheckAccess(Packed, frozen=True):
+    """OK: a map of `allowed` (bool), `reason` and `rule` (str): a rule that would allow it, if
+    any."""
+
+    TYPE: ClassVar = FrameType.CHECK_ACCESS
+    request: int
+    client: str
+    action: str
+    """``publish``, ``consume``, ``configure``, ``purge``, ``peek``, ``dead-letter`` or
+    ``administer``."""
+    object: str
+    """``queue:NAME``, ``exchange:NAME`` or ``broker``."""
+
+
+class AuditHead(Packed, frozen=True):
+    """Only for a server whose HELLO had `audit_head`. OK: the current value of the same."""
+
+    TYPE: ClassVar = FrameType.AUDIT_HEAD
+    request: int
+
+
+class Ping(Packed, frozen=True):
+    """OK: None. Either side may send it."""
+
+    TYPE: ClassVar = FrameType.PING
+    request: int
+
+
+class Reconnect(Packed, frozen=True):
+    """From the server: open a new connection, then close this one."""
+
+    TYPE: ClassVar = FrameType.RECONNECT
+    reason: str = ""
+
+
+class Close(Packed, frozen=True):
+    """This side sends no more frames. The other settles what it must, then closes too."""
+
+    TYPE: ClassVar = FrameType.CLOSE
+    reason: str = ""
+    code: str = ""
+
+
+Request = (
+    Nack
+    | Declare
+    | Update
+    | Delete
+    | Bind
+    | Unbind
+    | Consume
+    | Cancel
+    | Fetch
+    | ReadPiece
+    | Purge
+    | Peek
+    | Redrive
+    | List
+    | Status
+    | Trace
+    | KeyPut
+    | KeyGet
+    | CrlGet
+    | CrlPut
+    | CheckAccess
+    | AuditHead
+    | Page
+    | Ping
+)
+Frame = (
+    PublishFrame
+    | ConfirmFrame
+    | DeliverFrame
+    | AckFrame
+    | Hello
+    | Ok
+    | Error
+    | Return
+    | Credit
+    | Cancelled
+    | Reconnect
+    | Close
+    | Request
+)

@@ -1,0 +1,234 @@
+"""The protocol ``cmq/2`` without sockets: bytes in, frames out; frames in, bytes out.
+
+`Cmq2Machine` is one side of a connection. It checks each frame against `rules`, in both directions.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NoReturn
+
+from ciphermq._common import limits
+from ciphermq.errors import (
+    FrameTooLarge,
+    LocalProtocolError,
+    MalformedFrame,
+    RemoteProtocolError,
+    UnknownFrame,
+)
+from ciphermq.protocol.cmq2.codec import (
+    DELIVER_FLAGS,
+    HEAD,
+    LENGTH_SIZE,
+    Buffer,
+    decode,
+    encode,
+)
+from ciphermq.protocol.cmq2.frames import (
+    DeliverFrame,
+    Frame,
+    FrameType,
+    Hello,
+)
+from ciphermq.protocol.cmq2.rules import (
+    AFTER_OWN,
+    AFTER_PEER,
+    FIRST_STATE,
+    LENGTHS,
+    RULES,
+    Role,
+)
+from ciphermq.protocol.cmq2.sequence import NUMBERED, SequenceNumbers
+from ciphermq.protocol.cmq2.slots import (
+    RepeatedBatches,
+)
+
+VERSION: Final = 2
+
+_CARRY_BATCHES: Final = frozenset({int(FrameType.PUBLISH), int(FrameType.DELIVER)})
+_MOVING: Final = frozenset({FrameType.HELLO, FrameType.CLOSE})
+
+
+def new_scratch() -> memoryview:
+    """A buffer for `Cmq2Machine`; all machines of one thread can share it."""
+    return memoryview(bytearray(limits.READ_BUFFER))
+
+
+class Cmq2Machine:
+    """One side of a connection, without sockets or clocks.
+
+    There are two ways to pass received bytes::
+
+        receive_data(data)                            any part of the stream
+        get_buffer() → fill it → buffer_updated(n)    as `asyncio.BufferedProtocol` does
+
+    Bytes first go into a scratch buffer, which is split into frames. An incomplete frame gets a
+    buffer of exactly its length, after its type and length were checked; the rest of it is read
+    straight into that buffer, which becomes the frame's body. So a large batch isn't copied, and
+    idle connections hold no buffer. Machines of one loop can share the scratch buffer, since none
+    keeps anything in it between calls.
+
+    If the peer breaks the protocol, `fault` has the error, after the valid frames before it. No
+    frame follows.
+    """
+
+    def __init__(self, role: Role, scratch: memoryview | None = None) -> None:
+        self.role = role
+        self.ours = FIRST_STATE[role]
+        """State of the direction in which this side sends."""
+        self.theirs = FIRST_STATE[role.peer]
+        """State of the direction in which this side receives."""
+        self.fault: RemoteProtocolError | None = None
+        """How the peer broke the protocol. No frame follows it."""
+        self._scratch = new_scratch() if scratch is None else scratch
+        self._head = b""
+        self._kind = 0
+        self._body: bytearray | None = None
+        self._filled = 0
+        self._events: list[Frame] = []
+        self._numbering = SequenceNumbers()
+        self._repeats: RepeatedBatches | None = None
+        """None unless the client's HELLO has `takes_repeats`."""
+        self._note_states()
+
+    # --- frames in, bytes out ---------------------------------------------------------------
+
+    def send(self, frame: Frame) -> list[Buffer]:
+        """The bytes of `frame` in pieces, to be sent in this order.
+
+        Raises `LocalProtocolError` if this side may not send it now.
+        """
+        kind = frame.TYPE
+        most = self._sendable.get(kind)
+        if most is None:
+            raise LocalProtocolError(
+                f"a {self.role.value} whose direction is {self.ours.value} may not send {kind.name}"
+            )
+        pieces = encode(frame)
+        length = sum(map(len, pieces)) - LENGTH_SIZE
+        if length > most:
+            raise LocalProtocolError(f"a {kind.name} frame of {length} bytes; at most {most}")
+        if isinstance(frame, NUMBERED) and (wrong := self._numbering.check(frame)):
+            raise LocalProtocolError(wrong)
+        if isinstance(frame, DeliverFrame) and frame.bitmap and self._repeats is not None:
+            return self._repeats.encode(frame)
+        if kind in _MOVING:
+            self._note_repeats(frame, self.role)
+            self.ours = AFTER_OWN[self.ours, kind]
+            if kind is FrameType.HELLO:  # the peer may not know of a CLOSE yet
+                self.theirs = AFTER_PEER.get((self.theirs, kind), self.theirs)
+            self._note_states()
+        return pieces
+
+    # --- bytes in, frames out ---------------------------------------------------------------
+
+    @property
+    def mid_frame(self) -> bool:
+        """Whether a frame is incomplete."""
+        return self._body is not None or bool(self._head)
+
+    def receive_data(self, data: Buffer) -> None:
+        """Process the next bytes of the stream."""
+        rest = memoryview(data)
+        while rest:
+            room = self.get_buffer()
+            size = min(len(room), len(rest))
+            room[:size] = rest[:size]
+            self.buffer_updated(size)
+            rest = rest[size:]
+
+    def get_buffer(self) -> memoryview:
+        """Buffer for the next bytes; never empty. Call `buffer_updated` after writing into it."""
+        if self._body is not None:
+            return memoryview(self._body)[self._filled :]
+        return self._scratch[len(self._head) :]
+
+    def buffer_updated(self, size: int) -> None:
+        """`size` bytes were written to the start of the buffer from `get_buffer`."""
+        if self.fault is not None:
+            return
+        try:
+            if self._body is not None:
+                self._fill(self._body, size)
+            else:
+                self._cut(size)
+        except RemoteProtocolError as fault:
+            self.fault = fault
+            self._body, self._head = None, b""
+
+    def events(self) -> list[Frame]:
+        """The frames completed since the last call, oldest first."""
+        events, self._events = self._events, []
+        return events
+
+    def _fill(self, body: bytearray, size: int) -> None:
+        self._filled += size
+        if self._filled == len(body):
+            self._body = None
+            self._take(self._kind, memoryview(body).toreadonly())
+
+    def _cut(self, size: int) -> None:
+        """Decode every complete frame in the scratch buffer, and keep the rest."""
+        scratch, head = self._scratch, self._head
+        scratch[: len(head)] = head
+        at, end = 0, len(head) + size
+        self._head = b""
+        while end - at >= HEAD.size:
+            length, kind = HEAD.unpack_from(scratch, at)
+            # Checked before any memory is allocated for the frame.
+            if not 1 <= length <= self._takeable.get(kind, 0):
+                self._refuse(kind, length)
+            start, stop = at + HEAD.size, at + LENGTH_SIZE + length
+            if stop > end:
+                self._kind, self._filled = kind, end - start
+                self._body = bytearray(length - 1)
+                self._body[: self._filled] = scratch[start:end]
+                return
+            body = scratch[start:stop]
+            if kind in _CARRY_BATCHES:
+                body = memoryview(
+                    bytes(body)
+                )  # a batch is used longer than the scratch buffer's content
+            self._take(kind, body)
+            at = stop
+        self._head = bytes(scratch[at:end])
+
+    def _refuse(self, kind: int, length: int) -> NoReturn:
+        """Raise why a frame of this type and length may not come now."""
+        most = self._takeable.get(kind)
+        if kind not in RULES:
+            raise UnknownFrame(f"a frame of unknown type {kind}, {length} bytes long")
+        name, peer = FrameType(kind).name, self.role.peer.value
+        if most is None:
+            raise RemoteProtocolError(
+                f"a {peer} whose direction is {self.theirs.value} may not send {name}"
+            )
+        if length < 1:
+            raise MalformedFrame(f"a {name} frame of length 0, which doesn't even hold its type")
+        raise FrameTooLarge(f"a {name} frame of {length} bytes; at most {most} are allowed")
+
+    def _take(self, kind: int, body: memoryview) -> None:
+        frame = decode(kind, body)
+        if isinstance(frame, NUMBERED) and (wrong := self._numbering.check(frame)):
+            raise MalformedFrame(wrong)
+        if isinstance(frame, Hello) and frame.version != VERSION:
+            raise RemoteProtocolError(
+                f"the {self.role.peer.value} speaks version {frame.version} of the protocol; "
+                f"this side speaks version {VERSION}"
+            )
+        if isinstance(frame, DeliverFrame) and self._repeats is not None:
+            frame = self._repeats.complete(frame, body[DELIVER_FLAGS])
+        if frame.TYPE in _MOVING:
+            self._note_repeats(frame, self.role.peer)
+            self.theirs = AFTER_OWN[self.theirs, frame.TYPE]
+            self.ours = AFTER_PEER.get((self.ours, frame.TYPE), self.ours)
+            self._note_states()
+        self._events.append(frame)
+
+    def _note_repeats(self, frame: Frame, sender: Role) -> None:
+        if sender is Role.CLIENT and isinstance(frame, Hello) and frame.takes_repeats:
+            self._repeats = RepeatedBatches()
+
+    def _note_states(self) -> None:
+        """Cache what the current states allow."""
+        self._sendable = LENGTHS[self.role, self.ours]
+        self._takeable = LENGTHS[self.role.peer, self.theirs]

@@ -1,0 +1,161 @@
+"""Which frames each side of a ``cmq/2`` connection may send, when, and how long they may be.
+
+Each direction of a connection has its own state, which changes with the frames sent in it and with
+the other side's HELLO and CLOSE::
+
+    client   NEW ──HELLO──► OPEN ──CLOSE──► CLOSED
+    server   WAITING ··the client's HELLO··► NEW ──HELLO──► OPEN ──CLOSE──► CLOSED
+    either   OPEN ··the other's CLOSE··► CLOSING ──CLOSE──► CLOSED
+
+``CLOSING`` restricts only the side that is in it. Frames may cross, so a side that has sent CLOSE
+must still accept all that the other could have sent before receiving it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from enum import Enum
+from typing import Final, NamedTuple
+
+from ciphermq._common import limits
+from ciphermq.protocol.cmq2 import frames
+from ciphermq.protocol.cmq2.frames import (
+    Frame,
+    FrameType,
+)
+
+
+class Role(Enum):
+    """A side of the connection."""
+
+    CLIENT = "client"
+    SERVER = "server"
+
+    @property
+    def peer(self) -> Role:
+        """The other side."""
+        return Role.SERVER if self is Role.CLIENT else Role.CLIENT
+
+
+class ConnectionState(Enum):
+    """The state of one direction of a connection."""
+
+    WAITING = "waiting"
+    """The server's state until the client's HELLO."""
+    NEW = "new"
+    """HELLO comes next."""
+    OPEN = "open"
+    CLOSING = "closing"
+    """The other side has sent CLOSE: settle what is owed, then send CLOSE."""
+    CLOSED = "closed"
+    """CLOSE has been sent; nothing follows."""
+
+
+class FrameRule(NamedTuple):
+    """A frame type's class, and the greatest length for each role (0: not allowed)."""
+
+    frame: type[Frame]
+    client: int
+    server: int
+
+
+_ASK: Final = limits.MAX_REQUEST_FRAME
+
+RULES: Final[Mapping[FrameType, FrameRule]] = {
+    FrameType.HELLO: FrameRule(frames.Hello, _ASK, _ASK),
+    FrameType.OK: FrameRule(frames.Ok, _ASK, limits.MAX_ANSWER_FRAME),
+    FrameType.ERROR: FrameRule(frames.Error, 0, _ASK),
+    FrameType.PUBLISH: FrameRule(frames.PublishFrame, limits.MAX_FRAME, 0),
+    FrameType.CONFIRM: FrameRule(frames.ConfirmFrame, 0, 10),
+    FrameType.RETURN: FrameRule(frames.Return, 0, _ASK),
+    FrameType.DELIVER: FrameRule(frames.DeliverFrame, 0, limits.MAX_FRAME),
+    FrameType.ACK: FrameRule(frames.AckFrame, 19 + limits.MAX_BATCH_MESSAGES // 8, 0),
+    FrameType.NACK: FrameRule(frames.Nack, _ASK, 0),
+    FrameType.DECLARE: FrameRule(frames.Declare, _ASK, 0),
+    FrameType.DELETE: FrameRule(frames.Delete, _ASK, 0),
+    FrameType.BIND: FrameRule(frames.Bind, _ASK, 0),
+    FrameType.UNBIND: FrameRule(frames.Unbind, _ASK, 0),
+    FrameType.CONSUME: FrameRule(frames.Consume, _ASK, 0),
+    FrameType.CANCEL: FrameRule(frames.Cancel, _ASK, 0),
+    FrameType.CREDIT: FrameRule(frames.Credit, _ASK, 0),
+    FrameType.FETCH: FrameRule(frames.Fetch, _ASK, 0),
+    FrameType.PURGE: FrameRule(frames.Purge, _ASK, 0),
+    FrameType.PEEK: FrameRule(frames.Peek, _ASK, 0),
+    FrameType.REDRIVE: FrameRule(frames.Redrive, _ASK, 0),
+    FrameType.LIST: FrameRule(frames.List, _ASK, 0),
+    FrameType.STATUS: FrameRule(frames.Status, _ASK, 0),
+    FrameType.TRACE: FrameRule(frames.Trace, _ASK, 0),
+    FrameType.KEY_PUT: FrameRule(frames.KeyPut, limits.MAX_GROUP_RECORD + _ASK, 0),
+    FrameType.KEY_GET: FrameRule(frames.KeyGet, _ASK, 0),
+    FrameType.CRL_GET: FrameRule(frames.CrlGet, _ASK, 0),
+    FrameType.CRL_PUT: FrameRule(frames.CrlPut, limits.MAX_CRL + _ASK, 0),
+    FrameType.AUDIT_HEAD: FrameRule(frames.AuditHead, _ASK, 0),
+    FrameType.PING: FrameRule(frames.Ping, _ASK, _ASK),
+    FrameType.RECONNECT: FrameRule(frames.Reconnect, 0, _ASK),
+    FrameType.CLOSE: FrameRule(frames.Close, _ASK, _ASK),
+    FrameType.CANCELLED: FrameRule(frames.Cancelled, 0, _ASK),
+    FrameType.CHECK_ACCESS: FrameRule(frames.CheckAccess, _ASK, 0),
+    FrameType.PAGE: FrameRule(frames.Page, _ASK, 0),
+    FrameType.UPDATE: FrameRule(frames.Update, _ASK, 0),
+    FrameType.READ_PIECE: FrameRule(frames.ReadPiece, _ASK, 0),
+}
+
+_GREETING: Final = {FrameType.HELLO, FrameType.CLOSE}
+_EVERYTHING: Final = set(FrameType) - {FrameType.HELLO}
+
+_MAY_SEND: Final[Mapping[tuple[Role, ConnectionState], set[FrameType]]] = {
+    (Role.CLIENT, ConnectionState.NEW): _GREETING,
+    (Role.CLIENT, ConnectionState.OPEN): _EVERYTHING,
+    (Role.CLIENT, ConnectionState.CLOSING): {
+        FrameType.ACK,
+        FrameType.NACK,
+        FrameType.OK,
+        FrameType.CLOSE,
+    },
+    (Role.SERVER, ConnectionState.WAITING): {FrameType.ERROR, FrameType.CLOSE},
+    (Role.SERVER, ConnectionState.NEW): _GREETING | {FrameType.ERROR},
+    (Role.SERVER, ConnectionState.OPEN): _EVERYTHING,
+    (Role.SERVER, ConnectionState.CLOSING): {
+        FrameType.CONFIRM,
+        FrameType.RETURN,
+        FrameType.OK,
+        FrameType.ERROR,
+        FrameType.CLOSE,
+    },
+}
+
+
+def _lengths(role: Role, state: ConnectionState) -> dict[int, int]:
+    allowed = _MAY_SEND.get((role, state), set())
+    lengths = {
+        int(kind): rule.client if role is Role.CLIENT else rule.server
+        for kind, rule in RULES.items()
+        if kind in allowed
+    }
+    return {kind: length for kind, length in lengths.items() if length}
+
+
+LENGTHS: Final[Mapping[tuple[Role, ConnectionState], Mapping[int, int]]] = {
+    (role, state): _lengths(role, state) for role in Role for state in ConnectionState
+}
+"""What `role` may send in `state`: allowed frame types with their greatest length."""
+
+FIRST_STATE: Final[Mapping[Role, ConnectionState]] = {
+    Role.CLIENT: ConnectionState.NEW,
+    Role.SERVER: ConnectionState.WAITING,
+}
+
+AFTER_OWN: Final[Mapping[tuple[ConnectionState, FrameType], ConnectionState]] = {
+    (ConnectionState.NEW, FrameType.HELLO): ConnectionState.OPEN,
+    **{(state, FrameType.CLOSE): ConnectionState.CLOSED for state in ConnectionState},
+}
+"""The state of a direction after one of its frames; other frames don't change it."""
+
+AFTER_PEER: Final[Mapping[tuple[ConnectionState, FrameType], ConnectionState]] = {
+    (ConnectionState.WAITING, FrameType.HELLO): ConnectionState.NEW,
+    **{
+        (state, FrameType.CLOSE): ConnectionState.CLOSING
+        for state in (ConnectionState.WAITING, ConnectionState.NEW, ConnectionState.OPEN)
+    },
+}
+"""The state of a direction after a frame in the other direction."""

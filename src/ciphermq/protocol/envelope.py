@@ -1,0 +1,530 @@
+"""The sealed batch as bytes: the codec, without any cryptography.
+
+A batch is one block. Its parts follow a head that gives their lengths; integers are big-endian,
+times are milliseconds since 1970 (at most the last of the year 9999)::
+
+    batch     = "CMQ2" | u32 len(P) | u32 len(wraps) | u32 len(body) | u16 len(chain)
+                | u16 len(signature) | P | wraps | body | chain | signature
+
+    P         = u8 version (2)
+                | str sender                  a client id
+                | 32 bytes                    SHA-256 of the sender's certificate (DER)
+                | 16 bytes batch id           UUIDv7 whose last ten bits are zero
+                | u64 created | u64 expires   expires 0: never
+                | str exchange | str routing key
+                                              at most 255 bytes each, no control characters
+                | u16 count                   messages in the body, 1 to 1024
+                | 32 bytes                    K_commit
+                | u8 n | n * receiver         1 to 32, ascending by name, each once
+                                              4,096 bytes at most in all
+    receiver  = str name | 16 bytes key id | u8 suite       a client id or a group's name
+    str       = u16 length | UTF-8
+
+    wraps     = the wrapped session keys in the order of the receivers; the suite gives the size
+    body      = AES-256-GCM ciphertext and tag of the plaintext in `ciphermq.protocol.body`
+    chain     = u8 n | n * (u16 length | DER certificate)     the sender's first
+    signature = ECDSA, DER; what it covers is said in `ciphermq.crypto.sealing`
+
+Each batch has exactly one encoding: the lengths add up to the whole, nothing may follow, and
+receivers are in order. So equal content means equal bytes, and no part can be read in two ways.
+
+The broker calls `read_header` once for each batch and stores the rest unread. A receiver calls
+`parse`. Both take any bytes and return a value or raise a `BatchError`; lengths are checked against
+`ciphermq._common.limits` before anything is copied.
+"""
+
+from __future__ import annotations
+
+import re
+import struct
+from collections.abc import Sequence
+from functools import lru_cache
+from typing import Final
+
+import msgspec
+
+from ciphermq._common import limits
+from ciphermq.errors import (
+    BatchTooLarge,
+    MalformedBatch,
+    UnsupportedSuite,
+    UnsupportedVersion,
+    UsageError,
+)
+from ciphermq.protocol.ids import is_batch_id, is_client_id, is_receiver
+from ciphermq.protocol.suites import TAG_SIZE, Suite
+
+FORMAT_VERSION: Final = 2
+MAGIC: Final = b"CMQ2"
+KEY_ID_SIZE: Final = 16
+HASH_SIZE: Final = 32
+MAX_TIME_MS: Final = 253_402_300_799_999
+"""The last millisecond of the year 9999, the latest time that a `datetime` can hold."""
+
+Buffer = bytes | bytearray | memoryview
+
+_HEAD: Final = struct.Struct(">4sIIIHH")
+_MIDDLE: Final = struct.Struct(">32s16sQQ")
+_TAIL: Final = struct.Struct(">H32sB")
+_KEY: Final = struct.Struct(">16sB")
+_BATCH: Final = struct.Struct(">16sQQ")
+"""The end of `_MIDDLE`."""
+_CONTENT: Final = struct.Struct(">H32s")
+"""The start of `_TAIL`."""
+_U16: Final = struct.Struct(">H")
+_HEADER_OVERHEAD: Final = 1 + 3 * _U16.size + _MIDDLE.size + _TAIL.size
+"""Bytes of P beside its receivers and the text of its three names."""
+_RECEIVER_OVERHEAD: Final = _U16.size + _KEY.size
+_EXAMPLE_ID: Final = bytes.fromhex("00000000000070008000000000000000")
+_CONTROL: Final = re.compile(r"[\x00-\x1f\x7f-\x9f]")
+_SUITES: Final = {int(suite): suite for suite in Suite}
+_MIN_MESSAGE: Final = 16
+"""Bytes of an empty message in the body: its time and two lengths."""
+_MIN_BODY: Final = TAG_SIZE + 3
+
+
+class ReceiverRef(msgspec.Struct, frozen=True):
+    """One receiver of a batch, with the key that the session key is wrapped for."""
+
+    client: str
+    """A client id, or a group's name."""
+    key_id: bytes
+    """16 bytes: `ciphermq.crypto.keystore.keys.key_id` of the suite and the public key."""
+    suite: Suite
+
+
+class Header(msgspec.Struct, frozen=True):
+    """The readable header of a batch. The sender's signature binds it to the rest."""
+
+    sender: str
+    certificate_sha256: bytes
+    batch_id: bytes
+    created_ms: int
+    expires_ms: int
+    """When the batch expires; 0: never."""
+    exchange: str
+    routing_key: str
+    count: int
+    commitment: bytes
+    """K_commit: the session key is compared with it before anything is opened."""
+    receivers: tuple[ReceiverRef, ...]
+    """Ascending by name, each once."""
+
+
+class Envelope:
+    """The parts of a batch. The large ones are views of the bytes given to `parse`."""
+
+    __slots__ = ("body", "chain", "header", "header_bytes", "signature", "wraps")
+
+    def __init__(
+        self,
+        header: Header,
+        header_bytes: bytes,
+        wraps: memoryview,
+        body: memoryview,
+        chain: tuple[bytes, ...],
+        signature: bytes,
+    ) -> None:
+        self.header = header
+        self.header_bytes = header_bytes
+        self.wraps = wraps
+        self.body = body
+        self.chain = chain
+        """Certificates (DER), the sender's first; not parsed yet."""
+        self.signature = signature
+
+    def wrap_of(self, index: int) -> bytes:
+        """The wrapped session key of the header's receiver `index`."""
+        receivers = self.header.receivers
+        start = sum(ref.suite.wrap_size for ref in receivers[:index])
+        return bytes(self.wraps[start : start + receivers[index].suite.wrap_size])
+
+
+# --- the header P -----------------------------------------------------------------------------
+
+
+def check_header_size(
+    receivers: Sequence[str], *, sender: str = "", exchange: str = "", routing_key: str = ""
+) -> None:
+    """Raise `BatchTooLarge` if a header with these names would be over its limit.
+
+    32 client ids always fit. A group's name can be twice as long, and only 23 of those always do.
+    The limit can't be raised, because released brokers and receivers enforce it.
+    """
+    names = "".join((sender, exchange, routing_key, *receivers)).encode(errors="replace")
+    size = _HEADER_OVERHEAD + _RECEIVER_OVERHEAD * len(receivers) + len(names)
+    if size > limits.MAX_HEADER_P:
+        raise BatchTooLarge(
+            f"the names of the sender, the route and {len(receivers)} receivers need a header of "
+            f"{size} bytes; {limits.MAX_HEADER_P} at most. Use shorter names, or several senders "
+            "with fewer receivers each"
+        )
+
+
+def encode_header(header: Header) -> bytes:
+    """Encode the header P. Raises `BatchTooLarge` for too many messages, receivers or bytes, and
+    `UsageError` for any other header that `decode_header` would not return unchanged."""
+    if len(header.receivers) > limits.MAX_RECEIVERS:
+        raise _count_error("receivers", len(header.receivers), limits.MAX_RECEIVERS)
+    try:
+        receivers = [
+            part
+            for ref in header.receivers
+            for part in (_string(ref.client), _KEY.pack(ref.key_id, ref.suite))
+        ]
+        encoded = b"".join(
+            [
+                bytes([FORMAT_VERSION]),
+                _string(header.sender),
+                _MIDDLE.pack(
+                    header.certificate_sha256,
+                    header.batch_id,
+                    header.created_ms,
+                    header.expires_ms,
+                ),
+                _string(header.exchange),
+                _string(header.routing_key),
+                _TAIL.pack(header.count, header.commitment, len(header.receivers)),
+                *receivers,
+            ]
+        )
+        check_header_size(
+            [ref.client for ref in header.receivers],
+            sender=header.sender,
+            exchange=header.exchange,
+            routing_key=header.routing_key,
+        )
+        # Decoding the result is the check: no header is sent that a broker would refuse.
+        if decode_header(encoded) != header:
+            raise UsageError("a hash or an id in the batch's header has the wrong length")
+    except (struct.error, UnicodeEncodeError, MalformedBatch) as error:
+        raise UsageError(f"the batch's header can't be encoded: {error}") from error
+    return encoded
+
+
+class HeaderTemplate:
+    """Encodes the headers of batches that have the same sender, receivers and route.
+
+    These are encoded and checked once, and for each batch only what differs."""
+
+    def __init__(
+        self,
+        sender: str,
+        certificate_sha256: bytes,
+        exchange: str,
+        routing_key: str,
+        receivers: tuple[ReceiverRef, ...],
+    ) -> None:
+        """Raises as `encode_header` does."""
+        example = encode_header(
+            Header(
+                sender,
+                certificate_sha256,
+                batch_id=_EXAMPLE_ID,
+                created_ms=0,
+                expires_ms=0,
+                exchange=exchange,
+                routing_key=routing_key,
+                count=1,
+                commitment=bytes(HASH_SIZE),
+                receivers=receivers,
+            )
+        )
+        names = _string(exchange) + _string(routing_key)
+        start = 1 + len(_string(sender)) + HASH_SIZE
+        self._before = example[:start]
+        self._names = names
+        self._receivers = example[start + _BATCH.size + len(names) + _CONTENT.size :]
+
+    def encode(
+        self, batch_id: bytes, created_ms: int, expires_ms: int, count: int, commitment: bytes
+    ) -> bytes:
+        """The header of one batch. `UsageError` for an id or a time that no header can have."""
+        if not is_batch_id(batch_id):
+            raise UsageError(f"{batch_id.hex()} is not a batch id (a UUIDv7, ten bits zero)")
+        if not (0 <= created_ms <= MAX_TIME_MS and 0 <= expires_ms <= MAX_TIME_MS):
+            raise UsageError("the batch's times are before 1970 or beyond the year 9999")
+        return b"".join(
+            (
+                self._before,
+                _BATCH.pack(batch_id, created_ms, expires_ms),
+                self._names,
+                _CONTENT.pack(count, commitment),
+                self._receivers,
+            )
+        )
+
+
+def decode_header(data: Buffer) -> Header:
+    """Decode P. `data` must be exactly P, in its only valid encoding."""
+    if len(data) > limits.MAX_HEADER_P:
+        raise BatchTooLarge(
+            f"the batch's header has {len(data)} bytes; {limits.MAX_HEADER_P} at most"
+        )
+    return _decode_header(bytes(data))[0]
+
+
+@lru_cache(maxsize=64)
+def _decode_header(p: bytes) -> tuple[Header, int]:
+    """The header, and the total size of its receivers' wraps.
+
+    The last ones are remembered: a receiver reads a header when the batch arrives, and again when
+    it opens the batch."""
+    try:
+        # The version is checked first, because another version may have other fields.
+        if p[0] != FORMAT_VERSION:
+            raise UnsupportedVersion(
+                f"the batch has format version {p[0]}; this program knows {FORMAT_VERSION}"
+            )
+        name, at = _take_string(p, 1)
+        sender = _client(name)
+        certificate_sha256, batch_id, created_ms, expires_ms = _MIDDLE.unpack_from(p, at)
+        name, at = _take_string(p, at + _MIDDLE.size)
+        exchange = _name(name)
+        name, at = _take_string(p, at)
+        routing_key = _name(name)
+        count, commitment, n = _TAIL.unpack_from(p, at)
+        receivers, wraps = _receivers(p[at + _TAIL.size :], n)
+    except (struct.error, IndexError):
+        raise MalformedBatch("the batch's header is cut short") from None
+    if not 0 < count <= limits.MAX_BATCH_MESSAGES:
+        raise _count_error("messages", count, limits.MAX_BATCH_MESSAGES)
+    if not is_batch_id(batch_id):
+        raise MalformedBatch(f"{batch_id.hex()} is not a batch id (a UUIDv7, ten bits zero)")
+    if created_ms > MAX_TIME_MS or expires_ms > MAX_TIME_MS:
+        raise MalformedBatch("the batch's times are beyond the year 9999")
+    header = Header(
+        sender,
+        certificate_sha256,
+        batch_id,
+        created_ms,
+        expires_ms,
+        exchange,
+        routing_key,
+        count,
+        commitment,
+        receivers,
+    )
+    return header, wraps
+
+
+# A sender's batches mostly have the same names and receivers, so what was checked once is cached.
+
+
+@lru_cache(maxsize=1024)
+def _receivers(data: bytes, n: int) -> tuple[tuple[ReceiverRef, ...], int]:
+    """The `n` receivers at the end of P, and the total size of their wraps."""
+    if not 0 < n <= limits.MAX_RECEIVERS:
+        raise _count_error("receivers", n, limits.MAX_RECEIVERS)
+    receivers: list[ReceiverRef] = []
+    at = wraps = 0
+    for _ in range(n):
+        name, at = _take_string(data, at)
+        client = _receiver(name)
+        key_id, number = _KEY.unpack_from(data, at)
+        at += _KEY.size
+        suite = _SUITES.get(number)
+        if suite is None:
+            raise UnsupportedSuite(
+                f"receiver {client!r} has the unknown cryptographic suite {number}"
+            )
+        # Ascending and unique: otherwise one batch would have several encodings, and a receiver
+        # named twice could be given two session keys.
+        if receivers and client <= receivers[-1].client:
+            raise MalformedBatch("the batch's receivers are not in order, each once")
+        receivers.append(ReceiverRef(client, key_id, suite))
+        wraps += suite.wrap_size
+    if at != len(data):
+        raise MalformedBatch(f"{len(data) - at} bytes too many follow the batch's header")
+    return tuple(receivers), wraps
+
+
+def _string(text: str) -> bytes:
+    data = text.encode()
+    return _U16.pack(len(data)) + data
+
+
+def _take_string(p: bytes, at: int) -> tuple[bytes, int]:
+    """The bytes of the string at `at`, and where it ends."""
+    start = at + 2
+    end = start + (p[at] << 8 | p[at + 1])
+    if end > len(p):
+        raise MalformedBatch("the batch's header is cut short")
+    return p[start:end], end
+
+
+def _text(data: bytes) -> str:
+    try:
+        return data.decode()
+    except UnicodeDecodeError:
+        raise MalformedBatch("a name in the batch's header is not UTF-8") from None
+
+
+@lru_cache(maxsize=1024)
+def _client(data: bytes) -> str:
+    client = _text(data)
+    if not is_client_id(client):
+        raise MalformedBatch(f"{client[: limits.MAX_CLIENT_ID]!r} is not a client id")
+    return client
+
+
+def _receiver(data: bytes) -> str:
+    name = _text(data)
+    if not is_receiver(name):
+        raise MalformedBatch(
+            f"{name[: limits.MAX_CLIENT_ID]!r} is not a client id or a group's name"
+        )
+    return name
+
+
+@lru_cache(maxsize=1024)
+def _name(data: bytes) -> str:
+    """The name of an exchange, or a routing key."""
+    name = _text(data)
+    if len(data) > limits.MAX_NAME:
+        raise MalformedBatch(f"an exchange or routing key has over {limits.MAX_NAME} bytes")
+    # Names are shown on terminals: a control character could rewrite what an operator sees.
+    if _CONTROL.search(name):
+        raise MalformedBatch(f"the name {name!r} has control characters")
+    return name
+
+
+def _count_error(what: str, number: int, most: int) -> BatchTooLarge | MalformedBatch:
+    if number:
+        return BatchTooLarge(f"the batch has {number} {what}; {most} at most")
+    return MalformedBatch(f"the batch has no {what}")
+
+
+# --- the chain --------------------------------------------------------------------------------
+
+
+@lru_cache(maxsize=64)
+def encode_chain(certificates: tuple[bytes, ...]) -> bytes:
+    """Encode a certificate chain, leaf first. `UsageError` when it is empty or over 4 KiB."""
+    total = 1 + sum(2 + len(der) for der in certificates)
+    if not certificates or not all(certificates) or total > limits.MAX_CHAIN:
+        raise UsageError(
+            f"a certificate chain of {len(certificates)} certificates and {total} bytes "
+            f"can't be sent: 1 at least, {limits.MAX_CHAIN} bytes at most"
+        )
+    parts = [bytes([len(certificates)])]
+    for der in certificates:
+        parts += (_U16.pack(len(der)), der)
+    return b"".join(parts)
+
+
+def decode_chain(data: bytes) -> tuple[bytes, ...]:
+    """The DER certificates of a chain, leaf first; at least one, and not parsed yet."""
+    if len(data) > limits.MAX_CHAIN:
+        raise BatchTooLarge(f"the chain has {len(data)} bytes; {limits.MAX_CHAIN} at most")
+    certificates = []
+    at = 1
+    for _ in range(data[0] if data else 0):
+        start = at + 2
+        at = start + int.from_bytes(data[at:start], "big")
+        if at > len(data) or at == start:
+            raise MalformedBatch("the sender's certificate chain is cut short")
+        certificates.append(data[start:at])
+    if not certificates or at != len(data):
+        raise MalformedBatch("the sender's certificate chain is empty, or bytes follow it")
+    return tuple(certificates)
+
+
+# --- the whole --------------------------------------------------------------------------------
+
+
+def build(
+    header_bytes: bytes, wraps: Buffer, body: Buffer, chain: tuple[bytes, ...], signature: bytes
+) -> bytes:
+    """Build a batch from its parts. `UsageError` or `BatchTooLarge` when they don't fit
+    together."""
+    try:
+        data = join(header_bytes, wraps, body, chain, signature)
+        _check_fit(*_decode_header(header_bytes), len(wraps), len(body))
+    except (struct.error, MalformedBatch) as error:
+        raise UsageError(f"a batch can't be built of these parts: {error}") from error
+    return data
+
+
+def join(
+    header_bytes: bytes, wraps: Buffer, body: Buffer, chain: tuple[bytes, ...], signature: bytes
+) -> bytes:
+    """`build` for parts that were made for each other. `BatchTooLarge` when one exceeds its
+    limit."""
+    parts = (header_bytes, wraps, body, encode_chain(chain), signature)
+    head = _HEAD.pack(MAGIC, *map(len, parts))
+    _check_parts(head, _HEAD.size + sum(map(len, parts)))
+    return b"".join((head, *parts))
+
+
+def read_header(data: Buffer) -> Header:
+    """Read the header of a batch. The lengths of its parts must add up to `data`; the other parts
+    are not read.
+
+    The broker does this with every batch; only P is copied."""
+    len_p, len_wraps, len_body, _, _ = _check_parts(data, len(data))
+    header, wraps_size = _decode_header(bytes(data[_HEAD.size : _HEAD.size + len_p]))
+    _check_fit(header, wraps_size, len_wraps, len_body)
+    return header
+
+
+def has_more_than(data: Buffer, plaintext: int) -> bool:
+    """Whether the plaintext of a batch has more than so many bytes."""
+    return len(data) > plaintext and _HEAD.unpack_from(data)[3] > plaintext + TAG_SIZE
+
+
+def parse(data: Buffer) -> Envelope:
+    """Split a batch into its parts. It is well formed then, but nothing in it is verified."""
+    len_p, len_wraps, len_body, len_chain, _ = _check_parts(data, len(data))
+    view = memoryview(data)
+    wraps = _HEAD.size + len_p
+    body = wraps + len_wraps
+    chain = body + len_body
+    signature = chain + len_chain
+    header_bytes = bytes(view[_HEAD.size : wraps])
+    header, wraps_size = _decode_header(header_bytes)
+    _check_fit(header, wraps_size, len_wraps, len_body)
+    return Envelope(
+        header,
+        header_bytes,
+        view[wraps:body],
+        view[body:chain],
+        decode_chain(bytes(view[chain:signature])),
+        bytes(view[signature:]),
+    )
+
+
+def _check_parts(head: Buffer, total: int) -> tuple[int, int, int, int, int]:
+    """Check and return the lengths of P, wraps, body, chain and signature, which add up to
+    `total`."""
+    if total < _HEAD.size:
+        raise MalformedBatch(f"{total} bytes are too few for a sealed batch")
+    magic, len_p, len_wraps, len_body, len_chain, len_signature = _HEAD.unpack_from(head)
+    if magic != MAGIC:
+        if magic[:3] == MAGIC[:3]:
+            raise UnsupportedVersion(
+                f"the batch's format is {magic!r}; this program knows {MAGIC!r}"
+            )
+        raise MalformedBatch("these bytes are not a sealed batch")
+    for part, size, most in (
+        ("header", len_p, limits.MAX_HEADER_P),
+        ("body", len_body, limits.MAX_PLAINTEXT + TAG_SIZE),
+        ("certificate chain", len_chain, limits.MAX_CHAIN),
+        ("signature", len_signature, limits.MAX_SIGNATURE),
+    ):
+        if size > most:
+            raise BatchTooLarge(f"the batch's {part} has {size} bytes; {most} at most")
+    if _HEAD.size + len_p + len_wraps + len_body + len_chain + len_signature != total:
+        raise MalformedBatch(f"the batch's parts do not add up to its {total} bytes")
+    if not len_chain or not len_signature:
+        raise MalformedBatch("the batch has no certificate chain or no signature")
+    return len_p, len_wraps, len_body, len_chain, len_signature
+
+
+def _check_fit(header: Header, wraps_size: int, len_wraps: int, len_body: int) -> None:
+    """Check that the sizes of wraps and body fit the header."""
+    if len_wraps != wraps_size:
+        raise MalformedBatch(f"the receivers' wraps have {len_wraps} bytes, not {wraps_size}")
+    # Credit and quotas count messages, so a header must not claim 1,024 of them for an empty body.
+    if len_body < _MIN_BODY + _MIN_MESSAGE * header.count:
+        raise MalformedBatch(f"a body of {len_body} bytes can't hold {header.count} messages")

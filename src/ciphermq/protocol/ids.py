@@ -1,0 +1,132 @@
+"""The names of clients and groups, and the ids of batches and messages.
+
+A group's name is its owner's client id, ``/`` and a second part that follows the same rules. Since
+no client id has a ``/``, no certificate can be for a group's name.
+
+A batch id is a UUIDv7 (RFC 9562 section 5.7) whose last ten bits are zero. A message's id is its
+batch's id with the message's index in those bits, so an id leads to its batch without a look-up.
+"""
+
+from __future__ import annotations
+
+import re
+import secrets
+import uuid
+from typing import Final
+
+from ciphermq._common import limits
+from ciphermq.errors import UsageError
+
+INDEX_BITS: Final = 10
+_INDEX_MASK: Final = (1 << INDEX_BITS) - 1
+PAYLOAD_DIVISOR: Final = 4093
+"""The largest prime that leaves remainders of 12 bits. A batch announces a large payload only if
+the first 12 free bits of its id are the remainder of the other 52."""
+_CLIENT_ID: Final = re.compile(rf"[A-Za-z0-9._-]{{1,{limits.MAX_CLIENT_ID}}}")
+DEAD_PREFIX: Final = "dead."
+_GROUP: Final = re.compile(rf"({_CLIENT_ID.pattern})/(?!replies-|payload-){_CLIENT_ID.pattern}")
+"""Queues for replies and for large payloads have the same form; their second parts are reserved."""
+_REPLY_QUEUE: Final = re.compile(rf"({_CLIENT_ID.pattern})/replies-[0-9a-f]{{24}}")
+
+
+def is_client_id(name: str) -> bool:
+    """Whether `name` may be a client's id (and so the name of its inbox queue)."""
+    return _CLIENT_ID.fullmatch(name) is not None and not name.startswith(DEAD_PREFIX)
+
+
+def check_client_id(name: str) -> str:
+    """Return `name`, or raise `UsageError` with the rule that it breaks."""
+    if not is_client_id(name):
+        raise UsageError(
+            f"{name!r} can't be a client id: 1 to {limits.MAX_CLIENT_ID} letters of a to z or "
+            f"A to Z, digits, '.', '_' or '-', not beginning with '{DEAD_PREFIX}'"
+        )
+    return name
+
+
+def group_owner(name: str) -> str | None:
+    """The client that owns the group of that name; None when it can't be a group's name."""
+    found = _GROUP.fullmatch(name)
+    return found[1] if found is not None and is_client_id(found[1]) else None
+
+
+def is_receiver(name: str) -> bool:
+    """Whether a batch can be sealed for `name`: a client or a group."""
+    return is_client_id(name) or group_owner(name) is not None
+
+
+def check_group(name: str) -> str:
+    """Return the owner in the group's name, or raise `UsageError` with the rule that it breaks."""
+    owner = group_owner(name)
+    if owner is None:
+        raise UsageError(
+            f"{name!r} can't be a group: its name is its owner's, '/' and 1 to "
+            f"{limits.MAX_CLIENT_ID} letters of a to z or A to Z, digits, '.', '_' or '-', not "
+            "beginning with 'replies-' or 'payload-'"
+        )
+    return owner
+
+
+def check_receiver(name: str) -> str:
+    """Return `name` if it is a client's or a group's, or raise `UsageError`."""
+    if "/" in name:
+        check_group(name)
+        return name
+    return check_client_id(name)
+
+
+def reply_queue(client: str, token: str) -> str:
+    """The queue for the replies to one connection of `client`; `token`: 24 hexadecimal digits."""
+    return f"{client}/replies-{token}"
+
+
+def reply_queue_owner(queue: str) -> str | None:
+    """The client whose replies go to the queue of that name; None when it is no reply queue."""
+    found = _REPLY_QUEUE.fullmatch(queue)
+    return found[1] if found else None
+
+
+def new_batch_id(now_ms: int) -> bytes:
+    """Generate a batch id: 16 bytes, the last ten bits zero. It announces no payload, see
+    `payload`."""
+    high = low = 0
+    while high == low % PAYLOAD_DIVISOR:
+        high, low = divmod(secrets.randbits(64), 1 << 52)
+    value = (now_ms & (1 << 48) - 1) << 80 | 0x7 << 76 | high << 64 | 0b10 << 62 | low << INDEX_BITS
+    return value.to_bytes(16, "big")
+
+
+def is_batch_id(data: bytes) -> bool:
+    """Whether `data` is a UUIDv7 of 16 bytes whose index bits are zero."""
+    return (
+        len(data) == 16
+        and data[6] >> 4 == 7
+        and data[8] >> 6 == 2
+        and not (data[15] or data[14] & 3)
+    )
+
+
+def message_id(batch_id: bytes, index: int) -> str:
+    """The id of one message, in the usual UUID spelling."""
+    text = f"{int.from_bytes(batch_id, 'big') | index:032x}"
+    return f"{text[:8]}-{text[8:12]}-{text[12:16]}-{text[16:20]}-{text[20:]}"
+
+
+def parse_message_id(text: str) -> tuple[bytes, int]:
+    """Split a message id into batch id and index; `UsageError` when it is no message id."""
+    try:
+        value = uuid.UUID(text).int
+    except ValueError:
+        raise UsageError(f"{text!r} is not a message id (a UUID was expected)") from None
+    batch_id = (value & ~_INDEX_MASK).to_bytes(16, "big")
+    if not is_batch_id(batch_id):
+        raise UsageError(f"{text!r} is a UUID but not a message id (version 7 was expected)")
+    return batch_id, value & _INDEX_MASK
+
+
+def batch_of(text: str) -> bytes | None:
+    """The batch id of a message id; None when it is no message id."""
+    try:
+        return parse_message_id(text)[0]
+    except UsageError:
+        return None

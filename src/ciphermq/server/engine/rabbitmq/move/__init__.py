@@ -1,1 +1,0 @@
-"""Moves queues and their messages from another engine into RabbitMQ, and back."""

@@ -1,0 +1,195 @@
+"""``[database]`` and ``[encryption]``: a catalog in PostgreSQL, and the key to read one of CipherMQ
+1.x.
+
+Both sections are optional. A secret can be in the configuration, in the environment or in a file of
+its own, such as a container's secret.
+"""
+
+from __future__ import annotations
+
+import base64
+import binascii
+import re
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, Literal
+
+from pydantic import Field, SecretStr, field_validator
+
+from ciphermq._common import limits
+from ciphermq.errors import ConfigError
+from ciphermq.server.settings.section import Section, none_when_empty, secret_of
+from ciphermq.server.settings.values import (
+    Address,
+    SecondsValue,
+    is_host,
+    is_loopback,
+    parse_address,
+)
+
+_KEY_SIZE: Final = 32
+
+
+class DatabaseSection(Section):
+    """``[database]``: PostgreSQL for keys and metadata; without it they are in SQLite."""
+
+    host: str = Field(
+        default="localhost",
+        min_length=1,
+        description="the database's host, or the directory of its Unix socket; or a primary and "
+        "its standbys, as a list or with commas, each HOST, HOST:PORT or [IPV6]:PORT",
+    )
+    port: int = Field(
+        default=5432, ge=1, le=65_535, description="the port of hosts that name none, 1 to 65535"
+    )
+    user: str = Field(default="ciphermq", min_length=1, description="the user's name")
+    password: SecretStr | None = Field(
+        default=None, description="the user's password; or give password_path"
+    )
+    password_path: Path | None = Field(
+        default=None, description='a file that holds the password and nothing else; "" for none'
+    )
+    dbname: str = Field(
+        default="ciphermq",
+        min_length=1,
+        description="the database's name; unless its encoding is UTF8 or SQL_ASCII, 1.x messages "
+        "whose ids are not ASCII have no delivery times",
+    )
+    tls: Literal["auto", "verify", "prefer", "off"] = Field(
+        default="auto",
+        description="verify (certificate and host name), prefer (encrypted if possible, never "
+        "verified), off, or auto: verify where ca_cert_path is given, else prefer",
+    )
+    ca_cert_path: Path | None = Field(
+        default=None,
+        description="the authority of the database's certificate, a PEM file; \"\": the system's",
+    )
+    connections: int = Field(
+        default=4,
+        ge=1,
+        le=64,
+        description="connections to the database, 1 to 64; health checks take one more",
+    )
+    key_cache_seconds: SecondsValue = Field(
+        default=3600.0,
+        ge=0,
+        le=7 * limits.DAY,
+        description="for how long a server that can't reach the database gives out the key records "
+        "that it has seen, up to 7 days; 0: not at all",
+    )
+
+    _absent = field_validator("password", "password_path", "ca_cert_path", mode="before")(
+        none_when_empty
+    )
+
+    @field_validator("host", mode="before")
+    @classmethod
+    def _join_hosts(cls, value: object) -> object:
+        if not isinstance(value, list | tuple) or not all(isinstance(e, str) for e in value):
+            return value
+        if len(value) > 1 and any(entry.startswith("/") for entry in value):
+            raise ValueError("a Unix socket can't be one of several hosts")
+        return ",".join(value)
+
+    @property
+    def hosts(self) -> tuple[Address, ...]:
+        """Each host with its port. A malformed one stays as it is, and can't be reached."""
+        if self.host.startswith("/") or "@" in self.host or "=" in self.host:
+            # A directory, a URL or a connection string: a password in it must not be taken apart.
+            return (Address(self.host, self.port),)
+        # The environment may have a list as it is written in the file.
+        text = re.sub(r"""^\s*\[\s*["']|["']\s*,?\s*\]\s*$""", "", self.host)
+        entries = re.findall(r"""[^\s,"']+""", text) or [self.host]
+        return tuple(dict.fromkeys(_address(entry, self.port) for entry in entries))
+
+    @property
+    def where(self) -> str:
+        """The hosts, for messages."""
+        return ", ".join(map(shown, self.hosts))
+
+    @property
+    def verified(self) -> bool:
+        """Whether the database's certificate is verified."""
+        return self.tls == "verify" or (self.tls == "auto" and self.ca_cert_path is not None)
+
+    @property
+    def local(self) -> bool:
+        """Whether the database is on this machine, so that nothing passes over a network."""
+        return self.host.startswith("/") or all(is_loopback(each.host) for each in self.hosts)
+
+    def secret(self) -> str | None:
+        """The password, from the setting or its file; `ConfigError` when the file can't be read."""
+        return secret_of("database.password", self.password, self.password_path)
+
+
+def _address(entry: str, default_port: int) -> Address:
+    if not is_host(entry):  # which a bare IPv6 address is
+        with suppress(ValueError):
+            if (address := parse_address(entry, default_port)).port:
+                return address
+    return Address(entry, default_port)
+
+
+def shown(address: Address) -> str:
+    """One of the database's hosts, for messages. A URL in its place may contain a password."""
+    if is_host(address.host) or address.host.startswith("/"):
+        return str(address)
+    return "(a malformed database.host)"
+
+
+class EncryptionSection(Section):
+    """``[encryption]``: how CipherMQ 1.x keeps public keys in its database."""
+
+    algorithm: str = Field(
+        default="x25519_chacha20_poly1305",
+        description="any text; only for 1.x; both of its ciphers can be read",
+    )
+    aes_key: SecretStr | None = Field(
+        default=None, description="32 bytes in base64; or give aes_key_path"
+    )
+    aes_key_path: Path | None = Field(
+        default=None, description='a file that holds the key in base64; "" for none'
+    )
+
+    _absent = field_validator("aes_key", "aes_key_path", mode="before")(none_when_empty)
+
+    def key(self) -> bytes:
+        """The key's 32 bytes; `ConfigError`, which doesn't show the value, when it is missing or
+        wrong."""
+        text = secret_of("encryption.aes_key", self.aes_key, self.aes_key_path)
+        if not text:
+            raise ConfigError(
+                "encryption.aes_key is missing; allowed: 32 bytes in base64, or aes_key_path: in "
+                "CipherMQ 1.x it is what the public keys in the database are encrypted with"
+            )
+        try:
+            # White space is removed: mail programs and `base64` wrap long lines.
+            key = base64.b64decode("".join(text.split()), validate=True)
+        except (binascii.Error, ValueError):
+            raise ConfigError(
+                "encryption.aes_key is not base64; allowed: 32 bytes in base64, as `openssl rand "
+                "-base64 32` makes them"
+            ) from None
+        if len(key) != _KEY_SIZE:
+            raise ConfigError(
+                f"encryption.aes_key has {len(key)} bytes; allowed: {_KEY_SIZE} bytes in base64, "
+                "as `openssl rand -base64 32` makes them"
+            )
+        return key
+
+
+class TokenSection(Section):
+    """``[token]``: the token with the key that `ciphermq hsm wrap` has wrapped the at-rest key
+    with."""
+
+    module_path: Path = Field(
+        default=Path("/usr/lib/x86_64-linux-gnu/opensc-pkcs11.so"),
+        description="the token's PKCS#11 module, a shared object",
+    )
+    label: str = Field(default="", description="the token's label; or give serial")
+    serial: str = Field(default="", description="the token's serial number")
+    pin: str = Field(
+        default="env:CIPHERMQ_PIN",
+        description='where its PIN comes from, "env:NAME" or "file:PATH" (a relative path is one '
+        "beside the at-rest key); never the PIN itself",
+    )

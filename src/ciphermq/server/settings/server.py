@@ -1,0 +1,384 @@
+"""The settings in a server's ``config.toml``: one class for each section, one member for each key.
+
+Each member's description says what is allowed. It is part of the error for a wrong value, and the
+comment beside the key in the file that ``ciphermq init`` writes.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated, Literal, get_args
+
+from pydantic import BeforeValidator, Field, field_validator
+from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, SettingsConfigDict
+
+from ciphermq._common import limits
+from ciphermq.server.settings.access_rules import AccessSection
+from ciphermq.server.settings.catalog import DatabaseSection, EncryptionSection, TokenSection
+from ciphermq.server.settings.engine import EngineSection
+from ciphermq.server.settings.section import Section, none_when_empty, secret_of
+from ciphermq.server.settings.values import (
+    DEFAULT_HTTP_PORT,
+    Address,
+    AddressValue,
+    DaysValue,
+    HostNames,
+    HttpAddress,
+    MebibytesValue,
+    OptionalAddress,
+    SecondsValue,
+    parse_level,
+)
+from ciphermq.v1.settings import V1Section
+
+ENVIRONMENT_PREFIX = "CIPHERMQ_"
+ENVIRONMENT_DELIMITER = "__"
+
+JOURNAL_DIRECTORY = "journal"
+CATALOG_FILE = "catalog.db"
+AUDIT_DIRECTORY = "audit"
+MOVE_FILE = "engine-move.json"
+"""The names in the directory ``storage.directory``."""
+
+LogLevel = Annotated[Literal["debug", "info", "warning", "error"], BeforeValidator(parse_level)]
+
+
+class ServerSection(Section):
+    """``[server]``: addresses, connections and shutdown."""
+
+    address: AddressValue = Field(
+        default=Address("127.0.0.1", 7443),
+        description="HOST:PORT to listen on; 0.0.0.0 or [::] for every interface, port 0 for any",
+    )
+    zmq_address: OptionalAddress = Field(
+        default=None,
+        description='HOST:PORT for connections over ZeroMQ (zmq+tls://), usually port 7444; "": '
+        "none",
+    )
+    connection_type: str | None = Field(
+        default=None,
+        description="any text; marks a configuration of CipherMQ 1.x. Connections always use "
+        "mutual TLS",
+    )
+    max_connections: int = Field(
+        default=limits.MAX_CONNECTIONS,
+        ge=1,
+        le=1_000_000,
+        description="connections, 1 to 1000000; fewer if the process may open fewer files",
+    )
+    max_connections_per_client: int = Field(
+        default=limits.MAX_CONNECTIONS_PER_CLIENT,
+        ge=1,
+        le=1_000_000,
+        description="connections of one client, 1 to 1000000",
+    )
+    drain_seconds: SecondsValue = Field(
+        default=10.0,
+        ge=0,
+        le=3600,
+        description="seconds that clients get to finish when the server stops, 0 to 3600",
+    )
+
+    _absent = field_validator("connection_type", mode="before")(none_when_empty)
+
+
+class TlsSection(Section):
+    """``[tls]``: the broker's certificate, and the authority that it trusts."""
+
+    cert_path: Path = Field(
+        default=Path("server.crt"), description="the server's certificate chain, a PEM file"
+    )
+    key_path: Path = Field(
+        default=Path("server.key"), description="its private key, a PEM file of mode 0600"
+    )
+    key_password_path: Path | None = Field(
+        default=None,
+        description='a file that holds the password of an encrypted key_path; "": it is not '
+        "encrypted",
+    )
+    ca_cert_path: Path = Field(
+        default=Path("ca.crt"),
+        description="the authority whose clients may connect, a PEM file (the certificate only)",
+    )
+    crl_path: Path | None = Field(
+        default=Path("crl.pem"),
+        description='the authority\'s revocation list, a PEM file; "" for none, as in 1.x: then no '
+        "client can be revoked, and no batch of cmq/2 be verified",
+    )
+
+    reload_seconds: SecondsValue = Field(
+        default=limits.TRUST_POLL,
+        ge=0,
+        le=3600,
+        description="seconds between checks for changed files, [access] included, up to 3600; "
+        "0: only on SIGHUP",
+    )
+
+    allow_authority_key: bool = Field(
+        default=False,
+        description="true or false: start although the authority's private key is in the same "
+        "directory, as in 1.x; an intruder could then issue certificates",
+    )
+
+    _absent = field_validator("crl_path", "key_password_path", mode="before")(none_when_empty)
+
+    def key_password(self) -> str | None:
+        """The private key's password; None when the key is not encrypted. `ConfigError` when the
+        password can't be read."""
+        return secret_of("tls.key_password", None, self.key_password_path)
+
+
+class StorageSection(Section):
+    """``[storage]``: where the broker keeps its data."""
+
+    directory: Path = Field(
+        default=Path("data"), description="a directory for the journal and the catalog"
+    )
+    at_rest_key_path: Path | None = Field(
+        default=Path("at-rest.key"),
+        description="the key that encrypts the catalog's key records, a file of mode 0600, "
+        'optionally wrapped by `ciphermq hsm wrap`; "": derived from '
+        "encryption.aes_key",
+    )
+    reserve_mb: MebibytesValue = Field(
+        default=limits.JOURNAL_RESERVE / limits.MIB,
+        ge=0,
+        le=1024 * 1024,
+        description="MiB of disk for acknowledgements when the disk is full, 0 to 1048576",
+    )
+    metadata_days: DaysValue = Field(
+        default=30.0,
+        ge=0,
+        le=3650,
+        description="days that `ciphermq trace` can look back, 0 (none are kept) to 3650",
+    )
+
+    _absent = field_validator("at_rest_key_path", mode="before")(none_when_empty)
+
+    @property
+    def journal_directory(self) -> Path:
+        """The directory of the journal, which holds the contents of the queues."""
+        return self.directory / JOURNAL_DIRECTORY
+
+    @property
+    def audit_directory(self) -> Path:
+        return self.directory / AUDIT_DIRECTORY
+
+    @property
+    def catalog_path(self) -> Path:
+        """The file of the catalog, which holds key records and metadata."""
+        return self.directory / CATALOG_FILE
+
+    @property
+    def move_path(self) -> Path:
+        """The file that says how far a move of the queues to another engine is."""
+        return self.directory / MOVE_FILE
+
+
+class LoggingSection(Section):
+    """``[logging]``: JSON lines to files, readable text on the console."""
+
+    level: LogLevel = Field(default="info", description="debug, info, warning or error")
+    directory: Path | None = Field(
+        default=Path("logs"),
+        description='a directory for info.log, error.log and debug.log; "" for no files',
+    )
+    info_file_path: Path | None = Field(
+        default=None, description='a file instead of info.log; "" for none of its own'
+    )
+    debug_file_path: Path | None = Field(
+        default=None, description='a file instead of debug.log; "" for none of its own'
+    )
+    error_file_path: Path | None = Field(
+        default=None, description='a file instead of error.log; "" for none of its own'
+    )
+    rotation: Literal["never", "hourly", "daily"] = Field(
+        default="never",
+        description="never, hourly or daily (UTC): when to start a new file, besides by size",
+    )
+    max_size_mb: MebibytesValue = Field(
+        default=64.0,
+        gt=0,
+        le=10_240,
+        description="MiB after which a file is rotated, above 0 to 10240",
+    )
+    backups: int = Field(
+        default=5, ge=0, le=1000, description="rotated files that are kept of each, 0 to 1000"
+    )
+    console: bool = Field(
+        default=True, description="true or false: also write text to standard error"
+    )
+    messages: bool = Field(
+        default=True,
+        description="true or false: at level info, a line in the files for each message of 1.x and "
+        "each batch that is published, delivered or acknowledged",
+    )
+
+    _absent = field_validator(
+        "directory", "info_file_path", "debug_file_path", "error_file_path", mode="before"
+    )(none_when_empty)
+
+
+class AuditSection(Section):
+    """``[audit]``: the record of who did what, in ``audit`` beneath ``storage.directory``."""
+
+    enabled: bool = Field(
+        default=True,
+        description="true or false: record connections, refusals, changes and administrators' "
+        "commands",
+    )
+    keep_days: DaysValue = Field(
+        default=limits.AUDIT_DAYS,
+        gt=0,
+        le=36_500,
+        description="days after which entries are removed, above 0 to 36500",
+    )
+    max_size_mb: MebibytesValue = Field(
+        default=limits.AUDIT_BYTES / limits.MIB,
+        ge=32,
+        le=1024 * 1024,
+        description="MiB that the trail may take before its oldest entries are removed, 32 to "
+        "1048576",
+    )
+
+
+class LimitsSection(Section):
+    """``[limits]``: the most that one broker accepts."""
+
+    max_queues: int = Field(default=limits.MAX_QUEUES, ge=1, description="queues, from 1")
+    max_exchanges: int = Field(default=limits.MAX_EXCHANGES, ge=1, description="exchanges, from 1")
+    max_bindings: int = Field(default=limits.MAX_BINDINGS, ge=1, description="bindings, from 1")
+    max_publish_window: int = Field(
+        default=limits.MAX_PUBLISH_WINDOW,
+        ge=1,
+        le=4096,
+        description="batches a connection may have unconfirmed, 1 to 4096",
+    )
+    max_payload_mb: MebibytesValue = Field(
+        default=limits.MAX_PAYLOAD / limits.MIB,
+        gt=0,
+        le=limits.MAX_PAYLOAD / limits.MIB,
+        description="MiB of the largest payload that comes in pieces, above 0 to 1048576",
+    )
+
+
+class HttpSection(Section):
+    """``[http]``: metrics, health checks and a page for operators."""
+
+    address: HttpAddress = Field(
+        default=Address("127.0.0.1", DEFAULT_HTTP_PORT),
+        description='HOST:PORT to serve them at; "": nowhere. When the port is taken, the broker '
+        "starts without them",
+    )
+    names: bool = Field(
+        default=True,
+        description="true or false: metrics name queues, and every user of this machine may read "
+        "the page, which names clients too; with false it takes a login",
+    )
+    hosts: HostNames = Field(
+        default=(),
+        description="a list of names that browsers may ask by, besides localhost, this machine's "
+        'own and addresses, such as ["queue.example.org"]; other names may be a hostile site\'s',
+    )
+
+
+class DeliverySection(Section):
+    """``[delivery]``: how long repeated batches are recognised and unfinished payloads kept."""
+
+    dedup_window_seconds: SecondsValue = Field(
+        default=limits.DEDUP_WINDOW,
+        gt=0,
+        le=limits.DAY,
+        description="seconds in which a repeated batch is recognised, above 0 to 86400",
+    )
+    max_dedup_entries: int = Field(
+        default=limits.MAX_DEDUP_ENTRIES,
+        ge=1,
+        le=100_000_000,
+        description="batches remembered in that window, 1 to 100000000",
+    )
+    unfinished_payload_days: DaysValue = Field(
+        default=limits.PAYLOAD_IDLE / limits.DAY,
+        gt=0,
+        le=365,
+        description="days after which a payload is deleted whose sender neither finishes nor "
+        "continues it, above 0 to 365",
+    )
+
+
+class ServerSettings(BaseSettings):
+    """A whole server's configuration.
+
+    The constructor's values come from the file; the environment (``CIPHERMQ_SECTION__KEY``)
+    overrides them. Use `load_server_settings`, which resolves paths and explains errors.
+    """
+
+    model_config = SettingsConfigDict(
+        env_prefix=ENVIRONMENT_PREFIX,
+        env_nested_delimiter=ENVIRONMENT_DELIMITER,
+        extra="forbid",
+        frozen=True,
+    )
+
+    server: ServerSection = ServerSection()
+    tls: TlsSection = TlsSection()
+    storage: StorageSection = StorageSection()
+    engine: EngineSection = EngineSection()
+    logging: LoggingSection = LoggingSection()
+    audit: AuditSection = AuditSection()
+    limits: LimitsSection = LimitsSection()
+    delivery: DeliverySection = DeliverySection()
+    access: AccessSection = AccessSection()
+    http: HttpSection = HttpSection()
+    one_x: V1Section = V1Section()
+    database: DatabaseSection | None = None
+    encryption: EncryptionSection | None = None
+    token: TokenSection | None = None
+
+    _left_out: tuple[str, ...] = ()
+
+    @property
+    def left_out(self) -> tuple[str, ...]:
+        """The settings of a 1.x file that have no effect here, a sentence for each."""
+        return self._left_out
+
+    @property
+    def makes_at_rest_key(self) -> bool:
+        """Whether the server creates its at-rest key when it is missing. It does with a file of 1.x
+        that has no ``aes_key``: such a file must work unchanged, and `ciphermq init` has not made a
+        key for it."""
+        return self.server.connection_type is not None and self.encryption is None
+
+    def with_left_out(self, sentences: tuple[str, ...]) -> ServerSettings:
+        """A copy of the settings with these sentences as `left_out`."""
+        copy = self.model_copy()
+        copy._left_out = sentences  # noqa: SLF001  (of the same class)
+        return copy
+
+    @classmethod
+    def settings_customise_sources(
+        cls,
+        settings_cls: type[BaseSettings],
+        init_settings: PydanticBaseSettingsSource,
+        env_settings: PydanticBaseSettingsSource,
+        dotenv_settings: PydanticBaseSettingsSource,
+        file_secret_settings: PydanticBaseSettingsSource,
+    ) -> tuple[PydanticBaseSettingsSource, ...]:
+        """Read the environment, then the file, but no ``.env`` file that happens to be in the
+        directory."""
+        return env_settings, init_settings
+
+
+def sections() -> dict[str, type[Section]]:
+    """Each section's name and type, in the order of the file."""
+    return {
+        name: kind
+        for name, field in ServerSettings.model_fields.items()
+        for kind in get_args(field.annotation) or (field.annotation,)
+        if issubclass(kind, Section)
+    }
+
+
+def optional_sections() -> set[str]:
+    """The sections that may be absent, and whose presence has a meaning."""
+    return {name for name, field in ServerSettings.model_fields.items() if field.default is None}

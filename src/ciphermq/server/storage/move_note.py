@@ -1,0 +1,191 @@
+"""The file that says where a server's queues are to move, and how far they are."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from enum import StrEnum
+from pathlib import Path
+from typing import Final, Literal
+
+import msgspec
+from msgspec.structs import replace
+
+from ciphermq._common import disk
+from ciphermq.errors import ConfigError
+
+EngineKind = Literal["embedded", "rabbitmq"]
+_MODE: Final = 0o644
+
+
+class MoveStep(StrEnum):
+    """How far a move is."""
+
+    ASKED = "asked"
+    """No server has noticed it."""
+    STOPPING = "stopping"
+    """The server ends its sessions, to start again with the new engine. Nothing has moved."""
+    MOVING = "moving"
+    DONE = "done"
+    REFUSED = "refused"
+    """Nothing has moved, and nothing will: `MoveNote.reason` says why."""
+
+
+class MoveNote(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A move of all queues to the engine `target`."""
+
+    target: EngineKind
+    step: MoveStep = MoveStep.ASKED
+    moved: int = 0
+    """Messages that are over. Some count twice after a crash."""
+    left: int = 0
+    """Messages that are still to move, `delayed` ones included. Batches on the way to the
+    journal: RabbitMQ counts nothing else."""
+    delayed: int = 0
+    """Messages that move when they are due."""
+    kept: dict[str, int] = {}
+    """Messages that the new engine can't take, by queue: they stay where they are."""
+    roomy: list[str] = []
+    """Queues that are partly moved, and that nothing which moves can make full."""
+    reason: str = ""
+    """Why it was refused or interrupted, or what it waits for."""
+    interrupted: bool = False
+    """Whether it had begun, and the server has gone back to the former engine."""
+    turns: MoveNote | None = None
+    """The move in the other direction, which goes on if this one can't begin."""
+    not_turned: str = ""
+    """Why the last request to turn this move round was refused."""
+
+    @property
+    def under_way(self) -> bool:
+        """Whether a server of the new configuration has to go on with it."""
+        return self.begins or self.step is MoveStep.MOVING
+
+    @property
+    def complete(self) -> bool:
+        """Whether everything has moved."""
+        return self.step is MoveStep.DONE and not self.kept
+
+    @property
+    def has_moved_back(self) -> bool:
+        """Whether this server has taken the cluster's queues into its journal, or has begun to."""
+        return self.target == "embedded" and self.step in {MoveStep.MOVING, MoveStep.DONE}
+
+    @property
+    def begins(self) -> bool:
+        """Whether it is to begin, and nothing has moved."""
+        return self.step in {MoveStep.ASKED, MoveStep.STOPPING}
+
+
+class MoveFile:
+    """Reads and writes the note."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+
+    def read(self) -> MoveNote | None:
+        """Return the note; None if nothing was ever moved."""
+        try:
+            return msgspec.json.decode(self.path.read_bytes(), type=MoveNote)
+        except FileNotFoundError:
+            return None
+        except (OSError, msgspec.MsgspecError) as error:
+            raise ConfigError(
+                f"{self.path} should say how far a move of the queues is, and can't be read: "
+                f"{error}. Correct it, or delete it and run `ciphermq engine move` again"
+            ) from error
+
+    def write(self, note: MoveNote) -> None:
+        """Replace the note, all of it or nothing."""
+        text = msgspec.json.format(msgspec.json.encode(note), indent=2)
+        # Others may read it: a command of root's must not leave a file that the server can't read.
+        disk.write_file(self.path, text + b"\n", mode=_MODE, replace=True)
+
+    def ask(self, target: EngineKind) -> None:
+        """Ask for a move, which may turn round one that is under way."""
+        with self._locked():
+            found = self.read()
+            if found is not None and found.begins:
+                found = found.turns
+            opposite = found is not None and found.under_way and found.target != target
+            self.write(MoveNote(target=target, turns=found if opposite else None))
+
+    def update(self, note: MoveNote) -> None:
+        """Write down how far a move is, without undoing a request for another one."""
+        with self._locked():
+            found, note = self.read(), replace(note, turns=None)
+            if found is None:
+                self.write(note)
+            elif not found.begins or found.target == note.target:
+                self.write(replace(note, not_turned=found.not_turned))
+            elif found.turns is not None:
+                self.write(replace(found, turns=note))
+
+    def asked(self) -> MoveNote | None:
+        """Return a move that no server has noticed, or None."""
+        note = self.read()
+        return note if note is not None and note.step is MoveStep.ASKED else None
+
+    def noticed(self, reason: str = "") -> None:
+        """Write down that the server ends its sessions; `reason`: what it does before."""
+        with self._locked():
+            if (note := self.read()) is not None:
+                self.write(replace(note, step=MoveStep.STOPPING, reason=reason))
+
+    def refuse(self, reason: str) -> bool:
+        """Give up a move that has not begun; return whether there was one."""
+        with self._locked():
+            try:
+                note = self.read()
+            except ConfigError:
+                return False
+            if note is None or not note.begins:
+                return False
+            if note.turns is None:
+                self.write(replace(note, step=MoveStep.REFUSED, reason=reason))
+            else:
+                self.write(replace(note.turns, not_turned=reason))
+            return True
+
+    def give_up(self, reason: str) -> None:
+        """Write down that the server goes on with the former engine.
+
+        A move that has begun stays under way, so a start with its engine goes on with it.
+        """
+        with self._locked():
+            note = self.read()
+            if note is not None and note.step is MoveStep.MOVING:
+                self.write(replace(note, interrupted=True, reason=reason))
+                return
+        self.refuse(reason)
+
+    def server_starts(self, kind: EngineKind) -> None:
+        """Correct what an earlier server has left, for one that starts with the engine `kind`."""
+        note = self.read()
+        # A move that was only asked for may be newer than `kind`. The running server looks at it.
+        if note is None or note.step not in {MoveStep.STOPPING, MoveStep.MOVING}:
+            return
+        if note.target != kind and not note.interrupted:
+            self.give_up(f'the server was started with engine.kind = "{kind}"')
+            note = self.read() or note  # now perhaps the move that it was to turn round
+        if note.target == kind and note.interrupted:
+            self.update(replace(note, interrupted=False, reason=""))
+
+    @contextmanager
+    def _locked(self) -> Iterator[None]:
+        """Keep others from changing the note until the block has replaced it, or ends.
+
+        Otherwise the server could write its progress over a request that the command has just made.
+        """
+        while True:
+            with ExitStack() as stack:
+                # `read` says what is wrong with a note that can't be opened.
+                with suppress(OSError):
+                    file = stack.enter_context(self.path.open("rb"))
+                    fcntl.flock(file, fcntl.LOCK_EX)
+                    if not os.path.samestat(os.fstat(file.fileno()), self.path.stat()):
+                        continue  # who had the lock has replaced the file
+                yield
+                return

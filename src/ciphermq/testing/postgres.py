@@ -1,0 +1,194 @@
+"""Runs a PostgreSQL in a directory of its own, for demos and benchmarks.
+
+It listens on loopback only, with passwords, and ends with the program that started it. PostgreSQL
+refuses to run as root, so root starts it as Debian's user ``postgres``.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import pwd
+import secrets
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+from typing import IO, Any, Final, Self
+
+from ciphermq.errors import Unfinished, UsageError
+from ciphermq.testing.processes import descendants, free_port
+
+USER: Final = "mq"
+_START_TIMEOUT: Final = 60.0
+_END_TIMEOUT: Final = 1.0
+_DEBIAN: Final = Path("/usr/lib/postgresql")
+_SYSTEM_USER: Final = "postgres"
+
+# Become the server's user, then prctl(PR_SET_PDEATHSIG, SIGQUIT), then the server: that is an
+# immediate shutdown, which takes its children along.
+_LAUNCH: Final = """\
+import ctypes, os, sys
+parent, uid, gid = map(int, sys.argv[1:4])
+if os.getuid() != uid:
+    os.setgroups([]), os.setgid(gid), os.setuid(uid)
+ctypes.CDLL(None).prctl(1, 3)
+os.getppid() == parent or sys.exit("its parent is gone")
+os.execv(sys.argv[4], sys.argv[4:])
+"""
+
+
+def binaries() -> Path | None:
+    """Where PostgreSQL's programs are; the newest, if there are several."""
+    found = sorted(_DEBIAN.glob("*/bin/initdb"), key=lambda path: int(path.parts[-3]))
+    if found:
+        return found[-1].parent
+    on_path = shutil.which("initdb")
+    return Path(on_path).resolve().parent if on_path else None
+
+
+class PostgresServer:
+    """One server and its databases. It runs until the block ends."""
+
+    def __init__(self, binaries: Path, *, password: str | None = None) -> None:
+        """Make its directory; `password`: of the user `USER`, by default a random one."""
+        self._binaries = binaries
+        self._process: subprocess.Popen[bytes] | None = None
+        self._uid, self._gid = _owner()
+        self.password = password or secrets.token_urlsafe(12)
+        self.port = free_port()
+        self.directory = Path(tempfile.mkdtemp(prefix="ciphermq-postgres-"))
+        try:
+            self._give(self.directory)
+            self._initialise()
+        except BaseException:
+            shutil.rmtree(self.directory, ignore_errors=True)
+            raise
+
+    def __enter__(self) -> Self:
+        try:
+            self.start()
+        except BaseException:
+            self.__exit__()
+            raise
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._end(signal.SIGQUIT)
+        shutil.rmtree(self.directory, ignore_errors=True)
+
+    @property
+    def data(self) -> Path:
+        """Its data directory."""
+        return self.directory / "data"
+
+    def configure(self, **settings: str) -> None:
+        """Add settings; they count from the next start."""
+        with (self.data / "postgresql.conf").open("a") as file:
+            for name, value in settings.items():
+                file.write(f"{name} = '{value}'\n")
+
+    def write(self, path: Path, text: str) -> None:
+        """Write a file that only the server's user may read."""
+        path.write_text(text)
+        path.chmod(0o600)
+        self._give(path)
+
+    def start(self) -> None:
+        """Serve, and return when it does."""
+        deadline = time.monotonic() + _START_TIMEOUT
+        while not self._try_to_start(deadline):
+            # Children of a server that was killed hold its memory until they notice.
+            time.sleep(0.1)
+
+    def _initialise(self) -> None:
+        password = self.directory / "password"
+        self.write(password, self.password)
+        words = ["--pgdata", str(self.data), "--username", USER, "--pwfile", str(password)]
+        words += ["--auth", "scram-sha-256", "--encoding", "UTF8", "--no-locale", "--no-sync"]
+        made = subprocess.run(  # noqa: S603 - our own command, no shell
+            self._command("initdb", *words), check=False, **self._options()
+        )
+        if made.returncode:
+            said = made.stdout.decode(errors="replace")
+            raise Unfinished(f"PostgreSQL's initdb could not make a database:\n{said[-2000:]}")
+        self.configure(
+            listen_addresses="127.0.0.1",
+            port=str(self.port),
+            unix_socket_directories=str(self.directory),
+            dynamic_shared_memory_type="mmap",
+            shared_buffers="16MB",
+            max_connections="40",
+            # A kill of the server is not one of the machine: what it wrote is there.
+            fsync="off",
+        )
+
+    def _give(self, path: Path) -> None:
+        os.chown(path, self._uid, self._gid)
+
+    def _command(self, program: str, *words: str) -> list[str]:
+        """A program of PostgreSQL's, as the server's user, and no longer than this process."""
+        launch = [sys.executable, "-I", "-S", "-c", _LAUNCH]
+        who = [str(os.getpid()), str(self._uid), str(self._gid)]
+        return [*launch, *who, str(self._binaries / program), *words]
+
+    def _options(self, output: IO[bytes] | int = subprocess.PIPE) -> dict[str, Any]:
+        return {
+            "stdin": subprocess.DEVNULL,
+            "stdout": output,
+            "stderr": subprocess.STDOUT,
+            "cwd": self.directory,
+            "env": {"PATH": os.defpath, "LC_ALL": "C", "TZ": "UTC"},
+            "start_new_session": True,
+        }
+
+    def _try_to_start(self, deadline: float) -> bool:
+        log = self.directory / "server.log"
+        with log.open("wb") as output:
+            self._process = subprocess.Popen(  # noqa: S603 - our own command, no shell
+                self._command("postgres", "-D", str(self.data)), **self._options(output)
+            )
+        while self._process.poll() is None and time.monotonic() < deadline:
+            if self._ready(self._process.pid):
+                return True
+            time.sleep(0.02)
+        said = log.read_text()
+        if self._process.poll() is None or "pre-existing shared memory" not in said:
+            raise Unfinished(f"PostgreSQL did not start; it said:\n{said[-2000:]}")
+        return False
+
+    def _ready(self, pid: int) -> bool:
+        with contextlib.suppress(OSError, IndexError, ValueError):
+            lines = (self.data / "postmaster.pid").read_text().split("\n")
+            return int(lines[0]) == pid and lines[7].startswith("ready")
+        return False
+
+    def _end(self, number: signal.Signals) -> None:
+        process, self._process = self._process, None
+        if process is not None and process.poll() is None:
+            process.send_signal(number)
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                process.wait(_END_TIMEOUT)
+            if process.poll() is None:
+                # It waits a minute for a client that has connected just now and says nothing.
+                for pid in descendants(process.pid):
+                    with contextlib.suppress(ProcessLookupError):
+                        os.kill(pid, signal.SIGTERM)
+            process.wait(_START_TIMEOUT)
+
+
+def _owner() -> tuple[int, int]:
+    """The user and group that the server runs as."""
+    if os.getuid():
+        return os.getuid(), os.getgid()
+    try:
+        user = pwd.getpwnam(_SYSTEM_USER)
+    except KeyError:
+        raise UsageError(
+            f"PostgreSQL refuses to run as root, and this machine has no user {_SYSTEM_USER!r}: "
+            "run this as another user"
+        ) from None
+    return user.pw_uid, user.pw_gid

@@ -1,0 +1,326 @@
+"""Runs a whole deployment as processes in one directory, for the demo, the crash tests and the
+benchmarks.
+
+The processes run the `ciphermq` command itself, over mutual TLS on loopback, each with its output
+in a file. They all end with the program that started them: after an error, after Ctrl-C and even
+after SIGKILL.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import os
+import re
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
+
+import ciphermq
+from ciphermq._common.clock import now_ms
+from ciphermq.cli.common import deployment
+from ciphermq.cli.common.deployment import ADMINISTRATOR
+from ciphermq.cli.common.options import HOME_VARIABLE
+from ciphermq.client.connecting import ConnectContext
+from ciphermq.client.identity import enrol
+from ciphermq.errors import Unfinished, WaitTimeout
+from ciphermq.testing.ports import PortPool
+
+if TYPE_CHECKING:
+    from ciphermq.client.identity.tokens import TokenPlan
+
+Rows = list[dict[str, Any]]
+
+START_TIMEOUT: Final = 30.0
+STOP_TIMEOUT: Final = 20.0
+
+# Calls prctl(PR_SET_PDEATHSIG, SIGKILL) and then executes the command. This is not done between
+# fork and exec of this process, which may have threads. The parent may end before prctl is called,
+# so its process id is checked afterwards. Only Linux has prctl; elsewhere a watchdog process polls
+# the parent for as long as the command runs.
+LAUNCH: Final = """\
+import ctypes, os, sys, time
+parent, command, libc = int(sys.argv[1]), os.getpid(), ctypes.CDLL(None)
+if hasattr(libc, "prctl"):
+    libc.prctl(1, 9)
+elif not os.fork():
+    os.closerange(0, 1024)
+    while os.getppid() == command:
+        try:
+            os.kill(parent, 0)
+        except OSError:
+            os.kill(command, 9)
+        time.sleep(0.1)
+    os._exit(0)
+os.getppid() == parent or sys.exit("its parent is gone")
+os.execvp(sys.argv[2], sys.argv[2:])
+"""
+
+
+class Place(NamedTuple):
+    """A host where processes run, as the others on this machine see it."""
+
+    address: str = "127.0.0.1"
+    enter: tuple[str, ...] = ()
+    """What stands before a command to run it there, such as ``nsenter`` and its arguments."""
+
+
+HERE: Final = Place()
+
+
+def _without_settings(base: Mapping[str, str]) -> dict[str, str]:
+    """`base` without the CIPHERMQ_ variables, which are for another deployment."""
+    return {name: base[name] for name in base if not name.startswith("CIPHERMQ_")}
+
+
+class CommandProcess:
+    """A process that runs a `ciphermq` command."""
+
+    def __init__(
+        self,
+        name: str,
+        words: Sequence[str],
+        *,
+        log: Path,
+        environment: Mapping[str, str],
+        place: Place = HERE,
+        module: str = "ciphermq",
+    ) -> None:
+        self.name = name
+        self.log = log
+        """The file with its output; processes of the same name append to it."""
+        self._before = log.stat().st_size if log.exists() else 0
+        command = [sys.executable, "-I", "-S", "-c", LAUNCH, str(os.getpid())]
+        command += [*place.enter, sys.executable, "-m", module, *words]
+        with log.open("ab") as output:
+            self._popen = subprocess.Popen(  # noqa: S603 - our own command, no shell
+                command,
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=subprocess.STDOUT,
+                # Its default HTTP port may be in use by a production broker.
+                env=_without_settings(os.environ) | {"CIPHERMQ_HTTP__ADDRESS": "", **environment},
+                start_new_session=True,  # Ctrl-C should only reach the parent
+            )
+
+    @property
+    def pid(self) -> int:
+        """The process id, which is the command's, since the launcher executes it."""
+        return self._popen.pid
+
+    @property
+    def running(self) -> bool:
+        return self._popen.poll() is None
+
+    @property
+    def output(self) -> str:
+        with self.log.open("rb") as file:
+            file.seek(self._before)
+            return file.read().decode(errors="replace")
+
+    def kill(self) -> None:
+        """Kill the process with SIGKILL, without any clean-up."""
+        self._popen.kill()
+        self._popen.wait()
+
+    def stop(self) -> int:
+        """Send SIGTERM and return the exit status. A process that doesn't end in time is killed,
+        and `Unfinished` is raised."""
+        self._popen.terminate()
+        try:
+            return self._popen.wait(STOP_TIMEOUT)
+        except subprocess.TimeoutExpired:
+            self.kill()
+            raise Unfinished(
+                f"{self.name} did not stop within {STOP_TIMEOUT:g} s of a SIGTERM"
+            ) from None
+
+    def wait(self, timeout: float = START_TIMEOUT) -> int:
+        """Wait until the process ends by itself, and return its exit status."""
+        try:
+            return self._popen.wait(timeout)
+        except subprocess.TimeoutExpired:
+            raise WaitTimeout(
+                f"{self.name} has not ended within {timeout:g} s; it printed:\n{self.output}"
+            ) from None
+
+    def wait_for(self, pattern: str, timeout: float = START_TIMEOUT) -> re.Match[str]:
+        """Wait until the process prints `pattern`, and return the first match."""
+        found: list[re.Match[str]] = []
+
+        def printed() -> bool:
+            found.extend(re.finditer(pattern, self.output))
+            return bool(found)
+
+        self._until(printed, f"print {pattern!r}", timeout)
+        return found[0]
+
+    def _until(self, condition: Callable[[], bool], what: str, timeout: float) -> None:
+        deadline = time.monotonic() + timeout
+        while not condition():
+            if not self.running and not condition():
+                raise Unfinished(
+                    f"{self.name} ended with status {self._popen.returncode} before it could "
+                    f"{what}; it printed:\n{self.output}"
+                )
+            if time.monotonic() > deadline:
+                raise WaitTimeout(f"{self.name} did not {what} within {timeout:g} s")
+            time.sleep(0.005)
+
+
+class TemporaryDeployment:
+    """A deployment in its own directory, whose processes end with the block.
+
+    The broker keeps its loopback port, so that it can be killed and started again while its clients
+    try to reconnect.
+    """
+
+    def __init__(
+        self,
+        directory: Path,
+        clients: Sequence[str],
+        *,
+        port: int,
+        plans: Mapping[str, TokenPlan] | None = None,
+        hosts: Sequence[str] = (),
+    ) -> None:
+        """Make the deployment in the new directory `directory`, without passphrases.
+
+        `plans`: the token for the keys of some clients. `hosts`: further names and addresses in the
+        broker's certificate.
+        """
+        self.directory = directory
+        self.port = port
+        self.url = f"cmq://localhost:{port}"
+        directory.mkdir(parents=True)
+        self.deployment = deployment.make(
+            directory / "deployment",
+            now_ms=now_ms(),
+            passphrase=None,
+            port=port,
+            hosts=[*deployment.DEFAULT_HOSTS, *hosts],
+            listen=HERE.address,
+        )
+        authority = self.deployment.open_authority(None)
+        for name in clients:
+            enrol.create(
+                self.deployment.identity(name),
+                name=name,
+                url=self.url,
+                authority=authority,
+                now_ms=now_ms(),
+                plan=(plans or {}).get(name),
+            )
+        self._processes: list[CommandProcess] = []
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        for process in self._processes:
+            process.kill()
+
+    def start(
+        self,
+        name: str,
+        *words: str,
+        identity: str | None = None,
+        settings: Mapping[str, str] | None = None,
+        place: Place = HERE,
+        module: str = "ciphermq",
+    ) -> CommandProcess:
+        """Start `ciphermq` with the arguments `words`, as `identity` if given; `settings` are
+        environment variables. `module`: another one that runs the command."""
+        environment = {HOME_VARIABLE: str(self.deployment.home), **(settings or {})}
+        if identity is not None:
+            environment["CIPHERMQ_IDENTITY"] = str(self.deployment.identity(identity))
+        log = self.directory / f"{name}.log"
+        process = CommandProcess(
+            name, words, log=log, environment=environment, place=place, module=module
+        )
+        self._processes.append(process)
+        return process
+
+    def broker(
+        self,
+        settings: Mapping[str, str] | None = None,
+        *,
+        name: str = "broker",
+        place: Place = HERE,
+        module: str = "ciphermq",
+    ) -> CommandProcess:
+        """Start the broker and wait until it is ready; `settings` override its configuration."""
+        words = ("server", "--config", str(self.deployment.config))
+        process = self.start(name, *words, settings=settings, place=place, module=module)
+        process.wait_for("ciphermq ready on")
+        return process
+
+    def register(self, name: str) -> None:
+        """Register a client's key with the broker, before anything is sealed to it."""
+
+        async def register() -> None:
+            async with self._connect(name) as client:
+                await client.register_key()
+
+        asyncio.run(register())
+
+    def wait_until_empty(self, queue: str) -> None:
+        """Wait until `queue` has no messages, neither waiting nor unacknowledged."""
+
+        def empty(rows: Rows) -> bool:
+            return not any(row["messages_ready"] + row["messages_unacked"] for row in rows)
+
+        self._wait("queues", queue, empty, f"queue {queue!r} is not empty")
+
+    def wait_for_consumers(self, count: int) -> None:
+        """Wait until the broker has `count` consumers, of any queues."""
+        self._wait(
+            "consumers", "", lambda rows: len(rows) == count, f"{count} consumers are not there"
+        )
+
+    def _wait(self, what: str, prefix: str, good: Callable[[Rows], bool], fault: str) -> None:
+        """Wait until one of the broker's lists is `good`."""
+
+        async def listed() -> None:
+            async with self._connect(ADMINISTRATOR) as client:
+                reached = False
+                while not reached:
+                    reached = good([row async for row in client.rows(what, prefix)])
+                    await asyncio.sleep(0.02)
+
+        try:
+            asyncio.run(asyncio.wait_for(listed(), START_TIMEOUT))
+        except TimeoutError:
+            raise WaitTimeout(f"{fault} after {START_TIMEOUT:g} s") from None
+
+    def _connect(self, name: str) -> ConnectContext:
+        # Waits, because a broker that was just killed is restarting. URL and passphrase are given,
+        # so that environment variables don't apply.
+        identity = self.deployment.identity(name)
+        return ciphermq.connect(self.url, identity=identity, passphrase="", wait=START_TIMEOUT)
+
+
+def descendants(pid: int) -> list[int]:
+    """The processes that this one has started, and those that they have started.
+
+    Empty on a system without /proc. Callers use it only to clean up what a killed server leaves.
+    """
+    found = []
+    for children in Path(f"/proc/{pid}/task").glob("*/children"):
+        with suppress(OSError):
+            for child in map(int, children.read_text().split()):
+                found += [child, *descendants(child)]
+    return found
+
+
+_PORTS: Final = PortPool()
+atexit.register(_PORTS.close)
+
+
+def free_port() -> int:
+    """Return a loopback port that stays free until this process ends, another one at each call."""
+    return _PORTS.take()

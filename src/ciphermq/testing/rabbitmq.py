@@ -1,0 +1,239 @@
+"""Runs RabbitMQ nodes of Debian's package in directories of their own, for demos and benchmarks.
+
+A node listens on one address only, by default on loopback, and ends with the program that started
+it.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import http.client
+import json
+import os
+import secrets
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, Final, Self
+from urllib.parse import quote
+
+from ciphermq.errors import Unfinished, UsageError
+from ciphermq.testing.processes import HERE, LAUNCH, Place, descendants, free_port
+
+SERVER: Final = Path("/usr/lib/rabbitmq/bin/rabbitmq-server")
+USER: Final = "demo"
+_START_TIMEOUT: Final = 300.0
+_END_TIMEOUT: Final = 60.0
+
+
+class RabbitNode:
+    """One node. It runs until the block ends."""
+
+    def __init__(
+        self,
+        directory: Path,
+        name: str = "rabbit",
+        *,
+        beside: RabbitNode | None = None,
+        settings: Mapping[str, str] | None = None,
+        place: Place = HERE,
+        prefix: Path | None = None,
+    ) -> None:
+        """`directory` is new. `UsageError` when RabbitMQ is not installed.
+
+        `beside`: a running node whose cluster it joins, in a directory and of a name of its own.
+        `settings`: more of its configuration. `prefix`: where another RabbitMQ than Debian's is
+        installed, with its Erlang.
+        """
+        if not SERVER.exists():
+            raise UsageError(
+                "RabbitMQ is not installed here: install it (Debian: apt install rabbitmq-server), "
+                "or name one that runs"
+            )
+        self.name = name
+        self.place = place
+        self.prefix = prefix
+        """Changed before a start, it upgrades the node."""
+        self.port, self.management, self._distribution = (free_port() for _ in range(3))
+        self._beside = beside
+        self._settings = dict(settings or {})
+        if beside is None:
+            self.password, self._cookie = secrets.token_urlsafe(12), secrets.token_hex(16)
+            self._mapper_port = free_port()
+        else:
+            self.password, self._cookie = beside.password, beside._cookie  # noqa: SLF001
+            self._mapper_port = beside._mapper_port  # noqa: SLF001
+        self._directory = directory
+        self._processes: list[subprocess.Popen[bytes]] = []
+
+    def __enter__(self) -> Self:
+        try:
+            self.start()
+        except BaseException:
+            self.stop()
+            raise
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.stop()
+
+    @property
+    def erlang_name(self) -> str:
+        """Its name in the cluster."""
+        return f"{self.name}@{'localhost' if self.place is HERE else self.place.address}"
+
+    def url(self, vhost: str = "/", port: int | None = None) -> str:
+        """Its address, or that of a proxy in front of it at `port`."""
+        login = f"{USER}:{self.password}"
+        where = f"{self.place.address}:{port or self.port}"
+        return f"amqp://{login}@{where}/{quote(vhost, safe='')}"
+
+    def api(self, method: str, path: str, body: object = None) -> Any:
+        """The answer of its management API below ``/api/``."""
+        connection = http.client.HTTPConnection(self.place.address, self.management, timeout=20)
+        login = base64.b64encode(f"{USER}:{self.password}".encode()).decode()
+        headers = {"Authorization": f"Basic {login}", "Content-Type": "application/json"}
+        with contextlib.closing(connection):
+            connection.request(method, f"/api/{path}", json.dumps(body), headers)
+            answer = connection.getresponse()
+            data = answer.read()
+        if answer.status >= http.HTTPStatus.BAD_REQUEST:
+            raise Unfinished(f"RabbitMQ answers {answer.status} to {path}: {data[:200]!r}")
+        return json.loads(data) if data else None
+
+    def start(self) -> None:
+        """Run, and return when it serves. The kernel ends it with the thread that calls this."""
+        self.launch()
+        self.wait_until_ready()
+
+    def launch(self) -> None:
+        """Run, and return at once, so that several nodes can start at the same time."""
+        self._write_files()
+        if not self._processes and (self._beside is None or self.place is not self._beside.place):
+            self._launch("epmd", "-port", str(self._mapper_port), "-address", self.place.address)
+        own = self.prefix and self.prefix / "lib" / "rabbitmq" / "sbin" / SERVER.name
+        self._launch(str(own or SERVER))
+
+    def wait_until_ready(self) -> None:
+        """Return when it serves."""
+        server = self._processes[-1]
+        deadline = time.monotonic() + _START_TIMEOUT
+        while not self._serves():
+            if server.poll() is not None or time.monotonic() > deadline:
+                output = (self._directory / "output").read_text(errors="replace")
+                raise Unfinished(f"RabbitMQ does not start:\n{output[-2000:]}")
+            time.sleep(0.1)
+
+    def kill(self) -> None:
+        """Kill the server with SIGKILL, and what it has started; `start` brings it back."""
+        process = self._processes.pop()
+        # Another process may have the number of one that has ended.
+        started = descendants(process.pid) if process.poll() is None else []
+        process.kill()
+        process.wait()
+        for pid in started:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+
+    def end(self) -> None:
+        """End the server in order, as before an upgrade; `start` brings it back."""
+        server = self._processes[-1]
+        server.terminate()
+        try:
+            server.wait(_END_TIMEOUT)
+        except subprocess.TimeoutExpired:
+            raise Unfinished(f"{self.name} did not end within {_END_TIMEOUT:g} s") from None
+        self._processes.pop()
+
+    @property
+    def running(self) -> bool:
+        """Whether its process is there. It may not serve yet, or not any more."""
+        return bool(self._processes) and self._processes[-1].poll() is None
+
+    @property
+    def pid(self) -> int:
+        """The process id of the server, since its script becomes the server."""
+        return self._processes[-1].pid
+
+    def stop(self) -> None:
+        """Kill it for good."""
+        while self._processes:
+            self.kill()
+
+    def _serves(self) -> bool:
+        try:
+            self.api("GET", f"health/checks/port-listener/{self.port}")
+        except (OSError, http.client.HTTPException, Unfinished):
+            return False
+        return True
+
+    def _write_files(self) -> None:
+        here = self._directory
+        for folder in ("home", "data", "log"):
+            (here / folder).mkdir(parents=True, exist_ok=True)
+        cookie = here / "home" / ".erlang.cookie"
+        if not cookie.exists():
+            cookie.write_text(self._cookie)
+            cookie.chmod(0o400)
+        (here / "enabled_plugins").write_text("[rabbitmq_management].\n")
+        settings = {
+            "listeners.tcp.1": f"{self.place.address}:{self.port}",
+            "management.tcp.ip": self.place.address,
+            "management.tcp.port": self.management,
+            "default_user": USER,
+            "default_pass": self.password,
+            "disk_free_limit.absolute": "50MB",
+            **self._settings,
+        }
+        if self._beside is not None:
+            nodes = "cluster_formation.classic_config.nodes"
+            settings |= {
+                "cluster_formation.peer_discovery_backend": "classic_config",
+                f"{nodes}.1": self._beside.erlang_name,
+                f"{nodes}.2": self.erlang_name,
+            }
+        text = "".join(f"{name} = {value}\n" for name, value in settings.items())
+        (here / "rabbitmq.conf").write_text(text)
+        (here / "rabbitmq.conf").chmod(0o600)
+
+    def _launch(self, *command: str) -> subprocess.Popen[bytes]:
+        here, address = self._directory, self.place.address
+        interface = "{" + address.replace(".", ",") + "}"
+        environment = {
+            "PATH": f"{self.prefix}/bin:{os.defpath}" if self.prefix else os.defpath,
+            "LC_ALL": "C.UTF-8",
+            "HOME": str(here / "home"),
+            "ERL_EPMD_PORT": str(self._mapper_port),
+            "ERL_EPMD_ADDRESS": address,
+            "RABBITMQ_CONF_ENV_FILE": os.devnull,
+            "RABBITMQ_NODENAME": self.erlang_name,
+            "RABBITMQ_USE_LONGNAME": "false" if self.place is HERE else "true",
+            "RABBITMQ_DIST_PORT": str(self._distribution),
+            "RABBITMQ_MNESIA_BASE": str(here / "data"),
+            "RABBITMQ_LOG_BASE": str(here / "log"),
+            "RABBITMQ_ENABLED_PLUGINS_FILE": str(here / "enabled_plugins"),
+            "RABBITMQ_CONFIG_FILE": str(here / "rabbitmq.conf"),
+            "RABBITMQ_ADVANCED_CONFIG_FILE": str(here / "advanced.config"),
+            "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": f"-kernel inet_dist_use_interface {interface}",
+            # Its script then becomes the server, and does not watch over it.
+            "RUNNING_UNDER_SYSTEMD": "true",
+        }
+        with (here / "output").open("ab") as output:
+            process = subprocess.Popen(  # noqa: S603 - our own command, no shell
+                [
+                    *(sys.executable, "-I", "-S", "-c", LAUNCH, str(os.getpid())),
+                    *(*self.place.enter, *command),
+                ],
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=subprocess.STDOUT,
+                cwd=here,
+                env=environment,
+                start_new_session=True,
+            )
+        self._processes.append(process)
+        return process

@@ -1,0 +1,75 @@
+"""Makes a SoftHSM token in its own directory, for the demo and the benchmarks on machines without a
+device.
+
+SoftHSM keeps its keys in files, so it protects nothing. It is used exactly like a device.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+import shutil
+import subprocess
+from pathlib import Path
+from typing import Final
+
+from ciphermq._common import disk
+from ciphermq.client.identity.tokens import TokenPlan
+from ciphermq.crypto.keystore.pkcs11 import library
+from ciphermq.crypto.keystore.pkcs11.address import TokenAddress
+from ciphermq.crypto.keystore.pkcs11.pin import Pin
+from ciphermq.crypto.keystore.pkcs11.token import Token
+from ciphermq.errors import Unfinished, UsageError
+
+_TOOL: Final = "softhsm2-util"
+_CONFIG_VARIABLE: Final = "SOFTHSM2_CONF"
+
+
+class SoftToken:
+    """A token in `directory`, which this process and its child processes find."""
+
+    def __init__(self, directory: Path, label: str = "CipherMQ") -> None:
+        """Make the token. `UsageError` when SoftHSM is not installed."""
+        module = next((path for path in library.KNOWN_MODULES if _is_softhsm(path)), None)
+        if module is None or shutil.which(_TOOL) is None:
+            raise UsageError(
+                "SoftHSM is not installed here: install it (Debian: apt install softhsm2), or run "
+                "this without a token"
+            )
+        disk.make_private_directory(directory / "tokens")
+        config = directory / "softhsm2.conf"
+        config.write_text(
+            f"directories.tokendir = {directory / 'tokens'}\nobjectstore.backend = file\n"
+            "log.level = ERROR\n"
+        )
+        os.environ[_CONFIG_VARIABLE] = str(config)
+        self.pin_file = directory / "pin"
+        self.token = _make(TokenAddress(module, label), self.pin_file)
+
+    def plan(self, *, signing: bool = False) -> TokenPlan:
+        """The plan for an identity that keeps its receiving key on the token, and with `signing`
+        also its certificate's key."""
+        return TokenPlan(token=self.token, pin_source=f"file:{self.pin_file}", signing=signing)
+
+
+def _make(address: TokenAddress, pin_file: Path) -> Token:
+    # The tool takes the PIN on its command line, which every user can read, so the PIN is changed
+    # afterwards.
+    first, final = (Pin(secrets.token_hex(16)) for _ in range(2))
+    words = ["--init-token", "--free", "--label", address.label]
+    words += ["--pin", first.reveal(), "--so-pin", secrets.token_hex(16)]
+    made = subprocess.run(  # noqa: S603 - words of our own, no shell
+        [_TOOL, "--module", address.module, *words],
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    if made.returncode:
+        raise Unfinished(f"{_TOOL} could not make a token: {made.stdout}{made.stderr}")
+    Token(address, first).change_pin(final)
+    disk.write_file(pin_file, final.reveal().encode() + b"\n")
+    return Token(address, final)
+
+
+def _is_softhsm(path: str) -> bool:
+    return "softhsm" in Path(path).name and Path(path).is_file()

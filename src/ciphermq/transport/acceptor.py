@@ -1,0 +1,203 @@
+"""Accepts or rejects clients once TLS is up, and starts the session for their protocol.
+
+Every refusal is logged with address and reason, and sent to the peer if its protocol can express
+it. One acceptor serves all listeners of a server, so that a client's connections count together.
+"""
+
+from __future__ import annotations
+
+import ssl
+import time
+from collections import Counter
+from collections.abc import Callable, Mapping
+from functools import partial
+
+from ciphermq._common import clock, limits
+from ciphermq._common.audit.trail import AuditTrail, NoTrail
+from ciphermq._common.telemetry import Counters, Refusals, get_logger
+from ciphermq.crypto.pki.names import client_id_of
+from ciphermq.errors import (
+    AccessRefused,
+    CertificateError,
+    CipherMQError,
+    ProtocolNotOffered,
+    ResourceLimit,
+    TlsFailed,
+)
+from ciphermq.transport.frame_connection import FrameConnection
+from ciphermq.transport.tls import ALPN, TLS_1_3
+from ciphermq.transport.tls_connection import TlsConnection
+
+_log = get_logger("net")
+
+StartSession = Callable[[TlsConnection, str], None]
+"""Called with a new connection and its client id; attaches a `ProtocolHandler`."""
+
+Check = Callable[[bytes, ssl.SSLContext], None]
+"""Called with a client's certificate (DER) and the TLS context of its handshake. Raises
+`CertificateError` to refuse a certificate that TLS has accepted."""
+
+
+def accept_any(certificate: bytes, context: ssl.SSLContext) -> None:
+    """A check that accepts every certificate."""
+
+
+class ConnectionAcceptor:
+    """The connections that are past their TLS handshake."""
+
+    def __init__(
+        self,
+        sessions: Mapping[str | None, StartSession],
+        *,
+        max_connections: int = limits.MAX_CONNECTIONS,
+        max_connections_per_client: int = limits.MAX_CONNECTIONS_PER_CLIENT,
+        check: Check = accept_any,
+        refusals: Refusals | None = None,
+        audit: AuditTrail | None = None,
+    ) -> None:
+        """`sessions`: by the protocol's name in TLS; None is for peers that name none. `audit`:
+        records refusals."""
+        self.refusals = refusals or Refusals(clock.now_ms)
+        self._audit = audit or NoTrail()
+        self.counters = Counters(
+            "accepted", "probes", "refused", "tls_failed", "displaced", "accept_pauses"
+        )
+        self.max_connections = max_connections
+        self.handshaking = 0
+        """Number of connections in their handshake, of all listeners."""
+        self.accept_failure: str | None = None
+        """Why the system lets a listener accept no connections now."""
+        self._displacers: list[Callable[[], bool]] = []
+        self._observers: list[Callable[[TlsConnection, str], None]] = []
+        self._displaced = 0
+        self._displaced_logged = 0.0
+        self._sessions = sessions
+        self._check = check
+        self._most_per_client = max_connections_per_client
+        self._clients: dict[TlsConnection, str] = {}
+        self._per_client: Counter[str] = Counter()
+
+    @property
+    def connections(self) -> int:
+        """The number of connections, including those in their handshake."""
+        return len(self._clients) + self.handshaking
+
+    @property
+    def established(self) -> list[TlsConnection]:
+        return list(self._clients)
+
+    def on_full(self, displace: Callable[[], bool]) -> None:
+        """Call `displace` before a peer is refused at the limit on connections. It returns whether
+        it has ended the connection of an unauthenticated peer."""
+        self._displacers.append(displace)
+
+    def on_client(self, observer: Callable[[TlsConnection, str], None]) -> None:
+        """Call `observer` with each accepted connection and its client id."""
+        self._observers.append(observer)
+
+    def why_all_refused(self) -> str | None:
+        """Return why no new client can connect, whatever its certificate; None if one can."""
+        if len(self._clients) >= self.max_connections:
+            return f"all {self.max_connections} connections are in use (server.max_connections)"
+        return self.accept_failure
+
+    def full(self, peer: str) -> bool:
+        """Whether the limit on connections is reached, and no unauthenticated peer can be
+        displaced; then `peer` is recorded as refused."""
+        if self.connections < self.max_connections or any(each() for each in self._displacers):
+            return False
+        error = ResourceLimit(f"all {self.max_connections} connections are in use")
+        self.refused(peer, error)
+        return True
+
+    def failed(self, peer: str, error: CipherMQError, *, probed: bool = False) -> None:
+        """Record a failed handshake; `probed`: see `TlsConnection.probed`."""
+        if probed:
+            # Monitors do this every few seconds.
+            self.counters.add("probes")
+            _log.debug("only looked whether the broker is there", peer=peer)
+            return
+        self.counters.add("tls_failed")
+        self.counters.add("refused")
+        self.refusals.remember(_host(peer), TlsFailed.code, str(error))
+        _log.error("TLS handshake failed", peer=peer, reason=str(error))
+        self._audit.note_stranger("TLS handshake failed", _host(peer), reason=str(error))
+
+    def displaced(self, peer: str) -> None:
+        """Record that a handshake was ended for a newer one. This may happen thousands of times a
+        second, so it is logged once a second."""
+        self.counters.add("refused")
+        self.counters.add("displaced")
+        self.refusals.count(ResourceLimit.code)
+        self._audit.note_stranger("handshake displaced", _host(peer))
+        self._displaced += 1
+        if (now := time.monotonic()) - self._displaced_logged >= 1:
+            _log.warning(
+                "the oldest handshakes are ended for newer ones", peer=peer, number=self._displaced
+            )
+            self._displaced, self._displaced_logged = 0, now
+
+    def refused(self, peer: str, error: CipherMQError) -> None:
+        """Record a refused peer."""
+        self.counters.add("refused")
+        self.refusals.remember(_host(peer), error.code, str(error))
+        _log.warning("connection refused", peer=peer, reason=str(error))
+        self._audit.note_stranger("connection refused", _host(peer), reason=str(error))
+
+    def accept(self, connection: TlsConnection, context: ssl.SSLContext) -> None:
+        """Identify the client after its TLS handshake with `context`, and start the session for its
+        protocol."""
+        self._clients[connection] = ""
+        connection.on_end(partial(self._forget, connection))
+        try:
+            # A client that names no protocol speaks 1.x, if that is enabled; certificates of 1.x
+            # have no usages.
+            required = connection.protocol is not None or None not in self._sessions
+            client = client_id_of(connection.peer_certificate, usage_required=required)
+            self._check(connection.peer_certificate, context)
+            start = self._start_of(connection, client)
+        except CertificateError as error:
+            self._reject(connection, AccessRefused(str(error)))
+        except CipherMQError as error:
+            self._reject(connection, error)
+        else:
+            self._per_client[client] += 1
+            self._clients[connection] = client
+            start(connection, client)
+            for observer in self._observers:
+                observer(connection, client)
+
+    def _start_of(self, connection: TlsConnection, client: str) -> StartSession:
+        start = self._sessions.get(connection.protocol)
+        if connection.protocol is not None and connection.tls_version != TLS_1_3:
+            raise TlsFailed(
+                f"{client} at {connection.peer} uses {connection.tls_version}, which is only for "
+                f"CipherMQ 1.x: {connection.protocol} needs {TLS_1_3}"
+            )
+        if start is None:
+            offered = ", ".join(sorted(name for name in self._sessions if name))
+            raise ProtocolNotOffered(
+                f"{client} at {connection.peer} offered none of: {offered} (ALPN)"
+            )
+        if self._per_client[client] >= self._most_per_client:
+            raise ResourceLimit(f"{client} has {self._most_per_client} connections already")
+        return start
+
+    def _reject(self, connection: TlsConnection, error: CipherMQError) -> None:
+        if connection.protocol == ALPN:
+            self.refused(connection.peer, error)
+            FrameConnection(connection).fail(error)
+        else:  # the peer's protocol has no frames
+            connection.abort(error)
+
+    def _forget(self, connection: TlsConnection) -> None:
+        client = self._clients.pop(connection)
+        if client:
+            self._per_client[client] -= 1
+            if not self._per_client[client]:
+                del self._per_client[client]
+
+
+def _host(peer: str) -> str:
+    """The address without the port, which differs with each attempt."""
+    return peer.rpartition(":")[0] or peer

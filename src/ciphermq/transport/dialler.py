@@ -1,0 +1,232 @@
+"""Connects to a server."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import random
+import socket
+import ssl
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+from ciphermq._common.installed import needing
+from ciphermq._common.threads import in_thread
+from ciphermq.errors import (
+    CipherMQError,
+    ConnectFailed,
+    ConnectionLost,
+    HostUnknown,
+    ProtocolNotOffered,
+    TransportError,
+    Unavailable,
+)
+from ciphermq.protocol.cmq2.frames import Close, Frame, Hello
+from ciphermq.protocol.cmq2.rules import Role
+from ciphermq.transport import tls_errors
+from ciphermq.transport.address import SCHEME, HostPort, format_address, parse_address, split_url
+from ciphermq.transport.forking import keep_from_children
+from ciphermq.transport.frame_connection import FrameConnection, OnFrame, OnLost
+from ciphermq.transport.keepalive_thread import (
+    keep_alive,
+)
+from ciphermq.transport.options import LinkOptions
+from ciphermq.transport.tls import ALPN
+from ciphermq.transport.tls_connection import TcpTlsConnection, TlsConnection
+
+_NO_SUCH_NAME: Final = frozenset({socket.EAI_NONAME, socket.EAI_NODATA})
+"""Other look-up errors, such as a name server that does not answer, may be temporary."""
+
+
+async def dial(
+    url: str,
+    context: ssl.SSLContext,
+    *,
+    hello: Hello,
+    on_frame: OnFrame,
+    on_lost: OnLost,
+    on_writable: Callable[[], None] | None = None,
+    server_name: str | None = None,
+    options: LinkOptions | None = None,
+) -> FrameConnection:
+    """Connect to a server at `url` and exchange HELLOs; the server's is `FrameConnection.hello`.
+    If `url` has several servers, they are tried in a random order, so that clients spread.
+
+    `server_name` is the name in the server's certificate, by default the URL's host. `options`
+    limit every wait. Frames right after the server's HELLO may reach `on_frame` before this
+    returns. `on_lost` is called only for a connection that was returned.
+
+    Raises `ConnectFailed`, `TlsFailed`, `ProtocolNotOffered`, `WaitTimeout`, `ConnectionLost`, or
+    the server's own refusal.
+    """
+    servers = [(each, parse_address(each)) for each in split_url(url)]
+    options = options or LinkOptions()
+    random.shuffle(servers)
+    while True:
+        server, (scheme, where) = servers.pop()
+        if scheme != SCHEME:
+            with needing(f"{scheme}://"):
+                import ciphermq.zmq.sockets.connection  # noqa: F401  (slow to import, and not needed for TCP)
+        greeting = _Greeting(hello, on_frame, on_lost, on_writable)
+        name = server_name or where[0]
+        try:
+            sock = await connect_tcp(where, options.connect_timeout)
+            if scheme == SCHEME:
+                connection = await _over_tcp(sock, where, context, greeting, name, options)
+            else:
+                connection = await _over_zmq(sock, context, greeting, name, options)
+        except (TransportError, Unavailable):
+            if not servers:
+                raise
+        else:
+            connection.url = server
+            return connection
+
+
+async def _over_tcp(
+    sock: socket.socket,
+    where: HostPort,
+    context: ssl.SSLContext,
+    greeting: _Greeting,
+    name: str,
+    options: LinkOptions,
+) -> FrameConnection:
+    tls = TcpTlsConnection(
+        context, greeting.send_hello, greeting.refused, server_name=name, options=options
+    )
+    try:
+        await asyncio.get_running_loop().create_connection(lambda: tls, sock=sock)
+        return await greeting.done
+    except OSError as error:
+        sock.close()
+        raise tls_errors.explain(error, Role.SERVER, format_address(where)) from error
+    except asyncio.CancelledError:
+        tls.abort()
+        raise
+
+
+async def _over_zmq(
+    probe: socket.socket,
+    context: ssl.SSLContext,
+    greeting: _Greeting,
+    name: str,
+    options: LinkOptions,
+) -> FrameConnection:
+    """If nothing listens, ZeroMQ retries for ever without an error. So the caller first makes a TCP
+    connection, the `probe`, which fails with a reason, and finds the address that answers."""
+    from ciphermq.zmq.sockets.connection import open_connection
+
+    where: HostPort = probe.getpeername()[:2]
+    probe.close()
+    tls = open_connection(
+        where, context, greeting.send_hello, greeting.refused, server_name=name, options=options
+    )
+    try:
+        return await greeting.done
+    except asyncio.CancelledError:
+        tls.abort()
+        raise
+
+
+async def connect_tcp(where: HostPort, limit: float) -> socket.socket:
+    """A TCP connection to the first of the host's addresses that answers, within `limit` seconds.
+    Raises `ConnectFailed` or `HostUnknown`."""
+    try:
+        async with asyncio.timeout(limit):
+            return await _connect_any(where)
+    except TimeoutError as error:
+        raise ConnectFailed(f"{format_address(where)} did not answer within {limit:g} s") from error
+    except socket.gaierror as error:
+        kind = HostUnknown if error.errno in _NO_SUCH_NAME else ConnectFailed
+        raise kind(f"no address is known for {where[0]!r}: {error.strerror}") from error
+    except ConnectionRefusedError as error:
+        raise ConnectFailed(
+            f"nothing listens at {format_address(where)}: is the server running?"
+        ) from error
+    except OSError as error:
+        raise ConnectFailed(
+            f"{format_address(where)} can't be reached: {error.strerror or error}"
+        ) from error
+
+
+async def _connect_any(where: HostPort) -> socket.socket:
+    last: OSError | None = None
+    # The event loops' own look-ups fail once the main thread has ended (asyncio), or leave threads
+    # that crash a forked child when it exits (uvloop, whose `sock_connect` also looks up names).
+    addresses = await in_thread(socket.getaddrinfo, *where, type=socket.SOCK_STREAM)
+    for family, kind, number, _, name in addresses:
+        sock = socket.socket(family, kind, number)
+        keep_from_children(sock)
+        try:
+            sock.setblocking(False)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            await _connect_socket(sock, name)
+        except OSError as error:
+            sock.close()
+            last = error
+        except BaseException:
+            sock.close()
+            raise
+        else:
+            return sock
+    raise last or OSError("the name has no address")
+
+
+async def _connect_socket(sock: socket.socket, name: Any) -> None:
+    """Connect a non-blocking socket to an address that needs no look-up."""
+    error = sock.connect_ex(name)
+    if error == errno.EINPROGRESS:
+        loop, writable = asyncio.get_running_loop(), asyncio.Event()
+        loop.add_writer(sock.fileno(), writable.set)
+        try:
+            await writable.wait()
+        finally:
+            loop.remove_writer(sock.fileno())
+        error = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+    if error:
+        raise OSError(error, os.strerror(error))
+
+
+class _Greeting:
+    """Exchanges the HELLOs between the TLS handshake and the caller's frames."""
+
+    def __init__(
+        self,
+        hello: Hello,
+        on_frame: OnFrame,
+        on_lost: OnLost,
+        on_writable: Callable[[], None] | None,
+    ) -> None:
+        self.done: asyncio.Future[FrameConnection] = asyncio.get_running_loop().create_future()
+        self._hello = hello
+        self._callers = (on_frame, on_lost, on_writable)
+
+    def send_hello(self, tls: TlsConnection) -> None:
+        """Send HELLO after the TLS handshake."""
+        if tls.protocol == ALPN:
+            connection = FrameConnection(tls)
+            connection.attach(partial(self._first_frame, connection), self.refused)
+            connection.send(self._hello)
+        else:
+            tls.abort(
+                ProtocolNotOffered(
+                    f"the server at {tls.peer} doesn't speak {ALPN}: is it a CipherMQ 2 server?"
+                )
+            )
+
+    def refused(self, error: CipherMQError | None) -> None:
+        """The connection ended before the server's HELLO."""
+        if not self.done.done():
+            self.done.set_exception(
+                error or ConnectionLost("the server closed the connection before its HELLO")
+            )
+
+    def _first_frame(self, connection: FrameConnection, frame: Frame) -> None:
+        if isinstance(frame, Hello) and not self.done.done():
+            connection.attach(*self._callers)
+            keep_alive(connection)
+            self.done.set_result(connection)
+        elif isinstance(frame, Close):  # a refusal: the connection keeps it as its reason
+            connection.abort()

@@ -1,0 +1,61 @@
+"""Sends PINGs for clients whose event loop is blocked.
+
+An application may block its event loop for minutes. Then the client neither reads, nor answers or
+sends PINGs, and after a minute of silence the server would take it for dead and give its messages
+to another. So one thread for all clients of a process checks their connections, and sends PINGs
+where the loop has not run for a while: see `TcpTlsConnection.exchange`.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+from typing import Final
+from weakref import WeakSet
+
+from ciphermq.transport.frame_connection import FrameConnection
+
+_OFTEN: Final = 4
+"""How many times in a heartbeat the thread checks the connections."""
+
+_connections: WeakSet[FrameConnection] = WeakSet()
+_starting = threading.Lock()
+_thread: threading.Thread | None = None
+_more = threading.Event()
+"""Set for a new connection, whose heartbeat may be shorter than the others'."""
+
+
+def keep_alive(connection: FrameConnection) -> None:
+    """Send PINGs for `connection` from now on, whenever its event loop is blocked."""
+    global _thread
+    with _starting:
+        _connections.add(connection)
+        _more.set()
+        if _thread is None:
+            _thread = threading.Thread(target=_keepalive, name="ciphermq keepalive", daemon=True)
+            _thread.start()
+
+
+def _keepalive() -> None:
+    global _thread
+    while True:
+        with _starting:
+            _more.clear()
+            connections = list(_connections)
+            if not connections:
+                _thread = None
+                return
+        for connection in connections:
+            connection.send_if_blocked()
+        shortest = min(connection.options.heartbeat for connection in connections)
+        del connection, connections  # references would keep the connections alive during the wait
+        _more.wait(shortest / _OFTEN)
+
+
+def _after_fork() -> None:
+    global _thread, _starting, _more
+    _thread, _starting, _more = None, threading.Lock(), threading.Event()
+    _connections.clear()
+
+
+os.register_at_fork(after_in_child=_after_fork)

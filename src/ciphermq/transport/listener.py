@@ -1,0 +1,171 @@
+"""Accepts connections over TCP, and passes them on to their TLS handshakes."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import socket
+import ssl
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+from ciphermq._common import limits
+from ciphermq._common.telemetry import get_logger
+from ciphermq.errors import ConfigError
+from ciphermq.transport import address
+from ciphermq.transport.acceptor import ConnectionAcceptor, StartSession
+from ciphermq.transport.address import HostPort
+from ciphermq.transport.handshakes import PendingHandshakes
+from ciphermq.transport.options import LinkOptions
+from ciphermq.transport.tls_connection import TlsConnection
+
+__all__ = ["ConnectionAcceptor", "StartSession", "TcpListener"]
+
+_MOST_ACCEPTS: Final = 64
+_ACCEPT_PAUSE: Final = 1.0
+"""Seconds until the next attempt to accept after descriptors ran out."""
+
+_NO_FILES: Final = frozenset({errno.EMFILE, errno.ENFILE})
+
+_log = get_logger("net")
+
+
+class TcpListener:
+    """A listening socket and its connections."""
+
+    def __init__(
+        self,
+        where: HostPort,
+        context: Callable[[], ssl.SSLContext],
+        acceptor: ConnectionAcceptor,
+        *,
+        options: LinkOptions | None = None,
+    ) -> None:
+        """`context` returns the TLS context for each new connection; `acceptor` may be shared with
+        other listeners."""
+        self.where = where
+        self.acceptor = acceptor
+        self.counters = acceptor.counters
+        self._socket: socket.socket | None = None
+        self._resume: asyncio.TimerHandle | None = None
+        self._handshakes = PendingHandshakes(context, acceptor, options or LinkOptions())
+
+    @property
+    def connections(self) -> int:
+        return self.acceptor.connections
+
+    @property
+    def established(self) -> list[TlsConnection]:
+        return self.acceptor.established
+
+    def start(self) -> HostPort:
+        """Listen; returns the bound address. `ConfigError` with the address when that fails."""
+        try:
+            self._socket = _listen(self.where)
+        except OSError as error:
+            raise ConfigError(_cannot_listen(self.where, error)) from error
+        self.where = self._socket.getsockname()[:2]
+        self._accepting(True)
+        return self.where
+
+    def stop(self) -> None:
+        """Accept no more connections, and end those still in their handshake. Idempotent."""
+        if self._socket is None:
+            return
+        self._accepting(False)
+        self._socket.close()
+        self._socket = None
+        self._handshakes.close()
+
+    def _accepting(self, on: bool) -> None:
+        loop = asyncio.get_running_loop()
+        if self._resume is not None:
+            self._resume.cancel()
+            self._resume = None
+        if self._socket is not None:
+            if on:
+                loop.add_reader(self._socket, self._accept)
+            else:
+                loop.remove_reader(self._socket)
+
+    def _accept(self) -> None:
+        self.acceptor.accept_failure = None
+        for _ in range(_MOST_ACCEPTS):
+            if self._socket is None:
+                return
+            if seconds := self._handshakes.backpressure():
+                self._accept_in(seconds)
+                return
+            try:
+                sock, name = self._socket.accept()
+            except (BlockingIOError, ConnectionAbortedError):
+                return
+            except OSError as error:
+                self._pause(error)
+                return
+            self._accepted(sock, address.format_address(name))
+
+    def _accepted(self, sock: socket.socket, peer: str) -> None:
+        if self.acceptor.full(peer):
+            sock.close()
+            return
+        self.counters.add("accepted")
+        sock.setblocking(False)
+        with suppress(OSError):  # macOS refuses options once the peer has reset the connection
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            _keep_alive(sock)
+        self._handshakes.add(sock, peer)
+
+    def _pause(self, error: OSError) -> None:
+        """Out of descriptors or memory: current connections go on, new ones wait in the kernel."""
+        self.counters.add("accept_pauses")
+        self._accept_in(_ACCEPT_PAUSE)
+        advice = "; raise the limit of open files (ulimit -n)" if error.errno in _NO_FILES else ""
+        failure = f"no connection can be accepted for now: {error.strerror}{advice}"
+        self.acceptor.accept_failure = failure
+        _log.error(failure, connections=self.connections)
+
+    def _accept_in(self, seconds: float) -> None:
+        self._accepting(False)
+        self._resume = asyncio.get_running_loop().call_later(seconds, self._try_again)
+
+    def _try_again(self) -> None:
+        self._accepting(True)
+        self._accept()  # clears `accept_failure` even if no peer waits any more
+
+
+def _listen(where: HostPort) -> socket.socket:
+    """A listening socket; with ``::`` it accepts IPv4 as well."""
+    family = socket.getaddrinfo(*where, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)[0][0]
+    sock = socket.create_server(
+        where,
+        family=family,
+        backlog=limits.LISTEN_BACKLOG,
+        dualstack_ipv6=where[0] == "::" and socket.has_dualstack_ipv6(),
+    )
+    sock.setblocking(False)
+    return sock
+
+
+def _keep_alive(sock: socket.socket) -> None:
+    """Have the kernel detect peers that are gone without closing."""
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    for name, value in (
+        ("TCP_KEEPIDLE", limits.KEEPALIVE_IDLE),
+        ("TCP_KEEPINTVL", limits.KEEPALIVE_INTERVAL),
+        ("TCP_KEEPCNT", limits.KEEPALIVE_COUNT),
+    ):
+        if hasattr(socket, name):  # some systems can't set it for one socket
+            sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+
+
+def _cannot_listen(where: HostPort, error: OSError) -> str:
+    what = f"the server can't listen at {address.format_address(where)}"
+    if error.errno == errno.EADDRINUSE:
+        return f"{what}: the port is taken, perhaps by another broker; stop it or choose another"
+    if error.errno == errno.EACCES:
+        return f"{what}: ports below 1024 need a privilege; choose a higher one"
+    if error.errno == errno.EADDRNOTAVAIL or isinstance(error, socket.gaierror):
+        return f"{what}: this machine has no such address"
+    return f"{what}: {error.strerror or error}"

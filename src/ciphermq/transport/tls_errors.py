@@ -1,0 +1,157 @@
+"""Explains TLS errors, and says what to do about them.
+
+There are three kinds: the peer's certificate failed this side's check; the peer sent an alert
+because this side's certificate failed its check; or the data was not TLS 1.3. In TLS 1.3 a client
+finishes its handshake before the server checks its certificate, so the server's alert comes with
+the first read.
+"""
+
+from __future__ import annotations
+
+import re
+import ssl
+from collections.abc import Mapping
+from typing import Final
+
+from ciphermq.errors import TlsFailed
+from ciphermq.protocol.cmq2.rules import Role
+
+_WRONG_AUTHORITY: Final = "was not issued by the authority this side trusts: wrong CA?"
+_SLOW: Final = (
+    "is not valid yet by this machine's clock. The clock is probably wrong, since certificates "
+    "and lists are valid from when they are made: set it"
+)
+_FAST: Final = "has expired, by this machine's clock"
+_CRL: Final = "fetch a new one from the authority"
+
+_CHECKS: Final[Mapping[int, str]] = {
+    # X509_V_ERR_* of OpenSSL's x509_vfy.h
+    2: f"certificate {_WRONG_AUTHORITY}",
+    7: f"certificate {_WRONG_AUTHORITY}",
+    18: f"certificate {_WRONG_AUTHORITY}",
+    19: f"certificate {_WRONG_AUTHORITY}",
+    20: f"certificate {_WRONG_AUTHORITY}",
+    21: f"certificate {_WRONG_AUTHORITY}",
+    9: f"certificate {_SLOW}",
+    10: f"certificate {_FAST}: it must be renewed, or the clock set if that is ahead",
+    23: "certificate has been revoked",
+    26: "certificate is not made for this side of a connection",
+    3: f"certificate can't be checked: there is no revocation list of its authority; {_CRL}",
+    8: "certificate can't be checked: the revocation list is not signed by its authority",
+    11: f"certificate can't be checked: the revocation list {_SLOW}",
+    44: "certificate can't be checked: the revocation list is only for certificates that name its "
+    "address, and this one doesn't",
+    12: f"certificate can't be checked: the revocation list has expired; {_CRL}",
+}
+"""This side's check of the peer's certificate failed: OpenSSL's code to "the peer's ..."."""
+
+_NAME_MISMATCH: Final = frozenset({62, 64})
+
+_ALERTS: Final[Mapping[str, str]] = {
+    "CERTIFICATE_REQUIRED": "demands a certificate, and none was sent",
+    "UNKNOWN_CA": "doesn't trust the authority that issued this side's certificate: wrong CA?",
+    "CERTIFICATE_EXPIRED": "says that this side's certificate has expired, or can't judge it "
+    "because its own revocation list has",
+    "CERTIFICATE_REVOKED": "says that this side's certificate has been revoked",
+    "BAD_CERTIFICATE": "refuses this side's certificate: not valid yet, or damaged",
+    "UNSUPPORTED_CERTIFICATE": "refuses this side's certificate: not made for this use",
+    "CERTIFICATE_UNKNOWN": "refuses this side's certificate",
+    "DECRYPT_ERROR": "could not verify this side's signature: its key is not the certificate's",
+    "PROTOCOL_VERSION": "doesn't speak TLS 1.3, which is required",
+    "HANDSHAKE_FAILURE": "found no cipher that both sides have",
+    "NO_APPLICATION_PROTOCOL": "speaks none of the protocols that were offered",
+    "ACCESS_DENIED": "refuses this side's certificate",
+    "INTERNAL_ERROR": "failed inside its own TLS",
+    "BAD_RECORD_MAC": "got a damaged TLS record (the alert bad_record_mac)",
+}
+"""The peer's alert (RFC 8446 section 6.2), without OpenSSL's prefix, to "the peer ..."."""
+
+_UNEXPLAINED: Final = frozenset({"CERTIFICATE_UNKNOWN", "ACCESS_DENIED", "INTERNAL_ERROR"})
+"""Alerts whose reason only the peer knows."""
+
+_NOT_TLS: Final = frozenset(
+    {
+        "WRONG_VERSION_NUMBER",
+        "HTTP_REQUEST",
+        "HTTPS_PROXY_REQUEST",
+        "PACKET_LENGTH_TOO_LONG",
+        "RECORD_LAYER_FAILURE",
+        "BAD_RECORD_TYPE",
+        "UNEXPECTED_MESSAGE",
+        "NO_PROTOCOLS_AVAILABLE",
+        "INVALID_RECORD_TYPE",
+    }
+)
+
+_DAMAGED: Final = frozenset(
+    {"DECRYPTION_FAILED_OR_BAD_RECORD_MAC", "BAD_RECORD_MAC", "DATA_LENGTH_TOO_LONG", "BAD_LENGTH"}
+)
+
+_RECORD_START: Final = re.compile(rb"[\x14-\x17]\x03")
+"""Type and version of a TLS record (RFC 8446 section 5.1)."""
+
+_OLD_TLS: Final = frozenset({"UNSUPPORTED_PROTOCOL", "VERSION_TOO_LOW"})
+
+
+def explain(error: BaseException, peer: Role, where: str) -> TlsFailed:
+    """The `TlsFailed` for `error`, raised in the handshake or later, with the `peer` at `where`."""
+    failure = TlsFailed(f"TLS with the {peer.value} at {where} failed: {_sentence(error, peer)}")
+    failure.unfinished = isinstance(error, ConnectionError | EOFError | ssl.SSLEOFError)
+    return failure
+
+
+def _sentence(error: BaseException, peer: Role) -> str:
+    who = f"the {peer.value}"
+    if isinstance(error, ssl.SSLCertVerificationError):
+        if error.verify_code in _NAME_MISMATCH:
+            return f"{who}'s certificate is for another name: {error.verify_message}"
+        found = _CHECKS.get(error.verify_code)
+        return f"{who}'s {found}" if found else f"{who}'s certificate: {error.verify_message}"
+    if isinstance(error, ssl.SSLError):
+        return _of_library(error, peer)
+    if isinstance(error, TimeoutError | ConnectionAbortedError):
+        ours = str(error) if error.errno is None else ""  # the time limit
+        return f"{who} did not finish the handshake {ours or 'in time'}"
+    if isinstance(error, ConnectionError | EOFError):
+        return f"{who} ended the connection{where_to_look(peer)}"
+    return f"{who}: {error}"
+
+
+def where_to_look(peer: Role) -> str:
+    """The end of a message about something that only the peer can explain."""
+    # A client's log, if any, may be out of reach for the server's operator.
+    return "; its log says why" if peer is Role.SERVER else ""
+
+
+def _of_library(error: ssl.SSLError, peer: Role) -> str:
+    who, reason = f"the {peer.value}", error.reason or ""
+    alert = reason.partition("_ALERT_")[2]
+    if alert:
+        said = f"{who} {_ALERTS.get(alert, f'sent the alert {alert.lower()}')}"
+        if alert == "BAD_CERTIFICATE" and peer is Role.CLIENT:
+            said += ", or for another name than it connected to"  # only clients check the name
+        return said + where_to_look(peer) if alert in _UNEXPLAINED else said
+    if reason in _DAMAGED or (reason in _NOT_TLS and _speaks_tls(error)):
+        return (
+            f"a TLS record from {who} is damaged ({reason.lower().replace('_', ' ')}): something "
+            "on the way changes or loses bytes, or another program writes to the connection"
+        )
+    if reason in _NOT_TLS:
+        return f"{who} doesn't speak TLS there: plain TCP, or another protocol"
+    if reason in _OLD_TLS:
+        return f"{who} doesn't speak TLS 1.3, which is required"
+    if reason == "PEER_DID_NOT_RETURN_A_CERTIFICATE":
+        return f"{who} sent no certificate, which is required"
+    if reason == "UNEXPECTED_EOF_WHILE_READING" or isinstance(error, ssl.SSLEOFError):
+        return f"{who} ended the connection{where_to_look(peer)}"
+    return f"{who}: {reason.lower().replace('_', ' ') or error}"
+
+
+def note_start(error: ssl.SSLError, start: bytes) -> None:
+    """Store the start of the peer's first record in `error`: OpenSSL gives the same reasons for a
+    peer that never spoke TLS and for a damaged later record."""
+    error.peer_start = start  # type: ignore[attr-defined]
+
+
+def _speaks_tls(error: ssl.SSLError) -> bool:
+    return _RECORD_START.match(getattr(error, "peer_start", b"")) is not None

@@ -1,0 +1,186 @@
+"""TLS without sockets: ciphertext and plaintext go through memory.
+
+The TLS of Python's event loops drops the alert when a handshake fails. A client with an expired
+certificate, for example, would only see the connection end. Here every alert is sent, TLS records
+are counted, and the transport need not be a socket::
+
+    network ─receive─► incoming BIO ─┐           ┌─► handshake, fill ─► plaintext
+                                     ├─ OpenSSL ─┤
+    network ◄outgoing─ outgoing BIO ─┘           └─◄ write           ◄─ plaintext
+
+The caller has the transport and the clock, and drives the connection:
+
+1. A client calls `handshake` first, for its ClientHello; a server waits for that.
+2. Pass all received bytes to `receive`, then call `handshake` until it returns True, then `fill`.
+   Both process what has arrived and return at once; an incomplete record is no error.
+3. After every call, send the bytes from `outgoing`: handshake messages, records, an alert. After a
+   failed call, send them before closing the connection: they tell the peer why it ended.
+4. `end` sends close_notify; `ended` is True once the peer has sent its own. If the transport ends
+   without it, the connection was cut: call `receive_eof`, and `fill` raises an error.
+
+After a TLS 1.3 handshake OpenSSL sends nothing by itself (there is no renegotiation, and this
+module requests no key update), so reading never waits for writing, nor writing for reading. A cut
+or changed record raises an `ssl.SSLError`, now and at every later call; OpenSSL itself reports it
+only once. `wire.tls_errors.explain` turns the error into a sentence that says which side is at
+fault.
+
+In TLS 1.3 the server checks the client's certificate after the client has finished its handshake,
+so the client gets the server's alert with its first `fill`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ssl
+from collections.abc import Callable
+from typing import Final
+
+from ciphermq.transport.tls_errors import note_start
+
+Buffer = bytes | bytearray | memoryview
+
+RECORD: Final = 16 * 1024
+"""Most plaintext in one record (RFC 8446 section 5.1)."""
+
+_START: Final = 2
+"""Bytes that identify a TLS record: its type and the first byte of its version."""
+
+CHUNK: Final = 4 * RECORD
+"""Best size for one `receive` or `write`: OpenSSL's memory BIOs grow to the largest size used, and
+never shrink while the connection lives."""
+
+_LARGEST_RECORD: Final = 5 + RECORD + 256
+"""With its header and what encryption adds (RFC 8446 section 5.2)."""
+NOTHING: Final = memoryview(b"")
+
+
+class TlsPump:
+    """One side of a TLS connection. Its errors are `ssl.SSLError`s, and end the connection."""
+
+    def __init__(self, context: ssl.SSLContext, *, server_name: str | None = None) -> None:
+        """With a `server_name` this is a client, and the server's certificate must be for that
+        name."""
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
+        self._ssl = context.wrap_bio(
+            self._incoming,
+            self._outgoing,
+            server_side=server_name is None,
+            server_hostname=server_name,
+        )
+        self.outgoing: Callable[[], bytes] = self._outgoing.read
+        """Returns the bytes to send to the network now."""
+        self._start = b""
+        self.unread = NOTHING
+        """More bytes from the network, of any size, which `fill` takes as it needs them. That is
+        faster than `receive` for each `CHUNK`, after which OpenSSL fails at an incomplete record.
+        The caller calls `fill` until it leaves room, and may then use their memory again."""
+        self.established = False
+        """Whether this side has finished its handshake. In TLS 1.3 a server may still refuse the
+        client then: its alert comes with the first `fill`."""
+        self.ended = False
+        """Whether the peer has sent close_notify."""
+        self.records_out = 0
+        self.records_in = 0
+        self.error: ssl.SSLError | None = None
+        """The error that `fill` and `write` raise from now on."""
+
+    # --- ciphertext -------------------------------------------------------------------------
+
+    def receive(self, data: Buffer) -> None:
+        """Process bytes from the network."""
+        if len(self._start) < _START:
+            self._start += bytes(data[:_START])
+        self._incoming.write(data)
+
+    @property
+    def start(self) -> bytes:
+        """The first two bytes that the peer sent."""
+        return self._start[:_START]
+
+    def receive_eof(self) -> None:
+        """The network connection has ended."""
+        self._incoming.write_eof()
+
+    # --- plaintext --------------------------------------------------------------------------
+
+    def handshake(self) -> bool:
+        """Continue the handshake; returns whether it is finished."""
+        try:
+            self._ssl.do_handshake()
+        except ssl.SSLWantReadError:
+            return False
+        except ssl.SSLError as error:
+            note_start(error, self._start)
+            raise
+        self.established = True
+        return True
+
+    def fill(self, room: memoryview) -> int:
+        """Decrypt into `room` until it is full or nothing is left; returns the number of bytes.
+
+        An error after valid data is raised by the next call.
+        """
+        if self.error is not None:
+            raise self.error
+        read: Callable[[int, memoryview], int] = self._ssl.read  # type: ignore[assignment]
+        incoming, undecrypted = self._incoming, self._ssl.pending
+        at, size = 0, len(room)
+        try:
+            # Ask OpenSSL only if it can have more: a useless call costs as much as reading a
+            # record, and nearly all reads are of one record.
+            while at < size:
+                if (waiting := incoming.pending) < _LARGEST_RECORD and (unread := self.unread):
+                    self.unread = unread[incoming.write(unread[: CHUNK - waiting]) :]
+                elif not (waiting or undecrypted() or incoming.eof):
+                    break
+                try:
+                    got = read(size - at, room[at:] if at else room)
+                except ssl.SSLWantReadError:
+                    if self.unread:  # the records so far had no data: key updates, say
+                        continue
+                    break
+                if not got:
+                    self.ended = True
+                    break
+                at += got
+                self.records_in += 1
+        except ssl.SSLZeroReturnError:
+            self.ended = True
+        except ssl.SSLError as error:
+            note_start(error, self._start)
+            self.error = error  # OpenSSL reports it only once
+            if not at:
+                raise
+        return at
+
+    def write(self, data: Buffer) -> None:
+        if self.error is not None:  # OpenSSL would report that the peer has ended the connection
+            raise self.error
+        if data:
+            self._ssl.write(data)
+            self.records_out += (len(data) + RECORD - 1) // RECORD
+
+    def end(self) -> None:
+        """Send close_notify."""
+        # Raised because the peer's close_notify is missing, which is not needed, or because there
+        # is no connection to end.
+        with contextlib.suppress(ssl.SSLError):
+            self._ssl.unwrap()
+
+    # --- the peer ---------------------------------------------------------------------------
+
+    @property
+    def peer_certificate(self) -> bytes:
+        """The certificate in DER; empty if there is none."""
+        return self._ssl.getpeercert(True) or b""
+
+    @property
+    def version(self) -> str:
+        """``TLSv1.3`` or another version; empty before both sides agree."""
+        return self._ssl.version() or ""
+
+    @property
+    def protocol(self) -> str | None:
+        """The protocol that both sides agreed on (ALPN, RFC 7301)."""
+        return self._ssl.selected_alpn_protocol()

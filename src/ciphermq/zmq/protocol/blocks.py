@@ -1,0 +1,213 @@
+"""Messages of several parts inside TLS, in blocks.
+
+::
+
+    block     u32 length | u8 type | body of `length` bytes
+
+    SMALL     1: msgpack, an array of messages, each an array of parts (bin)
+    LARGE     2: one message: u16 n | n times u32 length of a part | the parts
+    REPLACES  3: 16 bytes, u64: the token of the session that this one replaces, and how many
+                 ZeroMQ messages the sender has sent in it. Comes before anything else
+
+Small messages share a block, which msgpack's C code decodes in one call: in Python, decoding a
+message would cost more than its encryption.
+
+A large part does not fit into the CPU's caches, so every copy is slow: the sender encrypts it from
+the application's own bytes, and OpenSSL decrypts it into the bytes object that the receiving
+application gets.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterator, Sequence
+from typing import Annotated, Final, NamedTuple
+
+import msgspec
+
+from ciphermq._common.limits import KIB
+from ciphermq.errors import FrameTooLarge, MalformedFrame, UnknownFrame
+from ciphermq.zmq.protocol import limits
+from ciphermq.zmq.protocol.large_messages import (
+    COUNT_SIZE,
+    LargeReader,
+    chunks_of,
+    index_of,
+    index_size,
+    lazy_buffer,
+)
+from ciphermq.zmq.protocol.packet import TOKEN_SIZE, Buffer
+
+ALPN: Final = "tlszmq/1"
+"""The protocol's name in TLS (RFC 7301)."""
+
+SMALL: Final = 1
+LARGE: Final = 2
+REPLACES: Final = 3
+
+Parts = list[bytes]
+
+_BLOCK: Final = struct.Struct(">IB")
+_REPLACED: Final = struct.Struct(f">{TOKEN_SIZE}sQ")
+_ENCODER: Final = msgspec.msgpack.Encoder()
+
+SMALL_MOST: Final = 65_536
+"""Most messages in one block. An empty message has 3 bytes, and takes some 100 in memory, so the
+number must be limited as well as the size."""
+
+# The decoder checks these limits as it reads: a block of empty arrays has one byte for each, which
+# would take 64 in memory before a later check.
+_DECODER: Final[msgspec.msgpack.Decoder[list[Parts]]] = msgspec.msgpack.Decoder(
+    Annotated[
+        list[Annotated[Parts, msgspec.Meta(min_length=1, max_length=limits.MAX_PARTS)]],
+        msgspec.Meta(max_length=SMALL_MOST),
+    ]
+)
+
+LARGE_FROM: Final = 32 * KIB
+"""Size of a message from which copying it costs more than a TLS record of its own."""
+
+
+def small(messages: Sequence[Sequence[Buffer]]) -> Buffer:
+    """A block of small messages."""
+    block = bytearray(_BLOCK.size)
+    _ENCODER.encode_into(messages, block, _BLOCK.size)
+    _BLOCK.pack_into(block, 0, len(block) - _BLOCK.size, SMALL)
+    return block
+
+
+def large(parts: Sequence[Buffer]) -> Iterator[Buffer]:
+    """A block of one large message, in chunks of one TLS write each."""
+    index = index_of(parts)
+    yield _BLOCK.pack(len(index) + sum(map(len, parts)), LARGE) + index
+    yield from chunks_of(parts)
+
+
+class Replaced(NamedTuple):
+    """A session that another one replaces."""
+
+    token: bytes
+    sent: int
+    """Number of ZeroMQ messages that its client has sent in it."""
+
+
+def replaces(old: Replaced) -> bytes:
+    """A block that names the session this one replaces."""
+    return _BLOCK.pack(_REPLACED.size, REPLACES) + _REPLACED.pack(*old)
+
+
+class PartsReader:
+    """Splits a stream of plaintext into blocks and messages: write into `free_space`, then call
+    `filled`.
+
+    Raises `MalformedFrame`, `UnknownFrame` or `FrameTooLarge` (`most`: bytes of a block).
+    """
+
+    def __init__(self, scratch: memoryview, most: int) -> None:
+        """`scratch`: shared by all sessions of a socket; nothing is kept in it."""
+        self._scratch = scratch
+        self._most = most
+        self._block = memoryview(b"")
+        self._size = 0
+        self._have = 0
+        self._large: LargeReader | None = None
+        self.replaced: Replaced | None = None
+        """The session named by REPLACES, until the caller clears it."""
+        self._begun = False
+
+    @property
+    def mid_block(self) -> bool:
+        """Whether a block is incomplete."""
+        return bool(self._size) or self._large is not None
+
+    @property
+    def announced(self) -> int:
+        """Size in bytes of the large message that is arriving."""
+        return 0 if self._large is None else self._large.size
+
+    def free_space(self) -> memoryview:
+        """Return the buffer for the next plaintext, which is never empty."""
+        if self._large is not None:
+            return self._large.free_space()
+        if self._size:
+            return self._block[self._have :]
+        return self._scratch
+
+    def filled(self, size: int) -> list[Parts]:
+        """`size` bytes were written into `free_space`; returns the messages that they complete."""
+        if self._large is not None:
+            parts = self._large.filled(size)
+            if parts is None:
+                return []
+            self._large = None
+            return [parts]
+        if not self._size:
+            return self._split(self._scratch[:size])
+        self._have += size
+        if self._have < self._size:
+            return []
+        block, self._block, self._size = self._block, memoryview(b""), 0
+        return self._split(block)
+
+    def _split(self, data: memoryview) -> list[Parts]:
+        """The messages in `data`. An incomplete block at its end is kept."""
+        found: list[Parts] = []
+        at, end = 0, len(data)
+        while at < end:
+            if end - at < _BLOCK.size:
+                self._await(data[at:], _BLOCK.size)
+                break
+            length, kind = _BLOCK.unpack_from(data, at)
+            if length > self._most:
+                raise FrameTooLarge(f"a block of {length} bytes, and {self._most} are allowed")
+            body = at + _BLOCK.size
+            if kind == LARGE:
+                at += self._begin_large(found, data[at:], length)
+                continue
+            if body + length > end:
+                self._await(data[at:], _BLOCK.size + length)
+                break
+            at = body + length
+            found += self._messages(kind, data[body:at])
+        return found
+
+    def _await(self, start: memoryview, size: int) -> None:
+        """Copy the start of an incomplete block into a buffer of `size` bytes."""
+        self._block = lazy_buffer(size).getbuffer()  # bytearray(size) would commit all the memory
+        self._block[: len(start)] = start
+        self._size = size
+        self._have = len(start)
+
+    def _begin_large(self, found: list[Parts], data: memoryview, length: int) -> int:
+        """Read the start of a large message; returns how many bytes of `data` were used."""
+        if length < COUNT_SIZE:
+            raise MalformedFrame("a block of a large message without its index")
+        body = data[_BLOCK.size :]
+        need = index_size(body) if len(body) >= COUNT_SIZE else COUNT_SIZE
+        if need > length:
+            raise MalformedFrame("a block of a large message whose index is cut off")
+        if len(body) < need:
+            self._await(data, _BLOCK.size + need)
+            return len(data)
+        self._begun = True
+        reader = LargeReader(body[:need], length - need)
+        parts, taken = reader.take(body[need:])
+        if parts is None:
+            self._large = reader
+        else:
+            found.append(parts)
+        return _BLOCK.size + need + taken
+
+    def _messages(self, kind: int, body: memoryview) -> list[Parts]:
+        begun, self._begun = self._begun, True
+        if kind == SMALL:
+            try:
+                return _DECODER.decode(body)
+            except msgspec.MsgspecError as error:
+                raise MalformedFrame(f"a block of small messages: {error}") from None
+        if kind == REPLACES and len(body) == _REPLACED.size:
+            if begun:
+                raise MalformedFrame("a session replaces another, and has said something before")
+            self.replaced = Replaced(*_REPLACED.unpack(body))
+            return []
+        raise UnknownFrame(f"a block of the type {kind} with {len(body)} bytes is not known here")

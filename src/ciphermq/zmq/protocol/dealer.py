@@ -1,0 +1,518 @@
+"""The client's side: one server, and a TLS session that is replaced when needed.
+
+The first session begins with the first message. When a session fails, the application gets one
+error with the reason, and the next session begins. Before a session's keys have encrypted too much,
+the client opens a new session beside it, which names the one it replaces and takes over between two
+messages. The server moves its answers over too, and closes the old session.
+"""
+
+from __future__ import annotations
+
+import ssl
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from ciphermq._common import limits
+from ciphermq._common.quantities import Seconds, to_seconds
+from ciphermq.errors import (
+    CipherMQError,
+    ConnectionLost,
+    ProtocolNotOffered,
+    RemoteProtocolError,
+    TlsFailed,
+    TransportError,
+    UsageError,
+    WaitTimeout,
+)
+from ciphermq.protocol.cmq2.rules import Role
+from ciphermq.transport.tls_pump import TlsPump
+from ciphermq.zmq.protocol import limits as zmq_limits
+from ciphermq.zmq.protocol.blocks import ALPN, Parts
+from ciphermq.zmq.protocol.endpoint import SendQueue, TlsEndpoint, check_bare
+from ciphermq.zmq.protocol.packet import Buffer, PacketKind, parse
+from ciphermq.zmq.protocol.session import TlsSession, check_context
+
+_FIRST_HANDSHAKE_TIMEOUT: Final = 1.0
+"""Timeout of the first handshake when there are several servers. A working server answers in half
+this time."""
+
+
+ZMQ_KEEPALIVE: Final = 20.0
+"""Idle time before a side sends a keepalive. The session is lost after three unanswered ones."""
+
+ZMQ_IDLE: Final = 300.0
+"""A server drops a session that sends nothing for this long. Its client makes a new one."""
+
+ZMQ_RETIRE: Final = 60.0
+"""How long a replaced session can still receive answers."""
+
+
+@dataclass(frozen=True, slots=True, init=False, match_args=False)
+class Timeouts:
+    """The timeouts of TLS sessions over ZeroMQ. Each is seconds or a `timedelta`.
+
+    Args:
+        handshake: The timeout of a TLS handshake.
+        keepalive: The silence after which a keep-alive is sent. After three unanswered ones, the
+            session is lost.
+        idle: The silence after which a server drops a session. Its client then makes a new one.
+        retire: How long a replaced session can still receive answers.
+        tls_records: The number of TLS records in one direction after which a session is replaced.
+    """
+
+    handshake: float
+    keepalive: float
+    idle: float
+    retire: float
+    tls_records: int
+    """Records in one direction after which a session is replaced."""
+
+    def __init__(
+        self,
+        *,
+        handshake: Seconds = limits.HANDSHAKE_TIMEOUT,
+        keepalive: Seconds = ZMQ_KEEPALIVE,
+        idle: Seconds = ZMQ_IDLE,
+        retire: Seconds = ZMQ_RETIRE,
+        tls_records: int = limits.TLS_RECORDS_BEFORE_RECONNECT,
+    ) -> None:
+        object.__setattr__(self, "handshake", to_seconds(handshake))
+        object.__setattr__(self, "keepalive", to_seconds(keepalive))
+        object.__setattr__(self, "idle", to_seconds(idle))
+        object.__setattr__(self, "retire", to_seconds(retire))
+        object.__setattr__(self, "tls_records", tls_records)
+
+
+class DealerMachine:
+    """A DEALER's or REQ's side. `now` is any monotonic clock, in seconds."""
+
+    def __init__(
+        self,
+        context: ssl.SSLContext,
+        kind: PacketKind,
+        *,
+        server_name: str,
+        new_token: Callable[[], bytes],
+        where: str = "the other end",
+        times: Timeouts | None = None,
+    ) -> None:
+        """`kind`: DATA for a DEALER, REQUEST or BARE for a REQ. `UsageError` when `context` is not
+        a client's, or `server_name` is invalid."""
+        check_context(context, server_name)
+        self.inbox: deque[Parts] = deque()
+        """Received messages."""
+        self.waiting = SendQueue()
+        self.dropped = 0
+        """Number of invalid ZeroMQ messages, and of those for unknown sessions."""
+        self.sessions = 0
+        """Number of sessions begun so far."""
+        self.where = where
+        self.servers = 1
+        """Number of servers that the socket connects to. With several, a handshake has less
+        time."""
+        self.moves = 0
+        """Number of failovers: sessions begun because the previous one failed, with the next
+        server."""
+        self._failed = False
+        self._attempts = 0
+        """Consecutive failed handshakes."""
+        self._trying_from: float | None = None
+        """When the first of those handshakes began."""
+        self._context = context
+        self._kind = kind
+        self._strict = kind is not PacketKind.DATA
+        """Whether this is a REQ, which alternates requests and answers. It is cached because every
+        `send` checks it, and in Python 3.11 an enum member lookup costs as much as queuing a
+        message."""
+        self._server_name = server_name
+        self._new_token = new_token
+        self._times = times or Timeouts()
+        self._live: dict[bytes, TlsEndpoint] = {}
+        self._current: TlsEndpoint | None = None
+        self._next: TlsEndpoint | None = None
+        self._retired: dict[bytes, float] = {}
+        self._asked = 0.0
+        self._not_before = 0.0
+        self._delay = 0.0
+        self._wanted = False
+        self._holds = False
+        """Whether messages wait for the next session."""
+        self._expecting = False
+        self._timed_out = False
+        self.error: CipherMQError | None = None
+        """Why a session ended, until `raise_error`."""
+        self._harmless = False
+        """Whether the session ended without losing any message."""
+        self._alerts: list[list[Buffer]] = []
+        self._scratch = memoryview(bytearray(limits.NETWORK_BUFFER))
+
+    # --- for the application ------------------------------------------------------------------
+
+    @property
+    def established(self) -> bool:
+        """Whether there is a session whose handshake is finished."""
+        return self._current is not None and self._current.session.established
+
+    @property
+    def bare(self) -> bool:
+        """Whether it uses the bare protocol, in which a late answer can't be told from the next
+        one."""
+        return self._kind is PacketKind.BARE
+
+    @property
+    def pending(self) -> bool:
+        """Whether a message waits to be sent."""
+        current = self._current
+        return bool(self.waiting.messages) or (current is not None and current.mid_message)
+
+    @property
+    def idle(self) -> bool:
+        """Whether `outgoing` would do nothing: checked before each message."""
+        current = self._current
+        return (
+            current is not None
+            and not self.waiting.messages
+            and not current.busy
+            and self._next is None
+            and not self._alerts
+            and len(self._live) == 1
+        )
+
+    @property
+    def hint(self) -> str:
+        """Text to append to a timeout's message while there is no session."""
+        return "" if self.established else ", nor a TLS handshake: is a TlsRouter there?"
+
+    @property
+    def full(self) -> bool:
+        """Whether `send` should wait."""
+        return self.waiting.size >= zmq_limits.MAX_ZMQ_WAITING
+
+    @property
+    def peer_certificate(self) -> bytes:
+        """The server's certificate in DER; empty while there is no session."""
+        return self._current.session.pump.peer_certificate if self._current else b""
+
+    @property
+    def tls_version(self) -> str:
+        """``TLSv1.3`` or ``TLSv1.2``; empty while there is no session."""
+        return self._current.session.pump.version if self._current else ""
+
+    def send(self, parts: Sequence[Buffer]) -> int:
+        """Queue a message, and return what `SendQueue.put` returns. A REQ must receive its answer
+        before it sends again."""
+        if not self._strict:
+            return self.waiting.put(parts)
+        if self._kind is PacketKind.BARE:
+            check_bare(parts)
+        if self._expecting or self.inbox:
+            if not self._timed_out:
+                raise UsageError("a REQ socket has to receive its answer before it sends again")
+            self._abandon_request()
+        self._timed_out = False
+        size = self.waiting.put(parts)
+        self._expecting = True
+        return size
+
+    def timed_out(self) -> None:
+        """The application has stopped waiting for a message. A REQ may send its next request
+        then."""
+        self._timed_out = True
+
+    def _abandon_request(self) -> None:
+        """Abandon the request, and end the session, so that a late answer can't be mistaken for the
+        next one."""
+        if self._expecting and self._current is not None:
+            self._forget(self._current)
+            self._failed = True
+        self._trying_from = None
+        self._expecting = False
+        self.waiting.take()
+        self.inbox.clear()
+
+    def renew(self, context: ssl.SSLContext) -> None:
+        """Use `context` for new sessions; `UsageError` when it is not a client's."""
+        check_context(context, self._server_name)
+        self._context = context
+
+    def open(self) -> None:
+        """Begin a session because the application waits for a message, though there is nothing to
+        send. `UsageError` at a REQ that has sent no request, and would wait for ever."""
+        if self._strict and not (self._expecting or self.inbox or self.error):
+            raise UsageError("a REQ socket has to send a request before it receives its answer")
+        self._wanted = True
+
+    def raise_error(self) -> None:
+        """Raise the error that ended a session since the last call, once."""
+        if self.error is not None:
+            error, self.error = self.error, None
+            self._harmless = False
+            if self._strict:
+                # The request has failed. If it were still sent, its answer would be taken for the
+                # next one's.
+                self._expecting = False
+                self.waiting.take()
+            raise error
+
+    def raise_at_end(self) -> None:
+        """Like `raise_error`, for when the application closes the socket. It is then no error if
+        the server ended the session gracefully after acknowledging all messages."""
+        if not self._harmless:
+            self.raise_error()
+
+    def take(self) -> None:
+        """Note that the application has consumed all of `inbox`."""
+        for endpoint in self._live.values():
+            endpoint.session.take()
+
+    def close(self) -> Iterator[list[Buffer]]:
+        """The messages that end the sessions. A REQ sends one only if it awaits no answer, and
+        never in the bare protocol: the published example has none."""
+        if self._kind is PacketKind.BARE or self._expecting:
+            return
+        for endpoint in self._live.values():
+            if endpoint.session.established:
+                yield from endpoint.closing_messages()
+
+    # --- for the socket -----------------------------------------------------------------------
+
+    def receive(self, frames: Sequence[Buffer], now: float) -> None:
+        try:
+            _, head, body = parse(frames)
+        except RemoteProtocolError:
+            self.dropped += 1
+            return
+        endpoint = self._live.get(head.token)
+        if endpoint is None or (head.kind is PacketKind.BARE) is not (
+            self._kind is PacketKind.BARE
+        ):
+            self.dropped += 1
+            return
+        session = endpoint.session
+        try:
+            if head.kind is PacketKind.RESET:
+                raise session.reset(body)
+            known = session.established
+            if head.kind is PacketKind.BARE and known and self._answered_with_nothing(body):
+                raise session.fail(ConnectionLost(f"{self._who} has no such session any more"))
+            found = endpoint.receive(head, body, now)
+            if not known and session.established:
+                self._check_protocol(session)
+                self._attempts, self._trying_from = 0, None
+            self.inbox += found
+        except TransportError as error:
+            self._ended(endpoint, error, now)
+            return
+        if self._expecting and self.inbox:
+            self._expecting = False
+        if session.pump.ended:
+            self._ended(endpoint, ConnectionLost(f"{self._who} ended this session"), now)
+
+    def tick(self, now: float) -> Iterator[list[Buffer]]:
+        """Check the timeouts, and yield any messages that result."""
+        if not self.inbox:
+            self.take()
+        current = self._current
+        if current is not None and not current.session.established:
+            self._check_handshake(current, now)
+        if self._next is not None and not self._next.session.confirmed:
+            self._check_handshake(self._next, now)
+        for token in [token for token, until in self._retired.items() if now > until]:
+            self._let_go(self._live[token])
+        current = self._current
+        if current is not None and current.session.established and not self._strict:
+            current.session.tell_soon()
+            yield from self._check_keepalive(current, now)
+
+    def outgoing(self, now: float) -> Iterator[list[Buffer]]:
+        if self._alerts:
+            alerts, self._alerts = self._alerts, []
+            yield from alerts
+        current = self._current
+        stale = current is not None and self._stale(current, now) and bool(self.waiting.messages)
+        if current is not None and stale and current.session.strict:
+            self._forget(current)
+            current = None
+        if current is None:
+            if not (self.waiting.messages or self._wanted) or now < self._not_before:
+                return
+            if self.error is not None:  # the application must get the error first
+                return
+            current = self._current = self._begin(now)
+        elif (
+            (stale or current.session.records >= self._times.tls_records)
+            and self._next is None
+            and now >= self._not_before
+        ):
+            self._holds = stale
+            self._replace(current, now)
+            current = self._current = self._current or self._begin(now)
+        if self._next is not None:
+            yield from self._next.outgoing(more=False)
+            if self._next.session.confirmed and not current.mid_message:
+                self._switch_session(current, self._next, now)
+                current, self._next = self._next, None
+        for endpoint in list(self._live.values()):
+            yield from endpoint.outgoing(more=endpoint is current and self._may_begin)
+        following = self._next
+        if following is not None and following.session.confirmed and not current.mid_message:
+            # The message that the next session waited for is complete.
+            yield from self.outgoing(now)
+
+    # --- sessions -----------------------------------------------------------------------------
+
+    @property
+    def _who(self) -> str:
+        return f"the server at {self.where}"
+
+    @property
+    def _may_begin(self) -> bool:
+        """Whether the current session may begin a new message. It may not while the next session
+        waits to take over, or while that is testing whether the server still has this one."""
+        return self._next is None or not (self._holds or self._next.session.confirmed)
+
+    def _answered_with_nothing(self, body: Sequence[Buffer]) -> bool:
+        """Whether the answer to a sent bare request is empty: the server has no such session, since
+        no message is empty."""
+        return self._expecting and not self.waiting.messages and not any(map(len, body))
+
+    def _begin(self, now: float) -> TlsEndpoint:
+        if self._failed:
+            self._failed = False
+            self.moves += 1
+            if self.servers > 1:  # another server does not know the replaced sessions
+                for retired in list(self._retired):
+                    self._forget(self._live[retired])
+        if self._trying_from is None:
+            self._trying_from = now
+        token = b"" if self._kind is PacketKind.BARE else self._new_token()
+        session = TlsSession(
+            TlsPump(self._context, server_name=self._server_name),
+            self._kind,
+            token,
+            role=Role.CLIENT,
+            where=self.where,
+            now=now,
+        )
+        session.do_handshake()
+        self.sessions += 1
+        endpoint = TlsEndpoint(session, self.waiting, self._scratch)
+        self._live[token] = endpoint
+        return endpoint
+
+    def _check_protocol(self, session: TlsSession) -> None:
+        if self._kind is not PacketKind.BARE and session.pump.protocol != ALPN:
+            raise session.fail(
+                ProtocolNotOffered(f"{self._who} doesn't speak {ALPN}: is it a TlsRouter?")
+            )
+
+    def _replace(self, current: TlsEndpoint, now: float) -> None:
+        """Begin to replace a session whose keys have reached their usage limit, or that may be
+        stale."""
+        if not self._strict:
+            self._next = self._begin(now)
+        elif not self._expecting or self.waiting.messages:  # between two requests
+            self._forget(current)
+
+    def _switch_session(self, old: TlsEndpoint, new: TlsEndpoint, now: float) -> None:
+        new.replaces(old.session)
+        self._retired[old.session.token] = now + self._times.retire
+        self._current = new
+
+    def _stale(self, endpoint: TlsEndpoint, now: float) -> bool:
+        """Whether the server may have dropped the session, because it was silent too long. Then it
+        is replaced before anything else is sent."""
+        session = endpoint.session
+        return (
+            session.established
+            and not (session.strict and self._expecting and not self.waiting.messages)
+            and now - session.heard > self._times.idle / 2
+        )
+
+    def _let_go(self, endpoint: TlsEndpoint) -> None:
+        """Forget a session that was replaced long ago. The server should have closed it; if not,
+        the server may have dropped it earlier, and lost the last messages to it."""
+        self._forget(endpoint)
+        if endpoint.session.untaken:
+            self.error = ConnectionLost(
+                f"{self._who} had dropped a session; the last messages to it may be lost"
+            )
+
+    def _ended(self, endpoint: TlsEndpoint, error: TransportError, now: float) -> None:
+        """Handle a session that has failed or ended."""
+        mattered = endpoint is self._current
+        # Messages lost at the end of a replaced session are reported too.
+        report = mattered or (endpoint.session.token in self._retired and endpoint.session.error)
+        # The alert with the reason; a REQ can't send it. Nothing else can be encrypted any more.
+        if not self._strict and (alert := endpoint.session.alert()) is not None:
+            self._alerts.append(alert)
+        self._forget(endpoint)
+        if endpoint is self._next:
+            # The application gets no error that would slow down the next attempts, so delay them
+            # here.
+            self._next = None
+            self._back_off(now, was_good=False)
+        if mattered:
+            was_good = endpoint.session.established and not isinstance(error, TlsFailed)
+            self._back_off(now, was_good)
+            self._current, self._next = self._next, None
+            self._failed = self._current is None
+        if report:
+            self.error = error
+            unsent = self.waiting.messages or endpoint.mid_message or endpoint.session.untaken
+            self._harmless = endpoint.session.error is None and not unsent
+
+    def _back_off(self, now: float, was_good: bool) -> None:
+        self._delay = min(max(2 * self._delay, limits.RECONNECT_FIRST), limits.RECONNECT_MOST)
+        if was_good:
+            self._delay = 0.0
+        self._not_before = now + self._delay
+
+    def _forget(self, endpoint: TlsEndpoint) -> None:
+        token = endpoint.session.token
+        self._live.pop(token, None)
+        self._retired.pop(token, None)
+        if endpoint is self._current:
+            self._current = None
+
+    @property
+    def _handshake_timeout(self) -> float:
+        """The handshake timeout. With several servers it is short at first, and doubles each time
+        none of them has answered."""
+        if self.servers == 1:
+            return self._times.handshake
+        rounds = min(self._attempts // self.servers, 16)
+        return min(self._times.handshake, _FIRST_HANDSHAKE_TIMEOUT * (1 << rounds))
+
+    def _check_handshake(self, endpoint: TlsEndpoint, now: float) -> None:
+        if now - endpoint.session.began <= self._handshake_timeout:
+            return
+        self._forget(endpoint)
+        self._back_off(now, was_good=False)
+        if endpoint is self._next:
+            self._next = None
+            return
+        self._failed = True
+        self._attempts += 1
+        if self._attempts % self.servers:
+            self._not_before = now  # try the next server at once
+        since = self._trying_from or endpoint.session.began
+        if self._strict and now - since > self._times.handshake:
+            # The application needs to know, and may want to send another request.
+            self._trying_from = None
+            self.error = WaitTimeout(
+                f"{self._who} did not finish the handshake within {self._times.handshake:g} s"
+            )
+
+    def _check_keepalive(self, endpoint: TlsEndpoint, now: float) -> Iterator[list[Buffer]]:
+        session, interval = endpoint.session, self._times.keepalive
+        silent = now - session.heard
+        asked = self._asked > session.heard and now - self._asked > interval
+        if silent > 3 * interval and asked:
+            error = ConnectionLost(f"{self._who} has been silent for {silent:.0f} s")
+            self._ended(endpoint, error, now)
+        elif silent > interval and now - self._asked > interval:
+            self._asked = now
+            yield session.ask()

@@ -1,0 +1,308 @@
+"""A TLS session with messages of several parts, and the queue of messages to send."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from ciphermq._common.limits import KIB, MIB
+from ciphermq.errors import ConnectionLost, RemoteProtocolError, TransportError, UsageError
+from ciphermq.protocol.cmq2.rules import Role
+from ciphermq.zmq.protocol import blocks, limits
+from ciphermq.zmq.protocol.blocks import Parts, PartsReader, Replaced
+from ciphermq.zmq.protocol.packet import Buffer, PacketHeader, PacketKind
+from ciphermq.zmq.protocol.session import TlsSession
+
+_OVERHEAD: Final = 8
+"""Approximate overhead of a small message in bytes."""
+
+Message = tuple[bytes, ...]
+"""The parts of a message to send. Python makes a tuple faster than a list."""
+
+
+class SendQueue:
+    """Messages that wait to be encrypted, in order."""
+
+    __slots__ = ("_large", "_next_call", "messages", "size")
+
+    def __init__(self) -> None:
+        self.messages: list[Message] = []
+        self.size = 0
+        """Approximate size in bytes."""
+        self._next_call = 0
+        """The size at which `put` next prompts the caller to send."""
+        self._large = False
+
+    def put(self, parts: Sequence[Buffer]) -> int:
+        """Add a message. `UsageError` when it is invalid.
+
+        Returns the new size when the caller should consider sending: after the first message, and
+        whenever `limits.ZMQ_COALESCE` more bytes are queued. Otherwise returns 0.
+        """
+        message: Message
+        if len(parts) == 1 and type(parts[0]) is bytes:
+            message = (parts[0],)
+            size = len(parts[0])
+        else:
+            message = tuple(map(_own, parts))
+            if not 1 <= len(message) <= limits.MAX_PARTS:
+                raise UsageError(f"a message has 1 to {limits.MAX_PARTS} parts, not {len(message)}")
+            size = sum(map(len, message)) + _OVERHEAD * len(message)
+        if size >= blocks.LARGE_FROM:
+            if size > limits.MAX_ZMQ_MESSAGE:
+                raise UsageError(
+                    f"a message has at most {limits.MAX_ZMQ_MESSAGE} bytes, not {size}: split it"
+                )
+            self._large = True
+        self.messages.append(message)
+        self.size = size = self.size + size + _OVERHEAD
+        if size < self._next_call:
+            return 0
+        self._next_call = size - size % limits.ZMQ_COALESCE + limits.ZMQ_COALESCE
+        return size
+
+    def put_first(self, other: SendQueue, unfinished: list[Message]) -> None:
+        """Put the `unfinished` messages and all of `other` before the queue's own. This empties
+        `other`."""
+        for message in unfinished:
+            size = sum(map(len, message))
+            self._large |= size >= blocks.LARGE_FROM
+            self.size += size
+        self.size += other.size
+        self._large |= other._large
+        self.messages[:0] = unfinished + other.take()
+
+    def take(self) -> list[Message]:
+        """Remove and return all messages."""
+        messages, self.messages, self.size, self._large = self.messages, [], 0, False
+        self._next_call = 0
+        return messages
+
+    def chunks(self) -> Iterator[Buffer]:
+        """Remove all messages, and yield them as blocks, in chunks of one TLS write each."""
+        large = self._large
+        messages = self.take()
+        if not large and len(messages) <= blocks.SMALL_MOST:
+            yield from _cut(blocks.small(messages))
+            return
+        for _, chunks in _blocks(messages):
+            yield from chunks
+
+
+MAX_ZMQ_BARE: Final = limits.MAX_ZMQ_FRAME - 64 * KIB
+"""Maximum size of a message in the bare protocol, which is one frame. TLS adds 22 bytes to every 16
+KiB."""
+
+
+def check_bare(parts: Sequence[Buffer]) -> None:
+    """`UsageError` for messages that the bare protocol can't carry: TLS has no empty message, and
+    each message is one frame."""
+    if len(parts) != 1:
+        raise UsageError("the bare protocol has no parts: a message is one part")
+    if not 0 < len(parts[0]) <= MAX_ZMQ_BARE:
+        raise UsageError(
+            f"a message of the bare protocol has 1 to {MAX_ZMQ_BARE} bytes, not {len(parts[0])}"
+        )
+
+
+def _own(part: Buffer) -> bytes:
+    """An immutable copy of `part`."""
+    if type(part) is bytes:
+        return part
+    try:
+        return bytes(memoryview(part))
+    except TypeError:
+        raise UsageError(f"a part of a message is bytes, not {type(part).__name__}") from None
+
+
+def _blocks(messages: list[Message]) -> Iterator[tuple[list[Message], Iterator[Buffer]]]:
+    """Yield the messages of each block, and its chunks."""
+    run: list[Message] = []
+    for message in messages:
+        if sum(map(len, message)) < blocks.LARGE_FROM:
+            run.append(message)
+            continue
+        yield from _small_blocks(run)
+        run = []
+        yield [message], blocks.large(message)
+    yield from _small_blocks(run)
+
+
+def _small_blocks(
+    messages: list[Message],
+) -> Iterator[tuple[list[Message], Iterator[Buffer]]]:
+    for at in range(0, len(messages), blocks.SMALL_MOST):
+        block = messages[at : at + blocks.SMALL_MOST]
+        yield block, _cut(blocks.small(block))
+
+
+def _cut(block: Buffer) -> Iterator[Buffer]:
+    if len(block) <= limits.ZMQ_CHUNK:
+        yield block
+        return
+    view = memoryview(block)
+    for at in range(0, len(view), limits.ZMQ_CHUNK):
+        yield view[at : at + limits.ZMQ_CHUNK]
+
+
+ZMQ_PACKET_OF_CLIENT: Final = MIB
+"""Packet size of a client with at least `ZMQ_BUSY` bytes in flight. Each ZeroMQ message wakes four
+threads, so fewer are faster. A server has too many sessions for this size, because OpenSSL keeps
+memory for each session's largest write."""
+
+ZMQ_PACKET_MESSAGES: Final = 524_288
+"""Maximum application messages in one ZeroMQ message, which is more than CipherMQ ever sends. An
+empty message takes three bytes in TLS and over a hundred in memory."""
+
+ZMQ_BUSY: Final = 2 * MIB
+"""Bytes in flight from which a client sends larger packets. With fewer, the receiver would sit idle
+until a large packet has arrived."""
+
+
+class TlsEndpoint:
+    """A `TlsSession` with messages in it. Its errors are `TransportError`s, and end the session."""
+
+    def __init__(self, session: TlsSession, waiting: SendQueue, scratch: memoryview) -> None:
+        """`waiting`: the queue of messages to send; `scratch`: a shared buffer for plaintext."""
+        self.session = session
+        self.waiting = waiting
+        self.stuck: list[list[Buffer]] = []
+        """Messages that did not fit into the socket's queue."""
+        self._reader = PartsReader(scratch, limits.MAX_ZMQ_MESSAGE + 5 * limits.MAX_PARTS)
+        self._scratch = scratch
+        self._chunks: deque[Buffer] = deque()
+        self._begun: list[Message] = []
+        self._bare = session.kind is PacketKind.BARE
+        client = session.role is Role.CLIENT
+        self._large_packet = ZMQ_PACKET_OF_CLIENT if client else limits.ZMQ_PACKET
+
+    @property
+    def mid_message(self) -> bool:
+        """Whether a message is partly encrypted."""
+        return bool(self._chunks)
+
+    @property
+    def announced(self) -> int:
+        """Size in bytes of the large message that is arriving."""
+        return self._reader.announced
+
+    @property
+    def busy(self) -> bool:
+        """Whether there may be something to send besides `waiting`: for the handshake, a partly
+        encrypted message, or the session itself."""
+        session = self.session
+        return not session.established or bool(self._chunks) or session.due
+
+    def take_replaced(self) -> Replaced | None:
+        """The session that this one replaces, as the peer named it; returned once."""
+        replaced, self._reader.replaced = self._reader.replaced, None
+        return replaced
+
+    # --- incoming -----------------------------------------------------------------------------
+
+    def receive(self, head: PacketHeader, body: Sequence[Buffer], now: float) -> list[Parts]:
+        """Process a ZeroMQ message; returns the messages that it completes."""
+        session = self.session
+        if not session.accept(head, sum(map(len, body)), now):
+            return []
+        found: list[Parts] = []
+        for data in body:
+            for at in range(0, len(data), limits.ZMQ_CHUNK):
+                session.feed(
+                    data if len(data) <= limits.ZMQ_CHUNK else data[at : at + limits.ZMQ_CHUNK]
+                )
+                if session.established or session.do_handshake():
+                    self._drain(found)
+                if len(found) > ZMQ_PACKET_MESSAGES:
+                    raise self._broken(f"{len(found)} messages at once are too many")
+        return [[b"".join(part for (part,) in found)]] if self._bare and found else found
+
+    def _drain(self, found: list[Parts]) -> None:
+        session, reader = self.session, self._reader
+        if self._bare:
+            while size := session.fill(self._scratch):
+                found.append([bytes(self._scratch[:size])])
+            return
+        buffer = reader.free_space()
+        try:
+            while size := session.fill(buffer):
+                found += reader.filled(size)
+                if size < len(buffer) and session.pump.error is None:
+                    return  # all data is decrypted, and there is no error to raise
+                buffer = reader.free_space()
+        except RemoteProtocolError as error:
+            raise self._broken(str(error)) from error
+
+    def _broken(self, how: str) -> TransportError:
+        session = self.session
+        who = f"the {session.role.peer.value} at {session.where}"
+        return session.fail(ConnectionLost(f"{who} broke the protocol: {how}"))
+
+    # --- outgoing -----------------------------------------------------------------------------
+
+    def replaces(self, old: TlsSession) -> None:
+        """Tell the peer, before anything else, that this session replaces `old`."""
+        self.session.write(blocks.replaces(Replaced(old.token, old.sent)))
+        self.session.gather()
+
+    def closing_messages(self) -> list[list[Buffer]]:
+        """The last messages of the session: those in `stuck`, then close_notify. Nothing can be
+        encrypted afterwards."""
+        stuck, self.stuck = self.stuck, []
+        self.session.end()
+        last = self.session.message()
+        return stuck if last is None else [*stuck, last]
+
+    def unfinished(self) -> list[Message]:
+        """The messages that are not completely encrypted, for another session."""
+        left, found = len(self._chunks), list[Message]()
+        sizes = [(block, sum(1 for _ in chunks)) for block, chunks in _blocks(self._begun)]
+        for block, size in reversed(sizes):
+            if left <= 0:
+                break
+            found[:0] = block
+            left -= size
+        return found
+
+    def outgoing(self, *, more: bool = True) -> Iterator[list[Buffer]]:
+        """ZeroMQ messages to send now. Without `more`, no waiting message is begun."""
+        session = self.session
+        if session.strict:
+            self._encrypt(more=more, size=limits.ZMQ_PACKET)
+            while self._chunks:  # one ZeroMQ message of any size, in frames of limited size
+                session.gather()
+                self._encrypt(more=False, size=limits.ZMQ_PACKET)
+            if (message := session.message()) is not None:
+                yield message
+            return
+        while True:
+            if session.has_capacity:
+                # With much data in flight, the peer doesn't need this packet soon.
+                busy = session.untaken >= ZMQ_BUSY
+                self._encrypt(more=more, size=self._large_packet if busy else limits.ZMQ_PACKET)
+            if (message := session.message()) is None:
+                return
+            yield message
+            if not (self._chunks or (more and self.waiting.messages)):
+                return
+
+    def _encrypt(self, *, more: bool, size: int) -> None:
+        session, chunks = self.session, self._chunks
+        if not session.established:
+            return
+        if self._bare:
+            for (data,) in self.waiting.take():
+                session.write(data)
+            return
+        while size > 0:
+            if not chunks:
+                if not (more and self.waiting.messages):
+                    return
+                self._begun = self.waiting.messages
+                chunks.extend(self.waiting.chunks())
+            chunk = chunks.popleft()
+            session.write(chunk)
+            size -= len(chunk)
+            if not chunks:
+                self._begun = []

@@ -1,0 +1,157 @@
+"""The index and the parts of a LARGE block (see `blocks`), written and read without copying."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import itertools
+import mmap
+import struct
+import sys
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from ciphermq._common.limits import KIB
+from ciphermq.errors import MalformedFrame
+from ciphermq.zmq.protocol import limits
+from ciphermq.zmq.protocol.packet import Buffer
+
+_COUNT: Final = struct.Struct(">H")
+COUNT_SIZE: Final = _COUNT.size
+
+_ALONE: Final = 32 * KIB
+"""Smallest size of a part with a buffer of its own. Shorter parts share one."""
+
+
+def index_of(parts: Sequence[Buffer]) -> bytes:
+    """The index of a message."""
+    return _COUNT.pack(len(parts)) + b"".join(len(part).to_bytes(4, "big") for part in parts)
+
+
+def chunks_of(parts: Sequence[Buffer]) -> Iterator[Buffer]:
+    """Yield all parts, in chunks of one TLS write each."""
+    for part in parts:
+        if len(part) <= limits.ZMQ_CHUNK:
+            yield part
+        else:
+            view = memoryview(part)
+            for at in range(0, len(view), limits.ZMQ_CHUNK):
+                yield view[at : at + limits.ZMQ_CHUNK]
+
+
+class _LazyBuffer(io.BytesIO):
+    """A buffer that the garbage collector can free in one cycle with its views.
+
+    The collector closes a file before it releases the file's views. `BytesIO` refuses that, and
+    Python 3.13 and later print an error for a large message whose connection was lost.
+    """
+
+    __slots__ = ()
+
+    def close(self) -> None:
+        with contextlib.suppress(BufferError):
+            super().close()
+
+
+class _MappedBuffer:
+    """A substitute for `_LazyBuffer` on Python 3.12.0 and 3.12.1, whose garbage collector crashes
+    on a `BytesIO` in such a cycle. `getvalue` returns a copy."""
+
+    __slots__ = ("_memory", "_size")
+
+    def __init__(self, size: int) -> None:
+        self._size = size
+        self._memory = mmap.mmap(-1, max(1, size))
+
+    def getbuffer(self) -> memoryview:
+        return memoryview(self._memory)[: self._size]
+
+    def getvalue(self) -> bytes:
+        return self._memory[: self._size]
+
+
+_CRASHES: Final = 0x030C0000 <= sys.hexversion < 0x030C0200
+
+
+def lazy_buffer(size: int) -> _LazyBuffer | _MappedBuffer:
+    """A buffer for the `size` bytes that a peer has announced. The system provides memory only for
+    what is written. `getvalue` does not copy."""
+    return _MappedBuffer(size) if _CRASHES else _LazyBuffer(bytes(size))
+
+
+def index_size(start: Buffer) -> int:
+    """The size of the index that begins with `start`; `MalformedFrame` when the number of parts is
+    not allowed."""
+    (count,) = _COUNT.unpack_from(start)
+    if not 1 <= count <= limits.MAX_PARTS:
+        raise MalformedFrame(f"a large message of {count} parts: 1 to {limits.MAX_PARTS} may be")
+    return COUNT_SIZE + 4 * int(count)
+
+
+class LargeReader:
+    """Reads one large message, part by part."""
+
+    __slots__ = ("_at", "_file", "_lengths", "_parts", "_size", "_together", "_view", "size")
+
+    def __init__(self, index: Buffer, size: int) -> None:
+        """`index`: the whole index; `size`: bytes of all parts, from the block's header.
+        `MalformedFrame` when the two don't agree."""
+        count = (len(index) - COUNT_SIZE) // 4
+        lengths = struct.unpack_from(f">{count}I", index, COUNT_SIZE)
+        if sum(lengths) != size:
+            raise MalformedFrame(
+                f"a large message of {size} bytes whose parts have {sum(lengths)} by its index"
+            )
+        self.size = size
+        self._parts: list[bytes] = []
+        self._lengths = lengths
+        self._together = 0
+        self._next()
+
+    def free_space(self) -> memoryview:
+        """Buffer for the next bytes; empty once the message is complete."""
+        return self._view[self._at :]
+
+    def filled(self, size: int) -> list[bytes] | None:
+        """`size` bytes were written into `free_space`; returns the message's parts once all have
+        arrived."""
+        self._at += size
+        while self._at == self._size:
+            self._view.release()
+            self._keep(self._file.getvalue())
+            if len(self._parts) == len(self._lengths):
+                return self._parts
+            self._next()
+        return None
+
+    def take(self, data: memoryview) -> tuple[list[bytes] | None, int]:
+        """Copy the message's bytes from `data`; returns its parts if it is complete, and the number
+        of bytes used."""
+        at = 0
+        while True:
+            free_space = self.free_space()
+            size = min(len(free_space), len(data) - at)
+            free_space[:size] = data[at : at + size]
+            at += size
+            found = self.filled(size)
+            if found is not None or at == len(data):
+                return found, at
+
+    def _next(self) -> None:
+        """Prepare a buffer for the next part, or for all short parts up to the next long one."""
+        ahead = self._lengths[len(self._parts) :]
+        short = list(itertools.takewhile(lambda length: length < _ALONE, ahead))
+        self._together = len(short)
+        self._size = sum(short) if short else ahead[0]
+        self._file = lazy_buffer(self._size)
+        self._view = self._file.getbuffer()
+        self._at = 0
+
+    def _keep(self, data: bytes) -> None:
+        if not self._together:
+            self._parts.append(data)
+            return
+        at = 0
+        for length in self._lengths[len(self._parts) :][: self._together]:
+            self._parts.append(data[at : at + length])
+            at += length

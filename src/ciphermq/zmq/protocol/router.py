@@ -1,0 +1,528 @@
+"""The server's side: many peers, with one session for each routing envelope and token.
+
+Anyone who can reach the socket can begin sessions, so few may be unauthenticated, and only for a
+short time: the newest replaces the oldest. A failed session is dropped at once and does not affect
+the others. A message for an unknown session gets one short RESET as its answer, so that the client
+begins a new session.
+"""
+
+from __future__ import annotations
+
+import itertools
+import ssl
+from collections import Counter, deque
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from ciphermq._common import limits
+from ciphermq.errors import (
+    CertificateError,
+    CipherMQError,
+    ConnectionLost,
+    ProtocolNotOffered,
+    RemoteProtocolError,
+    ResourceLimit,
+    TransportError,
+    UsageError,
+    WaitTimeout,
+)
+from ciphermq.protocol.cmq2.rules import Role
+from ciphermq.transport.tls_pump import TlsPump
+from ciphermq.zmq.protocol import limits as zmq_limits
+from ciphermq.zmq.protocol.blocks import ALPN, Parts, Replaced
+from ciphermq.zmq.protocol.dealer import Timeouts
+from ciphermq.zmq.protocol.endpoint import SendQueue, TlsEndpoint, check_bare
+from ciphermq.zmq.protocol.packet import (
+    DELIMITER,
+    Buffer,
+    Envelope,
+    Packet,
+    PacketHeader,
+    PacketKind,
+    format_envelope,
+    parse,
+)
+from ciphermq.zmq.protocol.session import TlsSession, check_context, reset_message
+
+_HANDSHAKE_RECORD = 0x16
+_CLIENT_HELLO = 1
+
+
+MAX_ZMQ_LARGE: Final = 256 * limits.MIB
+"""Total size of one client's incomplete large messages, across its sessions. Their memory is
+allocated up front, so a client that never finishes them could otherwise take any amount."""
+
+MAX_ZMQ_SESSIONS: Final = 10_000
+"""Maximum sessions of a router. Each has TLS buffers of about 40 kB, or up to 600 kB after large
+messages."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SessionLimits:
+    """The limits of a `TlsRouter` on its sessions.
+
+    Args:
+        sessions: The most sessions in all.
+        handshakes: The most sessions that are not authenticated yet.
+        per_client: The most sessions of one client.
+        large: The most bytes of one client's incomplete large messages, in all its sessions.
+    """
+
+    sessions: int = MAX_ZMQ_SESSIONS
+    handshakes: int = limits.MAX_HANDSHAKES
+    """Sessions that are not authenticated yet."""
+    per_client: int = limits.MAX_CONNECTIONS_PER_CLIENT
+    large: int = MAX_ZMQ_LARGE
+    """Bytes of one client's incomplete large messages, in all its sessions."""
+
+
+class Peer:
+    """A client of a `TlsRouter`. It stays the same object when its session is replaced.
+
+    Attributes:
+        client: The client id in its certificate; None without one.
+        certificate: Its certificate in DER; empty without one.
+        envelope: The ZeroMQ route to it: a frame for each hop.
+        error: Why its session has ended; None while it is connected, or after a graceful end.
+        entry: Internal: the router's record of its session.
+        token: Internal: not used.
+    """
+
+    __slots__ = ("certificate", "client", "entry", "envelope", "error", "token")
+
+    def __init__(self, client: str | None, certificate: bytes, envelope: Envelope) -> None:
+        self.client = client
+        """The client id in its certificate; None without one."""
+        self.certificate = certificate
+        """The certificate in DER; empty without one."""
+        self.envelope = envelope
+        """The ZeroMQ route to it: a frame for each hop."""
+        self.entry: _Entry | None = None
+        """The router's record of its session."""
+        self.error: CipherMQError | None = None
+        """Why it has ended; None while it is connected, or after a graceful end."""
+
+    @property
+    def alive(self) -> bool:
+        """Whether messages can be sent to it."""
+        return self.entry is not None
+
+    @property
+    def speaker(self) -> TlsEndpoint | None:
+        """Its session, with the messages that wait for it.
+
+        Internal: for CipherMQ's own use.
+        """
+        return None if self.entry is None else self.entry.speaker
+
+    @property
+    def full(self) -> bool:
+        """Whether senders should wait, because too much is queued for it."""
+        entry = self.entry
+        return entry is not None and entry.speaker.waiting.size >= zmq_limits.MAX_ZMQ_WAITING
+
+    def __repr__(self) -> str:
+        return f"<Peer {self.client or 'without a name'}{'' if self.alive else ', ended'}>"
+
+
+class _Entry:
+    """A session, and its peer once that is known."""
+
+    __slots__ = ("announced", "key", "peer", "speaker")
+
+    def __init__(self, key: tuple[Envelope, bytes], speaker: TlsEndpoint) -> None:
+        self.key = key
+        self.speaker = speaker
+        self.peer: Peer | None = None
+        self.announced = 0
+        """Size in bytes of the large message that is arriving."""
+
+
+OnEnd = Callable[[Peer | None, CipherMQError | None], None]
+
+
+ZMQ_REQ_IDLE_FACTOR: Final = 12
+"""Factor by which the idle timeout of a REQ session is extended while the server works on the
+answer."""
+
+
+class RouterMachine:
+    """A ROUTER's side. `now` is any monotonic clock, in seconds."""
+
+    def __init__(
+        self,
+        context: ssl.SSLContext,
+        *,
+        identify: Callable[[bytes], str],
+        bare: bool = False,
+        on_end: OnEnd | None = None,
+        times: Timeouts | None = None,
+        bounds: SessionLimits | None = None,
+    ) -> None:
+        """`identify` returns the client id of a certificate (DER), or raises; `bare` admits clients
+        of the bare protocol. `on_end` is called for every session that ends without being replaced,
+        with its peer and the reason (None: graceful). It must return at once, raise nothing, and
+        not call the router, which is busy. `UsageError` when `context` is not a server's."""
+        check_context(context)
+        self.inbox: deque[tuple[Peer, Parts]] = deque()
+        """Received messages."""
+        self.dropped = 0
+        """Number of invalid ZeroMQ messages."""
+        self.refused = 0
+        """Number of sessions that failed before their client was known."""
+        self._context = context
+        self._identify = identify
+        self._bare = bare
+        self._on_end = on_end
+        self._times = times or Timeouts()
+        self._bounds = bounds or SessionLimits()
+        self._entries: dict[tuple[Envelope, bytes], _Entry] = {}
+        self._handshakes: dict[tuple[Envelope, bytes], _Entry] = {}
+        self._per_client: Counter[str] = Counter()
+        self._large: Counter[str | None] = Counter()
+        self._dirty: dict[_Entry, None] = {}
+        self._untaken: dict[_Entry, None] = {}
+        self._now: deque[list[Buffer]] = deque()
+        self._scratch = memoryview(bytearray(limits.NETWORK_BUFFER))
+
+    # --- for the application ------------------------------------------------------------------
+
+    @property
+    def sessions(self) -> int:
+        """The number of sessions, including those in their handshake."""
+        return len(self._entries)
+
+    @property
+    def peers(self) -> list[Peer]:
+        """The clients that are connected now."""
+        found = [entry.peer for entry in self._entries.values()]
+        return [peer for peer in found if peer is not None and peer.alive]
+
+    @property
+    def pending(self) -> bool:
+        """Whether a message waits to be sent."""
+        return bool(self._now) or any(
+            entry.speaker.waiting.messages or entry.speaker.mid_message or entry.speaker.stuck
+            for entry in self._dirty
+        )
+
+    @property
+    def stuck(self) -> bool:
+        """Whether a message did not fit into the socket's queue: see `put_back`."""
+        return any(entry.speaker.stuck for entry in self._dirty)
+
+    def send(self, peer: Peer, parts: Sequence[Buffer]) -> int:
+        """Queue a message, and return what `SendQueue.put` returns. Raises `ConnectionLost` when
+        the peer has ended."""
+        entry = peer.entry
+        if entry is None:
+            raise ConnectionLost(f"nothing can be sent to {peer!r}: {peer.error or 'it has left'}")
+        speaker = entry.speaker
+        session = speaker.session
+        if session.strict:
+            if not session.owes or speaker.waiting.messages:
+                raise UsageError(f"{peer!r} is a REQ: it gets one message for each of its own")
+            if session.kind is PacketKind.BARE:
+                check_bare(parts)
+        size = speaker.waiting.put(parts)
+        self._dirty[entry] = None
+        return size
+
+    def renew(self, context: ssl.SSLContext) -> None:
+        """Use `context` for new sessions; `UsageError` when it is not a server's."""
+        check_context(context)
+        self._context = context
+
+    def end(self, peer: Peer, reason: str) -> None:
+        """End `peer`'s session gracefully, with `reason` for `on_end` and `peer.error`. Queued
+        messages are not sent. Does nothing when the peer has ended already."""
+        entry = peer.entry
+        if entry is None:
+            return
+        self._now += entry.speaker.closing_messages()
+        self._leave(entry, ConnectionLost(reason))
+
+    def take(self) -> None:
+        """Note that the application has consumed all of `inbox`."""
+        for entry in self._untaken:
+            session = entry.speaker.session
+            session.take()
+            if session.due:
+                self._dirty[entry] = None
+        self._untaken.clear()
+
+    def close(self) -> Iterator[list[Buffer]]:
+        """The messages that end all sessions; a REQ gets none."""
+        if not self.inbox:
+            self.take()
+        for entry in list(self._entries.values()):
+            if not entry.speaker.session.strict and entry.peer is not None:
+                yield from entry.speaker.closing_messages()
+            self._drop(entry)
+
+    # --- for the socket -----------------------------------------------------------------------
+
+    def receive(self, frames: Sequence[Buffer], now: float) -> None:
+        """Process a ZeroMQ message."""
+        try:
+            packet = parse(frames)
+        except RemoteProtocolError:
+            self.dropped += 1
+            return
+        entry = self._entry(packet, now)
+        if entry is None:
+            return
+        try:
+            found = self._take_in(entry, packet, now)
+        except (TransportError, ResourceLimit, CertificateError) as error:
+            self._failed(entry, packet.head, error)
+            return
+        session = entry.speaker.session
+        peer = entry.peer
+        if peer is not None and found:
+            self.inbox.extend(zip(itertools.repeat(peer), found))
+        self._untaken[entry] = None
+        if session.due:
+            self._dirty[entry] = None
+        if session.pump.ended and session.kind is not PacketKind.BARE:
+            self._leave(entry, None)
+        elif session.strict and not found and session.owes:
+            self._now.append(session.answer())
+
+    def _take_in(self, entry: _Entry, packet: Packet, now: float) -> list[Parts]:
+        """The messages that `packet` completes. Any error ends the session."""
+        speaker, session = entry.speaker, entry.speaker.session
+        if packet.head.kind is PacketKind.RESET:
+            raise session.reset(packet.body)
+        found = speaker.receive(packet.head, packet.body, now)
+        if session.strict and found and (len(found) > 1 or session.owes > 1):
+            # The application would answer each message, but a REQ can receive only one answer.
+            raise session.fail(
+                ConnectionLost(f"the client at {session.where} is a REQ, and did not wait")
+            )
+        if entry.peer is None and session.established:
+            self._identify_client(entry)
+        if (replaced := speaker.take_replaced()) is not None:
+            self._switch_session(entry, replaced)
+        if entry.announced != speaker.announced and entry.peer is not None:
+            self._count_large(entry, entry.peer.client, speaker.announced)
+        return found
+
+    def outgoing(self) -> Iterator[tuple[Peer | None, list[Buffer]]]:
+        """Yield the ZeroMQ messages to send now. The caller passes any that it can't send yet to
+        `put_back`."""
+        while self._now:
+            yield None, self._now.popleft()
+        dirty, self._dirty = self._dirty, {}
+        for entry in dirty:
+            speaker = entry.speaker
+            stuck, speaker.stuck = speaker.stuck, []
+            for at, message in enumerate(stuck, 1):
+                yield entry.peer, message
+                if speaker.stuck:  # keeps the order
+                    speaker.stuck += stuck[at:]
+                    break
+            if not speaker.stuck:
+                for message in speaker.outgoing():
+                    yield entry.peer, message
+                    if speaker.stuck or entry.key not in self._entries:
+                        break
+            if (speaker.stuck or not speaker.session.has_capacity) and entry.key in self._entries:
+                self._dirty[entry] = None
+
+    def put_back(self, peer: Peer | None, message: list[Buffer]) -> None:
+        """The socket's queue is full: keep the message for later."""
+        if peer is not None and peer.speaker is not None:
+            peer.speaker.stuck.append(message)
+
+    def unreachable(self, peer: Peer | None) -> None:
+        """ZeroMQ has no route to that peer."""
+        if peer is not None and (entry := peer.entry) is not None:
+            self._leave(entry, ConnectionLost(f"ZeroMQ has no connection to {peer!r} any more"))
+
+    def tick(self, now: float) -> None:
+        """Check the timeouts."""
+        if not self.inbox:
+            self.take()
+        for entry in list(self._entries.values()):
+            session = entry.speaker.session
+            if not session.established and now - session.began > self._times.handshake:
+                self.refused += 1
+                self._leave(
+                    entry,
+                    WaitTimeout(
+                        f"the client at {session.where} did not finish the handshake within "
+                        f"{self._times.handshake:g} s"
+                    ),
+                )
+            elif now - session.heard > self._times.idle * (
+                ZMQ_REQ_IDLE_FACTOR if session.owes else 1
+            ):
+                silent = now - session.heard
+                self._leave(entry, ConnectionLost(f"nothing came for {silent:.0f} s"))
+            elif session.records >= 2 * self._times.tls_records:
+                self._leave(entry, ConnectionLost("it has used its TLS keys up"))
+            elif not session.strict:
+                # Otherwise a client with nothing to send could not tell a quiet server from one
+                # that has lost the session.
+                session.tell_soon()
+                if session.due:
+                    self._dirty[entry] = None
+
+    # --- sessions -----------------------------------------------------------------------------
+
+    def _entry(self, packet: Packet, now: float) -> _Entry | None:
+        """Return a packet's session, and begin a new one if the packet may open one."""
+        envelope, head, body = packet
+        key = (envelope, head.token)
+        entry = self._entries.get(key)
+        if head.kind is PacketKind.BARE:
+            if not self._bare:
+                self.dropped += 1
+                return None
+            if entry is not None and not (_is_client_hello(body[0]) and entry.peer is not None):
+                return entry
+            if entry is not None:  # the client begins a new session under the same identity
+                self._leave(entry, None)
+            if not _is_client_hello(body[0]):
+                self._now.append(reset_message(envelope, head, ""))
+                return None
+            return self._begin(key, head, now)
+        if entry is not None:
+            return entry
+        if head.kind in (PacketKind.DATA, PacketKind.REQUEST) and head.number == 0:
+            return self._begin(key, head, now)
+        if head.kind not in (PacketKind.ACK, PacketKind.RESET):
+            self._now.append(reset_message(envelope, head, "unknown here, or ended"))
+        return None
+
+    def _begin(self, key: tuple[Envelope, bytes], head: PacketHeader, now: float) -> _Entry | None:
+        envelope = key[0]
+        if len(self._entries) - len(self._handshakes) >= self._bounds.sessions:
+            self.refused += 1
+            reason = f"all {self._bounds.sessions} sessions are in use"
+            self._now.append(reset_message(envelope, head, reason))
+            return None
+        if len(self._handshakes) >= self._bounds.handshakes:
+            # A flood of new sessions must not lock out later clients.
+            self._drop(next(iter(self._handshakes.values())))
+            self.refused += 1
+        session = TlsSession(
+            TlsPump(self._context),
+            head.kind,
+            head.token,
+            role=Role.SERVER,
+            where=format_envelope(envelope),
+            before=(*envelope, DELIMITER),
+            now=now,
+        )
+        entry = _Entry(key, TlsEndpoint(session, SendQueue(), self._scratch))
+        self._entries[key] = self._handshakes[key] = entry
+        return entry
+
+    def _identify_client(self, entry: _Entry) -> None:
+        """The handshake is over: identify the client."""
+        session = entry.speaker.session
+        pump = session.pump
+        if session.kind is not PacketKind.BARE and pump.protocol != ALPN:
+            raise session.fail(
+                ProtocolNotOffered(f"the client at {session.where} doesn't offer {ALPN}")
+            )
+        certificate = pump.peer_certificate
+        client = self._identify(certificate) if certificate else None
+        if client is not None:
+            over = self._per_client[client] - self._bounds.per_client
+            if over > 0 or (over == 0 and not self._may_replace(client, entry.key[0])):
+                raise ResourceLimit(f"{client} has {self._bounds.per_client} sessions already")
+            self._per_client[client] += 1
+        self._handshakes.pop(entry.key, None)
+        entry.peer = Peer(client, certificate, entry.key[0])
+        entry.peer.entry = entry
+        if not session.strict:  # a client that replaces a session waits for a message
+            session.greet()
+
+    def _count_large(self, entry: _Entry, client: str | None, size: int) -> None:
+        """Count the memory for the large message that is arriving."""
+        self._large[client] += size - entry.announced
+        entry.announced = size
+        if not self._large[client]:
+            del self._large[client]
+        elif size and self._large[client] > self._bounds.large:
+            who = client or "clients without a certificate"
+            raise ResourceLimit(
+                f"{who} may have {self._bounds.large} bytes of large messages under way, not "
+                f"{self._large[client]}"
+            )
+
+    def _may_replace(self, client: str, envelope: Envelope) -> bool:
+        """Whether a new session of `client` may be meant to replace one of its sessions."""
+        return any(
+            key[0] == envelope and entry.peer is not None and entry.peer.client == client
+            for key, entry in self._entries.items()
+        )
+
+    def _switch_session(self, entry: _Entry, replaced: Replaced) -> None:
+        """Let a session replace another of the same client: both must have the same certificate and
+        routing envelope. The client says so once, before anything else. `ConnectionLost` when the
+        last messages of the old session were lost."""
+        new = entry.peer
+        old = self._entries.get((entry.key[0], replaced.token))
+        if old is None or old is entry or old.peer is None or new is None:
+            return
+        if old.peer.certificate != new.certificate or not new.certificate:
+            return
+        try:
+            old.speaker.session.check_number(replaced.sent)
+        except ConnectionLost as error:
+            self._leave(old, error)
+            raise
+        peer = entry.peer = old.peer
+        entry.speaker.waiting.put_first(old.speaker.waiting, old.speaker.unfinished())
+        peer.entry = entry
+        # The application never saw the new peer, which ends with the old session.
+        old.peer, new.entry = new, None
+        # The last messages of the old session go before those of the new one.
+        entry.speaker.stuck[:0] = old.speaker.closing_messages()
+        self._dirty[entry] = None
+        self._drop(old)
+
+    def _failed(self, entry: _Entry, head: PacketHeader, error: CipherMQError) -> None:
+        """A session has failed: tell its client by a TLS alert, or else by RESET."""
+        session = entry.speaker.session
+        if (alert := session.alert()) is not None:
+            self._now.append(alert)
+        elif head.kind is not PacketKind.RESET:
+            self._now.append(reset_message(entry.key[0], head, str(error)))
+        if entry.peer is None:
+            self.refused += 1
+        self._leave(entry, error)
+
+    def _leave(self, entry: _Entry, error: CipherMQError | None) -> None:
+        peer = entry.peer
+        self._drop(entry)
+        if peer is not None:
+            peer.error = error
+        if self._on_end is not None:
+            self._on_end(peer, error)
+
+    def _drop(self, entry: _Entry) -> None:
+        self._entries.pop(entry.key, None)
+        self._handshakes.pop(entry.key, None)
+        self._dirty.pop(entry, None)
+        self._untaken.pop(entry, None)
+        peer = entry.peer
+        if peer is None:
+            return
+        if peer.entry is entry:
+            peer.entry = None
+        if entry.announced:
+            self._count_large(entry, peer.client, 0)
+        if peer.client is not None:
+            self._per_client[peer.client] -= 1
+            if not self._per_client[peer.client]:
+                del self._per_client[peer.client]
+
+
+def _is_client_hello(data: Buffer) -> bool:
+    return len(data) > 5 and data[0] == _HANDSHAKE_RECORD and data[5] == _CLIENT_HELLO

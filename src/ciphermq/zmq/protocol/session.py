@@ -1,0 +1,356 @@
+"""One TLS session in ZeroMQ messages.
+
+ZeroMQ keeps the order of messages on a path, but silently drops some: when a socket's queue is
+full, a device fails, or a connection breaks. TLS tolerates no gap. So messages are numbered: a
+duplicate is dropped, and a missing one ends the session with an error. Messages without data say
+how many were sent, so that a missing last message is noticed too.
+
+A window keeps the queues on the way from filling up: each side may have only so many messages and
+bytes in flight until the other acknowledges them. The acknowledgement is in the header of every
+message. A side sends it in a message of its own when half of the window's bytes, or a quarter of
+its messages, are used: this wakes the sender, which has the other half to continue with.
+
+A REQ socket must get exactly one answer for each of its messages. The server's session collects its
+data until an answer is due, and sends an empty answer if it has none.
+"""
+
+from __future__ import annotations
+
+import ssl
+from collections import deque
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from ciphermq._common.limits import KIB, MIB
+from ciphermq.errors import ConnectionLost, TransportError, UsageError
+from ciphermq.protocol.cmq2.rules import Role
+from ciphermq.transport import tls_errors
+from ciphermq.transport.tls_pump import TlsPump
+from ciphermq.zmq.protocol import limits
+from ciphermq.zmq.protocol.packet import BARE, DELIMITER, Buffer, Envelope, PacketHeader, PacketKind
+
+_JOINED: Final = 16 * KIB
+"""Up to this size TLS bytes share the header's frame: a frame costs ZeroMQ more than copying
+them."""
+
+_REASON: Final = 200
+"""Maximum characters kept of a RESET's reason, which is unauthenticated."""
+
+
+def check_context(context: ssl.SSLContext, server_name: str | None = None) -> None:
+    """Raise `UsageError` if no session can begin with this context and server name. Called early,
+    because an error in an event loop would not reach the application."""
+    try:
+        TlsPump(context, server_name=server_name)
+    except (ssl.SSLError, ValueError) as error:
+        right = "server_context()" if server_name is None else "client_context() and a server_name"
+        reason = getattr(error, "reason", None) or error
+        raise UsageError(f"no TLS session can begin: {reason}; give it a {right}") from None
+
+
+ZMQ_WINDOW: Final = 8 * MIB
+"""Bytes in flight per session that the peer has not processed yet. The window keeps a fast network
+busy, and bounds the memory that a stalled peer costs."""
+
+ZMQ_WINDOW_MESSAGES: Final = 256
+"""The window in ZeroMQ messages. A ROUTER silently drops messages above its high-water mark, which
+is 1000 for each peer by default."""
+
+
+class TlsSession:
+    """One side of a TLS session. Its errors are `TransportError`s, and end the session."""
+
+    def __init__(
+        self,
+        pump: TlsPump,
+        kind: PacketKind,
+        token: bytes,
+        *,
+        role: Role,
+        where: str,
+        before: Sequence[bytes] = (DELIMITER,),
+        now: float,
+    ) -> None:
+        """`kind` is the kind of its data messages: DATA, REQUEST or BARE. `where` names the peer in
+        errors. `before` holds the frames that precede the header of all its messages."""
+        self.pump = pump
+        self.kind = kind
+        self.strict = kind is not PacketKind.DATA
+        """Whether one side is a REQ socket, which alternates requests and answers."""
+        self.token = token
+        self.role = role
+        self.where = where
+        self.heard = now
+        """When the last message came."""
+        self.began = now
+        self.confirmed = False
+        """Whether a message has come since this side finished its handshake. In TLS 1.3 a server
+        checks its client's certificate only then."""
+        self.error: TransportError | None = None
+        """Why the session has ended."""
+        self.before = before
+        """The frames before the header of all its messages."""
+        self._chunks: list[bytes] = []
+        self._out = 0
+        self._sizes: deque[int] = deque()
+        self._in_flight = 0
+        self._in = 0
+        self._processed = 0
+        self._reported = 0
+        self._fresh = 0
+        self._unreported_bytes = 0
+        self._owed = 0
+        self._answer_ping = False
+
+    # --- state --------------------------------------------------------------------------------
+
+    @property
+    def established(self) -> bool:
+        """Whether this side has finished its handshake."""
+        return self.pump.established
+
+    @property
+    def has_capacity(self) -> bool:
+        """Whether the send window has capacity left."""
+        return self._in_flight < ZMQ_WINDOW and len(self._sizes) < ZMQ_WINDOW_MESSAGES
+
+    @property
+    def untaken(self) -> int:
+        """Bytes sent that the peer has not acknowledged."""
+        return self._in_flight
+
+    @property
+    def sent(self) -> int:
+        """Number of messages with data sent so far."""
+        return self._out
+
+    @property
+    def acknowledged(self) -> int:
+        """Number of messages that the peer has acknowledged."""
+        return self._out - len(self._sizes)
+
+    @property
+    def owes(self) -> int:
+        """Number of answers that the peer, a REQ socket, is waiting for. A real REQ waits for at
+        most one."""
+        return self._owed
+
+    @property
+    def records(self) -> int:
+        """TLS records in the direction that has more."""
+        return max(self.pump.records_in, self.pump.records_out)
+
+    # --- incoming -----------------------------------------------------------------------------
+
+    def accept(self, head: PacketHeader, size: int, now: float) -> bool:
+        """Process the header of a message with `size` TLS bytes; returns whether they are new.
+
+        Raises `ConnectionLost` when an earlier message is missing, or when the message exceeds the
+        window.
+        """
+        self.heard = now
+        self.confirmed = self.established
+        if head.kind is not PacketKind.BARE:
+            self._acknowledge(head.processed)
+            self.check_number(head.number)
+        if head.kind is PacketKind.PING:
+            self._answer_ping = True
+        if head.kind > PacketKind.REQUEST or (
+            head.kind is not PacketKind.BARE and head.number < self._in
+        ):
+            return False
+        self._in += 1
+        self._fresh += size
+        # Without this check a peer could make this side store any amount.
+        most = limits.MAX_ZMQ_MESSAGE if self.strict else ZMQ_WINDOW
+        many = self._in - self._processed > 2 * ZMQ_WINDOW_MESSAGES
+        if many or self._fresh > most + ZMQ_WINDOW:
+            raise self.fail(
+                ConnectionLost(
+                    f"the {self.role.peer.value} at {self.where} sends more than its window allows"
+                )
+            )
+        if self.role is Role.SERVER and self.strict:
+            self._owed += 1
+        return True
+
+    def check_number(self, number: int) -> None:
+        """Raise `ConnectionLost` if the peer has sent `number` messages and fewer have arrived."""
+        if number > self._in:
+            raise self.fail(
+                ConnectionLost(
+                    f"the {self.role.peer.value} at {self.where} has sent {number} messages of "
+                    f"which {self._in} have come: a hop on the way lost or reordered some"
+                )
+            )
+
+    def _acknowledge(self, processed: int) -> None:
+        while self._sizes and self.acknowledged < processed:
+            self._in_flight -= self._sizes.popleft()
+
+    def feed(self, data: Buffer) -> None:
+        """Process TLS bytes of the last accepted message. An empty answer has none."""
+        if len(data):
+            self.pump.receive(data)
+
+    def do_handshake(self) -> bool:
+        """Continue the handshake; returns whether it is finished."""
+        try:
+            done = self.pump.handshake()
+        except ssl.SSLError as error:
+            raise self.fail(tls_errors.explain(error, self.role.peer, self.where)) from error
+        finally:
+            self.gather()
+        return done
+
+    def fill(self, buffer: memoryview) -> int:
+        """Decrypt into `buffer`, as much as there is and fits."""
+        try:
+            return self.pump.fill(buffer)
+        except ssl.SSLError as error:
+            self.gather()
+            raise self.fail(tls_errors.explain(error, self.role.peer, self.where)) from error
+
+    def take(self) -> None:
+        """Mark all messages received so far as processed."""
+        self._processed = self._in
+        self._unreported_bytes += self._fresh
+        self._fresh = 0
+
+    def take_one(self, size: int) -> None:
+        """Mark one more message, of `size` TLS bytes, as processed."""
+        self._processed += 1
+        self._unreported_bytes += size
+        self._fresh -= size
+
+    # --- outgoing -----------------------------------------------------------------------------
+
+    def write(self, data: Buffer) -> None:
+        """Encrypt `data` for the next message."""
+        self.pump.write(data)
+
+    def end(self) -> None:
+        """Send close_notify with the next message."""
+        self.pump.end()
+        self.gather()
+
+    def ask(self) -> list[Buffer]:
+        """Return a PING message."""
+        return [
+            *self.before,
+            PacketHeader(PacketKind.PING, self.token, self._out, self._tell()).encode(),
+        ]
+
+    def fail(self, error: TransportError) -> TransportError:
+        """End the session with `error`, and return its first error."""
+        if self.error is None:
+            self.error = error
+        return self.error
+
+    def reset(self, body: Iterable[Buffer]) -> TransportError:
+        """Handle a RESET from a peer that has no such session; return the resulting error."""
+        reason = bytes(next(iter(body), b""))[: 4 * _REASON].decode(errors="replace")[:_REASON]
+        said = "".join(char if char.isprintable() else "?" for char in reason)
+        return self.fail(
+            ConnectionLost(
+                f"the {self.role.peer.value} at {self.where} has dropped this session: {said}"
+            )
+        )
+
+    def gather(self) -> None:
+        """Collect OpenSSL's output for the next message."""
+        if data := self.pump.outgoing():
+            self._chunks.append(data)
+
+    def message(self) -> list[Buffer] | None:
+        """The next message to send, with all data written since the last one; None if there is
+        none.
+
+        A REQ's server sends only when an answer is due: see `owes` and `answer`.
+        """
+        if self.strict and self.role is Role.SERVER and not self._owed:
+            return None
+        self.gather()
+        if self._chunks:
+            return self._data()
+        if self.kind is not PacketKind.DATA:
+            return None
+        return self._ack_message() if self.due else None
+
+    @property
+    def due(self) -> bool:
+        """Whether the session itself has something to send."""
+        return (
+            bool(self._chunks)
+            or self._answer_ping
+            or self._unreported_bytes >= ZMQ_WINDOW // 2
+            or self._processed - self._reported >= ZMQ_WINDOW_MESSAGES // 4
+        )
+
+    def greet(self) -> None:
+        """Schedule an ACK, which confirms the session to the peer."""
+        self._answer_ping = True
+
+    def tell_soon(self) -> None:
+        """Schedule an acknowledgement of whatever has been processed, however little."""
+        self._answer_ping |= self._processed > self._reported
+
+    def alert(self) -> list[Buffer] | None:
+        """The message with TLS's alert; None if there is none, or it can't be sent now."""
+        self.gather()
+        return self.message() if self._chunks else None
+
+    def tell(self) -> list[Buffer] | None:
+        """An acknowledgement, if one is outstanding."""
+        return self._ack_message() if self._processed > self._reported else None
+
+    def answer(self) -> list[Buffer]:
+        """The answer for a REQ socket when there is no data for it."""
+        if self._chunks:
+            return self._data()
+        self._owed -= 1
+        if self.kind is PacketKind.BARE:
+            return [*self.before, b""]
+        return self._ack_message()
+
+    def _ack_message(self) -> list[Buffer]:
+        self._answer_ping = False
+        return [
+            *self.before,
+            PacketHeader(PacketKind.ACK, self.token, self._out, self._tell()).encode(),
+        ]
+
+    def _tell(self) -> int:
+        self._reported = self._processed
+        self._unreported_bytes = 0
+        return self._processed
+
+    def _data(self) -> list[Buffer]:
+        chunks, self._chunks = self._chunks, []
+        if self._owed:
+            self._owed -= 1
+        if self.kind is PacketKind.BARE:
+            return [*self.before, chunks[0] if len(chunks) == 1 else b"".join(chunks)]
+        number, size = self._out, sum(map(len, chunks))
+        self._out += 1
+        if self.strict:  # alternation already limits what is in flight
+            self._processed = self._in
+        else:
+            self._sizes.append(size)
+            self._in_flight += size
+        head = PacketHeader(self.kind, self.token, number, self._tell()).encode()
+        at = small = 0
+        while at < len(chunks) and small + len(chunks[at]) < _JOINED:
+            small += len(chunks[at])
+            at += 1
+        if at:
+            head = b"".join((head, *chunks[:at]))
+        return [*self.before, head, *chunks[at:]]
+
+
+def reset_message(envelope: Envelope, head: PacketHeader, reason: str) -> list[Buffer]:
+    """The message that tells the sender of `head` that there is no such session."""
+    if head is BARE:
+        return [*envelope, DELIMITER, b""]
+    answer = PacketHeader(PacketKind.RESET, head.token, head.number, 0).encode()
+    return [*envelope, DELIMITER, answer, reason.encode()[: 4 * _REASON]]

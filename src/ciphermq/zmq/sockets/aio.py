@@ -1,0 +1,657 @@
+"""`TlsDealer`, `TlsReq` and `TlsRouter` for asyncio.
+
+Messages sent in one iteration of the loop share TLS writes. Received messages are read many at a
+time, and no `await` suspends without need.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import ssl
+from collections.abc import Callable, Sequence
+from typing import Any, Final, Self
+
+import zmq
+from ciphermq._common import limits
+from ciphermq._common.telemetry.logger import get_logger
+from ciphermq.errors import UsageError
+from ciphermq.transport.forking import leave_to_parent, why_closed
+from ciphermq.zmq.protocol import limits as zmq_limits
+from ciphermq.zmq.protocol.blocks import Parts
+from ciphermq.zmq.protocol.dealer import Timeouts
+from ciphermq.zmq.protocol.packet import Buffer, PacketKind
+from ciphermq.zmq.protocol.router import OnEnd, Peer, SessionLimits
+from ciphermq.zmq.sockets.sessions import (
+    DealerSessions,
+    RouterSessions,
+    dealer_machine,
+    socket_type,
+)
+from ciphermq.zmq.sockets.socket_io import (
+    DealerIO,
+    End,
+    configure,
+    has_input,
+    new_socket,
+    size_buffer,
+)
+
+_MAX_POSTPONED: Final = 20
+"""Maximum consecutive postponements of the timeout checks, so that neither a flood of messages nor
+a lagging loop postpones them forever."""
+
+_log = get_logger("net.zmq")
+
+
+class _LoopSocket:
+    """The common part of the three sockets. Only the event loop's thread may use it."""
+
+    def __init__(
+        self, kind: int, context: zmq.Context[Any] | None, end: Callable[[zmq.Socket[bytes]], End]
+    ) -> None:
+        self._loop = asyncio.get_running_loop()  # raises before there is a socket to close
+        self.socket = new_socket(kind, context)
+        """The ZeroMQ socket, for its options, and to bind and connect."""
+        configure(self.socket)
+        self._end = end(self.socket)
+        self._process = os.getpid()
+        self._waiters: list[asyncio.Future[None]] = []
+        self._look_due = False
+        self._push_due = False
+        self._behind = False
+        """Whether a push has left messages: the next `send` lets the loop run first, which reads
+        the acknowledgements."""
+        self._closed = False
+        self._fault: zmq.ZMQError | None = None
+        self._fault_raised = False
+        self._postponed = 0
+        self._descriptor = int(self.socket.fd)
+        self._loop.add_reader(self._descriptor, self._look)
+        self._tick_again()
+        self._look_soon()
+        leave_to_parent(self)
+
+    def abandon(self) -> None:
+        """Give the socket up in a forked child, since it belongs to the parent.
+
+        Internal: for CipherMQ's own use.
+        """
+        self._closed = True
+        self._end.machine.inbox.clear()
+
+    def bind(self, address: str) -> None:
+        """Listen on an endpoint.
+
+        Args:
+            address: A ZeroMQ endpoint, such as `tcp://127.0.0.1:5555`, `ipc://PATH` or
+                `inproc://NAME`.
+
+        Raises:
+            zmq.ZMQError: The endpoint is invalid or in use.
+        """
+        size_buffer(self.socket, address)
+        self.socket.bind(address)
+
+    def connect(self, address: str) -> None:
+        """Connect to an endpoint. This returns before there is a connection.
+
+        Args:
+            address: A ZeroMQ endpoint, such as `tcp://127.0.0.1:5555`, `ipc://PATH` or
+                `inproc://NAME`.
+
+        Raises:
+            zmq.ZMQError: The endpoint is invalid.
+        """
+        self._end.connect(address)
+        self._look_soon()
+
+    def close(self) -> None:
+        """Send what can be sent at once, end the sessions, and close the socket.
+
+        Other queued messages are dropped with a warning, so call `drain` first. ZeroMQ goes on
+        sending for its LINGER time. A second call does nothing.
+        """
+        if self._closed:
+            return
+        self._closed = True
+        with contextlib.suppress(zmq.ZMQError):
+            self._end.push()
+        self._warn_of_unsent()
+        with contextlib.suppress(zmq.ZMQError):
+            self._end.end_sessions()
+        self._shut()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        """Without an exception, `drain`; then `close`. If an error ended a dealer's session or
+        ZeroMQ's context and no call has raised it, it is raised here, unless the block has raised
+        another."""
+        try:
+            if error is None:
+                await self.drain()
+        finally:
+            self.close()
+        if error is None:
+            self._raise_unreported()
+
+    async def drain(self) -> None:
+        """Wait up to two seconds until ZeroMQ has all sent messages.
+
+        A handshake may have to finish first, or the peer may have to read. Leaving `async with`
+        does this too.
+
+        Cancellation:
+            Ends only the wait.
+        """
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(limits.LINGER):
+                self._push()
+                while self._end.pending() and not self._closed:
+                    await self._wait()
+
+    def _raise_unreported(self) -> None:
+        """Raise the error that ended the socket or its session, unless a call has already raised
+        it."""
+        if self._fault is not None and not self._fault_raised:
+            self._check_open()
+
+    def _warn_of_unsent(self) -> None:
+        if self._end.stuck() or self._end.machine.pending:
+            _log.warning(
+                "a ZeroMQ socket was closed before all was sent, and the rest is lost: drain() "
+                "waits until all is sent"
+            )
+
+    def _shut(self) -> None:
+        """Release the socket and the loop, and wake all waiting calls."""
+        self._ticker.cancel()
+        self._loop.remove_reader(self._descriptor)
+        self.socket.close()
+        self._wake()
+
+    def _break(self, fault: zmq.ZMQError) -> None:
+        """Shut down because ZeroMQ's context or socket was closed elsewhere."""
+        if not self._closed:
+            self._closed = True
+            self._fault = fault
+            self._warn_of_unsent()
+            self._shut()
+
+    # --- the socket -----------------------------------------------------------------------------
+
+    def _may_read(self) -> bool:
+        """Whether to read more messages. Backpressure stops reading while too many wait for the
+        application.
+
+        Messages and acknowledgements share one stream. To get the acknowledgements, a sender that
+        does not receive would have to store any number of messages.
+        """
+        return len(self._end.machine.inbox) < zmq_limits.ZMQ_INBOX
+
+    def _look(self) -> None:
+        self._look_due = False
+        if self._closed:
+            return
+        try:
+            if not self._may_read():
+                self._more()  # otherwise its descriptor would stay readable
+                return
+            if self._end.take_in() == zmq_limits.ZMQ_TAKE:
+                self._look_soon()
+        except zmq.ZMQError as fault:
+            self._break(fault)
+            return
+        self._push()
+        self._wake()
+
+    def _look_soon(self) -> None:
+        if not self._look_due and not self._closed:
+            self._look_due = True
+            self._loop.call_soon(self._look)
+
+    def _more(self) -> bool:
+        """Whether the socket has something to read."""
+        return has_input(self.socket)
+
+    def _push(self) -> None:
+        self._push_due = False
+        if self._closed:
+            return
+        try:
+            self._end.push()
+            # Sending may have cleared the descriptor's edge-triggered signal for a new message.
+            if self._more():
+                self._look_soon()
+        except zmq.ZMQError as fault:
+            self._break(fault)
+
+    def _push_on(self) -> None:
+        """Send the queued messages."""
+        self._push()
+        self._behind = self._end.pending()
+
+    async def _catch_up(self) -> None:
+        """Yield to the loop, so that it reads incoming messages and runs other tasks."""
+        self._check_open()
+        if self._behind:
+            self._behind = False
+            self._look_soon()
+            await asyncio.sleep(0)
+            self._check_open()
+
+    def _push_soon(self) -> None:
+        if not self._push_due:
+            self._push_due = True
+            self._loop.call_soon(self._push)
+
+    def _tick(self) -> None:
+        late = self._loop.time() - self._tick_due > zmq_limits.ZMQ_TICK
+        self._tick_again()
+        try:
+            if self._may_read():
+                if late:
+                    self._end.catch_up()
+                else:
+                    self._end.take_in()  # read the rest later: other tasks need the loop
+            # Don't time out a peer whose messages are merely unread. If the loop was blocked, they
+            # may still be in the network, because ZeroMQ's read-ahead is limited.
+            if self._may_read():
+                if (late or self._more()) and self._postponed < _MAX_POSTPONED:
+                    self._postponed += 1
+                else:
+                    self._postponed = 0
+                    self._end.tick()
+        except zmq.ZMQError as fault:
+            self._break(fault)
+            return
+        self._push()
+        self._wake()
+
+    def _tick_again(self) -> None:
+        self._tick_due = self._loop.time() + zmq_limits.ZMQ_TICK
+        self._ticker = self._loop.call_at(self._tick_due, self._tick)
+
+    # --- waiting --------------------------------------------------------------------------------
+
+    async def _change(self) -> None:
+        """Wait until something may have changed."""
+        self._check_open()
+        await self._wait()
+        self._check_open()
+
+    async def _wait(self) -> None:
+        """Wait like `_change`, but don't raise if the socket is closed."""
+        waiter: asyncio.Future[None] = self._loop.create_future()
+        self._waiters.append(waiter)
+        await waiter
+
+    def _check_open(self) -> None:
+        if self._fault is not None:
+            self._fault_raised = True
+            raise self._fault
+        if self._closed:
+            raise UsageError(why_closed(self._process))
+
+    def _wake(self) -> None:
+        waiters, self._waiters = self._waiters, []
+        for waiter in waiters:
+            if not waiter.done():
+                waiter.set_result(None)
+
+
+class TlsDealer(DealerSessions, _LoopSocket):
+    """A DEALER socket whose messages go through TLS to one `TlsRouter`, over any number of hops.
+
+    An error that ends a session is raised once, by the next call or at the end of the block. The
+    call after that begins a new session. Messages in flight in the old one may be lost.
+
+    Make the socket in a running event loop, and use it only there. Leaving `async with` drains and
+    closes it.
+
+    Args:
+        tls: The result of `client_context`.
+        server_name: The name that the server's certificate must have.
+        context: The ZeroMQ context. The default is the process's own.
+        bare: Must be False, since only `TlsReq` has the bare protocol.
+        times: The session's timeouts.
+
+    Attributes:
+        socket: The ZeroMQ socket, for setting options. Don't poll or read it.
+
+    Raises:
+        UsageError: `tls` is not a client's context, `server_name` is invalid, or `bare` is set.
+    """
+
+    _KIND = PacketKind.DATA
+
+    def __init__(
+        self,
+        tls: ssl.SSLContext,
+        *,
+        server_name: str,
+        context: zmq.Context[Any] | None = None,
+        bare: bool = False,
+        times: Timeouts | None = None,
+    ) -> None:
+        self._machine = dealer_machine(tls, self._KIND, server_name, bare=bare, times=times)
+        self._inbox = self._machine.inbox
+        self._last_raised = ""
+        super().__init__(
+            socket_type(self._KIND), context, lambda sock: DealerIO(sock, self._machine)
+        )
+
+    def renew(self, tls: ssl.SSLContext) -> None:
+        """Use another TLS context for new sessions. The current session goes on.
+
+        Args:
+            tls: A context with a renewed certificate, for example.
+
+        Raises:
+            UsageError: `tls` is not a client's context.
+        """
+        self._machine.renew(tls)
+
+    async def send_multipart(self, parts: Sequence[Buffer]) -> None:
+        """Send a message of one or more parts.
+
+        This waits while too much is in flight. After an error, the message is not sent.
+
+        While 65,536 messages wait to be received, the socket reads no acknowledgements either, so a
+        caller that never receives ends up waiting here.
+
+        Args:
+            parts: Up to 4,096 buffers, of 64 MiB in all.
+
+        Raises:
+            TransportError: The session has ended: `TlsFailed`, `ConnectionLost` or
+                `ProtocolNotOffered`.
+            UsageError: The message is invalid, the socket is closed, or a `TlsReq` has not received
+                its last answer.
+
+        Cancellation:
+            The message is not sent.
+        """
+        machine = self._machine
+        if self._closed or self._behind or machine.error is not None:
+            await self._catch_up()
+            self._raise_error()
+        self._last_raised = ""
+        while machine.full:
+            self._push()
+            if machine.full:
+                await self._change()
+                self._raise_error()
+        if machine.send(parts) >= zmq_limits.ZMQ_COALESCE:
+            self._push_on()
+        elif not self._push_due:
+            self._push_soon()
+
+    async def send(self, data: Buffer) -> None:
+        """Send a message of one part.
+
+        This waits while too much is in flight. After an error, the message is not sent.
+
+        While 65,536 messages wait to be received, the socket reads no acknowledgements either, so a
+        caller that never receives ends up waiting here.
+
+        Args:
+            data: A buffer of up to 64 MiB.
+
+        Raises:
+            TransportError: The session has ended: `TlsFailed`, `ConnectionLost` or
+                `ProtocolNotOffered`.
+            UsageError: The message is invalid, the socket is closed, or a `TlsReq` has not received
+                its last answer.
+
+        Cancellation:
+            The message is not sent.
+        """
+        await self.send_multipart([data])
+
+    async def recv_multipart(self) -> Parts:
+        """Wait for the next message.
+
+        Returns:
+            Its parts.
+
+        Raises:
+            TransportError: The session has ended: `TlsFailed`, `ConnectionLost` or
+                `ProtocolNotOffered`.
+            UsageError: The socket is closed, or a `TlsReq` has sent no request.
+
+        Cancellation:
+            Loses no message. A `TlsReq` may then send its next request, which abandons the last
+            one.
+        """
+        inbox, machine = self._inbox, self._machine
+        if not inbox:
+            self._check_open()
+            machine.open()
+            self._look_soon()
+            while not inbox:
+                self._raise_error()
+                machine.take()
+                self._push()
+                try:
+                    await self._change()
+                except asyncio.CancelledError:  # usually by a timeout
+                    machine.timed_out()
+                    raise
+        return inbox.popleft()
+
+    async def recv(self) -> bytes:
+        """Wait for the next message.
+
+        Returns:
+            Its parts, joined.
+
+        Raises:
+            TransportError: The session has ended: `TlsFailed`, `ConnectionLost` or
+                `ProtocolNotOffered`.
+            UsageError: The socket is closed, or a `TlsReq` has sent no request.
+
+        Cancellation:
+            Loses no message. A `TlsReq` may then send its next request, which abandons the last
+            one.
+        """
+        parts = await self.recv_multipart()
+        return parts[0] if len(parts) == 1 else b"".join(parts)
+
+    def _raise_error(self) -> None:
+        self._last_raised = ""
+        if self._machine.error is not None:
+            self._last_raised = str(self._machine.error)
+            self._machine.raise_error()
+
+    def _raise_unreported(self) -> None:
+        super()._raise_unreported()
+        # The last messages may have been retried, and failed for the same reason.
+        if str(self._machine.error) != self._last_raised:
+            self._machine.raise_at_end()
+
+
+class TlsReq(TlsDealer):
+    """A REQ socket over TLS: a `TlsDealer` that alternates between a request and its answer.
+
+    Args:
+        tls: The result of `client_context`.
+        server_name: The name that the server's certificate must have.
+        context: The ZeroMQ context. The default is the process's own.
+        bare: Speak the bare protocol: TLS bytes after an empty frame, and nothing else. Its
+            messages have one part, of less than 4 MiB.
+        times: The session's timeouts.
+
+    Raises:
+        UsageError: `tls` is not a client's context, or `server_name` is invalid.
+    """
+
+    _KIND = PacketKind.REQUEST
+
+
+class TlsRouter(RouterSessions, _LoopSocket):
+    """A ROUTER socket for many TLS clients, each identified by its certificate.
+
+    When a session fails, `on_end` is called and the others go on. The socket reads ahead until
+    65,536 messages wait to be received.
+
+    Make the socket in a running event loop, and use it only there. Leaving `async with` drains and
+    closes it.
+
+    Args:
+        tls: The result of `server_context`.
+        context: The ZeroMQ context. The default is the process's own.
+        bare: Also admit REQ sockets with the bare protocol: TLS bytes after an empty frame, and
+            nothing else.
+        on_end: Called when a session ends, with its `Peer` if that was known yet, and with the
+            error, or None after an orderly end. It must return at once and not use the router.
+        times: The sessions' timeouts.
+        bounds: The limits on sessions.
+
+    Attributes:
+        socket: The ZeroMQ socket, for setting options. Don't poll or read it.
+
+    Raises:
+        UsageError: `tls` is not a server's context.
+    """
+
+    def __init__(
+        self,
+        tls: ssl.SSLContext,
+        *,
+        context: zmq.Context[Any] | None = None,
+        bare: bool = False,
+        on_end: OnEnd | None = None,
+        times: Timeouts | None = None,
+        bounds: SessionLimits | None = None,
+    ) -> None:
+        self._set_up(tls, bare=bare, on_end=on_end, times=times, bounds=bounds)
+        self._inbox = self._machine.inbox
+        super().__init__(zmq.ROUTER, context, self._io)
+
+    @property
+    def peers(self) -> list[Peer]:
+        """The connected clients."""
+        return self._machine.peers
+
+    def renew(self, tls: ssl.SSLContext) -> None:
+        """Use another TLS context for new sessions. Current sessions go on until `end`.
+
+        Args:
+            tls: A context with a renewed certificate, for example.
+
+        Raises:
+            UsageError: `tls` is not a server's context.
+        """
+        self._machine.renew(tls)
+        self._client_names.tls = tls
+
+    def end(self, peer: Peer, reason: str = "the application has ended its session") -> None:
+        """End a peer's session gracefully, unless it has ended.
+
+        Queued messages to the peer are dropped, and received ones can still be read. The peer may
+        begin a new session, if the TLS context admits it.
+
+        Args:
+            peer: The peer.
+            reason: The text of the `ConnectionLost` that `on_end` gets.
+
+        Raises:
+            UsageError: The socket is closed.
+        """
+        self._check_open()
+        self._machine.end(peer, reason)
+        self._push()
+        self._wake()
+
+    async def send_multipart(self, peer: Peer, parts: Sequence[Buffer]) -> None:
+        """Send a message of one or more parts to a peer.
+
+        This waits while too much is in flight. After an error, the message is not sent.
+
+        While 65,536 messages wait to be received, the socket reads no acknowledgements either, so a
+        caller that never receives ends up waiting here.
+
+        Args:
+            peer: The peer.
+            parts: Up to 4,096 buffers, of 64 MiB in all.
+
+        Raises:
+            ConnectionLost: The peer's session has ended.
+            UsageError: The message is invalid, the socket is closed, or the peer is a REQ that
+                waits for no answer.
+
+        Cancellation:
+            The message is not sent.
+        """
+        if self._closed or self._behind:
+            await self._catch_up()
+        while peer.full:
+            self._push()
+            if peer.full:
+                await self._change()
+        if self._machine.send(peer, parts) >= zmq_limits.ZMQ_COALESCE:
+            self._push_on()
+        elif not self._push_due:
+            self._push_soon()
+
+    async def send(self, peer: Peer, data: Buffer) -> None:
+        """Send a message of one part to a peer.
+
+        This waits while too much is in flight. After an error, the message is not sent.
+
+        While 65,536 messages wait to be received, the socket reads no acknowledgements either, so a
+        caller that never receives ends up waiting here.
+
+        Args:
+            peer: The peer.
+            data: A buffer of up to 64 MiB.
+
+        Raises:
+            ConnectionLost: The peer's session has ended.
+            UsageError: The message is invalid, the socket is closed, or the peer is a REQ that
+                waits for no answer.
+
+        Cancellation:
+            The message is not sent.
+        """
+        await self.send_multipart(peer, [data])
+
+    async def recv_multipart(self) -> tuple[Peer, Parts]:
+        """Wait for the next message from any peer.
+
+        Returns:
+            The peer, and the message's parts.
+
+        Raises:
+            UsageError: The socket is closed.
+
+        Cancellation:
+            Loses no message.
+        """
+        inbox = self._inbox
+        if not inbox:
+            self._look_soon()
+            while not inbox:
+                self._machine.take()
+                self._push()
+                await self._change()
+        return inbox.popleft()
+
+    async def recv(self) -> tuple[Peer, bytes]:
+        """Wait for the next message from any peer.
+
+        Returns:
+            The peer, and the message's parts, joined.
+
+        Raises:
+            UsageError: The socket is closed.
+
+        Cancellation:
+            Loses no message.
+        """
+        peer, parts = await self.recv_multipart()
+        return peer, parts[0] if len(parts) == 1 else b"".join(parts)

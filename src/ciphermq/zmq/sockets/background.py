@@ -1,0 +1,211 @@
+"""A blocking socket's background thread.
+
+The application's threads send and receive; the background thread does what can't wait for them. It
+sends small messages after a millisecond if no others have come to share their TLS write. A few
+times a second, unless the application has done so, it also reads the socket and checks the
+timeouts. So a server stays available to other clients while it works on a request, and a client
+that only sends learns that its session has ended.
+
+The thread holds the socket's lock and a reference to the socket only while it works. An unused
+socket can therefore be garbage-collected, with a `ResourceWarning`, and its thread ends.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import threading
+import time
+import warnings
+import weakref
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from typing import Any, Final
+
+import zmq
+from ciphermq._common.telemetry.logger import get_logger
+from ciphermq.errors import UsageError
+from ciphermq.transport.forking import leave_to_parent, why_closed
+from ciphermq.zmq.protocol import limits
+from ciphermq.zmq.sockets.lock import SocketLock
+from ciphermq.zmq.sockets.socket_io import End, configure, new_socket
+
+_log = get_logger("net.zmq")
+
+_SLOWEST: Final = 0.05
+"""Maximum interval in seconds between the thread's attempts to send."""
+
+_NO_TAIL: Final = -1
+
+_Pause = tuple[threading.Event, float]
+"""The event that the thread waits for, and the timeout in seconds."""
+
+
+class BackgroundSocket(ABC):
+    """A ZeroMQ socket with its state machine, lock and background thread."""
+
+    def __init__(
+        self, kind: int, context: zmq.Context[Any] | None, end: Callable[..., End]
+    ) -> None:
+        self.socket = new_socket(kind, context)
+        """The ZeroMQ socket, for its options, and to bind and connect before the first message. Do
+        not poll, read or write it: the thread uses it too, and may have read the messages
+        already."""
+        configure(self.socket)
+        self._end = end(self.socket)
+        self._process = os.getpid()
+        self._socket_lock = SocketLock(self.socket)
+        self._lock = self._socket_lock.lock
+        self._pushed = 0.0
+        self._pushes = 0
+        self._ticked = 0.0
+        self._send_due = threading.Event()
+        """Whether the thread has to send the queued messages."""
+        self._tail_from = _NO_TAIL
+        self._tail_delay = limits.ZMQ_TAIL_DELAY
+        self._retries_slowly = False
+        """Whether the thread has backed off, because its last attempt could not send everything."""
+        self._woken = threading.Event()
+        self._thread: threading.Thread | None = None
+        self._closed = threading.Event()
+        leave_to_parent(self)
+
+    def abandon(self) -> None:
+        """Give the socket up in a forked child, since it belongs to the parent.
+
+        Internal: for CipherMQ's own use.
+        """
+        self._socket_lock.forget()
+        self._lock = self._socket_lock.lock
+        self._closed = threading.Event()
+        self._closed.set()
+        self._forget_all()
+
+    def __del__(self) -> None:
+        closed = getattr(self, "_closed", None)
+        if closed is None or closed.is_set():
+            return
+        try:
+            warnings.warn(f"unclosed {self!r}", ResourceWarning, stacklevel=2, source=self)
+        finally:
+            with contextlib.suppress(Exception):  # modules may be gone at interpreter exit
+                self._shut(0.0)
+
+    # --- with the lock held -------------------------------------------------------------------
+
+    @abstractmethod
+    def _may_read(self) -> bool:
+        """Whether to read more messages. Backpressure stops reading while too many wait for the
+        application."""
+
+    def _is_idle(self) -> bool:
+        """Whether the thread has nothing to do until the application's next call."""
+        return False
+
+    @abstractmethod
+    def _forget_all(self) -> tuple[int, str]:
+        """Drop all received messages, because the socket closes. Returns how many messages were not
+        sent (at least), and why."""
+
+    @abstractmethod
+    def _shut(self, timeout: float) -> None:
+        """Close the socket within `timeout` seconds. Takes the lock itself."""
+
+    def _push(self) -> None:
+        self._end.push()
+        self._pushes += 1
+        self._pushed = time.monotonic()
+
+    def _look(self, now: float) -> bool:
+        """Read messages, check the timeouts, and send what results. Return whether anything was
+        read."""
+        self._ticked = now
+        # Read first, so that a peer whose messages are merely unread doesn't time out.
+        came = self._end.catch_up()
+        if self._may_read():  # otherwise this side has stopped reading
+            self._end.tick()
+        self._push()
+        return came
+
+    def _check_open(self) -> None:
+        if self._closed.is_set():
+            raise UsageError(why_closed(self._process))
+
+    def _send_soon(self) -> None:
+        """Have the thread send the queued messages, if no other call does so soon."""
+        self._send_due.set()
+        if self._thread is None:
+            self._start_thread()
+
+    def _start_thread(self) -> None:
+        self._thread = threading.Thread(
+            target=_run, args=(weakref.ref(self),), name="ciphermq zmq", daemon=True
+        )
+        self._thread.start()
+
+    # --- the background thread ----------------------------------------------------------------
+
+    def _run_step(self) -> _Pause | None:
+        """Run one step of the thread. Return what it waits for next, or None when it should end."""
+        if self._closed.is_set():
+            return None
+        if self._send_due.is_set():
+            return self._push_tail()
+        if time.monotonic() - self._ticked >= limits.ZMQ_TICK and not self._is_idle():
+            with self._socket_lock:
+                if self._closed.is_set():
+                    return None
+                now = time.monotonic()
+                if now - self._ticked >= limits.ZMQ_TICK:
+                    self._look(now)
+        return self._send_due, limits.ZMQ_TICK
+
+    def _push_tail(self) -> _Pause | None:
+        """Wait a moment; then send the queued messages, unless the application has done so."""
+        if self._tail_from == _NO_TAIL:
+            return self._wait_on(limits.ZMQ_TAIL_DELAY)
+        if self._woken.is_set():
+            self._woken.clear()
+            self._tail_delay = limits.ZMQ_TAIL_DELAY
+        with self._socket_lock:
+            if self._closed.is_set():
+                return None
+            now = time.monotonic()
+            if now - self._ticked >= limits.ZMQ_TICK:
+                self._look(now)
+            elif self._pushes != self._tail_from and self._end.pending():
+                return self._wait_on(limits.ZMQ_TAIL_DELAY)
+            else:
+                self._push()
+                if self._end.pending():
+                    # An acknowledgement may have come. The window limits how much else this reads.
+                    self._end.take_in()
+                    self._push()
+            self._retries_slowly = self._end.pending()
+            if self._retries_slowly:
+                return self._wait_on(min(2 * self._tail_delay, _SLOWEST))
+            self._send_due.clear()
+            self._tail_from = _NO_TAIL
+        return self._send_due, limits.ZMQ_TICK
+
+    def _wait_on(self, delay: float) -> _Pause:
+        self._tail_from, self._tail_delay = self._pushes, delay
+        return self._woken, delay
+
+
+def _run(of: weakref.ref[BackgroundSocket]) -> None:
+    while True:
+        kept = of()
+        if kept is None:
+            return
+        try:
+            pause = kept._run_step()  # noqa: SLF001 - the same module
+        except zmq.ZMQError as error:
+            # The context was terminated: the application's next call raises the error.
+            _log.debug("the thread of a ZeroMQ socket ends", error=str(error))
+            return
+        del kept
+        if pause is None:
+            return
+        event, delay = pause
+        event.wait(delay)

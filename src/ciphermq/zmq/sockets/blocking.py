@@ -1,0 +1,698 @@
+"""`TlsDealer`, `TlsReq` and `TlsRouter` for threads, and their common part.
+
+Small messages share a TLS write. A message after a pause is sent at once. Those that follow wait
+until there are 64 KiB, for `flush`, for the next `recv`, or for a millisecond, after which the
+background thread (`background`) sends them. That thread also reads messages while the application
+is busy.
+
+Any thread may use a socket at any time; see `lock`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import ssl
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import Any, Final, Self, TypeVar
+
+import zmq
+from ciphermq._common import limits
+from ciphermq._common.quantities import Seconds, to_seconds
+from ciphermq._common.telemetry.logger import get_logger
+from ciphermq.errors import CipherMQError, ConnectionLost, WaitTimeout
+from ciphermq.zmq.protocol import limits as zmq_limits
+from ciphermq.zmq.protocol.blocks import Parts
+from ciphermq.zmq.protocol.dealer import Timeouts
+from ciphermq.zmq.protocol.packet import Buffer, PacketKind
+from ciphermq.zmq.protocol.router import OnEnd, Peer, SessionLimits
+from ciphermq.zmq.sockets.background import BackgroundSocket
+from ciphermq.zmq.sockets.sessions import (
+    DealerSessions,
+    RouterSessions,
+    dealer_machine,
+    socket_type,
+)
+from ciphermq.zmq.sockets.socket_io import DealerIO, End, size_buffer
+
+_log = get_logger("net.zmq")
+
+_RETRY: Final = 0.01
+"""Seconds between attempts to send while ZeroMQ's queue is full and a thread waits for a message,
+which may be the answer."""
+
+_T = TypeVar("_T")
+
+
+def take_first(inbox: deque[_T], found: list[_T]) -> bool:
+    """Move a message from `inbox` to `found`; returns whether there was one. Other threads may take
+    messages at the same time, without the lock."""
+    if inbox:
+        with contextlib.suppress(IndexError):
+            found.append(inbox.popleft())
+            return True
+    return False
+
+
+class BlockingSocket(BackgroundSocket):
+    """The common part of the three sockets."""
+
+    def __init__(
+        self, kind: int, context: zmq.Context[Any] | None, end: Callable[..., End]
+    ) -> None:
+        self._answers = False
+        self._waiting: set[int] = set()
+        """Threads that wait in a call."""
+        self._close_within: float | None = None
+        """Set by a signal handler: the interrupted thread then closes the socket."""
+        super().__init__(kind, context, end)
+
+    def bind(self, address: str) -> None:
+        """Listen on an endpoint.
+
+        Args:
+            address: A ZeroMQ endpoint, such as `tcp://127.0.0.1:5555`, `ipc://PATH` or
+                `inproc://NAME`.
+
+        Raises:
+            zmq.ZMQError: The endpoint is invalid or in use.
+            UsageError: The socket is closed.
+        """
+        with self._socket_lock:
+            self._check_open()
+            size_buffer(self.socket, address)
+            self.socket.bind(address)
+
+    def connect(self, address: str) -> None:
+        """Connect to an endpoint. This returns before there is a connection.
+
+        Args:
+            address: A ZeroMQ endpoint, such as `tcp://127.0.0.1:5555`, `ipc://PATH` or
+                `inproc://NAME`.
+
+        Raises:
+            zmq.ZMQError: The endpoint is invalid.
+            UsageError: The socket is closed.
+        """
+        with self._socket_lock:
+            self._check_open()
+            self._end.connect(address)
+
+    def flush(self) -> None:
+        """Send the small messages that wait to share a TLS write with later ones.
+
+        Raises:
+            UsageError: The socket is closed.
+        """
+        with self._socket_lock:
+            self._push_on()
+
+    def close(self, timeout: Seconds = limits.LINGER) -> None:
+        """Send the queued messages, end the sessions, and close the socket.
+
+        Unsent messages are dropped with a warning. ZeroMQ goes on sending for its LINGER time. A
+        second call does nothing. Another thread or a signal handler may call this to end waiting
+        calls, which then raise `UsageError`.
+
+        Args:
+            timeout: How long to wait for a handshake, or for the peer to read.
+        """
+        timeout = to_seconds(timeout)
+        if threading.get_ident() in self._waiting:
+            self._close_within = timeout
+            self._closed.set()
+            self._socket_lock.ring()
+            return
+        self._shut(timeout)
+        thread = self._thread
+        if thread is not None and thread is not threading.current_thread():
+            thread.join()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        """Close the socket. If an error ended a client's session and no call has raised it, it is
+        raised here, unless the block has raised another: the last messages may be lost. To avoid
+        that, call `close` first. It is no error that a server ended the session in order and had
+        taken all messages."""
+        self.close()
+        if error is None:
+            self._raise_at_end()
+
+    # --- for each kind of socket --------------------------------------------------------------
+
+    def _raise_at_end(self) -> None:
+        """Raise the error that ended the session, if no call has. A router reports errors to
+        `on_end`."""
+
+    # --- with the lock held -------------------------------------------------------------------
+
+    def _shut(self, timeout: float) -> None:
+        if os.getpid() != self._process:
+            return  # the socket belongs to the parent
+        self._closed.set()  # a thread that waits with the lock sees this, and leaves
+        with self._socket_lock:
+            unsent, why = self._close_now(timeout)
+        self._send_due.set()
+        self._woken.set()
+        if unsent:
+            _log.warning("a socket was closed before all was sent", messages=unsent, reason=why)
+
+    def _close_now(self, timeout: float) -> tuple[int, str]:
+        if self.socket.closed:
+            return 0, ""
+        with contextlib.suppress(zmq.ZMQError):
+            deadline = time.monotonic() + timeout
+            self._push()
+            while self._end.pending() and self._step(deadline):
+                self._push()
+        with contextlib.suppress(zmq.ZMQError):
+            self._push()
+        unsent, why = self._forget_all()
+        with contextlib.suppress(zmq.ZMQError):
+            self._end.end_sessions()
+        self.socket.close()
+        return unsent, why
+
+    def _push_on(self) -> None:
+        """Send what can be sent; the background thread sends the rest."""
+        self._check_open()
+        self._push()
+        if self._end.pending():  # the window is closed: an acknowledgement may have come
+            self._end.take_in()
+            self._push()
+            if self._end.pending() and not self._send_due.is_set():
+                self._send_soon()
+
+    def _tail(self) -> None:
+        """Send the first message since the last write at once, or leave it to be coalesced with
+        later ones."""
+        self._check_open()
+        answers, self._answers = self._answers, False
+        if answers or time.monotonic() - self._pushed > zmq_limits.ZMQ_TAIL_DELAY:
+            self._push()
+            if not self._end.pending():
+                return
+        if not self._send_due.is_set():
+            self._send_soon()
+        elif self._retries_slowly:
+            self._retries_slowly = False
+            self._woken.set()
+
+    def _wait(
+        self, over: Callable[[], bool], timeout: float | None, late: Callable[[], str]
+    ) -> None:
+        """Send and read until `over` returns True. After `timeout` seconds, raise `WaitTimeout`
+        with the text that `late` returns."""
+        deadline = None if timeout is None else time.monotonic() + timeout
+        in_time = True
+        thread = threading.get_ident()
+        self._waiting.add(thread)
+        try:
+            while not over():
+                if not in_time:
+                    raise WaitTimeout(late())
+                self._push()
+                in_time = self._step(deadline)
+                self._check_open()
+        finally:
+            self._waiting.discard(thread)
+            if self._close_within is not None:
+                within, self._close_within = self._close_within, None
+                self._close_now(within)
+
+    def _step(self, deadline: float | None) -> bool:
+        """Check the timeouts, then wait a little for messages. The caller has checked that it must
+        wait, and has sent what it can. Returns False at the deadline: everything that came in time
+        has been read, and the caller checks once more.
+
+        A thread that wants to send gets the lock at once; one that waits for messages gets it after
+        this thread's wait.
+        """
+        if self._thread is None:  # it keeps sessions alive between calls
+            self._start_thread()
+        now = time.monotonic()
+        # The caller may be waiting for a message that has just been read.
+        if now - self._ticked >= zmq_limits.ZMQ_TICK and self._look(now):
+            self._answers = True
+            return True
+        wait = _RETRY if self._end.stuck() else zmq_limits.ZMQ_TICK
+        if deadline is not None:
+            if now >= deadline:
+                self._end.take_in()
+                return False
+            wait = min(wait, deadline - now)
+        lock, closing = self._socket_lock, self._closed.is_set()
+        if closing or not lock.asked:
+            lock.wait(max(1, int(wait * 1000)))
+            self._end.take_one()
+        if (lock.asked or lock.line) and not closing:
+            lock.yield_lock(None if deadline is None else deadline - time.monotonic())
+        # The next message is probably an answer, so it should not wait.
+        self._answers = True
+        return True
+
+
+class TlsDealer(DealerSessions, BlockingSocket):
+    """A DEALER socket whose messages go through TLS to one `TlsRouter`, over any number of hops.
+
+    An error that ends a session is raised once, by the next call or at the end of the block. The
+    call after that begins a new session. Messages in flight in the old one may be lost.
+
+    Threads may share the socket, and a background thread keeps its sessions alive. Leaving its
+    `with` block closes it.
+
+    Args:
+        tls: The result of `client_context`.
+        server_name: The name that the server's certificate must have.
+        context: The ZeroMQ context. The default is the process's own.
+        bare: Must be False, since only `TlsReq` has the bare protocol.
+        times: The session's timeouts.
+
+    Attributes:
+        socket: The ZeroMQ socket, for setting options. Don't poll or read it.
+
+    Raises:
+        UsageError: `tls` is not a client's context, `server_name` is invalid, or `bare` is set.
+    """
+
+    _KIND = PacketKind.DATA
+
+    def __init__(
+        self,
+        tls: ssl.SSLContext,
+        *,
+        server_name: str,
+        context: zmq.Context[Any] | None = None,
+        bare: bool = False,
+        times: Timeouts | None = None,
+    ) -> None:
+        self._machine = dealer_machine(tls, self._KIND, server_name, bare=bare, times=times)
+        self._full = False
+        super().__init__(
+            socket_type(self._KIND), context, lambda sock: DealerIO(sock, self._machine)
+        )
+        self._inbox = self._machine.inbox
+        self._found: list[Parts] = []
+
+    def renew(self, tls: ssl.SSLContext) -> None:
+        """Use another TLS context for new sessions. The current session goes on.
+
+        Args:
+            tls: A context with a renewed certificate, for example.
+
+        Raises:
+            UsageError: `tls` is not a client's context.
+        """
+        with self._socket_lock:
+            self._machine.renew(tls)
+
+    def send_multipart(self, parts: Sequence[Buffer], *, timeout: Seconds | None = None) -> None:
+        """Send a message of one or more parts.
+
+        This waits while too much is in flight. After an error, the message is not sent.
+
+        Args:
+            parts: Up to 4,096 buffers, of 64 MiB in all.
+            timeout: How long to wait. None: forever.
+
+        Raises:
+            WaitTimeout: `timeout` has passed.
+            TransportError: The session has ended: `TlsFailed`, `ConnectionLost` or
+                `ProtocolNotOffered`.
+            UsageError: The message is invalid, the socket is closed, or a `TlsReq` has not received
+                its last answer.
+        """
+        machine, lock = self._machine, self._lock
+        # This runs for every message, so it calls no method of ours, and passes no keyword: that
+        # would take as long as the lock itself.
+        if not lock.acquire(False):
+            self._socket_lock.enter()
+        try:
+            if self._full or machine.error is not None:
+                self._wait_for_capacity(to_seconds(timeout))
+            if size := machine.send(parts):
+                if size < zmq_limits.ZMQ_COALESCE:
+                    self._tail()
+                else:
+                    self._push_on()
+                    self._full = machine.full
+        finally:
+            lock.release()
+
+    def send(self, data: Buffer, *, timeout: Seconds | None = None) -> None:
+        """Send a message of one part.
+
+        This waits while too much is in flight. After an error, the message is not sent.
+
+        Args:
+            data: A buffer of up to 64 MiB.
+            timeout: How long to wait. None: forever.
+
+        Raises:
+            WaitTimeout: `timeout` has passed.
+            TransportError: The session has ended: `TlsFailed`, `ConnectionLost` or
+                `ProtocolNotOffered`.
+            UsageError: The message is invalid, the socket is closed, or a `TlsReq` has not received
+                its last answer.
+        """
+        self.send_multipart([data], timeout=timeout)
+
+    def recv_multipart(self, *, timeout: Seconds | None = None) -> Parts:
+        """Wait for the next message.
+
+        Args:
+            timeout: How long to wait. None: forever.
+
+        Returns:
+            Its parts.
+
+        Raises:
+            WaitTimeout: `timeout` has passed. A `TlsReq` may then send its next request.
+            TransportError: The session has ended: `TlsFailed`, `ConnectionLost` or
+                `ProtocolNotOffered`.
+            UsageError: The socket is closed, or a `TlsReq` has sent no request.
+        """
+        inbox = self._inbox
+        if inbox:
+            try:
+                return inbox.popleft()
+            except IndexError:  # another thread has taken it, or has closed the socket
+                pass
+        return self._wait_for_message(to_seconds(timeout))
+
+    def recv(self, *, timeout: Seconds | None = None) -> bytes:
+        """Wait for the next message.
+
+        Args:
+            timeout: How long to wait. None: forever.
+
+        Returns:
+            Its parts, joined.
+
+        Raises:
+            WaitTimeout: `timeout` has passed. A `TlsReq` may then send its next request.
+            TransportError: The session has ended: `TlsFailed`, `ConnectionLost` or
+                `ProtocolNotOffered`.
+            UsageError: The socket is closed, or a `TlsReq` has sent no request.
+        """
+        parts = self.recv_multipart(timeout=timeout)
+        return parts[0] if len(parts) == 1 else b"".join(parts)
+
+    # --- with the lock held -------------------------------------------------------------------
+
+    def _wait_for_capacity(self, timeout: float | None) -> None:
+        machine = self._machine
+        self._check_open()
+        self._raise_error()
+        self._push_on()
+        late = f"the server at {machine.where} did not read what was sent in time"
+        self._wait(self._has_capacity, timeout, lambda: late)
+        self._full = False
+
+    def _has_capacity(self) -> bool:
+        self._raise_error()
+        self._push()  # an acknowledgement may have opened the window
+        return not self._machine.full
+
+    def _wait_for_message(self, timeout: float | None) -> Parts:
+        with self._socket_lock:
+            self._check_open()
+            self._machine.open()
+            self._wait(self._has_message, timeout, self._late)
+            return self._found.pop()
+
+    def _late(self) -> str:
+        machine = self._machine
+        machine.timed_out()
+        return f"nothing came from the server at {machine.where} in time{machine.hint}"
+
+    def _has_message(self) -> bool:
+        if take_first(self._inbox, self._found):
+            return True
+        self._raise_error()
+        self._machine.take()
+        return False
+
+    def _may_read(self) -> bool:
+        return len(self._inbox) < zmq_limits.ZMQ_INBOX
+
+    def _raise_at_end(self) -> None:
+        self._machine.raise_at_end()
+
+    def _raise_error(self) -> None:
+        try:
+            self._machine.raise_error()
+        except CipherMQError:
+            # Queued messages go into the next session, though this call raises.
+            if not self._closed.is_set() and self._end.pending():
+                self._send_soon()
+            raise
+
+    def _forget_all(self) -> tuple[int, str]:
+        self._inbox.clear()
+        self._full = True  # the next `send` then finds the socket closed
+        unsent = len(self._machine.waiting.messages) or int(self._end.pending())
+        return unsent, str(self._machine.error or "the server did not read it in time")
+
+
+class TlsReq(TlsDealer):
+    """A REQ socket over TLS: a `TlsDealer` that alternates between a request and its answer.
+
+    Args:
+        tls: The result of `client_context`.
+        server_name: The name that the server's certificate must have.
+        context: The ZeroMQ context. The default is the process's own.
+        bare: Speak the bare protocol: TLS bytes after an empty frame, and nothing else. Its
+            messages have one part, of less than 4 MiB.
+        times: The session's timeouts.
+
+    Raises:
+        UsageError: `tls` is not a client's context, or `server_name` is invalid.
+    """
+
+    _KIND = PacketKind.REQUEST
+
+    def _is_idle(self) -> bool:
+        # No session is needed between requests. The next request reports it if none can begin.
+        return not self._end.pending()
+
+
+class TlsRouter(RouterSessions, BlockingSocket):
+    """A ROUTER socket for many TLS clients, each identified by its certificate.
+
+    When a session fails, `on_end` is called and the others go on. The socket reads ahead until
+    65,536 messages wait to be received.
+
+    Threads may share the socket, and a background thread keeps its sessions alive. Leaving its
+    `with` block closes it.
+
+    Args:
+        tls: The result of `server_context`.
+        context: The ZeroMQ context. The default is the process's own.
+        bare: Also admit REQ sockets with the bare protocol: TLS bytes after an empty frame, and
+            nothing else.
+        on_end: Called when a session ends, with its `Peer` if that was known yet, and with the
+            error, or None after an orderly end. It must return at once and not use the router. The
+            background thread may call it.
+        times: The sessions' timeouts.
+        bounds: The limits on sessions.
+
+    Attributes:
+        socket: The ZeroMQ socket, for setting options. Don't poll or read it.
+
+    Raises:
+        UsageError: `tls` is not a server's context.
+    """
+
+    def __init__(
+        self,
+        tls: ssl.SSLContext,
+        *,
+        context: zmq.Context[Any] | None = None,
+        bare: bool = False,
+        on_end: OnEnd | None = None,
+        times: Timeouts | None = None,
+        bounds: SessionLimits | None = None,
+    ) -> None:
+        self._set_up(tls, bare=bare, on_end=on_end, times=times, bounds=bounds)
+        super().__init__(zmq.ROUTER, context, self._io)
+        self._inbox: deque[tuple[Peer, Parts]] = deque()
+        """Messages for the application. Later ones wait in the machine's inbox."""
+        self._found: list[tuple[Peer, Parts]] = []
+
+    @property
+    def peers(self) -> list[Peer]:
+        """The connected clients."""
+        with self._socket_lock:
+            return self._machine.peers
+
+    def renew(self, tls: ssl.SSLContext) -> None:
+        """Use another TLS context for new sessions. Current sessions go on until `end`.
+
+        Args:
+            tls: A context with a renewed certificate, for example.
+
+        Raises:
+            UsageError: `tls` is not a server's context.
+        """
+        with self._socket_lock:
+            self._machine.renew(tls)
+            self._client_names.tls = tls
+
+    def end(self, peer: Peer, reason: str = "the application has ended its session") -> None:
+        """End a peer's session gracefully, unless it has ended.
+
+        Queued messages to the peer are dropped, and received ones can still be read. The peer may
+        begin a new session, if the TLS context admits it.
+
+        Args:
+            peer: The peer.
+            reason: The text of the `ConnectionLost` that `on_end` gets.
+
+        Raises:
+            UsageError: The socket is closed.
+        """
+        with self._socket_lock:
+            self._check_open()
+            self._machine.end(peer, reason)
+            self._push()
+
+    def send_multipart(
+        self, peer: Peer, parts: Sequence[Buffer], *, timeout: Seconds | None = None
+    ) -> None:
+        """Send a message of one or more parts to a peer.
+
+        This waits while too much is in flight. After an error, the message is not sent.
+
+        Args:
+            peer: The peer.
+            parts: Up to 4,096 buffers, of 64 MiB in all.
+            timeout: How long to wait. None: forever.
+
+        Raises:
+            WaitTimeout: `timeout` has passed.
+            ConnectionLost: The peer's session has ended.
+            UsageError: The message is invalid, the socket is closed, or the peer is a REQ that
+                waits for no answer.
+        """
+        lock = self._lock
+        if not lock.acquire(False):  # as in `TlsDealer`
+            self._socket_lock.enter()
+        try:
+            if peer.full:
+                self._wait_for_capacity(peer, to_seconds(timeout))
+            try:
+                size = self._machine.send(peer, parts)
+            except ConnectionLost:
+                self._check_open()
+                raise
+            if size >= zmq_limits.ZMQ_COALESCE:
+                self._push_on()
+            elif self._answers and self._inbox:  # more answers will follow
+                if not self._send_due.is_set():
+                    self._send_soon()
+            elif size or self._answers:
+                self._tail()
+        finally:
+            lock.release()
+
+    def send(self, peer: Peer, data: Buffer, *, timeout: Seconds | None = None) -> None:
+        """Send a message of one part to a peer.
+
+        This waits while too much is in flight. After an error, the message is not sent.
+
+        Args:
+            peer: The peer.
+            data: A buffer of up to 64 MiB.
+            timeout: How long to wait. None: forever.
+
+        Raises:
+            WaitTimeout: `timeout` has passed.
+            ConnectionLost: The peer's session has ended.
+            UsageError: The message is invalid, the socket is closed, or the peer is a REQ that
+                waits for no answer.
+        """
+        self.send_multipart(peer, [data], timeout=timeout)
+
+    def recv_multipart(self, *, timeout: Seconds | None = None) -> tuple[Peer, Parts]:
+        """Wait for the next message from any peer.
+
+        Args:
+            timeout: How long to wait. None: forever.
+
+        Returns:
+            The peer, and the message's parts.
+
+        Raises:
+            WaitTimeout: `timeout` has passed.
+            UsageError: The socket is closed.
+        """
+        inbox = self._inbox
+        if inbox:
+            try:
+                return inbox.popleft()
+            except IndexError:  # another thread has taken it, or has closed the socket
+                pass
+        return self._wait_for_message(to_seconds(timeout))
+
+    def recv(self, *, timeout: Seconds | None = None) -> tuple[Peer, bytes]:
+        """Wait for the next message from any peer.
+
+        Args:
+            timeout: How long to wait. None: forever.
+
+        Returns:
+            The peer, and the message's parts, joined.
+
+        Raises:
+            WaitTimeout: `timeout` has passed.
+            UsageError: The socket is closed.
+        """
+        peer, parts = self.recv_multipart(timeout=timeout)
+        return peer, parts[0] if len(parts) == 1 else b"".join(parts)
+
+    # --- with the lock held -------------------------------------------------------------------
+
+    def _wait_for_capacity(self, peer: Peer, timeout: float | None) -> None:
+        self._push_on()
+        late = f"{peer!r} did not read what was sent in time"
+
+        def has_capacity() -> bool:
+            self._push()  # an acknowledgement may have opened the window
+            return not peer.full
+
+        self._wait(has_capacity, timeout, lambda: late)
+
+    def _wait_for_message(self, timeout: float | None) -> tuple[Peer, Parts]:
+        with self._socket_lock:
+            self._check_open()
+            # The application has taken all messages from its inbox. Acknowledge those in the
+            # machine's inbox too: otherwise a client's window could stay closed until no other
+            # client sends. So up to two windows of a client may be stored here.
+            if not self._inbox:
+                self._machine.take()
+            self._wait(self._has_message, timeout, lambda: "nothing came from any client in time")
+            return self._found.pop()
+
+    def _has_message(self) -> bool:
+        machine = self._machine
+        if not self._inbox:
+            self._inbox, machine.inbox = machine.inbox, self._inbox
+            if not self._inbox:
+                machine.take()
+        return take_first(self._inbox, self._found)
+
+    def _may_read(self) -> bool:
+        return len(self._machine.inbox) < zmq_limits.ZMQ_INBOX
+
+    def _forget_all(self) -> tuple[int, str]:
+        self._inbox.clear()
+        self._machine.inbox.clear()
+        found = (peer.speaker for peer in self._machine.peers)
+        unsent = sum(len(speaker.waiting.messages) for speaker in found if speaker is not None)
+        return unsent or int(self._end.pending()), "clients did not read it in time"

@@ -1,0 +1,351 @@
+"""A connection over ZeroMQ: a `FrameConnection` uses its `TlsSession` as it uses TCP.
+
+Written bytes wait here until the session's window has capacity, and count as sent once the peer has
+acknowledged them. Messages that a paused handler does not read are not acknowledged, which closes
+the peer's window, as in TCP.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+
+import zmq
+from ciphermq._common.limits import KIB
+from ciphermq.errors import (
+    CipherMQError,
+    ConnectionLost,
+    RemoteProtocolError,
+    TransportError,
+    WaitTimeout,
+)
+from ciphermq.protocol.cmq2.rules import Role
+from ciphermq.transport import address
+from ciphermq.transport.address import HostPort
+from ciphermq.transport.options import LinkOptions
+from ciphermq.transport.tls_connection import ReadBuffers, TlsConnection
+from ciphermq.transport.tls_pump import CHUNK, TlsPump
+from ciphermq.zmq.protocol import limits
+from ciphermq.zmq.protocol.packet import (
+    DELIMITER,
+    Buffer,
+    Envelope,
+    PacketHeader,
+    PacketKind,
+    parse,
+)
+from ciphermq.zmq.protocol.session import TlsSession, reset_message
+from ciphermq.zmq.sockets.reader import ZmqReader
+from ciphermq.zmq.sockets.socket_io import configure, new_socket, new_token, size_buffer
+
+Send = Callable[[list[Buffer]], None]
+
+
+class ZmqTlsConnection(TlsConnection):
+    """A `TlsConnection` over ZeroMQ. The socket's owner calls `receive` and `tick`."""
+
+    def __init__(
+        self,
+        pump: TlsPump,
+        token: bytes,
+        send: Send,
+        on_secure: Callable[[TlsConnection], None],
+        on_failed: Callable[[CipherMQError], None],
+        *,
+        role: Role,
+        peer: str,
+        before: Sequence[bytes],
+        options: LinkOptions | None = None,
+        buffers: ReadBuffers | None = None,
+    ) -> None:
+        """`send` sends a ZeroMQ message and raises ZeroMQ's errors. `before` holds the frames that
+        precede each header."""
+        super().__init__(pump, role, on_secure, on_failed, options, buffers)
+        self.peer = peer
+        self.session = TlsSession(
+            pump,
+            PacketKind.DATA,
+            token,
+            role=role,
+            where=peer,
+            before=before,
+            now=asyncio.get_running_loop().time(),
+        )
+        self._send = send
+        self._plain: deque[Buffer] = deque()
+        self._waiting = 0
+        self._written = 0
+        self._stuck: deque[list[Buffer]] = deque()
+        self._held: deque[Sequence[Buffer]] = deque()
+        self._deferred = False
+        self._reading = True
+        self._closing = False
+        self._finishing = False
+        self._set_timer(self.options.handshake_timeout)
+
+    def begin(self) -> None:
+        """Begin the handshake as a client."""
+        self._handshake()
+
+    # --- for the handler --------------------------------------------------------------------
+
+    @property
+    def unsent(self) -> int:
+        return self._waiting + self.session.untaken
+
+    @property
+    def sent(self) -> int:
+        """Approximate number of bytes that the peer has acknowledged: encryption adds some."""
+        return self._written - self.unsent
+
+    def write(self, parts: Iterable[Buffer]) -> None:
+        """Encrypt and send as much as the window allows; the rest follows later."""
+        # The handler may answer data from before a bad record until its `lost` is called.
+        if self._discarding or self._closing or self._pump.error is not None:
+            return
+        for part in parts:
+            self._plain.append(part)
+            self._waiting += len(part)
+            self._written += len(part)
+        self._flow()
+        if self.unsent > self.options.write_high_water:
+            self.writable = False
+
+    def pause_reading(self) -> None:
+        """Stop reading, which closes the peer's window."""
+        self._reading = False
+
+    def resume_reading(self) -> None:
+        if not self._reading:
+            self._reading = True
+            if not self._deferred:
+                self._deferred = True
+                self._loop.call_soon(self._receive_held)
+
+    def close(self) -> None:
+        if not self._closing and not self._finishing:
+            self._closing = True
+            self._set_timer(self.options.linger)
+            self._flow()
+
+    def abort(self, error: CipherMQError | None = None) -> None:
+        if self._reason is None:
+            self._reason = error
+        self._discarding = True
+        if not self._finishing:
+            # The peer only needs to know that the connection is gone.
+            head = PacketHeader(PacketKind.RESET, self.session.token)
+            self._try(reset_message(self._envelope, head, "its connection was ended"))
+            self._finish()
+
+    # --- from the socket --------------------------------------------------------------------
+
+    def receive(self, head: PacketHeader, body: Sequence[Buffer]) -> None:
+        """Process a message for this session."""
+        if self._discarding or self._finishing:
+            return
+        now = self._loop.time()
+        if head.kind is PacketKind.RESET:
+            self.session.reset(body)
+            self._lost(self.session.error)
+            return
+        try:
+            fresh = self.session.accept(head, sum(map(len, body)), now)
+        except TransportError as error:
+            self._lost(error)
+            return
+        if fresh:
+            self._held.append(body)
+            if not self._deferred:
+                self._receive_held()
+        self._flow()
+
+    def tick(self) -> None:
+        """Retry what could not be sent, and update the peer's window."""
+        if self._finishing:
+            return
+        while self._stuck and self._try(self._stuck[0]):
+            self._stuck.popleft()
+        self._flow()
+        self._send_window()
+
+    def unreachable(self, why: str = "") -> None:
+        """ZeroMQ has no route to the peer any more."""
+        end = f": {why}" if why else ""
+        self._lost(ConnectionLost(f"ZeroMQ has no connection to {self.peer_name} any more{end}"))
+
+    def _receive_held(self) -> None:
+        """Decrypt the received messages while the handler reads."""
+        self._deferred = False
+        try:
+            while self._held and self._reading and not self._discarding:
+                body = self._held.popleft()
+                for data in body:
+                    self._receive(data)
+                self.session.take_one(sum(map(len, body)))
+        except ssl.SSLError as error:
+            self._set_reason(error)
+            self._write_alert()
+            self._finish()
+            return
+        if self._pump.ended:
+            self._finish()
+
+    def _receive(self, data: Buffer) -> None:
+        pump, view = self._pump, memoryview(data)
+        for at in range(0, len(view), CHUNK + KIB):
+            if self._discarding:
+                return
+            self.session.feed(view[at : at + CHUNK + KIB])
+            if pump.established or self._handshake():
+                handler = self._handler
+                if handler is not None:
+                    self._decrypt(handler)
+
+    # --- to the socket ----------------------------------------------------------------------
+
+    @property
+    def _envelope(self) -> Envelope:
+        return tuple(self.session.before[:-1])
+
+    def _flow(self) -> None:
+        """Send as much as the window allows."""
+        if self._finishing:  # after a bad record nothing can be encrypted
+            return
+        session, plain = self.session, self._plain
+        while session.has_capacity and plain and not self._stuck:
+            size = 0
+            while plain and size < limits.ZMQ_PACKET:
+                part = plain.popleft()
+                session.write(part)
+                size += len(part)
+            self._waiting -= size
+            self._send_next()
+        self._send_next()
+        if not self.writable and self.unsent <= self.options.write_high_water // 2:
+            self.writable = True
+            if self._handler is not None:
+                self._loop.call_soon(self._handler.resume_writing)
+        if self._closing and not plain and not self._stuck:
+            session.end()
+            self._send_next()
+            self._finish()
+
+    def _send_next(self) -> bool:
+        # At most one message may be stuck. Otherwise answers would pile up for a peer that requests
+        # them and reads none. The rest stays in the session.
+        if self._stuck or (message := self.session.message()) is None:
+            return False
+        if not self._try(message):
+            self._stuck.append(message)
+        return True
+
+    def _send_window(self) -> None:
+        if not self._finishing and not self._stuck and (update := self.session.tell()) is not None:
+            self._try(update)
+
+    def _write_alert(self) -> bool:
+        self.session.gather()
+        return self._send_next()
+
+    def _try(self, message: list[Buffer]) -> bool:
+        try:
+            self._send(message)
+        except zmq.Again:
+            return False
+        except zmq.ZMQError as error:
+            why = "" if error.errno == zmq.EHOSTUNREACH else str(error)
+            self._loop.call_soon(self.unreachable, why)
+        return True
+
+    # --- the end ----------------------------------------------------------------------------
+
+    def _on_timeout(self) -> None:
+        if not self._closing:
+            super()._on_timeout()
+            return
+        self.abort(
+            WaitTimeout(
+                f"{self.peer_name} did not read all that was sent to it within "
+                f"{self.options.linger:g} s of the end: the last {self.unsent} bytes may be lost"
+            )
+        )
+
+    def _lost(self, error: CipherMQError | None) -> None:
+        if self._reason is None:
+            self._reason = error
+        self._discarding = True
+        self._finish()
+
+    def _finish(self) -> None:
+        """End in the next iteration of the loop, as a transport does."""
+        if not self._finishing:
+            self._finishing = True
+            self._loop.call_soon(self._end, None)
+
+
+class _Dealer:
+    """The socket of one connection."""
+
+    def __init__(self, where: HostPort) -> None:
+        sock = new_socket(zmq.DEALER)
+        configure(sock)
+        sock.ipv6 = ":" in where[0]
+        there = f"tcp://{address.format_address(where)}"
+        size_buffer(sock, there)
+        sock.connect(there)
+        self.connection: ZmqTlsConnection | None = None
+        self.reader = ZmqReader(sock, self._receive, self._broken)
+        self._loop = asyncio.get_running_loop()
+        self._ticker = self._loop.call_later(limits.ZMQ_TICK, self._tick)
+
+    def _receive(self, frames: list[Buffer]) -> None:
+        try:
+            _, head, body = parse(frames)
+        except RemoteProtocolError:
+            return  # not TLS over ZeroMQ; the handshake will time out
+        connection = self.connection
+        if connection is not None and head.token == connection.session.token:
+            connection.receive(head, body)
+
+    def _broken(self, error: zmq.ZMQError) -> None:
+        if self.connection is not None:
+            self.connection.unreachable(str(error))
+
+    def _tick(self) -> None:
+        if self.connection is not None:
+            self.connection.tick()
+        self._ticker = self._loop.call_later(limits.ZMQ_TICK, self._tick)
+
+    def close(self) -> None:
+        self._ticker.cancel()
+        self.reader.close()
+
+
+def open_connection(
+    where: HostPort,
+    context: ssl.SSLContext,
+    on_secure: Callable[[TlsConnection], None],
+    on_failed: Callable[[CipherMQError], None],
+    *,
+    server_name: str,
+    options: LinkOptions,
+) -> ZmqTlsConnection:
+    """Begin a connection to the server at `where`, over any number of hops."""
+    dealer = _Dealer(where)
+    connection = dealer.connection = ZmqTlsConnection(
+        TlsPump(context, server_name=server_name),
+        new_token(),
+        dealer.reader.send,
+        on_secure,
+        on_failed,
+        role=Role.CLIENT,
+        peer=f"zmq:{address.format_address(where)}",
+        before=(DELIMITER,),
+        options=options,
+    )
+    connection.on_end(dealer.close)
+    connection.begin()
+    return connection

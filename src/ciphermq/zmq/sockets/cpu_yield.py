@@ -1,0 +1,64 @@
+"""Yields the CPU to ZeroMQ's thread after large packets.
+
+A thread that encrypts a stream of large messages wakes ZeroMQ's thread with each packet, and
+continues. If all CPUs are busy, ZeroMQ's thread may not run for milliseconds, until the window is
+full, and meanwhile the receiver is idle. So the sender yields the CPU after a large packet. Other
+programs that want the CPU may keep it for longer, so after a slow yield the next ones are skipped.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from ciphermq._common import limits
+from ciphermq.zmq.protocol.packet import Buffer
+
+
+def _yield_processor() -> None:
+    if hasattr(os, "sched_yield"):
+        os.sched_yield()
+
+
+ZMQ_YIELD_FROM: Final = 128 * limits.KIB
+"""After a frame of this size, the sending thread yields the CPU to ZeroMQ's thread, which can then
+send it while the next frame is encrypted."""
+
+ZMQ_SLOW_YIELD: Final = 0.0005
+"""A yield that takes longer than this gave the CPU to another program. ZeroMQ needs a third of this
+time for a megabyte."""
+
+ZMQ_YIELDS_SKIPPED: Final = 256
+"""Maximum yields to skip after slow ones. Yields then cost one per cent of the time."""
+
+
+class CpuYield:
+    """Decides for one socket when to yield the processor."""
+
+    def __init__(
+        self,
+        step_back: Callable[[], None] = _yield_processor,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        """`step_back` lets another thread run, if one waits for this processor."""
+        self._yield_processor = step_back
+        self._clock = clock
+        self._leave_out = 0
+        self._next_time = 1
+
+    def after_send(self, frames: Sequence[Buffer]) -> None:
+        """Yield the CPU if it is worthwhile. Call this after passing `frames` to ZeroMQ."""
+        if len(frames[-1]) < ZMQ_YIELD_FROM:
+            return
+        if self._leave_out:
+            self._leave_out -= 1
+            return
+        began = self._clock()
+        self._yield_processor()
+        if self._clock() - began < ZMQ_SLOW_YIELD:
+            self._next_time = 1
+        else:
+            self._leave_out = self._next_time
+            self._next_time = min(2 * self._next_time, ZMQ_YIELDS_SKIPPED)

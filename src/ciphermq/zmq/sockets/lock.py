@@ -1,0 +1,106 @@
+"""A socket's lock, which a thread that waits for messages releases when another thread needs it.
+
+A ZeroMQ socket is for one thread at a time, so the receiving thread holds the lock while it waits.
+It polls the socket and a pipe; a thread that wants to send writes to the pipe to request the lock.
+If several threads wait for messages, one has the lock and the others queue. These send no request
+before their timeout, or they would wake each other forever.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import select
+import threading
+from typing import Final
+
+import zmq
+from ciphermq.zmq.sockets.socket_io import has_input
+
+_MOST_ASKED: Final = 4096
+
+
+class SocketLock:
+    """The lock of one socket. Take `lock` directly if it is free; else call `enter`."""
+
+    def __init__(self, sock: zmq.Socket[bytes]) -> None:
+        self._sock = sock
+        self.forget()
+        self._asked, self._ask = os.pipe()
+        for end in (self._asked, self._ask):
+            os.set_blocking(end, False)
+        self._poll = select.poll()  # gevent's, where it replaces the standard library's
+        self._poll.register(self._asked, select.POLLIN)
+        self._poll.register(int(sock.fd), select.POLLIN)
+
+    def forget(self) -> None:
+        """Make new locks: in a forked child, the parent's threads may have held the old ones."""
+        self.lock = threading.Lock()
+        self._asks = threading.Lock()
+        """Held by a thread from its request for the lock until it has it."""
+        self._line = threading.Lock()
+        """Held by the first thread in the queue of those that wait for messages."""
+
+    def __del__(self) -> None:
+        for end in (getattr(self, "_asked", None), getattr(self, "_ask", None)):
+            if end is not None:
+                os.close(end)
+
+    def __enter__(self) -> None:
+        if not self.lock.acquire(blocking=False):
+            self.enter()
+
+    def __exit__(self, *_: object) -> None:
+        self.lock.release()
+
+    def enter(self) -> None:
+        """Take the lock; a thread that holds it while it waits for messages releases it."""
+        with self._asks:
+            self.ring()
+            self.lock.acquire()
+
+    def ring(self) -> None:
+        """Wake the thread that holds the lock while it waits for messages."""
+        with contextlib.suppress(BlockingIOError):  # the pipe is full of requests
+            os.write(self._ask, b"?")
+
+    # --- with the lock held -------------------------------------------------------------------
+
+    @property
+    def asked(self) -> bool:
+        return self._asks.locked()
+
+    @property
+    def line(self) -> bool:
+        """Whether another thread waits for messages."""
+        return self._line.locked()
+
+    def wait(self, milliseconds: int) -> None:
+        """Wait until a message may have come, or another thread requests the lock."""
+        # The descriptor signals only changes since the last check of the events.
+        if has_input(self._sock):
+            return
+        for descriptor, _ in self._poll.poll(milliseconds):
+            if descriptor == self._asked:
+                os.read(self._asked, _MOST_ASKED)
+
+    def yield_lock(self, timeout: float | None) -> None:
+        """Yield the lock to other threads, and reacquire it after them, or after `timeout`
+        seconds."""
+        max_wait = -1.0 if timeout is None else max(0.0, timeout)
+        self.lock.release()
+        taken = False
+        try:
+            if self._line.acquire(timeout=max_wait):
+                try:
+                    with self._asks:
+                        pass  # the thread that requested the lock has it now
+                    taken = self.lock.acquire(timeout=max_wait)
+                finally:
+                    self._line.release()
+            if not taken:
+                self.enter()
+                taken = True
+        finally:
+            if not taken:
+                self.lock.acquire()

@@ -1,0 +1,75 @@
+"""Reads a ZeroMQ socket on the event loop.
+
+A ZeroMQ socket's descriptor is edge-triggered, so the socket must be checked after every send or
+receive. Each check reads a limited number of messages, and schedules another check while there may
+be more.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+import zmq
+from ciphermq.zmq.protocol import limits as zmq_limits
+from ciphermq.zmq.protocol.packet import Buffer
+from ciphermq.zmq.sockets.socket_io import NOBLOCK, read, write
+
+
+class ZmqReader:
+    """Reads one socket on the event loop, and owns it. Only the loop's thread may use it."""
+
+    def __init__(
+        self,
+        sock: zmq.Socket[bytes],
+        on_message: Callable[[list[Buffer]], None],
+        on_broken: Callable[[zmq.ZMQError], None] | None = None,
+    ) -> None:
+        """`on_broken` is called once if the socket or its context is closed elsewhere."""
+        self.sock = sock
+        self._on_message = on_message
+        self._on_broken = on_broken
+        self._loop = asyncio.get_running_loop()
+        self._descriptor = int(sock.fd)
+        self._look_due = False
+        self._closed = False
+        self._loop.add_reader(self._descriptor, self._look)
+        self._look_soon()
+
+    def send(self, frames: list[Buffer]) -> None:
+        """Send a message, whole or not at all; raises `zmq.ZMQError` as ZeroMQ does."""
+        write(self.sock, frames)
+        self._look_soon()
+
+    def close(self) -> None:
+        """Close the socket; ZeroMQ goes on sending for as long as its LINGER says."""
+        if not self._closed:
+            self._closed = True
+            self._loop.remove_reader(self._descriptor)
+            self.sock.close()
+
+    def _look_soon(self) -> None:
+        if not self._look_due and not self._closed:
+            self._look_due = True
+            self._loop.call_soon(self._look)
+
+    def _look(self) -> None:
+        self._look_due = False
+        for _ in range(zmq_limits.ZMQ_TAKE):
+            if self._closed:
+                return
+            try:
+                frames = read(self.sock, NOBLOCK)
+            except zmq.Again:
+                return
+            except zmq.ZMQError as error:
+                self.close()
+                if self._on_broken is not None:
+                    self._on_broken(error)
+                return
+            try:
+                self._on_message(frames)
+            except BaseException:
+                self._look_soon()  # the other messages must still be read
+                raise
+        self._look_soon()

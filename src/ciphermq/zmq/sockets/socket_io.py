@@ -1,0 +1,302 @@
+"""Joins ZeroMQ sockets to the TLS state machines. Nothing here blocks.
+
+The sockets for event loops (`aio`) and for threads (`blocking`) share this: `DealerIO` for a
+client, `RouterIO` for a server, and the properties of their sessions.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import secrets
+import time
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+import zmq
+from ciphermq._common import limits
+from ciphermq._common.malloc import keep_freed_memory
+from ciphermq.zmq.protocol import limits as zmq_limits
+from ciphermq.zmq.protocol.dealer import DealerMachine
+from ciphermq.zmq.protocol.packet import TOKEN_SIZE, Buffer
+from ciphermq.zmq.protocol.router import Peer, RouterMachine
+from ciphermq.zmq.sockets.cpu_yield import CpuYield
+from ciphermq.zmq.sockets.failover import ServerAddresses
+
+_COPIED: Final = 256
+"""Shorter frames are envelopes and headers: copying them costs less than keeping them."""
+
+# Plain integers, because combining two of pyzmq's flags costs as much as sending a frame.
+NOBLOCK: Final = int(zmq.NOBLOCK)
+_MORE: Final = int(zmq.NOBLOCK | zmq.SNDMORE)
+_INPUT: Final = int(zmq.POLLIN)
+_EVENTS: Final = int(zmq.EVENTS)
+
+# These bypass pyzmq's Python methods, whose options are not needed here: for a small frame they
+# take a fifth of the time.
+_send = zmq.backend.Socket.send
+_recv = zmq.backend.Socket.recv
+_get = zmq.backend.Socket.get
+
+_CATCH_UP: Final = 64
+"""Maximum batches of `ZMQ_TAKE` messages in one catch-up, so that a flood can't starve the timeout
+checks."""
+
+_REQ_OPTIONS: Final = frozenset({zmq.REQ_RELAXED, zmq.REQ_CORRELATE})
+
+
+class ReqSocket(zmq.Socket[bytes]):
+    """A DEALER in place of a REQ. The state machine enforces the REQ's alternation of requests and
+    answers, because it can tell a late answer from the expected one, and ZeroMQ's REQ can't. A
+    REQ's options may be set, without effect."""
+
+    def set(self, option: int, optval: int | bytes) -> None:
+        if option not in _REQ_OPTIONS:
+            super().set(option, optval)
+
+    def setsockopt(self, option: int, optval: int | bytes) -> None:
+        self.set(option, optval)
+
+
+def new_socket(kind: int, context: zmq.Context[Any] | None = None) -> zmq.Socket[bytes]:
+    """A plain socket, even if `context` (by default the process's own) makes others."""
+    made: zmq.Socket[bytes] = (context or zmq.Context.instance()).socket(
+        zmq.DEALER if kind == zmq.REQ else kind,
+        socket_class=ReqSocket if kind == zmq.REQ else zmq.Socket,
+    )
+    return made
+
+
+def new_token() -> bytes:
+    """A random token: an attacker who could guess it could end the session."""
+    return secrets.token_bytes(TOKEN_SIZE)
+
+
+def configure(sock: zmq.Socket[bytes]) -> None:
+    """Set the options that all sockets need."""
+    keep_freed_memory()
+    sock.linger = int(limits.LINGER * 1000)
+    # Otherwise a peer could make ZeroMQ allocate any amount of memory by announcing a frame.
+    sock.maxmsgsize = zmq_limits.MAX_ZMQ_FRAME
+    if sock.type == zmq.ROUTER:
+        # Otherwise ZeroMQ silently drops messages to a peer that is gone or slow.
+        sock.router_mandatory = True
+
+
+ZMQ_LOCAL_BUFFER: Final = 512 * limits.KIB
+"""The kernel's send buffer for a loopback connection. The default grows to megabytes, which don't
+fit the CPU's caches."""
+
+
+def size_buffer(sock: zmq.Socket[bytes], address: str) -> None:
+    """Set the buffers before a socket binds or connects: small ones on the loopback
+    (`ZMQ_LOCAL_BUFFER`), the system's default elsewhere. Keeps the application's own
+    setting."""
+    if sock.sndbuf in (-1, ZMQ_LOCAL_BUFFER):
+        sock.sndbuf = ZMQ_LOCAL_BUFFER if _is_loopback(address) else -1
+
+
+def connect(sock: zmq.Socket[bytes], address: str) -> None:
+    """Connect as in ZeroMQ, with buffers that suit the address."""
+    size_buffer(sock, address)
+    sock.connect(address)
+
+
+def _is_loopback(address: str) -> bool:
+    if not address.startswith("tcp://"):
+        return False
+    host = address[len("tcp://") :].rpartition(":")[0].strip("[]")
+    try:
+        return host == "localhost" or ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return False
+
+
+def read(sock: zmq.Socket[bytes], flags: int) -> list[Buffer]:
+    """The next message, without copying its large frames; raises as `zmq.Socket` does."""
+    frames: list[Buffer] = []
+    while True:
+        frame = _recv(sock, flags, False)
+        frames.append(frame.bytes if len(frame) < _COPIED else frame.buffer)
+        if not frame.more:
+            return frames
+
+
+def write(sock: zmq.Socket[bytes], frames: list[Buffer]) -> None:
+    """Send a message, whole or not at all; raises `zmq.Again` when ZeroMQ's queue is full."""
+    last = len(frames) - 1
+    for at, frame in enumerate(frames):
+        flags = NOBLOCK if at == last else _MORE
+        # Copy the frame: otherwise pyzmq tracks when ZeroMQ has finished with it, which costs a
+        # switch of threads for every frame.
+        _send(sock, frame, flags)
+
+
+def has_input(sock: zmq.Socket[bytes]) -> bool:
+    """Whether a message has come."""
+    return bool(int(_get(sock, _EVENTS)) & _INPUT)
+
+
+class _SocketIO:
+    """The common part of both sides."""
+
+    sock: zmq.Socket[bytes]
+    machine: DealerMachine | RouterMachine
+
+    def connect(self, address: str) -> None:
+        connect(self.sock, address)
+
+    def take_in(self) -> int:
+        """Read up to `ZMQ_TAKE` messages, but none while too many wait for the application;
+        returns how many there were."""
+        machine, now = self.machine, time.monotonic()
+        for count in range(zmq_limits.ZMQ_TAKE):
+            if len(machine.inbox) >= zmq_limits.ZMQ_INBOX:
+                return count
+            try:
+                frames = read(self.sock, NOBLOCK)
+            except zmq.Again:
+                return count
+            machine.receive(frames, now)
+        return zmq_limits.ZMQ_TAKE
+
+    def take_one(self) -> bool:
+        """Read the next message; returns whether there was one."""
+        try:
+            frames = read(self.sock, NOBLOCK)
+        except zmq.Again:
+            return False
+        self.machine.receive(frames, time.monotonic())
+        return True
+
+    def catch_up(self) -> bool:
+        """Read the waiting messages before timeouts are checked; return whether there were any."""
+        for count in range(_CATCH_UP):
+            if (taken := self.take_in()) < zmq_limits.ZMQ_TAKE:
+                return bool(count or taken)
+        return True
+
+
+class DealerIO(_SocketIO):
+    """A DEALER socket."""
+
+    machine: DealerMachine
+
+    def __init__(self, sock: zmq.Socket[bytes], machine: DealerMachine) -> None:
+        self.sock = sock
+        self.machine = machine
+        self._servers = ServerAddresses(sock, partial(connect, sock))
+        self._moves = machine.moves
+        self._stuck: deque[list[Buffer]] = deque()
+        self._cpu_yield = CpuYield()
+
+    def connect(self, address: str) -> None:
+        """Connect to a server, or keep it in reserve."""
+        self._servers.add(address)
+        self.machine.servers = len(self._servers)
+
+    def stuck(self) -> bool:
+        """Whether a message did not fit into ZeroMQ's queue."""
+        return bool(self._stuck)
+
+    def pending(self) -> bool:
+        """Whether queued messages may be sent. They are held until the application has seen the
+        last error."""
+        return self.machine.error is None and (bool(self._stuck) or self.machine.pending)
+
+    def push(self) -> None:
+        stuck = self._stuck
+        if not stuck and self.machine.idle:
+            return
+        while stuck:
+            if not self._sent(stuck[0]):
+                return
+            stuck.popleft()
+        self._push_more()
+
+    def _push_more(self) -> None:
+        stuck, machine = self._stuck, self.machine
+        for frames in machine.outgoing(time.monotonic()):
+            if (
+                machine.moves != self._moves
+            ):  # a new session, for another server or a new connection
+                self._moves = machine.moves
+                if self._servers.rotate(afresh=machine.bare):
+                    stuck.clear()
+            if stuck or not self._sent(frames):
+                stuck.append(frames)
+                if len(stuck) > zmq_limits.ZMQ_TAKE:
+                    return
+
+    def tick(self) -> None:
+        for frames in self.machine.tick(time.monotonic()):
+            if not self._stuck:  # keeps the order; `tick` will repeat these
+                self._sent(frames)
+
+    def end_sessions(self) -> None:
+        """Send the messages that end the sessions."""
+        for frames in self.machine.close():
+            self._sent(frames)
+
+    def _sent(self, frames: list[Buffer]) -> bool:
+        try:
+            write(self.sock, frames)
+        except zmq.Again:
+            return False
+        self._cpu_yield.after_send(frames)
+        return True
+
+
+class RouterIO(_SocketIO):
+    """A ROUTER socket."""
+
+    machine: RouterMachine
+
+    def __init__(
+        self, sock: zmq.Socket[bytes], machine: RouterMachine, look: Callable[[], None]
+    ) -> None:
+        """`look` is called at each `tick`."""
+        self.sock = sock
+        self.machine = machine
+        self._look = look
+        self._cpu_yield = CpuYield()
+
+    def stuck(self) -> bool:
+        return self.machine.stuck
+
+    def pending(self) -> bool:
+        return self.machine.pending
+
+    def push(self) -> None:
+        machine, sock = self.machine, self.sock
+        gone: list[Peer | None] = []
+        for peer, frames in machine.outgoing():
+            try:
+                write(sock, frames)
+            except zmq.Again:
+                machine.put_back(peer, frames)
+            except zmq.ZMQError as error:
+                if error.errno != zmq.EHOSTUNREACH:
+                    raise
+                gone.append(peer)
+            else:
+                self._cpu_yield.after_send(frames)
+        if gone:
+            self.catch_up()  # their last messages, such as close_notify, may have come
+            for peer in gone:
+                machine.unreachable(peer)
+
+    def tick(self) -> None:
+        self._look()
+        self.machine.tick(time.monotonic())
+
+    def end_sessions(self) -> None:
+        for frames in self.machine.close():
+            try:
+                write(self.sock, frames)
+            except zmq.ZMQError:  # the peer will notice by itself
+                continue
+
+
+End = DealerIO | RouterIO

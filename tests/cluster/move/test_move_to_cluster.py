@@ -1,0 +1,301 @@
+"""What becomes of a journal's messages when they move to RabbitMQ."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+
+from ciphermq._common.clock import now_ms
+from ciphermq.cluster.catalog.topology import PostgresTopology
+from ciphermq.cluster.engine import RabbitEngine
+from ciphermq.cluster.move.contents import count_messages, is_empty
+from ciphermq.cluster.move.outgoing import ClusterQueues
+from ciphermq.cluster.move.to_cluster import MoveToCluster
+from ciphermq.cluster.move.to_journal import MoveToJournal
+from ciphermq.errors import ConflictingDuplicate, PreconditionFailed, Unavailable
+from ciphermq.protocol.topology import Binding, ExchangeSpec, ExchangeType, QueueSpec
+from ciphermq.server.engine.embedded import EmbeddedEngine
+from ciphermq.server.storage.move_note import MoveFile, MoveNote, MoveStep
+from support.engine_kit import (
+    SMALL,
+    Payload,
+    batch,
+    fetch,
+    fetch_soon,
+    publish,
+    publish_at_last,
+    receive,
+    until,
+)
+from support.rabbitmq import Vhost
+from support.rabbitmq_kit import blue, options, postgres, rabbitmq, rabbitmq_shared, topology, vhost
+
+__all__ = ["blue", "postgres", "rabbitmq", "rabbitmq_shared", "topology", "vhost"]
+
+
+class Moves:
+    """A journal and a cluster, and moves between them."""
+
+    def __init__(self, directory: Path, vhost: Vhost, topology: PostgresTopology) -> None:
+        self.journal = directory / "journal"
+        self.file = MoveFile(directory / "engine-move.json")
+        self.file.write(MoveNote(target="rabbitmq"))
+        self.failures: list[Exception] = []
+        self.move: MoveToCluster
+        self._vhost = vhost
+        self._topology = topology
+
+    def embedded(self) -> EmbeddedEngine:
+        return EmbeddedEngine(self.journal, options=SMALL)
+
+    @property
+    def note(self) -> MoveNote:
+        note = self.file.read()
+        assert note is not None
+        return note
+
+    @asynccontextmanager
+    async def filled(self) -> AsyncIterator[EmbeddedEngine]:
+        engine = self.embedded()
+        await engine.start()
+        yield engine
+        await engine.stop()
+
+    @asynccontextmanager
+    async def moving(self) -> AsyncIterator[RabbitEngine]:
+        """The cluster's engine while messages come."""
+        engine = RabbitEngine(options(self._vhost), self._topology)
+        await engine.start()
+        try:
+            move = self.move = MoveToCluster(
+                self.file, self.note, self.journal, self.embedded(), engine, catalogs=None
+            )
+            try:
+                await move.start(self.failures.append)
+                yield engine
+            finally:
+                await move.stop()
+        finally:
+            await engine.stop()
+        assert self.failures == []
+
+    async def done(self) -> MoveNote:
+        await until(lambda: self.note.step is MoveStep.DONE, "the end of the move")
+        return self.note
+
+
+@pytest.fixture
+def moves(
+    tmp_path: Path, vhost: Vhost, topology: PostgresTopology, monkeypatch: pytest.MonkeyPatch
+) -> Moves:
+    # A node that a busy machine stalls would count as lost, and batches in flight would go twice.
+    monkeypatch.setattr("ciphermq.cluster.engine.publisher._SILENCE", 60.0)
+    return Moves(tmp_path, vhost, topology)
+
+
+async def test_everything_moves_as_it_is(moves: Moves) -> None:
+    sent = [batch(count=3) for _ in range(600)]
+    lasting = batch("short", expires_ms=now_ms() + 3_600_000)
+    async with moves.filled() as engine:
+        await engine.declare_queue(QueueSpec("q", owner="ann", max_tries=7))
+        await engine.declare_queue(QueueSpec("short", ttl_ms=7_200_000))
+        await engine.declare_exchange(ExchangeSpec("e", ExchangeType.TOPIC, "ann"))
+        await engine.bind(Binding("e", "q", "a.#"))
+        await publish(engine, *sent, lasting)
+        first, second, third = await engine.fetch("q", client="r", owner=moves, messages=9)
+        await engine.ack(moves, first.tag, 0b101)
+        await engine.nack(moves, second.tag, None, requeue=True, delay_ms=0)
+        await engine.nack(moves, third.tag, None, requeue=False, reason="rejected", detail="why")
+    assert await count_messages(moves.journal) == 3 * 600 + 1 - 2
+    async with moves.moving() as engine:
+        note = await moves.done()
+        assert (note.moved, note.left, note.kept) == (3 * 600 + 1 - 2, 0, {})
+        assert engine.queue("q").spec == QueueSpec("q", owner="ann", max_tries=7)
+        assert engine.exchange("e") == ExchangeSpec("e", ExchangeType.TOPIC, "ann")
+        assert engine.bindings() == [Binding("e", "q", "a.#")]
+        consumer = await receive(engine, 599)
+        assert consumer.ids() == [each.header.batch_id for each in [*sent[:2], *sent[3:]]]
+        assert consumer.got[0].live == 0b010
+        assert consumer.got[1].redeliveries == 1
+        assert all(each.redelivered for each in consumer.got)
+        dead = await fetch_soon(engine, "dead.q")
+        assert (dead.batch_id, dead.dead.reason, dead.dead.detail) == (
+            sent[2].header.batch_id,
+            "rejected",
+            "why",
+        )
+        (kept,) = await fetch(engine, "short")
+        assert bytes(kept.sealed) == bytes(lasting.sealed)
+        # What was published before the move is recognised.
+        assert (await publish(engine, sent[5]))[0].duplicate
+        with pytest.raises(ConflictingDuplicate):
+            await publish(engine, batch(batch_id=sent[5].header.batch_id, filler=9))
+    assert is_empty(moves.journal)
+
+
+@pytest.mark.long
+async def test_a_move_is_taken_up_again(moves: Moves) -> None:
+    sent = [batch() for _ in range(3000)]
+    async with moves.filled() as engine:
+        await engine.declare_queue(QueueSpec("q"))
+        await engine.declare_queue(QueueSpec("gone"))
+        await publish(engine, *sent)
+    async with moves.moving() as engine:
+        await engine.delete_queue("gone")
+        with pytest.raises(Unavailable, match="older messages"):
+            await engine.delete_queue("q")
+    assert moves.note.step is MoveStep.MOVING
+    assert moves.note.left + moves.note.moved == len(sent)
+    assert moves.note.left > 0
+    async with moves.moving() as engine:
+        newest = batch()
+        await publish_at_last(engine, newest)
+        await moves.done()
+        assert engine.queue("gone") is None
+        consumer = await receive(engine, len(sent) + 1)
+        assert consumer.ids() == [each.header.batch_id for each in [*sent, newest]]
+
+
+async def test_large_payloads_and_delayed_messages_follow(moves: Moves) -> None:
+    whole, unfinished, later = Payload(), Payload(), batch()
+    async with moves.filled() as engine:
+        await engine.declare_exchange(ExchangeSpec("e", ExchangeType.FANOUT))
+        for name in "p", "q":
+            await engine.declare_queue(QueueSpec(name))
+            await engine.bind(Binding("e", name))
+        parts = await whole.store(engine, 3)
+        await unfinished.store(engine, 2)
+        due = type(later)(later.client, later.header, later.sealed, now_ms() + 4000)
+        await publish(engine, whole.part(0, exchange="e"), due, batch())
+    async with moves.moving() as engine:
+        await until(lambda: moves.note.left == 1, "the message that is delayed")
+        assert moves.note.delayed == 1
+        await publish_at_last(engine, unfinished.part(3))
+        assert await unfinished.pieces(engine) == 3
+        for name in "p", "q":
+            owner = object()
+            (got,) = await engine.fetch(name, client="r", owner=owner, messages=1)
+            for number, part in enumerate(parts, 1):
+                assert bytes(await engine.read(owner, got.tag, number)) == bytes(part.sealed)
+            await engine.ack(owner, got.tag, None)
+        await whole.gone(engine)
+        assert (await moves.done()).kept == {}
+        consumer = await receive(engine, 2)
+        assert consumer.ids()[1] == later.header.batch_id
+    assert is_empty(moves.journal)
+
+
+async def test_a_queue_may_change_while_its_delayed_messages_wait(moves: Moves) -> None:
+    later = batch()
+    async with moves.filled() as engine:
+        await engine.declare_queue(QueueSpec("q"))
+        await engine.declare_queue(QueueSpec("other"))
+        due = type(later)(later.client, later.header, later.sealed, now_ms() + 4000)
+        await publish(engine, due)
+    async with moves.moving() as engine:
+        await engine.delete_queue("q")
+        await engine.declare_queue(QueueSpec("q", max_tries=3))
+    async with moves.moving() as engine:
+        assert engine.queue("q").spec.max_tries == 3
+        assert (await receive(engine, 1)).ids() == [later.header.batch_id]
+
+
+async def test_a_full_queue_changes_no_order(
+    moves: Moves, vhost: Vhost, topology: PostgresTopology
+) -> None:
+    spec = QueueSpec("q", max_messages=1000)
+    before, sent = [batch() for _ in range(990)], [batch() for _ in range(990)]
+    cluster = RabbitEngine(options(vhost), topology)
+    await cluster.start()
+    await cluster.declare_queue(spec)
+    await publish(cluster, *before)
+    await cluster.stop()
+    async with moves.filled() as engine:
+        await engine.declare_queue(spec)
+        await publish(engine, *sent)
+    async with moves.moving() as engine:
+        await until(lambda: "is full" in moves.note.reason, "a full queue")
+        consumer = await receive(engine, len(before) + len(sent))
+        assert consumer.ids() == [each.header.batch_id for each in [*before, *sent]]
+
+
+async def test_a_queue_with_few_bytes_moves_on_together_after_a_restart(moves: Moves) -> None:
+    spec = QueueSpec("q", max_bytes=100_000_000)
+    async with moves.filled() as engine:
+        await engine.declare_queue(spec)
+        await publish(engine, *(batch() for _ in range(2500)))
+    async with moves.moving():
+        await until(lambda: 0 < moves.note.left < 2500, "a part of them")
+    assert moves.note.roomy == ["q"]
+    before = moves.note.moved
+    async with moves.moving() as engine:
+        await until(lambda: moves.note.moved > before, "some more")
+        assert await engine.incoming.room(spec, 256) == 256
+        assert (await moves.done()).roomy == []
+
+
+async def test_a_move_is_turned_round_between_queues(
+    moves: Moves, vhost: Vhost, topology: PostgresTopology, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # On a busy machine the node may confirm so late that batches are published again.
+    monkeypatch.setattr("ciphermq.cluster.engine.publisher._SILENCE", 30.0)
+    names = [f"q{number:02}" for number in range(12)]
+    sent = {name: [batch(name) for _ in range(300)] for name in names}
+    async with moves.filled() as engine:
+        for name in names:
+            await engine.declare_queue(QueueSpec(name))
+            await publish(engine, *sent[name])
+    async with moves.moving():
+        await until(lambda: moves.note.moved > 0, "some messages")
+        await moves.move.finish_queues()
+    moves.file.write(MoveNote(target="embedded"))
+    over = {name: count for name, count in vhost.counts().items() if name in names and count}
+    assert set(over.values()) == {300}
+    assert len(over) < len(names)
+    async with moves.filled() as engine:
+        back = MoveToJournal(
+            moves.file, moves.note, ClusterQueues(options(vhost), topology), engine
+        )
+        await back.start(moves.failures.append)
+        await moves.done()
+        for name in names:
+            consumer = await receive(engine, 300, queue=name)
+            assert consumer.ids() == [each.header.batch_id for each in sent[name]]
+        await back.stop()
+
+
+async def test_a_queue_of_somebody_else_is_not_taken(
+    moves: Moves, topology: PostgresTopology
+) -> None:
+    async with moves.filled() as engine:
+        await engine.declare_queue(QueueSpec("q", owner="ann"))
+        await publish(engine, batch())
+    await topology.start()
+    await topology.add(QueueSpec("q", owner="bob"))
+    with pytest.raises(PreconditionFailed, match="queue 'q' of 'bob' is in the cluster"):
+        async with moves.moving():
+            pass
+    assert moves.note.step is MoveStep.ASKED
+    assert await count_messages(moves.journal) == 1
+
+
+async def test_an_update_and_the_reasons_of_dead_letters_move_along(moves: Moves) -> None:
+    declared = QueueSpec("q", max_messages=50)
+    async with moves.filled() as engine:
+        await engine.declare_queue(declared)
+        await engine.update_queue("q", {"max_messages": 99})
+        await publish(engine, batch(count=20))
+        (got,) = await engine.fetch("q", client="r", owner=moves, messages=1)
+        for index in range(20):
+            await engine.nack(moves, got.tag, 1 << index, requeue=False, detail=str(index))
+    async with moves.moving() as engine:
+        await moves.done()
+        assert (await engine.declare_queue(declared)).spec.max_messages == 99
+        assert len(await engine.peek("dead.q", batches=20)) == 1
+        dead = await fetch(engine, "dead.q", 20)
+        assert [(each.live, each.dead.detail) for each in dead] == [
+            (1 << index, str(index)) for index in range(20)
+        ]

@@ -1,0 +1,27 @@
+"""A server stops reading a queue a second after its client has: nothing may come twice by that."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from ciphermq.client import Client
+from support.cluster_broker import ClusterBroker
+
+pytestmark = pytest.mark.parametrize("engine", ["cluster"], indirect=True)
+
+
+@pytest.fixture(autouse=True)
+def only_the_test_leaves(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("ciphermq.cluster.engine.reader._LINGER", 3600.0)
+
+
+async def test_a_batch_in_back_off_is_returned_once(broker: ClusterBroker, bob: Client) -> None:
+    await bob.sender("bob").send(b"x")
+    (message,) = await bob.fetch()
+    message.nack(3600)
+    (reader,) = broker.engine._readers.of("bob")
+    await broker.until(lambda _: bool(reader.queue.parked))
+    await asyncio.gather(*(broker.engine._give_back(reader) for _ in range(2)))
+    await broker.holds("bob", 1, 0)

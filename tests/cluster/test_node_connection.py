@@ -1,0 +1,190 @@
+"""The connection that carries messages past aiormq, with a real node and with bytes cut anyhow."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import ssl
+from collections.abc import Callable
+from datetime import UTC, datetime
+from typing import Any
+
+import pamqp.frame
+import pytest
+import uvloop
+from aiormq import Channel
+from aiormq.abc import DeliveredMessage
+from aiormq.exceptions import AMQPError, InvalidFrameError, PublishError
+from pamqp.body import ContentBody
+from pamqp.commands import Basic, Connection
+from pamqp.header import ContentHeader
+
+from ciphermq.cluster.engine.connections import ClusterConnection
+from ciphermq.cluster.engine.messages import foreign_properties
+from ciphermq.cluster.engine.node_connection import NodeConnection, NodeSocket
+from ciphermq.errors import ResourceLimit
+from support.rabbitmq import Vhost
+from support.rabbitmq_kit import blue, options, rabbitmq, rabbitmq_shared, vhost
+
+__all__ = ["blue", "rabbitmq", "rabbitmq_shared", "vhost"]
+
+MIB = 1 << 20
+
+
+@pytest.mark.parametrize("loop", [asyncio.new_event_loop, uvloop.new_event_loop])
+@pytest.mark.parametrize("encrypted", [False, True])
+def test_messages_of_any_size_go_to_rabbitmq_and_come_back(
+    vhost: Vhost, loop: Callable[[], asyncio.AbstractEventLoop], encrypted: bool
+) -> None:
+    node = vhost.node
+    context = ssl.create_default_context(cafile=node.authority) if encrypted else None
+    port = node.tls_port if encrypted else node.port
+    where = options(vhost, nodes=(("localhost", port),), tls=context)
+    with asyncio.Runner(loop_factory=loop) as runner:
+        runner.run(send_and_receive(ClusterConnection(where, "test")))
+
+
+async def send_and_receive(connection: ClusterConnection) -> None:
+    channel = await connection.channel(confirms=True)
+    through = await connection.open()
+    most = channel.max_content_size
+    sizes = [0, 1, most - 1, most, most + 1, 2 * most, MIB, 5 * MIB]
+    sent = [random.randbytes(size) for size in sizes]
+    got: asyncio.Queue[DeliveredMessage] = asyncio.Queue()
+    await channel.queue_declare("q")
+    await channel.basic_consume("q", got.put, no_ack=True)
+    confirms = [
+        through.publish(channel, memoryview(body), identified(number), "", "q")
+        for number, body in enumerate(sent)
+    ]
+    await asyncio.gather(*confirms)
+    received = [await got.get() for _ in sent]
+    assert [each.body for each in received] == sent
+    assert [each.header.properties.message_id for each in received] == list(map(str, range(8)))
+
+    with pytest.raises(PublishError):  # RabbitMQ sends all of it back
+        await through.publish(channel, sent[-2], identified(8), "", "no such queue")
+    await through.publish(channel, sent[-2], identified(9), "", "q")
+    assert (await got.get()).body == sent[-2]
+    assert not channel.confirmations
+    assert not channel.message_id_delivery_tag
+
+    with pytest.raises(TypeError):  # it must not count for the confirms of others
+        through.publish(channel, b"", Basic.Properties(message_id="x", headers={"a": {1}}), "", "q")
+    large = {"a": "x" * through.connection_tune.frame_max}
+    with pytest.raises(ResourceLimit):  # RabbitMQ would close the connection
+        through.publish(channel, b"", Basic.Properties(message_id="x", headers=large), "", "q")
+    with pytest.raises(PublishError):
+        await through.publish(channel, b"", identified(8), "", "no such queue")
+    channel.max_content_size = -8  # as without a limit of RabbitMQ's
+    await through.publish(channel, sent[3], identified(9), "", "q")
+    assert (await got.get()).body == sent[3]
+
+    lost = through.publish(channel, sent[-1], identified(10), "no such exchange", "q")
+    with pytest.raises(AMQPError):  # it closes the channel
+        await lost
+    await connection.close()
+
+
+def identified(number: int) -> Basic.Properties:
+    return Basic.Properties(message_id=str(number))
+
+
+class Wire:
+    """What a node could send, and what becomes of it, on two channels without a socket."""
+
+    def __init__(self) -> None:
+        self.connection = NodeConnection("amqp://guest@localhost", tls=None, name="test")
+        self.connection.connection_tune = Connection.Tune(frame_max=131072, heartbeat=5)
+        self.connection.server_properties = {"capabilities": {"publisher_confirms": True}}
+        self.reader = asyncio.StreamReader()
+        self.socket = NodeSocket(self.reader, self.connection)
+        self.got: list[tuple[int, int | None, bytes]] = []
+        for number in 1, 2:
+            channel = Channel(self.connection, number)
+            channel.consumers["tag"] = self.take
+            self.connection.channels[number] = channel
+
+    async def take(self, message: DeliveredMessage) -> None:
+        assert isinstance(message.channel, Channel)
+        self.got.append((message.channel.number, message.delivery_tag, message.body))
+
+
+def frames(number: int, method: Any, *parts: bytes) -> list[bytes]:
+    """A message in frames."""
+    header = ContentHeader(body_size=sum(map(len, parts)), properties=identified(1))
+    bodies = [ContentBody(part) for part in parts]
+    return [pamqp.frame.marshal(each, number) for each in (method, header, *bodies)]
+
+
+def delivered(number: int, tag: int, *parts: bytes) -> list[bytes]:
+    return frames(number, Basic.Deliver("tag", tag, False, "", "q"), *parts)
+
+
+@pytest.mark.parametrize("cut", ["whole", "bytes", "anyhow"])
+async def test_deliveries_are_found_however_the_bytes_come(cut: str) -> None:
+    one, two = delivered(1, 1, b"a" * 50, b"b" * 9), delivered(2, 1, b"c", b"\xce" * 7, b"d")
+    asked = frames(1, Basic.GetOk(2, False, "", "q", 0), b"for aiormq", b"too")
+    beat = pamqp.frame.marshal(pamqp.heartbeat.Heartbeat(), 0)
+    between = [each for pair in zip(one, two, strict=False) for each in pair] + two[len(one) :]
+    sent = b"".join([beat, *between, *asked, *delivered(1, 3), beat, *delivered(2, 2, b"e")])
+    wire, at = Wire(), 0
+    while at < len(sent):
+        size = {"whole": len(sent), "bytes": 1, "anyhow": random.randint(1, 40)}[cut]
+        wire.socket.data_received(sent[at : at + size])
+        at += size
+    wire.reader.feed_eof()
+    assert await wire.reader.read() == b"".join([beat, *asked, beat])
+    await asyncio.sleep(0)
+    assert wire.got == [
+        (1, 1, b"a" * 50 + b"b" * 9),
+        (2, 1, b"c" + b"\xce" * 7 + b"d"),
+        (1, 3, b""),
+        (2, 2, b"e"),
+    ]
+
+
+async def test_a_message_that_is_cut_off_is_not_delivered() -> None:
+    wire = Wire()
+    sent = b"".join(delivered(1, 1, b"whole") + delivered(1, 2, b"all but its last byte"))
+    wire.socket.data_received(sent[:-1])
+    wire.socket.connection_lost(None)
+    await asyncio.sleep(0)
+    assert [tag for _, tag, _ in wire.got] == [1]
+
+
+async def test_a_message_without_its_end_is_an_error() -> None:
+    method, header, body = delivered(1, 1, b"body")
+    for wrong in body[:-1] + b"x", pamqp.frame.marshal(ContentBody(b"longer than said"), 1):
+        wire = Wire()
+        with pytest.raises(InvalidFrameError):
+            wire.socket.data_received(method + header + wrong)
+        await asyncio.sleep(0)
+        assert wire.got == []
+
+
+async def test_a_node_that_only_delivers_is_alive() -> None:
+    """aiormq gives up a connection on which it has seen nothing for long."""
+    wire = Wire()
+    wire.connection.heard -= 60
+    assert wire.connection.is_connection_was_stuck
+    wire.socket.data_received(b"".join(delivered(1, 1, b"body")))
+    assert not wire.connection.is_connection_was_stuck
+
+
+async def test_a_message_is_delivered_though_its_properties_cannot_be_read() -> None:
+    wire = Wire()
+    method, header, body = delivered(1, 1, b"body")
+    late = Basic.Properties(timestamp=datetime(2026, 1, 1, tzinfo=UTC))
+    header = pamqp.frame.marshal(ContentHeader(body_size=4, properties=late), 1)
+    header = header[:-9] + b"\x7f" * 8 + header[-1:]
+    wire.socket.data_received(method + header + body)
+    await asyncio.sleep(0)
+    assert wire.got == [(1, 1, b"body")]
+
+
+def test_headers_that_cannot_be_written_again_are_left_out() -> None:
+    found = Basic.Properties(headers={"good": "text", "bad": b"\xff"})
+    kept = foreign_properties(found, "id")
+    assert "good" in (kept.headers or {})
+    pamqp.frame.marshal(ContentHeader(properties=kept), 1)

@@ -1,0 +1,88 @@
+"""The engine on a cluster of three nodes, of which one is killed."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Iterator
+from contextlib import ExitStack
+
+import pytest
+
+from ciphermq.cluster.catalog.topology import PostgresTopology
+from ciphermq.cluster.engine import ClusterOptions, RabbitEngine, connections
+from ciphermq.protocol.topology import QueueSpec
+from ciphermq.testing.rabbitmq import USER, RabbitNode
+from support.engine_kit import batch, consume, publish, until
+from support.rabbitmq import be_patient, require_rabbitmq
+from support.rabbitmq_kit import postgres, topology
+
+pytestmark = [pytest.mark.long, pytest.mark.crash, pytest.mark.timeout(240)]
+
+__all__ = ["postgres", "topology"]
+
+
+@pytest.fixture
+def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[RabbitNode]]:
+    require_rabbitmq()
+    directory = tmp_path_factory.mktemp("nodes")
+    with ExitStack() as stack:
+        first = stack.enter_context(RabbitNode(directory / "one", "one"))
+        others = [RabbitNode(directory / name, name, beside=first) for name in ("two", "three")]
+        for node in others:
+            stack.callback(node.stop)
+            node.launch()
+        for node in others:
+            node.wait_until_ready()
+        yield [first, *others]
+
+
+@pytest.fixture
+async def engine(
+    nodes: list[RabbitNode], topology: PostgresTopology, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[RabbitEngine]:
+    """It declares at the first node, which so leads its queues, and reads at the second."""
+    where = tuple(("127.0.0.1", node.port) for node in nodes)
+    found = RabbitEngine(ClusterOptions(where, user=USER, password=nodes[0].password), topology)
+    monkeypatch.setattr(connections.random, "randrange", lambda _: 0)
+    be_patient(monkeypatch)
+    await found.start()
+    for connection in found._pool._users:
+        connection._next = 1
+    yield found
+    await found.stop()
+
+
+async def test_what_stopped_receivers_have_comes_again_when_their_node_is_killed(
+    engine: RabbitEngine, nodes: list[RabbitNode], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """RabbitMQ forgets it: both what a client still works on, and what is about to go back."""
+    sent = {name: [batch(name) for _ in range(5)] for name in ("working", "gone")}
+    stopped = {}
+    for name, batches in sent.items():
+        await engine.declare_queue(QueueSpec(name))
+        await publish(engine, *batches)
+        stopped[name] = await consume(engine, name)
+        await until(lambda: len(stopped[name][1].got) == 5, "all of them")  # noqa: B023
+        await engine.ack(stopped[name][1], stopped[name][1].got[0].tag, None)
+    (working,), (gone,) = map(engine._readers.of, sent)
+    assert working.connection.node == gone.connection.node == ("127.0.0.1", nodes[1].port)
+    killed, requeue = asyncio.Event(), gone.requeue
+
+    async def kill_first(tags: list[int], channel: object) -> None:
+        if not killed.is_set():
+            await asyncio.to_thread(nodes[1].kill)
+            killed.set()
+        await requeue(tags, channel)
+
+    await engine.cancel(stopped["working"][0])
+    await until(lambda: not working.consumers, "the end of RabbitMQ's consumer")
+    await working.flush()
+    monkeypatch.setattr(gone, "requeue", kill_first)
+    engine.release(stopped["gone"][1])
+    await killed.wait()
+
+    for name, batches in sent.items():
+        _, other = await consume(engine, name, client="other")
+        await until(lambda: len(other.got) >= 4, "what was not acknowledged")  # noqa: B023
+        assert other.ids() == [each.header.batch_id for each in batches[1:]]
+        assert all(each.redelivered for each in other.got)

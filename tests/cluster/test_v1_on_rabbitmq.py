@@ -1,0 +1,56 @@
+"""A client of 1.x at two real servers on one RabbitMQ, of which one is killed."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import json
+
+import pytest
+
+from cluster.test_servers_on_rabbitmq import Servers, blue, rabbitmq, rabbitmq_shared, servers
+from support.v1_clients import Lines, Place, connect
+
+__all__ = ["blue", "rabbitmq", "rabbitmq_shared", "servers"]
+
+pytestmark = [pytest.mark.crash, pytest.mark.long]
+
+ONE_X = {
+    "CIPHERMQ_ONE_X__ENABLED": "true",
+    "CIPHERMQ_ENCRYPTION__AES_KEY": base64.b64encode(bytes(32)).decode(),
+}
+
+
+def publish(message_id: str) -> str:
+    members = dict.fromkeys(("enc_session_key", "nonce", "ciphertext"), "AAAA")
+    text = json.dumps({"message_id": message_id, "receiver_client_id": "alice", **members})
+    return f"publish x k {text}"
+
+
+async def client(servers: Servers, number: int) -> Lines:
+    home = servers.stage.deployment.identity("alice")
+    files = (home / "ca.crt", home / "cert.pem", home / "key.pem")
+    return await connect(Place(servers.ports[number], *files))
+
+
+@pytest.mark.parametrize("servers", [ONE_X], indirect=True, ids=["one_x"])
+async def test_repeats_and_acks_hold_at_the_other_server(servers: Servers) -> None:
+    async with asyncio.timeout(60):
+        lines = await client(servers, 0)
+        for command in "declare_queue q", "declare_exchange x", "bind q x k":
+            assert "rror" not in await lines.ask(command)
+        for number in range(4):
+            assert await lines.ask(publish(f"m-{number}")) == f"ACK m-{number}"
+        assert await lines.ask("consume q") == "Subscribed to queue"
+        came = [(await lines.hear()).split()[1] for _ in range(4)]
+        assert came == [f"m-{number}" for number in range(4)]
+        for number in range(2):
+            assert await lines.ask(f"ack m-{number}") == f"ACK_CONFIRMED m-{number}"
+        servers.running[0].kill()
+        lines = await client(servers, 1)
+        for number in range(4):
+            assert await lines.ask(publish(f"m-{number}")) == f"ACK m-{number}"
+        assert await lines.ask(publish("m-4")) == "ACK m-4"
+        assert await lines.ask("consume q") == "Subscribed to queue"
+        came = [(await lines.hear()).split()[1] for _ in range(3)]
+        assert came == ["m-2", "m-3", "m-4"]

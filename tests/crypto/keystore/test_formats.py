@@ -1,0 +1,115 @@
+"""Certificates and keys in other forms than PEM: what they are is said, and what to do."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import (
+    Encoding,
+    NoEncryption,
+    PrivateFormat,
+    load_pem_private_key,
+    pkcs7,
+    pkcs12,
+)
+
+from ciphermq.client.identity import bundle
+from ciphermq.crypto.pki import keyfile
+from ciphermq.errors import CertificateError, IdentityError
+from ciphermq.transport import tls
+from support.deployment import Deployment, make_deployment
+
+Write = Callable[[bytes], Path]
+
+
+@pytest.fixture
+def deployment(tmp_path: Path) -> Deployment:
+    return make_deployment(tmp_path)
+
+
+@pytest.fixture
+def server(deployment: Deployment) -> dict[str, Path]:
+    """The files of a server, by what they are for."""
+    directory = deployment.server_dir
+    return {
+        "certificate": directory / "server.crt",
+        "key": directory / "server.key",
+        "authority": directory / "ca.crt",
+        "revocations": directory / "crl.pem",
+    }
+
+
+def refusal(files: dict[str, Path]) -> str:
+    with pytest.raises(IdentityError) as caught:
+        tls.server_context(**files)
+    return str(caught.value)
+
+
+@pytest.mark.parametrize("which", ["certificate", "authority"])
+def test_a_certificate_in_another_form(server: dict[str, Path], which: str) -> None:
+    path = server[which]
+    certificate = x509.load_pem_x509_certificate(path.read_bytes())
+    forms = {
+        "a certificate in DER": certificate.public_bytes(Encoding.DER),
+        "PKCS #7": pkcs7.serialize_certificates([certificate], Encoding.DER),
+        "PKCS #7, ": pkcs7.serialize_certificates([certificate], Encoding.PEM),
+        "UTF-16 text": path.read_text().encode("utf-16"),
+    }
+    for what, data in forms.items():
+        path.write_bytes(data)
+        said = refusal(server)
+        assert f"it is {what}" in said
+        assert str(path) in said.partition("PEM is needed: ")[2]
+
+
+def test_a_key_in_another_form(server: dict[str, Path]) -> None:
+    key = load_pem_private_key(server["key"].read_bytes(), None)
+    for form in (PrivateFormat.PKCS8, PrivateFormat.TraditionalOpenSSL):
+        server["key"].write_bytes(key.private_bytes(Encoding.DER, form, NoEncryption()))
+        assert "openssl pkey -inform DER" in refusal(server)
+
+
+def test_a_list_in_another_form(server: dict[str, Path]) -> None:
+    crl = x509.load_pem_x509_crl(server["revocations"].read_bytes())
+    server["revocations"].write_bytes(crl.public_bytes(Encoding.DER))
+    assert "openssl crl -inform DER" in refusal(server)
+
+
+def test_pkcs12(server: dict[str, Path]) -> None:
+    key = load_pem_private_key(server["key"].read_bytes(), None)
+    certificate = x509.load_pem_x509_certificate(server["certificate"].read_bytes())
+    data = pkcs12.serialize_key_and_certificates(b"it", key, certificate, None, NoEncryption())  # type: ignore[arg-type]
+    server["certificate"].write_bytes(data)
+    assert "openssl pkcs12 -nodes" in refusal(server)
+
+
+def test_the_authority_first(server: dict[str, Path]) -> None:
+    own, authority = server["certificate"].read_bytes(), server["authority"].read_bytes()
+    server["certificate"].write_bytes(authority + own)
+    with pytest.raises(CertificateError, match="put its own first"):
+        tls.server_context(**server)
+    server["certificate"].write_bytes(own + authority)
+    tls.server_context(**server)
+    server["certificate"].write_bytes(authority)
+    with pytest.raises(CertificateError, match="is not that of"):
+        tls.server_context(**server)
+
+
+def test_a_mark_is_nothing_to_complain_of(server: dict[str, Path]) -> None:
+    for path in server.values():
+        path.write_bytes(b"\xef\xbb\xbf" + path.read_bytes())
+    tls.server_context(**server)
+
+
+def test_what_is_to_be_taken_over(server: dict[str, Path], tmp_path: Path) -> None:
+    der = tmp_path / "alice.cer"
+    certificate = x509.load_pem_x509_certificate(server["certificate"].read_bytes())
+    der.write_bytes(certificate.public_bytes(Encoding.DER))
+    der.chmod(0o600)
+    with pytest.raises(IdentityError, match="openssl x509 -inform DER"):
+        bundle.read(der)
+    with pytest.raises(IdentityError, match="it is a certificate in DER"):
+        keyfile.read_key(der, None)

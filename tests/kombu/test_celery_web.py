@@ -1,0 +1,104 @@
+"""A Django and a FastAPI application under gunicorn call tasks, and wait for their results."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+
+import httpx
+import pytest
+
+from ciphermq.testing.processes import free_port
+from support.background import background_broker
+from support.broker import Broker
+from support.celery_apps import Application, application
+from support.deployment import Deployment
+from support.kombu_connections import SOON, wait_until
+
+DJANGO = """
+import os
+from django.conf import settings
+from django.core.wsgi import get_wsgi_application
+from django.http import JsonResponse
+from django.urls import path
+from tasks import add
+
+settings.configure(ROOT_URLCONF=__name__, ALLOWED_HOSTS=["127.0.0.1"], SECRET_KEY="test")
+add.delay(0, 0).get(timeout=60)  # with --preload, the workers are forked from a connected process
+
+
+def view(request, number):
+    return JsonResponse({"sum": add.delay(number, 1).get(timeout=60)})
+
+
+urlpatterns = [path("add/<int:number>", view)]
+application = get_wsgi_application()
+"""
+
+FASTAPI = """
+from fastapi import FastAPI
+from fastapi.concurrency import run_in_threadpool
+from tasks import add
+
+application = FastAPI()
+
+
+@application.get("/add/{number}")
+async def view(number: int):
+    add.apply_async((0, 0), ignore_result=True)  # in the event loop, as many programs do
+    return {"sum": await run_in_threadpool(lambda: add.delay(number, 1).get(timeout=60))}
+"""
+
+
+@pytest.fixture(scope="module")
+def deployment(template: Deployment, tmp_path_factory: pytest.TempPathFactory) -> Deployment:
+    return template.copy(tmp_path_factory.mktemp("shop") / "deployment")
+
+
+@pytest.fixture(scope="module")
+def broker(deployment: Deployment) -> Iterator[Broker]:
+    """One broker, and one worker, for all web servers."""
+    with background_broker(deployment) as broker:
+        yield broker
+
+
+@pytest.fixture(scope="module")
+def shop(
+    tmp_path_factory: pytest.TempPathFactory, deployment: Deployment, broker: Broker
+) -> Iterator[Application]:
+    url = f"{broker.url}/web?identity={deployment.identity('shop')}"
+    with application(tmp_path_factory.mktemp("web"), url) as made:
+        (made.directory / "with_django.py").write_text(DJANGO)
+        (made.directory / "with_fastapi.py").write_text(FASTAPI)
+        made.worker("worker", "-P", "solo", "--without-mingle")
+        yield made
+
+
+@pytest.mark.parametrize(
+    ("module", "options"),
+    [
+        ("with_django", "--preload --threads 4"),
+        ("with_django", "--worker-class gevent"),
+        ("with_fastapi", "--worker-class uvicorn_worker.UvicornWorker"),
+    ],
+)
+def test_every_request_gets_its_result(
+    shop: Application, broker: Broker, module: str, options: str
+) -> None:
+    address, sessions = f"127.0.0.1:{free_port()}", broker.server.context.sessions
+    words = ["--bind", address, "--timeout", "120", *options.split(), f"{module}:application"]
+    server = shop.start("web", "gunicorn", *words)
+    shop.wait_for("web", "Listening at")
+
+    def request(number: int) -> object:
+        answer = http.get(f"http://{address}/add/{number}", headers={"Connection": "close"})
+        assert answer.is_success, shop.log("web")
+        return answer.json()["sum"]
+
+    with httpx.Client(timeout=SOON, trust_env=False) as http, ThreadPoolExecutor(8) as pool:
+        assert list(pool.map(request, range(24))) == list(range(1, 25))
+    # Celery's worker, gunicorn's, and with --preload gunicorn itself.
+    assert len(sessions) == 2 + ("--preload" in options)
+    server.terminate()
+    shop.check_clean_end("web", server)
+    wait_until(lambda: len(sessions) == 1)

@@ -1,0 +1,36 @@
+"""The page on access rules: its configuration is good, and its commands answer what it says."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from pathlib import Path
+
+import pytest
+
+from ciphermq.cli.main import run
+from support.background import background_broker
+from support.deployment import make_deployment
+
+PAGE = (Path(__file__).resolve().parents[2] / "docs/guides/access.md").read_text()
+
+
+def test_the_rules_come_to_what_the_page_says(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    deployment = make_deployment(tmp_path)
+    (rules,) = re.findall(r"^```toml\n(.*?)^```$", PAGE, re.M | re.S)
+    before = deployment.config.read_text().partition("\n[access]\n")[0]
+    deployment.config.write_text(f"{before}\n{rules}")
+    monkeypatch.setenv("CIPHERMQ_HOME", str(deployment.home))
+    assert run(["config", "check"]) == 0
+    (console,) = re.findall(r"^```console\n(.*?)^```$", PAGE, re.M | re.S)
+    with background_broker(deployment) as broker:
+        monkeypatch.setenv("CIPHERMQ_URL", broker.url)
+        assert run(["queues", "declare", "orders"]) == 0
+        for part in console.removeprefix("$ ").split("\n$ "):
+            command, _, said = part.partition("\n")
+            capsys.readouterr()
+            status = run(shlex.split(command)[1:])
+            assert capsys.readouterr().out.strip() == said.strip()
+            assert status == (0 if said.startswith("yes") else 3)

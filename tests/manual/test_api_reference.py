@@ -1,0 +1,177 @@
+"""Every public name has a docstring that is its reference, and that fits its signature."""
+
+from __future__ import annotations
+
+import builtins
+import inspect
+import re
+from collections.abc import Iterator
+from importlib import import_module
+
+import pytest
+
+import zmq
+from ciphermq import errors
+from docs.api_reference import MODULES, Entry, api_page, entries, spelt
+
+POINTER = re.compile(r"^(See|As|The same)\b|top of this module|\bsee `|\b[Rr]aises as\b")
+
+
+def everything() -> dict[str, Entry]:
+    found = {"ciphermq.errors.refusal": Entry("ciphermq.errors.refusal", errors.refusal)}
+    for module_name in MODULES:
+        for entry in entries(module_name):
+            found |= {each.name: each for each in (entry, *entry.members())}
+    return found
+
+
+ENTRIES = everything()
+
+
+def faults(entry: Entry) -> Iterator[str]:
+    doc, text = entry.doc, entry.value.__doc__ or ""
+    if not doc.paragraphs:
+        yield "no docstring"
+        return
+    if "\n" in text.strip().partition("\n\n")[0] and not entry.is_property:
+        yield "a summary of more than one line"
+    if any(POINTER.search(paragraph) for paragraph in doc.paragraphs):
+        yield "a pointer instead of the text"
+    if list(doc.items.get("Args", ())) != [spelt(each) for each in entry.parameters]:
+        yield "Args differ from the signature"
+    if not all(meaning for items in doc.items.values() for meaning in items.values()):
+        yield "an item without a text"
+    for name in doc.items.get("Raises", ()):
+        if not is_exception(name):
+            yield f"Raises names the unknown {name}"
+    if inspect.isclass(entry.value):
+        yield from faults_of_attributes(entry)
+    elif not entry.is_property:
+        yield from faults_of_call(entry)
+
+
+def is_exception(name: str) -> bool:
+    known = {**vars(builtins), **vars(errors), "zmq.ZMQError": zmq.ZMQError}
+    return inspect.isclass(known.get(name)) and issubclass(known[name], BaseException)
+
+
+def faults_of_call(entry: Entry) -> Iterator[str]:
+    function, texts = inspect.unwrap(entry.value), entry.doc.texts
+    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        expected = {"Yields"}
+    else:
+        expected = set() if function.__annotations__["return"] == "None" else {"Returns"}
+    if texts.keys() & {"Returns", "Yields"} != expected:
+        yield "Returns or Yields doesn't fit the signature"
+    is_async = inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
+    if is_async and "Cancellation" not in texts:
+        yield "no Cancellation"
+
+
+def faults_of_attributes(entry: Entry) -> Iterator[str]:
+    items = entry.doc.items
+    fields = entry.attributes().keys() - {each.short_name for each in entry.members()}
+    for name in sorted(fields - {*items.get("Attributes", ()), *items.get("Args", ())}):
+        yield f"the field {name} is not explained"
+    assigned = {
+        name
+        for base in entry.value.__mro__
+        for name in getattr(getattr(base.__init__, "__code__", None), "co_names", ())
+    }
+    for name in sorted(items.get("Attributes", {}).keys() - fields - assigned):
+        yield f"Attributes names the unknown {name}"
+
+
+@pytest.mark.parametrize("module_name", [*MODULES, "ciphermq.errors"])
+def test_every_docstring_is_a_reference(module_name: str) -> None:
+    own = [
+        entry
+        for name, entry in ENTRIES.items()
+        if re.fullmatch(rf"{re.escape(module_name)}(\.[A-Z]\w*)?\.\w+", name)
+    ]
+    assert own
+    assert [f"{entry.name}: {fault}" for entry in own for fault in faults(entry)] == []
+
+
+def test_the_checks_find_each_fault() -> None:
+    async def wrong(queue: str, *, limit: int) -> int:
+        """See `Client.receiver`.
+
+        Args:
+            queue:
+            timeout: Renamed.
+
+        Raises:
+            QueueEmpty: There is no such class.
+        """
+        return limit
+
+    class Wrong:
+        """A class.
+
+        Attributes:
+            gone: Removed.
+        """
+
+        __module__ = "ciphermq.wrong"
+        __slots__ = ("new",)
+
+        def silent(self) -> None:
+            pass
+
+    assert list(faults(Entry("wrong", wrong))) == [
+        "a pointer instead of the text",
+        "Args differ from the signature",
+        "an item without a text",
+        "Raises names the unknown QueueEmpty",
+        "Returns or Yields doesn't fit the signature",
+        "no Cancellation",
+    ]
+    cls = Entry("Wrong", Wrong)
+    assert [fault for each in (cls, *cls.members()) for fault in faults(each)] == [
+        "the field new is not explained",
+        "Attributes names the unknown gone",
+        "no docstring",
+    ]
+
+
+def test_blocking_and_async_twins_name_the_same_errors() -> None:
+    twins = {
+        name: (entry, ENTRIES[name.replace(".sync.", ".")])
+        for name, entry in ENTRIES.items()
+        if ".sync." in name and name.replace(".sync.", ".") in ENTRIES
+    }
+    assert "ciphermq.sync.Sender.send" in twins
+    assert [
+        name
+        for name, (blocking, other) in twins.items()
+        if list(blocking.doc.items.get("Raises", ())) != list(other.doc.items.get("Raises", ()))
+    ] == []
+
+
+def test_members_that_a_docstring_names_exist() -> None:
+    classes = {each.short_name: each for each in reversed(ENTRIES.values())}
+    named = {
+        (cls, member)
+        for entry in ENTRIES.values()
+        for cls, member in re.findall(
+            r"`(?:ciphermq\.)?([A-Z]\w+)\.([a-z]\w*)`", entry.value.__doc__
+        )
+    }
+    assert ("Client", "receiver") in named
+    assert {
+        (cls, member)
+        for cls, member in named
+        if not hasattr(classes[cls].value, member)
+        and member not in classes[cls].doc.items.get("Attributes", ())
+    } == set()
+
+
+def test_the_page_has_every_exported_name() -> None:
+    page = api_page()
+    for module_name in MODULES:
+        for name in import_module(module_name).__all__:
+            value = getattr(import_module(module_name), name)
+            if callable(value) and name not in vars(errors):
+                assert f"### {module_name}.{name}\n" in page or f"- `{name}` is " in page, name
+    assert " at 0x" not in page, "a default whose text differs from run to run"

@@ -1,0 +1,60 @@
+"""The page on upgrading has the formats' present versions."""
+
+from __future__ import annotations
+
+import re
+import tomllib
+
+import pytest
+
+from ciphermq import __version__
+from ciphermq.amqp import format as amqp_format
+from ciphermq.cli.broker import archive
+from ciphermq.cli.main import run
+from ciphermq.client.receiving import inbox_store
+from ciphermq.client.sending import outbox
+from ciphermq.protocol import envelope, grouprecord, keyrecord
+from ciphermq.server.catalog import postgres_schema, sqlite_schema
+from ciphermq.server.journal import format as journal_format
+from support.pages import DOCS, ROOT, section
+
+PAGE = DOCS / "guides/upgrading.md"
+
+
+@pytest.mark.parametrize(
+    ("name", "version"),
+    [
+        ("sealed batch", envelope.FORMAT_VERSION),
+        ("key record", keyrecord.BODY_VERSION),
+        ("group record", grouprecord.BODY_VERSION),
+        ("sealed AMQP message", amqp_format.VERSION),
+        ("journal segment", journal_format.VERSION),
+        ("catalog in SQLite", sqlite_schema.VERSION),
+        ("catalog in PostgreSQL", postgres_schema.VERSION),
+        ("backup", archive.FORMAT),
+        ("Inbox", len(inbox_store.SCHEMA)),
+        ("Outbox", len(outbox.SCHEMA)),
+    ],
+)
+def test_the_present_version_of_a_format_has_its_commit(name: str, version: int) -> None:
+    row = rf"^\| \[?{name}\b[^|]* \| {version} \| `[0-9a-f]{{8}}` \|"
+    assert re.search(row, section(PAGE, "Stored formats"), re.MULTILINE)
+
+
+def test_the_command_prints_the_version_of_the_table(capsys: pytest.CaptureFixture[str]) -> None:
+    assert run(["--version"]) == 0
+    assert capsys.readouterr().out == f"ciphermq {__version__}\n"
+    assert f"| this one | `ciphermq {__version__}` |" in section(PAGE, "Releases")
+
+
+def test_the_package_is_built_with_the_version_that_it_reports() -> None:
+    assert tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"] == __version__
+
+
+def test_other_written_pages_name_no_old_release() -> None:
+    generated = {*DOCS.glob("reference/*.md")} - {DOCS / "reference/speed.md"}
+    pages = {*ROOT.glob("*.md"), *DOCS.rglob("*.md")} - generated - {PAGE}
+    rows = re.findall(r"^\| (\S+) \| `([0-9a-f]{7})", section(PAGE, "Releases"), re.MULTILINE)
+    names = [name for row in rows for name in row]
+    assert names
+    assert [(page.name, name) for page in pages for name in names if name in page.read_text()] == []

@@ -1,0 +1,342 @@
+"""The benchmarks run, and say what they measured; how fast is nobody's business here.
+
+Most of them run with ``LONG_TESTS=1`` only: each starts many processes. `mypy` checks them all.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from bench import nats
+from bench.pairs import Load
+from bench.peer_brokers import PEERS
+from bench.peers import FIGURES, _load
+from ciphermq.errors import UsageError
+from support import softhsm
+from support.postgres import required_binaries
+
+pytestmark = [pytest.mark.long, pytest.mark.crash]
+long = pytest.mark.skipif(os.environ.get("LONG_TESTS") != "1", reason="LONG_TESTS=1 runs it")
+
+ROOT = Path(__file__).resolve().parents[2]
+
+
+@contextmanager
+def running(
+    topic: str, messages: int, directory: Path, *words: str
+) -> Iterator[subprocess.Popen[str]]:
+    """A benchmark, which ends with the block, and with it all that it has started."""
+    process = subprocess.Popen(
+        [
+            *(sys.executable, "-m", "bench", topic, "--json"),
+            *("--messages", str(messages), "--rounds", "1", "--directory", str(directory)),
+            *words,
+        ],
+        cwd=ROOT,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+        start_new_session=True,
+    )
+    try:
+        yield process
+    finally:
+        if process.poll() is None:
+            process.terminate()
+            try:
+                process.communicate(timeout=15)
+            except subprocess.TimeoutExpired:
+                os.killpg(process.pid, signal.SIGKILL)
+                process.communicate()
+
+
+def bench(topic: str, messages: int, directory: Path) -> dict[str, Any]:
+    with running(topic, messages, directory) as process:
+        said, complaints = process.communicate(timeout=100)
+    assert process.returncode == 0, complaints
+    (line,) = said.splitlines()
+    assert list(directory.iterdir()) == []
+    found: dict[str, Any] = json.loads(line)
+    assert found["topic"] == topic
+    assert found["measured"]
+    assert {"cpu", "cores", "kernel", "python", "versions", "filesystem"} <= found["machine"].keys()
+    return found
+
+
+@pytest.mark.parametrize("topic", [None, "zmq"])
+@pytest.mark.sample
+def test_help_says_what_is_measured_and_how_long_it_takes(topic: str | None) -> None:
+    words = [sys.executable, "-m", "bench", *([topic] if topic else []), "--help"]
+    said = subprocess.run(words, cwd=ROOT, capture_output=True, text=True, timeout=60, check=True)
+    options, _, about = said.stdout.partition("--directory")
+    assert "`" not in options
+    for name, word in [("zmq", "CurveZMQ"), ("queue", "messages/s"), ("proxy", "HAProxy")]:
+        assert (word in about) is (topic in {None, name})
+    assert about.count("takes ") >= (9 if topic is None else 1)
+    assert ("begun afresh for every measurement" in about) is (topic == "zmq")
+
+
+def children(pid: int) -> dict[int, str]:
+    """The processes below `pid`, with their command lines."""
+    found = {}
+    try:
+        for word in Path(f"/proc/{pid}/task/{pid}/children").read_text().split():
+            found[int(word)] = Path(f"/proc/{word}/cmdline").read_text()
+            found |= children(int(word))
+    except (FileNotFoundError, ProcessLookupError):  # it has ended
+        pass
+    return found
+
+
+@pytest.mark.parametrize(
+    ("words", "program"),
+    [(["proxy"], "--workers\x002"), (["peers", "--peers", "nats"], "nats-server\x00")],
+)
+def test_a_benchmark_that_is_ended_leaves_nothing(
+    words: list[str], program: str, tmp_path: Path
+) -> None:
+    if program.startswith("nats") and shutil.which("nats-server") is None:
+        pytest.skip("nats-server is not installed (on Debian: apt install nats-server)")
+    topic, *more = words
+    with running(topic, 1000, tmp_path, *more) as process:
+        deadline = time.monotonic() + 40
+        while program not in "".join((started := children(process.pid)).values()):
+            assert process.poll() is None
+            assert time.monotonic() < deadline
+            time.sleep(0.02)
+        process.terminate()
+        process.communicate(timeout=30)
+    assert process.returncode == 128 + signal.SIGTERM
+    # A control client that was just being started answers to nobody, and ends by itself.
+    deadline = time.monotonic() + 10
+    while left := {pid: each for pid, each in started.items() if Path(f"/proc/{pid}").exists()}:
+        assert time.monotonic() < deadline, left
+        time.sleep(0.02)
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_the_whole_path(tmp_path: Path) -> None:
+    found = bench("queue", 3000, tmp_path)
+    assert found["messages_per_second"] > 0
+    assert [each["inbox"] for each in found["results"]] == ["none", "ids", "payloads"]
+    for each in found["results"]:
+        assert each["messages"] == 3000
+        assert each["rounds_messages_per_second"] == [each["messages_per_second"]]
+    assert found["alone"]["p50_ms"] <= found["alone"]["p99_ms"]
+
+
+def test_the_relay(tmp_path: Path) -> None:
+    found = bench("relay", 3000, tmp_path)
+    (broker,), (relay,) = found["rounds"]["broker"], found["rounds"]["relay"]
+    assert relay > 0
+    assert found["broker_by_relay"] == round(broker / relay, 2)
+
+
+def test_requests(tmp_path: Path) -> None:
+    found = bench("requests", 300, tmp_path)
+    assert [each["at_once"] for each in found["results"]] == [1, 200]
+    for each in found["results"]:
+        assert each["requests"] == 300
+        assert each["requests_per_second"] > 0
+        assert each["p50_ms"] <= each["p99_ms"]
+
+
+def test_what_waits(tmp_path: Path) -> None:
+    found = bench("waiting", 600, tmp_path)
+    many, one = found["results"]
+    assert (many["batches"], one["batches"]) == (3, 600)
+    for each in (many, one):
+        assert each["broker_full"]["rss_mb"] > 10
+        assert each["restart_seconds"] > 0
+
+
+def test_a_backlog(tmp_path: Path) -> None:
+    found = bench("backlog", 400, tmp_path)
+    assert found["messages"] == 400
+    assert found["anonymous_mb"]["full"] > 10
+    assert found["start_after_sigkill"]["seconds"] > 0
+    for rates in (found["published"], found["consumed"]):
+        assert min(rates["empty"]["per_second"], rates["full"]["per_second"]) > 0
+
+
+@pytest.mark.parametrize(
+    "names",
+    [
+        ["ciphermq", "nats", "nats-synced"],
+        pytest.param(["rabbitmq-quorum", "rabbitmq-classic"], marks=long),
+    ],
+)
+def test_the_peers(names: list[str], tmp_path: Path) -> None:
+    work, file, picture = tmp_path / "work", tmp_path / "figures", tmp_path / "rates.svg"
+    work.mkdir()
+    words = ("--peers", ",".join(names), "--sizes", "100", "--json", str(file))
+    with running("peers", 50, work, *words, "--picture", str(picture)) as process:
+        table, complaints = process.communicate(timeout=100)
+    assert process.returncode == 0, complaints
+    assert list(work.iterdir()) == []
+    found = json.loads(file.read_text())
+    assert [(row["bytes"], row["pairs"]) for row in found["results"]] == [(100, 1), (100, 4)]
+    measured = found["long_queue"].keys()
+    assert sorted([*measured, *found["left_out"]]) == sorted(names)
+    for name in measured:
+        assert [row[name]["messages"] for row in found["results"]] == [50, 48]
+        for row in [*found["results"], found["long_queue"]]:
+            assert min(row[name][figure] for figure in FIGURES) > 0
+        for percent in (10, 50, 90):
+            times = found["latency"][name][f"at_{percent}_percent"]
+            assert 0 <= times["p50_ms"] <= times["p99_ms"]
+        assert PEERS[name] in table
+        assert PEERS[name] in picture.read_text()
+    for reason in found["left_out"].values():
+        assert table.count(reason) == 1
+    assert "they seal and sign nothing" in table
+
+
+@pytest.mark.parametrize(
+    ("rate", "size", "most", "tried", "counted"),
+    [
+        (100_000, 1024, 1_000_000, [5000], 100_000),
+        (1_000_000, 100, 1_000_000, [5000], 250_000),
+        (150, 1 << 20, 1_000_000, [16], 150),
+        (0.1, 1 << 20, 1_000_000, [16], 1),
+        (100_000, 1024, 400, [], 100),
+    ],
+)
+def test_a_trial_finds_what_a_broker_takes_in_a_round(
+    rate: float, size: int, most: int, tried: list[int], counted: int
+) -> None:
+    """Counts are those of each of four pairs."""
+    trials = []
+
+    def measured(load: Load) -> dict[str, float]:
+        trials.append(load.count)
+        return {"acknowledged_per_second": rate}
+
+    assert _load(measured, size, 4, most) == Load(size, counted, 4)
+    assert trials == tried
+
+
+def test_a_missing_broker_is_named_with_its_package(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PATH", "")
+    with pytest.raises(UsageError, match="apt install nats-server"):
+        nats.program()
+
+
+@pytest.mark.parametrize(
+    ("words", "said"),
+    [
+        (["peers", "--peers", "nats,kafka"], "no peer 'kafka': choose from ciphermq,"),
+        (["peers", "--sizes", "100,1048577"], "sizes are from 1 to 1048576 bytes"),
+        (["peers", "--rounds", "0"], "--rounds: at least 1 is needed"),
+        (["--json", "peers"], "'peers' is a topic: name it before --json"),
+    ],
+)
+@pytest.mark.sample
+def test_wrong_options_are_refused(words: list[str], said: str) -> None:
+    command = [sys.executable, "-m", "bench", *words]
+    made = subprocess.run(
+        command, cwd=ROOT, capture_output=True, text=True, timeout=60, check=False
+    )
+    assert made.returncode == 2
+    assert said in made.stderr
+
+
+@long
+def test_one_x(tmp_path: Path) -> None:
+    required_binaries()
+    found = bench("one-x", 300, tmp_path)
+    ways = ["one at a time", "pipelined", "batches"]
+    assert [(each["catalog"], each["published"]) for each in found["results"]] == [
+        (catalog, way) for catalog in ("postgresql", "sqlite") for way in ways
+    ]
+    for each in found["results"]:
+        assert each["messages"] == 300
+        assert each["published_per_second"] > 0
+        assert each["messages_per_second"] > 0
+        assert each["metadata_rows_behind"] >= 0
+
+
+@long
+def test_hsm(tmp_path: Path) -> None:
+    softhsm.require()
+    found = bench("hsm", 3000, tmp_path)
+    assert all(rate > 0 for rate in found["operations_per_second"].values())
+    none, receiver, both = found["results"]
+    assert none["token_calls"] == {"receiver": {}, "sender": {}}
+    # One a batch at each end that has its key there, and no other; so none a message.
+    for each, calls in (
+        (receiver, {"receiver": {"ecdh": receiver["batches"]}, "sender": {}}),
+        (
+            both,
+            {
+                "receiver": {"ecdh": both["batches"]},
+                "sender": {"sign": both["batches"] - 1},  # the first was sent before
+            },
+        ),
+    ):
+        assert each["token_calls"] == calls
+        assert each["batches"] < 100
+        assert each["messages"] == 3000
+    assert found["most_token_calls_per_batch"] == 1.0
+
+
+@long
+def test_what_logs_cost(tmp_path: Path) -> None:
+    found = bench("logging", 300, tmp_path)
+    assert [each["path"] for each in found["results"]] == [
+        *("cmq/2", "one-x pipelined", "one-x batches")
+    ]
+    for each in found["results"]:
+        assert each["ratio"] > 0
+        assert len(each["rounds_logged"]) == len(each["rounds_silent"]) == 1
+    batches, *one_x = [each["log_lines"] for each in found["results"]]
+    assert batches > 0
+    assert min(one_x) >= 3 * 300
+
+
+@long
+def test_cmq2_with_each_catalog(tmp_path: Path) -> None:
+    required_binaries()
+    found = bench("catalogs", 3000, tmp_path)
+    assert [each["catalog"] for each in found["results"]] == ["sqlite", "postgresql"]
+    for each in found["results"]:
+        assert each["messages_per_second"] > 0
+        assert each["metadata_rows_behind"] >= 0
+        assert each["metadata_rows_dropped"] == 0
+
+
+@long
+def test_zeromq(tmp_path: Path) -> None:
+    found = bench("zmq", 50, tmp_path)
+    assert [each["bytes"] for each in found["results"]] == [100, 1024, 65_536, 1_048_576]
+    for each in found["results"]:
+        for kind in ("plain", "curve", "tls"):
+            for way in ("one_way", "round_trip"):
+                assert each[kind][way]["messages_per_second"] > 0
+                assert each[kind][way]["p50_ms"] <= each[kind][way]["p99_ms"]
+        assert each["tls_over_curve"]["one_way"]["messages_per_second"] > 0
+
+
+@long
+def test_the_proxy(tmp_path: Path) -> None:
+    found = bench("proxy", 2000, tmp_path)
+    ours = {"ciphermq_1", "ciphermq_2"}
+    for work in ("open_and_close", "large_messages", "small_messages", "mixed_messages", "tls_in"):
+        assert ours | {"direct"} <= found["results"][work].keys()
+        for figures in found["results"][work].values():
+            assert next(iter(figures.values())) > 0
+    for figures in found["results"]["round_trips"].values():
+        assert 0 < figures["p50_us"] <= figures["p99_us"]
+    assert ours <= found["memory"].keys()

@@ -1,0 +1,65 @@
+"""What an installation compiles, and that it goes on without a compiler."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import tarfile
+import zipfile
+from pathlib import Path
+
+import pytest
+
+import hatch_build
+
+ROOT = Path(__file__).resolve().parents[2]
+SOURCES = sorted((ROOT / "src").rglob("*.c"))
+STRICT = ("-Werror", "-Wconversion", "-Wshadow", "-pedantic")
+
+_ARCHIVE = "import sys; from hatchling.build import build_sdist; build_sdist(sys.argv[1])"
+_WHEEL = "import sys; from hatchling.build import build_wheel; build_wheel(sys.argv[1])"
+
+
+@pytest.mark.parametrize("source", SOURCES, ids=lambda path: path.name)
+def test_c_compiles_without_a_warning(source: Path, tmp_path: Path) -> None:
+    command = hatch_build.command(source, tmp_path / "made.so")
+    done = subprocess.run([*command, *STRICT], capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stderr) == (0, "")
+
+
+def build(code: str, source: Path, target: Path, compiler: str = "") -> Path:
+    """What Hatchling has built in `target`."""
+    target.mkdir()
+    subprocess.run(
+        [sys.executable, "-c", code, target],
+        cwd=source,
+        env=os.environ | ({"CC": compiler} if compiler else {}),
+        stdout=subprocess.DEVNULL,
+        check=True,
+    )
+    (made,) = target.iterdir()
+    return made
+
+
+def test_a_source_archive_has_what_its_wheel_is_compiled_from(tmp_path: Path) -> None:
+    archive = build(_ARCHIVE, ROOT, tmp_path / "archive")
+    with tarfile.open(archive) as packed:
+        packed.extractall(tmp_path, filter="data")
+    unpacked = tmp_path / archive.name.removesuffix(".tar.gz")
+
+    wheel = build(_WHEEL, unpacked, tmp_path / "compiled")
+    assert "-cp311-abi3-linux_" in wheel.name
+    assert compiled_in(wheel) == {source.stem for source in SOURCES}
+
+    wheel = build(_WHEEL, unpacked, tmp_path / "pure", compiler="false")
+    assert wheel.name.endswith("-py3-none-any.whl")
+    assert compiled_in(wheel) == set()
+
+
+def compiled_in(wheel: Path) -> set[str]:
+    """The names of its compiled modules."""
+    with zipfile.ZipFile(wheel) as packed:
+        names = [Path(name).name for name in packed.namelist()]
+    assert not [name for name in names if name.endswith(".c")]
+    return {name.partition(".")[0] for name in names if name.endswith(".so")}

@@ -1,0 +1,489 @@
+"""Messages that kill whoever has them in hand, and those that only stand beside them."""
+
+from __future__ import annotations
+
+import random
+from typing import NamedTuple
+
+import pytest
+
+from ciphermq.protocol import bitmap
+from ciphermq.server.broker.queues import Unacked
+from ciphermq.server.broker.records import RecordKind
+from support.broker_rig import Connection, Rig, number, numbers
+
+
+class Lost(NamedTuple):
+    """A delivery in the hands of a consumer that died."""
+
+    number: int
+    bits: int
+    suspects: bool
+
+
+def live(rig: Rig, poison: int, *, credit: int = 1000, seconds: float = 2) -> tuple[int, bool]:
+    """One life of a consumer that dies of message `poison` of any batch: how many it did before,
+    and whether it died."""
+    consumer, connection = rig.consume(credit=credit)
+    done = 0
+    for _ in range(20):
+        while found := rig.deliveries():
+            for held in found:
+                bits = held.bits
+                if bits >> poison & 1:
+                    before = bits & ((1 << poison) - 1)
+                    done += before.bit_count()
+                    if before:
+                        rig.broker.ack(held.owner, held.tag, before, rig.now)
+                    rig.broker.release(connection, rig.now, lost=True)
+                    rig.sync()
+                    return done, True
+                done += bits.bit_count()
+                rig.ack(held)
+                rig.broker.add_credit(consumer, bits.bit_count())
+        rig.advance(seconds / 20)
+    rig.broker.release(connection, rig.now)
+    return done, False
+
+
+def die(rig: Rig, times: int = 1) -> list[Lost]:
+    """Consumers that are lost before they have done anything; what the last had in hand."""
+    found: list[Lost] = []
+    for _ in range(times):
+        _, connection = rig.consume()
+        found = [
+            Lost(number(held.entry.batch.batch_id), held.bits, held.suspects)
+            for held in rig.deliveries()
+        ]
+        assert found
+        rig.broker.release(connection, rig.now, lost=True)
+        rig.sync()
+    return found
+
+
+def test_the_guilty_message_ends_in_the_dead_letters_and_the_innocent_are_done() -> None:
+    rig = Rig()
+    rig.queue(max_tries=5)
+    rig.publish(count=1024)
+    lives = done = 0
+    while rig.info().messages_ready:
+        did, _ = live(rig, 700)
+        done, lives = done + did, lives + 1
+        assert lives < 12
+    assert rig.dead() == [(1, 1 << 700, "consumer-lost")]
+    (entry,) = rig.broker.peek("dead.q", 1)
+    assert entry.dead is not None
+    assert entry.dead.detail.startswith("8 consumers were lost")
+    assert done == 1023
+
+
+def test_the_innocent_are_done_although_nothing_is_acked_before_the_death() -> None:
+    """A consumer that acks a batch at its end only: message by message it gets through."""
+    rig = Rig()
+    rig.queue(max_tries=5)
+    rig.publish(count=1024)
+    deliveries = 0
+    for _ in range(30):
+        _, connection = rig.consume()
+        dead = False
+        for _ in range(100):
+            for held in rig.deliveries():
+                deliveries += 1
+                if held.bits >> 700 & 1:
+                    dead = True
+                    break
+                rig.ack(held)
+            if dead:
+                break
+            rig.advance(0.1)
+        rig.broker.release(connection, rig.now, lost=dead)
+        rig.sync()
+        if not dead:
+            break
+    assert rig.info().messages_ready == 0
+    assert rig.dead() == [(1, 1 << 700, "consumer-lost")]
+    assert deliveries < 100  # each carries the whole batch
+
+
+def test_what_is_behind_goes_on_while_a_suspect_is_looked_at() -> None:
+    rig = Rig()
+    rig.queue()
+    rig.publish()
+    die(rig, 3)
+    for _ in range(3):
+        rig.publish()
+    rig.consume()
+    rig.consume()
+    first, *others = rig.deliveries()
+    assert (numbers([first]), first.suspects) == ([1], True)
+    assert numbers(others) == [2, 3, 4]
+
+
+def test_only_consumers_of_v1_are_given_messages_behind_a_suspect_that_must_wait() -> None:
+    rig = Rig()
+    rig.queue()
+    rig.publish()
+    rig.publish()
+    die(rig, 3)
+    rig.publish(v1=True)
+    connection = Connection()
+    rig.consume(connection=connection)
+    rig.consume(connection=connection)
+    assert numbers(rig.deliveries()) == [1]
+    rig.consume(v1=True)
+    assert numbers(rig.deliveries()) == [3]
+
+
+def test_a_connection_has_one_suspect_at_a_time() -> None:
+    rig = Rig()
+    rig.queue()
+    rig.publish()
+    rig.publish()
+    die(rig, 3)
+    connection = Connection()
+    rig.consume(connection=connection)
+    rig.consume(connection=connection)
+    (first,) = rig.deliveries()
+    assert numbers([first]) == [1]
+    rig.ack(first)
+    (second,) = rig.deliveries()
+    assert numbers([second]) == [2]
+    rig.nack(second)
+    rig.advance(1.1)
+    assert numbers(rig.deliveries()) == [2]
+
+
+@pytest.mark.parametrize("how", ["cancelled", "deleted", "damaged"])
+def test_the_next_suspect_goes_out_however_the_last_has_left_its_hands(how: str) -> None:
+    rig = Rig()
+    rig.queue("other")
+    rig.queue()
+    rig.publish("other")
+    rig.publish()
+    for _ in range(3):
+        _, lost = rig.consume("other")
+        assert rig.deliveries()
+        rig.broker.release(lost, rig.now, lost=True)
+    die(rig, 3)
+    consumer, connection = rig.consume()
+    rig.consume("other", connection=connection)
+    (first,) = rig.deliveries()
+    assert numbers([first]) == [2]
+    if how == "cancelled":
+        rig.broker.cancel(consumer, release=True, now=rig.now)
+    elif how == "deleted":
+        rig.broker.topology.delete_queue("q", if_empty=False, if_unused=False)
+    else:
+        rig.broker.damaged(first, "its checksum is wrong", rig.now)
+    assert numbers(rig.deliveries()) == [1]
+
+
+def test_what_is_behind_a_damaged_suspect_goes_out() -> None:
+    rig = Rig()
+    rig.queue()
+    rig.publish()
+    die(rig, 3)
+    rig.publish()
+    rig.consume()
+    (first,) = rig.deliveries()
+    rig.broker.damaged(first, "its checksum is wrong", rig.now)
+    assert numbers(rig.deliveries()) == [2]
+
+
+def test_a_suspect_that_lost_its_consumer_leaves_the_next_to_others_for_a_while() -> None:
+    rig = Rig()
+    rig.queue()
+    rig.publish()
+    die(rig, 5)
+    rig.publish()
+    assert [each.number for each in die(rig)] == [1]  # in order
+    assert [each.number for each in die(rig)] == [2]
+    rig.advance(1.1)
+    assert [each.number for each in die(rig)] == [1]
+
+
+def test_a_restart_between_the_deaths_forgets_none_of_them() -> None:
+    rig = Rig()
+    rig.queue(max_tries=3)
+    rig.publish(count=3)
+    rig.publish()
+    for _ in range(3):
+        die(rig)
+        rig.restart()
+    assert die(rig) == [Lost(1, 0b111, True)]
+    rig.restart()
+    for _ in range(2):
+        assert rig.dead() == []
+        assert die(rig) == [Lost(1, 0b001, True)]
+        rig.restart()
+    assert rig.dead() == [(1, 0b001, "consumer-lost")]
+
+
+def test_compaction_keeps_what_is_known() -> None:
+    rig = Rig()
+    rig.queue()
+    rig.publish(count=3)
+    die(rig, 3)
+    (batch,) = rig.broker.state.batches.values()
+    begin = rig.log.append(*rig.broker.topology.snapshot())
+    rig.broker.copy(batch, bytes(100))
+    rig.log.records = [each for each in rig.log.records if each[0] >= begin]
+    rig.restart()
+    rig.consume()
+    (held,) = rig.deliveries()
+    assert held.suspects
+
+
+@pytest.mark.parametrize("workers", [1, 4])
+@pytest.mark.parametrize("credit", [1, 1000])
+@pytest.mark.parametrize("late", [False, True], ids=["acks each", "acks a part at its end"])
+def test_however_many_work_only_the_guilty_are_dead(workers: int, credit: int, late: bool) -> None:
+    """Workers at random, which two of 300 messages kill."""
+    chance = random.Random(5)
+    rig = Rig()
+    rig.queue(max_tries=5)
+    for _ in range(5):
+        rig.publish(count=60, size=20_000)
+    poison = {(2, 7), (4, 40)}
+    alive: dict[int, tuple[int, Connection]] = {}
+    parts: dict[int, list[list[tuple[Unacked, int]]]] = {}
+    for _ in range(20_000):
+        worker = chance.randrange(workers)
+        if worker not in alive:
+            alive[worker] = rig.consume(credit=credit)
+            parts[alive[worker][0]] = []
+        for held in rig.deliveries():
+            assert held.consumer is not None
+            messages = [(held, index) for index in bitmap.indices(held.bits)]
+            parts[held.consumer.number].append(messages)
+        consumer, connection = alive[worker]
+        if not parts[consumer]:
+            if not rig.info().batches:
+                break
+            rig.advance(0.2)
+            continue
+        held, index = parts[consumer][0].pop(0)
+        if (number(held.entry.batch.batch_id), index) in poison:
+            rig.broker.release(connection, rig.now, lost=True)
+            rig.sync()
+            del alive[worker]
+            continue
+        if not late:
+            rig.ack(held, index)
+            rig.broker.add_credit(consumer, 1)
+        if not parts[consumer][0]:
+            parts[consumer].pop(0)
+            if late:
+                rig.broker.add_credit(consumer, held.bits.bit_count())
+                rig.ack(held)
+    assert rig.info().batches == 0
+    assert {
+        (batch, index) for batch, bits, _ in rig.dead() for index in bitmap.indices(bits)
+    } == poison
+
+
+def test_a_receiver_that_comes_back_was_not_killed() -> None:
+    """A network that breaks all the time makes no suspects, and keeps the order."""
+    rig = Rig()
+    rig.queue(max_tries=1)
+    for _ in range(3):
+        rig.publish(count=3)
+    for _ in range(50):
+        _, connection = rig.consume(instance="one", credit=5)
+        assert [(held.bits, held.suspects) for held in rig.deliveries()] == [(0b111, False)] * 2
+        rig.broker.release(connection, rig.now, lost=True)
+    rig.restart()  # it is said in the journal as well
+    die(rig)
+    rig.consume()
+    assert not rig.deliveries()[0].suspects
+
+
+def test_those_killed_at_random_keep_the_order() -> None:
+    chance = random.Random(7)
+    rig = Rig()
+    rig.queue()
+    for _ in range(50):
+        rig.publish(count=20)
+    done: list[tuple[int, int]] = []
+    while rig.info().batches:
+        consumer, connection = rig.consume(credit=100)
+        left = chance.randrange(100)
+        while left > 0 and (found := rig.deliveries()):
+            for held in found:
+                for index in bitmap.indices(held.bits):
+                    if left > 0:
+                        rig.ack(held, index)
+                        rig.broker.add_credit(consumer, 1)
+                        done.append((number(held.entry.batch.batch_id), index))
+                        left -= 1
+        rig.broker.release(connection, rig.now, lost=True)
+    assert done == [(batch, index) for batch in range(1, 51) for index in range(20)]
+
+
+def test_long_work_on_a_suspect_keeps_its_consumer_from_the_rest_for_ten_seconds() -> None:
+    rig = Rig()
+    rig.queue()
+    rig.publish()
+    die(rig, 3)
+    rig.publish()
+    rig.consume()
+    assert numbers(rig.deliveries()) == [1]
+    rig.advance(9.9)
+    assert rig.deliveries() == []
+    rig.advance(0.2)
+    assert numbers(rig.deliveries()) == [2]
+
+
+@pytest.mark.parametrize("how", ["closed", "cancelled", "superseded"])
+def test_restarts_in_order_make_no_suspects(how: str) -> None:
+    rig = Rig()
+    rig.queue(max_tries=1)
+    rig.publish(count=3)
+    before = rig.log.last_lsn
+    for _ in range(50):
+        consumer, connection = rig.consume(name="worker")
+        (held,) = rig.deliveries()
+        assert held.bits == 0b111
+        if how == "closed":
+            rig.broker.release(connection, rig.now)
+        elif how == "cancelled":
+            rig.broker.cancel(consumer, release=True, now=rig.now)
+    assert rig.dead() == []
+    assert rig.log.last_lsn == before
+
+
+def test_of_much_in_hand_only_the_oldest_are_blamed() -> None:
+    rig = Rig()
+    rig.queue()
+    for _ in range(100):
+        rig.publish()
+    before = rig.log.last_lsn
+    assert len(die(rig)) == 100
+    assert rig.kinds(since=before) == [RecordKind.TRY] * 32
+
+
+def test_where_nothing_dies_the_next_has_its_turn_all_the_same() -> None:
+    rig = Rig()
+    rig.queue()
+    rig.publish()
+    rig.publish()
+    for held in rig.fetch(Connection(), messages=2):
+        rig.nack(held, requeue=False)
+    for _ in range(6):
+        _, connection = rig.consume("dead.q", credit=1)
+        assert numbers(rig.deliveries()) == [1]
+        rig.broker.release(connection, rig.now, lost=True)
+    rig.consume("dead.q", credit=1)
+    assert numbers(rig.deliveries()) == [2]
+
+
+def test_suspects_expire_are_purged_and_are_seen() -> None:
+    rig = Rig()
+    rig.queue(ttl_ms=10_000)
+    rig.publish()
+    rig.publish()
+    die(rig, 3)
+    assert rig.info().messages_ready == 2
+    assert rig.waiting() == [(1, 1), (2, 1)]
+    rig.advance(10.3)
+    assert [reason for _, _, reason in rig.dead()] == ["expired"] * 2
+    rig.publish()
+    die(rig, 3)
+    assert rig.broker.purge("q") == 1
+    rig.consume()
+    assert rig.deliveries() == []
+
+
+def test_a_fetch_finds_suspects_too() -> None:
+    rig = Rig()
+    rig.queue()
+    rig.publish()
+    rig.publish()
+    die(rig, 3)
+    connection = Connection()
+    (first,) = rig.fetch(connection, messages=9)
+    assert rig.fetch(connection, messages=9) == []
+    rig.ack(first)
+    (second,) = rig.fetch(connection, messages=9)
+    assert numbers([first, second]) == [1, 2]
+
+
+# --- time-outs ----------------------------------------------------------------------------------
+
+
+def test_what_waits_behind_other_work_does_not_time_out() -> None:
+    """Six seconds for each of 30 messages, and ten to ack: a healthy consumer repeats nothing."""
+    rig = Rig()
+    rig.queue(ack_timeout_ms=10_000)
+    for _ in range(30):
+        rig.publish()
+    rig.consume()
+    for held in rig.deliveries():
+        rig.advance(6)
+        assert held.bits
+        rig.ack(held)
+    assert rig.info().batches == 0
+    assert rig.deliveries() == []
+
+
+def test_work_that_took_too_long_is_not_done_again_if_nobody_has_begun() -> None:
+    rig = Rig()
+    rig.queue(ack_timeout_ms=1000)
+    rig.publish(count=3)
+    rig.publish()
+    _, connection = rig.consume(credit=1)
+    (held,) = rig.deliveries()
+    rig.advance(1.1)
+    assert rig.info().messages_unacked == 0
+    rig.broker.ack(Connection(), held.tag, None, rig.now)  # another's word is none
+    rig.ack(held, 0)
+    assert rig.waiting() == [(1, 0b110), (2, 1)]
+    (taken,) = rig.fetch(Connection())
+    assert taken.bits == 0b110
+    rig.ack(held)
+    assert rig.info().messages_unacked == 2
+    rig.ack(taken)
+    rig.restart()
+    assert rig.waiting() == [(2, 1)]
+    rig.broker.release(connection, rig.now)
+
+
+def test_a_late_ack_counts_for_what_was_fetched_too() -> None:
+    rig = Rig()
+    rig.queue(ack_timeout_ms=1000)
+    rig.publish()
+    (held,) = rig.fetch(Connection())
+    rig.advance(1.1)
+    rig.ack(held)
+    assert rig.waiting() == []
+
+
+def test_only_what_was_worked_on_counts_a_try_when_a_consumer_hangs() -> None:
+    rig = Rig()
+    rig.queue(max_tries=2)
+    for _ in range(3):
+        rig.publish()
+    rig.consume()
+    for records in ([RecordKind.TRY], [RecordKind.DECLARE_QUEUE, RecordKind.DEAD]):
+        assert len(rig.deliveries()) == 3
+        before = rig.log.last_lsn
+        rig.advance(300.1)
+        assert rig.kinds(since=before) == records
+    assert rig.dead() == [(1, 1, "timeout")]
+    assert numbers(rig.deliveries()) == [2, 3]
+
+
+def test_the_rest_of_a_batch_does_not_die_with_the_one_that_hangs() -> None:
+    rig = Rig()
+    rig.queue(max_tries=3)
+    rig.publish(count=40)
+    rig.consume()
+    for _ in range(100):
+        for held in rig.deliveries():
+            if held.bits >> 20 & 1:
+                rig.advance(300.1)
+            else:
+                rig.ack(held)
+        if not rig.info().batches:
+            break
+    assert rig.dead() == [(1, 1 << 20, "timeout")]

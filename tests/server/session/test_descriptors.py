@@ -1,0 +1,68 @@
+"""A broker that may have few open files, and more who want to connect."""
+
+from __future__ import annotations
+
+import contextlib
+import resource
+import socket
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+import ciphermq.sync
+from ciphermq.testing.processes import CommandProcess, free_port
+from support.deployment import make_deployment
+
+pytestmark = pytest.mark.crash
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="prlimit is Linux's")
+def test_the_journal_goes_on_when_connections_use_up_the_descriptors(tmp_path: Path) -> None:
+    deployment = make_deployment(tmp_path, ["alice"], port=free_port())
+    words = ("server", "--config", str(deployment.config))
+    reserve = {"CIPHERMQ_STORAGE__RESERVE_MB": "1"}
+    server = CommandProcess("server", words, log=tmp_path / "server.out", environment=reserve)
+    with contextlib.ExitStack() as stack:
+        stack.callback(server.kill)
+        resource.prlimit(server.pid, resource.RLIMIT_NOFILE, (100, 300))
+        port = int(server.wait_for(r"ciphermq ready on 127\.0\.0\.1:(\d+)\n")[1])
+        assert resource.prlimit(server.pid, resource.RLIMIT_NOFILE) == (300, 300)
+        assert "75 connections are possible, not server.max_connections = 10000" in server.output
+        alice = stack.enter_context(ciphermq.sync.connect(identity=deployment.load("alice")))
+        alice.register_key()
+        crowd = [
+            stack.enter_context(socket.create_connection(("127.0.0.1", port))) for _ in range(400)
+        ]
+        segments = deployment.server_dir / "data" / "journal"
+        deadline = time.monotonic() + 60
+        while len(list(segments.glob("segment-*"))) < 2:
+            assert time.monotonic() < deadline
+            alice.sender("alice").send_many([bytes(1_000_000)] * 10)
+        assert server.running
+        assert len(list(Path(f"/proc/{server.pid}/fd").iterdir())) < 300
+        for each in crowd:
+            each.close()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="prlimit is Linux's")
+def test_silent_peers_at_the_zeromq_port_take_no_clients_descriptors(tmp_path: Path) -> None:
+    deployment, port = make_deployment(tmp_path, ["alice"], port=free_port()), free_port()
+    settings = {
+        "CIPHERMQ_SERVER__ZMQ_ADDRESS": f"127.0.0.1:{port}",
+        "CIPHERMQ_SERVER__MAX_CONNECTIONS": "10",
+    }
+    words = ("server", "--config", str(deployment.config))
+    server = CommandProcess("server", words, log=tmp_path / "server.out", environment=settings)
+    with contextlib.ExitStack() as stack:
+        stack.callback(server.kill)
+        resource.prlimit(server.pid, resource.RLIMIT_NOFILE, (100, 1024))
+        server.wait_for("ciphermq ready on")
+        assert resource.prlimit(server.pid, resource.RLIMIT_NOFILE) == (1024, 1024)
+        crowd = [
+            stack.enter_context(socket.create_connection(("127.0.0.1", port))) for _ in range(600)
+        ]
+        alice = stack.enter_context(ciphermq.sync.connect(identity=deployment.load("alice")))
+        alice.register_key()
+        assert crowd[-1].recv(1) == b"\xff"  # ZeroMQ's greeting: the broker has accepted all

@@ -1,0 +1,253 @@
+"""What every engine's tests need: sealed batches of a stranger's, and somebody who consumes."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any
+
+from ciphermq._common.clock import SteadyClock, now_ms
+from ciphermq.errors import Unavailable
+from ciphermq.protocol import envelope, ids
+from ciphermq.protocol import payload as naming
+from ciphermq.protocol.envelope import Header, ReceiverRef
+from ciphermq.protocol.suites import Suite
+from ciphermq.protocol.topology import QueueSpec
+from ciphermq.server.broker.pages import PagingOptions
+from ciphermq.server.engine.clock import BrokerClock
+from ciphermq.server.engine.embedded import EmbeddedOptions, StoreOptions
+from ciphermq.server.engine.interface import Delivery, Engine, Published, PublishRequest
+from ciphermq.v1 import message as v1
+
+SMALL = EmbeddedOptions(
+    store=StoreOptions(reserve=2**20), paging=PagingOptions(resident=64, page=32), checkpoint=500
+)
+"""An embedded engine that soon has pages and checkpoints."""
+
+WAIT = 60.0
+"""Seconds after which something that must happen did not."""
+
+
+def batch(
+    key: str = "q",
+    *,
+    exchange: str = "",
+    count: int = 1,
+    size: int = 0,
+    receivers: tuple[str, ...] = ("r",),
+    client: str = "sender",
+    expires_ms: int = 0,
+    batch_id: bytes | None = None,
+    filler: int = 7,
+    due_ms: int = 0,
+) -> PublishRequest:
+    """A batch as the engine gets it: well formed, and sealed as far as anyone without keys can
+    tell. `size` is the least size of its body."""
+    header = Header(
+        sender=client,
+        certificate_sha256=bytes(32),
+        batch_id=batch_id or ids.new_batch_id(1_700_000_000_000),
+        created_ms=1_700_000_000_000,
+        expires_ms=expires_ms,
+        exchange=exchange,
+        routing_key=key,
+        count=count,
+        commitment=bytes(32),
+        receivers=tuple(ReceiverRef(name, bytes(16), Suite.X25519) for name in sorted(receivers)),
+    )
+    wraps = bytes(Suite.X25519.wrap_size * len(receivers))
+    body = bytes([filler]) * max(size, 19 + 16 * count)
+    sealed = envelope.build(envelope.encode_header(header), wraps, body, (b"chain",), b"signature")
+    return PublishRequest(client, header, sealed, due_ms)
+
+
+class SetClocks:
+    """The clocks of a machine, which run like the real ones and are moved by the test."""
+
+    def __init__(self, wrong_ms: int = 0) -> None:
+        """`wrong_ms`: how far the system's clock is ahead at the start."""
+        self.wrong_ms = self._wrong_at_start_ms = wrong_ms
+        self.passed_ms = self.suspended_ms = 0
+        self._real = SteadyClock()
+        self.broker = BrokerClock(
+            lambda: self.true() + self._wrong_at_start_ms,
+            lambda: self.true() + self.wrong_ms,
+            lambda: self._real() + self.passed_ms,
+        )
+
+    def true(self) -> int:
+        """The right time."""
+        return self._real() + self.passed_ms + self.suspended_ms
+
+    def set(self, wrong_ms: int) -> None:
+        """Set the system's clock so far ahead of the right time."""
+        self.wrong_ms = wrong_ms
+        self.notice()
+
+    def suspend(self, duration_ms: int) -> None:
+        """Let time pass that the event loop's timers miss."""
+        self.suspended_ms += duration_ms
+        self.notice()
+
+    def notice(self) -> None:
+        """Have the broker's clock look, again if the machine was too busy for that."""
+        before = self.broker.jumps
+        for _ in range(100):
+            self.broker.check()
+            if self.broker.jumps != before:
+                return
+        raise AssertionError("no jump was noticed")
+
+
+@dataclass
+class Consumer:
+    """A connection with whatever it is given."""
+
+    writable: bool = True
+    got: list[Delivery] = field(default_factory=list)
+    ended: list[tuple[int, str, str]] = field(default_factory=list)
+    on_delivery: Callable[[Delivery], None] | None = None
+
+    @property
+    def owner(self) -> object:
+        return self
+
+    def deliver(self, delivery: Delivery) -> None:
+        self.got.append(delivery)
+        if self.on_delivery is not None:
+            self.on_delivery(delivery)
+
+    def cancelled(self, consumer: int, reason: str, code: str) -> None:
+        self.ended.append((consumer, reason, code))
+
+    def ids(self) -> list[bytes]:
+        return [delivery.batch_id for delivery in self.got]
+
+    __hash__ = object.__hash__
+
+
+async def until(condition: Callable[[], bool], what: str) -> None:
+    """Wait for something that other tasks bring about."""
+    async with asyncio.timeout(WAIT):
+        while not condition():
+            await asyncio.sleep(0.002)
+    assert condition(), what
+
+
+async def counted(engine: Engine, condition: Callable[[], bool]) -> None:
+    """A queue's figures say so: at once, or soon where the engine doesn't promise exact ones."""
+    if not engine.guarantees.counts:
+        await until(condition, "right figures")
+    assert condition()
+
+
+async def publish(engine: Engine, *publishes: PublishRequest) -> list[Published]:
+    """Publish in this order, and wait for all."""
+    async with asyncio.timeout(WAIT):
+        return list(await asyncio.gather(*[engine.publish(each) for each in publishes]))
+
+
+async def publish_at_last(engine: Engine, request: PublishRequest) -> None:
+    """Publish as a client does to a queue whose older messages are still on their way."""
+    async with asyncio.timeout(WAIT):
+        while True:
+            try:
+                await engine.publish(request)
+            except Unavailable:
+                await asyncio.sleep(0.01)
+            else:
+                return
+
+
+def v1_message(message_id: str, key: str = "q", *, nonce: str = "AAAA") -> PublishRequest:
+    """A message of CipherMQ 1.x, from a client of that name."""
+    members = {
+        "message_id": message_id,
+        "receiver_client_id": "r",
+        "enc_session_key": "AAAA",
+        "nonce": nonce,
+        "ciphertext": "AAAA",
+    }
+    message = v1.parse(json.dumps(members).encode())
+    header = v1.header(message, client="old", exchange="", routing_key=key, now_ms=now_ms())
+    return PublishRequest("old", header, message.text)
+
+
+class Payload:
+    """A payload of the sender's, in pieces."""
+
+    def __init__(self) -> None:
+        self.id = naming.new_id()
+        self.queue = naming.queue_of("sender", self.id)
+
+    def part(self, number: int, key: str = "", **members: Any) -> PublishRequest:
+        """Piece `number`; 0: the message that announces the payload, to the queue `key`."""
+        batch_id = naming.batch_id(self.id, number, now_ms())
+        return batch(key or self.queue if number else key, batch_id=batch_id, **members)
+
+    async def store(self, engine: Engine, pieces: int) -> list[PublishRequest]:
+        """Send the first pieces."""
+        await engine.declare_queue(QueueSpec(self.queue, owner="sender"))
+        parts = [self.part(number, filler=number) for number in range(1, pieces + 1)]
+        await publish(engine, *parts)
+        return parts
+
+    async def pieces(self, engine: Engine) -> int | None:
+        """How many pieces there are, as a sender asks; None: the payload is gone."""
+        found = [*engine.queues(), *await engine.payloads(self.queue)]
+        return next((each.messages_ready for each in found if each.spec.name == self.queue), None)
+
+    async def gone(self, engine: Engine) -> None:
+        """Wait until it is gone."""
+        async with asyncio.timeout(WAIT):
+            while await self.pieces(engine) is not None:
+                await asyncio.sleep(0.002)
+
+
+async def receive(engine: Engine, batches: int, queue: str = "q") -> Consumer:
+    """Receive and acknowledge so many batches."""
+    _, consumer = await consume(engine, queue, credit=4000)
+
+    def acknowledge(each: Delivery) -> None:
+        engine.ack(consumer, each.tag, None)
+
+    for each in consumer.got:
+        acknowledge(each)
+    consumer.on_delivery = acknowledge
+    await until(lambda: len(consumer.got) >= batches, "all that wait")
+    return consumer
+
+
+async def consume(
+    engine: Engine,
+    queue: str = "q",
+    *,
+    credit: int = 1000,
+    name: str = "",
+    client: str = "r",
+    v1: bool = False,
+) -> tuple[int, Consumer]:
+    consumer = Consumer()
+    number = await engine.consume(
+        queue, client=client, name=name, credit=credit, sink=consumer, v1=v1
+    )
+    return number, consumer
+
+
+async def fetch(engine: Engine, queue: str = "q", messages: int = 1) -> list[Delivery]:
+    """Into the hands of a connection of its own."""
+    return await engine.fetch(queue, client="r", owner=object(), messages=messages)
+
+
+async def fetch_soon(engine: Engine, queue: str) -> Delivery:
+    """The first delivery of a queue that other tasks make and fill."""
+    async with asyncio.timeout(WAIT):
+        while True:
+            # Clients ask again, too, while RabbitMQ still starts the queue's replicas.
+            with suppress(Unavailable):
+                if engine.queue(queue) is not None and (got := await fetch(engine, queue)):
+                    return got[0]
+            await asyncio.sleep(0.002)

@@ -1,0 +1,75 @@
+"""Divides the suite into parts: the core, one for each extension, and the project's own checks.
+
+``--part NAME`` runs one part. A test belongs to the part that its folder is named after. A test in
+a folder of the core belongs to the core, unless it has the mark ``needs("cluster")``, or another
+extension's name: then it belongs to that extension.
+
+Tests that need an extension are left out where its folder has been deleted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from importlib.util import find_spec
+from pathlib import Path
+
+import pytest
+
+TESTS = Path(__file__).resolve().parents[1]
+PACKAGE = Path(find_spec("ciphermq").origin).parent
+
+BUILDS_ON = {
+    "amqp": (),
+    "cluster": (),
+    "kombu": (),
+    "proxy": ("amqp", "tables"),
+    "tables": (),
+    "v1": (),
+    "zmq": (),
+}
+"""Every extension, and the others without which it doesn't work."""
+
+PROJECT = ("manual", "project")
+"""The folders that check docs, benchmarks and the repository. They need every extension."""
+
+PARTS = ("core", *BUILDS_ON, "project")
+
+
+def part_of_folder(path: Path) -> str:
+    folder = path.relative_to(TESTS).parts[0] if TESTS in path.parents else ""
+    return folder if folder in BUILDS_ON else "project" if folder in PROJECT else "core"
+
+
+def is_installed(part: str) -> bool:
+    if part == "project":
+        return all(map(is_installed, BUILDS_ON))
+    return part == "core" or all(
+        (PACKAGE / name / "__init__.py").exists() for name in (part, *BUILDS_ON[part])
+    )
+
+
+def is_left_out(path: Path, wanted: str | None) -> bool:
+    """Whether nothing in this file or folder can be in the run, so that it needs no collecting."""
+    part = part_of_folder(path)
+    if part == "core":
+        return wanted == "project" and TESTS in path.parents
+    return not is_installed(part) or wanted not in {None, part}
+
+
+def needs(item: pytest.Item) -> list[str]:
+    return [name for mark in item.iter_markers("needs") for name in mark.args]
+
+
+def selected(items: Iterable[pytest.Item], wanted: str | None) -> list[pytest.Item]:
+    installed = set(filter(is_installed, BUILDS_ON))
+    kept = []
+    for item in items:
+        needed = needs(item)
+        if unknown := set(needed) - BUILDS_ON.keys():
+            raise pytest.UsageError(f"{item.nodeid} needs {unknown}, which is no extension")
+        part = part_of_folder(item.path)
+        if part == "core" and needed:
+            part = needed[0]
+        if installed.issuperset(needed) and wanted in {None, part}:
+            kept.append(item)
+    return kept

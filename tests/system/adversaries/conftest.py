@@ -1,0 +1,102 @@
+"""A real broker, honest clients, and `mallory`, who has a certificate of the same CA."""
+
+from __future__ import annotations
+
+import secrets
+import shutil
+from collections.abc import AsyncIterator, Iterator
+from contextlib import AsyncExitStack
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from ciphermq.cli.common import deployment as real
+from ciphermq.client import Client, connect
+from support.adversary_kit import Join
+from support.broker import Broker, running_broker
+from support.cluster_kit import Cluster
+from support.deployment import Deployment, make_deployment
+from support.postgres import Postgres, required_binaries
+from support.softhsm import PIN, SoftHsm, make_softhsm
+
+
+@pytest.fixture(scope="session")
+def template(tmp_path_factory: pytest.TempPathFactory) -> Deployment:
+    """What `deployment` is a copy of."""
+    return make_deployment(tmp_path_factory.mktemp("template"), ["alice", "bob", "mallory"])
+
+
+@pytest.fixture
+def deployment(template: Deployment, tmp_path: Path) -> Deployment:
+    made = real.Deployment(tmp_path / "deployment")
+    shutil.copytree(template.home, made.home)
+    return Deployment(made, made.open_authority(None), template.suite)
+
+
+@pytest.fixture
+async def broker(deployment: Deployment) -> AsyncIterator[Broker]:
+    async with running_broker(deployment) as broker:
+        yield broker
+
+
+@pytest.fixture
+async def join(deployment: Deployment, broker: Broker) -> AsyncIterator[Join]:
+    """``await join("alice")``: a client that is connected until the end of the test."""
+    async with AsyncExitStack() as stack:
+
+        async def join(name: str, url: str | None = None, **options: Any) -> Client:
+            options = {"close_timeout": 5.0, **options}
+            return await stack.enter_async_context(
+                connect(url or broker.url, identity=deployment.load(name), **options)
+            )
+
+        yield join
+
+
+@pytest.fixture
+async def alice(join: Join) -> Client:
+    """The sender."""
+    return await join("alice")
+
+
+@pytest.fixture
+async def bob(join: Join) -> Client:
+    """The receiver, with an inbox."""
+    client = await join("bob")
+    await client.register_key()
+    return client
+
+
+@pytest.fixture
+async def mallory(join: Join) -> Client:
+    """The adversary's own client, with an inbox."""
+    client = await join("mallory")
+    await client.register_key()
+    return client
+
+
+@pytest.fixture
+def hsm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> SoftHsm:
+    monkeypatch.setenv("CIPHERMQ_PIN", PIN)
+    return make_softhsm(tmp_path / "hsm", monkeypatch)
+
+
+@pytest.fixture(scope="module")
+def postgres() -> Iterator[Postgres]:
+    with Postgres(required_binaries()) as running:
+        yield running
+
+
+@pytest.fixture
+async def cluster(deployment: Deployment, postgres: Postgres, blue: Any) -> AsyncIterator[Cluster]:
+    """A server on RabbitMQ and PostgreSQL. The test's module imports RabbitMQ's fixtures."""
+    database = f"test_{secrets.token_hex(8)}"
+    await postgres.execute(f"CREATE DATABASE {database}")
+    with blue.vhost() as vhost:
+        server = Cluster(deployment, vhost, postgres, database)
+        await server.start()
+        try:
+            yield server
+        finally:
+            await server.stop()

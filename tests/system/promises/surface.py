@@ -1,0 +1,104 @@
+"""What programs and scripts can use of this package, as JSON on standard output.
+
+    cd tests/system/promises
+    PYTHONPATH=RELEASED/src ../../../.venv/bin/python -m surface > surface.json
+
+Seen are the public modules with their classes, functions and arguments, the commands with their
+options, the proxy's control words, and the keys of the broker's configuration.
+"""
+
+from __future__ import annotations
+
+import importlib
+import inspect
+import json
+from enum import Enum
+from typing import Any, get_args
+
+MODULES = ("ciphermq", "ciphermq.sync", "ciphermq.errors", "ciphermq.zmq", "ciphermq.zmq.asyncio")
+GIVEN = {"Batch", "Client", "Message", "Peer", "Receiver", "Relay", "Sender"}
+"""Classes that the library makes: programs only use them."""
+Surface = dict[str, Any]
+
+
+def surface() -> Surface:
+    """All of it: names, and below each what it takes."""
+    return {
+        "python": {f"{module}.{name}": _shape(value) for module, name, value in _public()},
+        "commands": _commands(),
+        "control": _control_words(),
+        "settings": _settings(),
+    }
+
+
+def _public() -> list[tuple[str, str, Any]]:
+    found = []
+    for module_name in MODULES:
+        module = importlib.import_module(module_name)
+        names = getattr(module, "__all__", None) or [n for n in vars(module) if n[0].isupper()]
+        found += [(module_name, name, getattr(module, name)) for name in sorted(names)]
+    return found
+
+
+def _shape(value: Any) -> Any:
+    if not inspect.isclass(value):
+        return _arguments(value) if callable(value) else None
+    made = issubclass(value, Enum | BaseException) or value.__name__ in GIVEN
+    members = {} if made else {"()": _arguments(value)}
+    for name in dir(value):
+        if name.startswith("_") or (issubclass(value, BaseException) and hasattr(Exception, name)):
+            continue
+        member = getattr(value, name)
+        members[name] = _arguments(member) if inspect.isroutine(member) else None
+    return members
+
+
+def _arguments(function: Any) -> list[str] | None:
+    """`name` of each argument, with ``=`` behind it when it may be left out."""
+    try:
+        parameters = inspect.signature(function).parameters.values()
+    except (TypeError, ValueError):
+        return None
+    stars = {inspect.Parameter.VAR_POSITIONAL: "*", inspect.Parameter.VAR_KEYWORD: "**"}
+    return [
+        stars.get(one.kind, "") + one.name + ("=" if one.default is not one.empty else "")
+        for one in parameters
+        if one.name != "self"
+    ]
+
+
+def _commands() -> Surface:
+    import typer
+
+    from ciphermq.cli.main import app
+
+    found = {}
+
+    def walk(path: str, command: Any) -> None:
+        options = {option for one in command.params for option in one.opts}
+        found[path] = sorted(option for option in options if option.startswith("-"))
+        for name, below in getattr(command, "commands", {}).items():
+            walk(f"{path} {name}", below)
+
+    walk("ciphermq", typer.main.get_command(app))
+    return found
+
+
+def _control_words() -> list[str]:
+    from ciphermq.proxy.control.commands import help_text
+
+    return [line.partition(" - ")[0] for line in help_text().splitlines()]
+
+
+def _settings() -> Surface:
+    from ciphermq.server.settings import ServerSettings
+
+    found = {}
+    for section, field in ServerSettings.model_fields.items():
+        models = (field.annotation, *get_args(field.annotation))  # itself, or one of a union
+        found[section] = sorted({key for one in models for key in getattr(one, "model_fields", ())})
+    return found
+
+
+if __name__ == "__main__":
+    print(json.dumps(surface(), indent=1, sort_keys=True))

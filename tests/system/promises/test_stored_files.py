@@ -1,0 +1,135 @@
+"""What users of released versions have stored opens, whole.
+
+The archives are what `make_stored.py` wrote with the released code. They are opened under a clock
+of their day, since certificates end.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import tarfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from ciphermq.testing.processes import free_port
+
+HERE = Path(__file__).parent
+ARCHIVES = sorted(HERE.glob("stored-*.tar.xz"))
+FIRST = "".join(f"first {n:02}\n" for n in range(40))
+SECOND = "".join(f"second {n:02}\n" for n in range(40))
+
+pytestmark = pytest.mark.skipif(not shutil.which("faketime"), reason="needs faketime")
+
+
+class Deployment:
+    """The stored files in a folder of their own, and today's commands on the clock of then."""
+
+    def __init__(self, folder: Path, archive: Path) -> None:
+        with tarfile.open(archive) as tar:
+            day = max(member.mtime for member in tar.getmembers())
+            tar.extractall(folder, filter="data")
+        self.port = free_port()
+        self.folder = folder
+        self.start = ["faketime", "-f", f"@{_text(day + 60)}", sys.executable, "-m"]
+        self.environment = {
+            **os.environ,
+            "TZ": "UTC",
+            "FAKETIME_DONT_FAKE_MONOTONIC": "1",
+            "CIPHERMQ_PASSPHRASE": "x",
+            "CIPHERMQ_HOME": "home",
+            "CIPHERMQ_SERVER__ADDRESS": f"127.0.0.1:{self.port}",
+        }
+        self.broker: subprocess.Popen[bytes] | None = None
+
+    def run(self, *words: str, broker: bool = True) -> str:
+        """One of today's commands; what it prints."""
+        url = ["--url", f"cmq://localhost:{self.port}"] if broker else []
+        ended = subprocess.run(
+            [*self.start, "ciphermq", *words, *url],
+            cwd=self.folder,
+            env=self.environment,
+            capture_output=True,
+            text=True,
+            timeout=60,
+        )
+        assert ended.returncode == 0, ended.stderr
+        return ended.stdout
+
+    def serve(self) -> None:
+        """Start today's broker on the stored directory."""
+        self.broker = subprocess.Popen(
+            [*self.start, "ciphermq", "server", "--config", "home/server/config.toml"],
+            cwd=self.folder,
+            env=self.environment,
+            stdout=subprocess.PIPE,
+            stderr=(self.folder / "broker.log").open("wb"),
+            start_new_session=True,
+        )
+        assert self.broker.stdout is not None
+        assert self.broker.stdout.readline(), (self.folder / "broker.log").read_text()
+
+
+def _text(seconds: float) -> str:
+    from datetime import UTC, datetime
+
+    return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%d %H:%M:%S")
+
+
+@pytest.fixture(params=ARCHIVES, ids=lambda path: path.name.split(".")[0])
+def stored(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Deployment]:
+    deployment = Deployment(tmp_path, request.param)
+    yield deployment
+    if deployment.broker is not None:
+        os.killpg(deployment.broker.pid, signal.SIGTERM)  # faketime passes no signal on
+        deployment.broker.communicate(timeout=30)  # until the broker itself has ended
+
+
+def test_all_that_waits_comes_once_and_in_order(stored: Deployment) -> None:
+    """Journal, catalog, Inbox, Outbox, identities and key records, in one run."""
+    stored.serve()
+    inbox = ("receive", "-i", "bob", "--inbox", "bob.inbox", "--raw", "--to", "got.txt")
+    stored.run(*inbox, "-n", "25")
+    assert (stored.folder / "got.txt").read_text() == FIRST
+    stored.run("send", "bob", "second.txt", "-i", "alice", "--outbox", "alice.outbox")
+    stored.run(*inbox, "-n", "40")
+    assert (stored.folder / "got.txt").read_text() == FIRST + SECOND
+    assert stored.run("receive", "jobs", "-i", "bob", "--raw", "-n", "40") == SECOND
+    bindings = json.loads(stored.run("exchanges", "bindings", "-i", "admin", "--json"))
+    assert {"exchange": "orders", "queue": "jobs", "routing_key": "eu.#"} in bindings
+
+
+def test_an_exported_identity_is_taken(stored: Deployment) -> None:
+    stored.run("identity", "import", "carol.identity", "--to", "carol", broker=False)
+    shown = stored.run("identity", "show", "carol", "--json", broker=False)
+    assert "carol" in shown
+
+
+def test_a_proxy_starts_with_its_saved_configuration(stored: Deployment) -> None:
+    proxy = subprocess.Popen(
+        [sys.executable, "-m", "ciphermq.proxy.main", "--control=c", "--config=proxy.toml"],
+        cwd=stored.folder,
+        stdout=subprocess.PIPE,
+    )
+    try:
+        assert proxy.stdout is not None
+        assert proxy.stdout.readline()
+
+        def say(*words: str) -> str:
+            command = [sys.executable, "-m", "ciphermq.proxy.ctl", "c", *words]
+            return subprocess.run(
+                command, cwd=stored.folder, capture_output=True, text=True, check=True
+            ).stdout
+
+        assert say("CONFIG", "DIFF") == ""
+        assert "with a space" in say("MAP", "PRINT")
+        assert say("BACKEND", "PRINT").count("\n") == 2
+    finally:
+        proxy.terminate()
+        proxy.wait(30)

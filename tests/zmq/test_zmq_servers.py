@@ -1,0 +1,171 @@
+"""Clients of several servers, and what a server says too late."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+
+import pytest
+from zmq_kit import SOON, anonymous, client, server
+
+import zmq
+from ciphermq.errors import ConnectionLost, UsageError, WaitTimeout
+from ciphermq.testing.processes import free_port
+from ciphermq.zmq import Timeouts, TlsDealer, TlsReq, TlsRouter
+from ciphermq.zmq import asyncio as looped
+from support.certificates import Certificates
+
+
+def nobody() -> str:
+    return f"tcp://127.0.0.1:{free_port()}"
+
+
+# --- several servers ------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("kind", [TlsReq, TlsDealer])
+def test_one_of_two_servers_answers_all(echo, dealer, kind: type[TlsDealer]) -> None:
+    first, second = echo(), echo()
+    alice = dealer(first.address, kind=kind)
+    alice.connect(second.address)
+    for number in range(4):
+        alice.send(b"%d" % number)
+        assert alice.recv(timeout=SOON) == b"alice%d" % number
+    assert (len(first.heard), len(second.heard)) == (4, 0)
+
+
+@pytest.mark.parametrize("kind", [TlsReq, TlsDealer])
+def test_another_server_is_found_when_the_first_is_away(echo, dealer, kind) -> None:
+    alice = dealer(nobody(), kind=kind)
+    alice.connect(nobody())
+    alice.connect(echo().address)
+    alice.send(b"anybody?")
+    assert alice.recv(timeout=SOON) == b"aliceanybody?"
+
+
+async def test_the_same_on_an_event_loop(echo, certificates: Certificates) -> None:
+    end = echo()
+    async with looped.TlsReq(client(certificates), server_name="localhost") as alice:
+        alice.connect(nobody())
+        alice.connect(end.address)
+        async with asyncio.timeout(SOON):
+            await alice.send(b"anybody?")
+            assert await alice.recv() == b"aliceanybody?"
+
+
+def test_a_request_that_is_sent_again_goes_to_the_other_server(echo, dealer) -> None:
+    first, second = echo(), echo()
+    alice = dealer(first.address, kind=TlsReq)
+    alice.connect(second.address)
+    alice.send(b"one")
+    assert alice.recv(timeout=SOON) == b"aliceone"
+    first.die()
+    alice.send(b"two")
+    with pytest.raises(WaitTimeout):
+        alice.recv(timeout=0.1)
+    alice.send(b"two")
+    assert alice.recv(timeout=SOON) == b"alicetwo"
+    assert len(second.heard) == 1
+
+
+def test_a_dealer_whose_server_died_goes_on_with_the_other(echo, dealer) -> None:
+    first, second = echo(), echo()
+    alice = dealer(first.address, times=Timeouts(keepalive=0.2))
+    alice.connect(second.address)
+    alice.send(b"one")
+    assert alice.recv(timeout=SOON) == b"aliceone"
+    first.die()
+    with pytest.raises(ConnectionLost, match="has been silent"):
+        alice.recv(timeout=SOON)
+    alice.send(b"two")
+    assert alice.recv(timeout=SOON) == b"alicetwo"
+
+
+def test_a_req_is_told_when_no_server_is_there(dealer) -> None:
+    alice = dealer(nobody(), kind=TlsReq, times=Timeouts(handshake=1.5))
+    alice.connect(nobody())
+    alice.send(b"anybody?")
+    with pytest.raises(WaitTimeout, match="did not finish the handshake"):
+        alice.recv(timeout=SOON)
+    assert alice.sessions > 1
+
+
+@pytest.mark.parametrize("address", ["nonsense", "tcp://127.0.0.1:port"])
+def test_a_second_address_that_is_none(dealer, address: str) -> None:
+    alice = dealer(nobody())
+    with pytest.raises(zmq.ZMQError):
+        alice.connect(address)
+
+
+# --- turns of a REQ -------------------------------------------------------------------------------
+
+
+def test_a_late_answer_takes_no_turn(certificates: Certificates, dealer) -> None:
+    with TlsRouter(server(certificates)) as router:
+        port = router.socket.bind_to_random_port("tcp://127.0.0.1")
+        alice = dealer(f"tcp://127.0.0.1:{port}", kind=TlsReq)
+        alice.send(b"slow")
+        with pytest.raises(WaitTimeout):
+            alice.recv(timeout=0.5)
+        slow, _ = router.recv(timeout=SOON)
+        alice.send(b"next")
+        router.send(slow, b"late")  # while the next one's handshake begins
+        router.flush()
+        answers: list[bytes] = []
+        thread = threading.Thread(target=lambda: answers.append(alice.recv(timeout=SOON)))
+        thread.start()
+        peer, question = router.recv(timeout=SOON)
+        router.send(peer, b"answer to " + question)
+        router.flush()
+        thread.join()
+        assert answers == [b"answer to next"]
+
+
+def test_a_late_answer_of_the_published_example_takes_no_turn(
+    certificates: Certificates, dealer
+) -> None:
+    tls = server(certificates, anonymous=True)
+    with TlsRouter(tls, bare=True) as router:
+        port = router.socket.bind_to_random_port("tcp://127.0.0.1")
+        address = f"tcp://127.0.0.1:{port}"
+        alice = dealer(address, kind=TlsReq, tls=anonymous(certificates), bare=True)
+        alice.send(b"slow")
+        with pytest.raises(WaitTimeout):
+            alice.recv(timeout=0.5)
+        slow, _ = router.recv(timeout=SOON)
+        router.send(slow, b"late")
+        router.flush()
+        assert alice.socket.poll(int(SOON * 1000))  # it is here, and nobody has looked at it
+        alice.send(b"next")
+        answers: list[bytes] = []
+        thread = threading.Thread(target=lambda: answers.append(alice.recv(timeout=SOON)))
+        thread.start()
+        peer, question = router.recv(timeout=SOON)
+        router.send(peer, b"answer to " + question)
+        router.flush()
+        thread.join()
+        assert answers == [b"answer to next"]
+
+
+def test_a_req_that_has_asked_nothing_waits_for_no_answer(echo, dealer) -> None:
+    alice = dealer(echo().address, kind=TlsReq)
+    for _ in range(2):
+        with pytest.raises(UsageError, match="has to send a request"):
+            alice.recv()
+        alice.send(b"question")
+        assert alice.recv(timeout=SOON) == b"alicequestion"
+
+
+async def test_nor_on_an_event_loop(certificates: Certificates) -> None:
+    alice = looped.TlsReq(client(certificates), server_name="localhost")
+    with pytest.raises(UsageError, match="has to send a request"):
+        await alice.recv()
+    alice.close()
+
+
+def test_options_of_a_req_may_be_set(dealer) -> None:
+    alice = dealer(nobody(), kind=TlsReq)
+    alice.socket.req_relaxed = True
+    alice.socket.setsockopt(zmq.REQ_RELAXED, 1)
+    alice.socket.sndhwm = 500
+    assert alice.socket.sndhwm == 500

@@ -1,0 +1,207 @@
+"""Blocking sockets that several threads share, and children that were forked with one."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from zmq_kit import SOON, client, server
+
+from ciphermq.errors import CipherMQError, UsageError, WaitTimeout
+from ciphermq.zmq import TlsDealer, TlsReq, TlsRouter
+from ciphermq.zmq import asyncio as looped
+from ciphermq.zmq.protocol import limits
+from support.certificates import Certificates
+
+
+@pytest.fixture
+def router(certificates: Certificates) -> Iterator[TlsRouter]:
+    with TlsRouter(server(certificates)) as made:
+        yield made
+
+
+def bound(router: TlsRouter) -> str:
+    return f"tcp://127.0.0.1:{router.socket.bind_to_random_port('tcp://127.0.0.1')}"
+
+
+# --- threads --------------------------------------------------------------------------------------
+
+
+def pool(router: TlsRouter) -> None:
+    """One thread receives, others answer."""
+    with ThreadPoolExecutor(4) as workers, contextlib.suppress(UsageError):
+        while True:
+            peer, question = router.recv()
+            workers.submit(router.send, peer, question)
+
+
+def each(router: TlsRouter) -> None:
+    """Each thread receives and answers."""
+
+    def serve() -> None:
+        with contextlib.suppress(UsageError):
+            while True:
+                peer, question = router.recv()
+                router.send(peer, question)
+
+    threads = [threading.Thread(target=serve) for _ in range(5)]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+
+
+@pytest.mark.parametrize("serve", [pool, each])
+def test_answers_of_other_threads_do_not_wait(
+    router, dealer, monkeypatch, serve: Callable[[TlsRouter], None]
+) -> None:
+    address = bound(router)
+    serving = threading.Thread(target=serve, args=(router,))
+    serving.start()
+    alice = dealer(address, kind=TlsReq)
+    alice.send(b"hello")
+    assert alice.recv(timeout=SOON) == b"hello"
+    monkeypatch.setattr(limits, "ZMQ_TICK", 2 * SOON)  # nobody looks by himself
+    time.sleep(0.5)  # until all have seen it
+    for number in range(20):
+        alice.send(b"%d" % number)
+        assert alice.recv(timeout=SOON) == b"%d" % number
+    router.close()
+    serving.join(SOON)
+    assert not serving.is_alive()
+
+
+def test_threads_that_only_wait_let_each_other_sleep(router) -> None:
+    bound(router)
+    threads = [
+        threading.Thread(target=pytest.raises, args=(UsageError, router.recv)) for _ in range(10)
+    ]
+    for thread in threads:
+        thread.start()
+    time.sleep(0.2)
+    began = time.process_time()
+    time.sleep(1.0)
+    assert time.process_time() - began < 0.5
+    router.close()
+    for thread in threads:
+        thread.join(SOON)
+        assert not thread.is_alive()
+
+
+def test_who_stands_in_line_waits_no_longer_than_he_wants(router, monkeypatch) -> None:
+    monkeypatch.setattr(limits, "ZMQ_TICK", 2 * SOON)
+    bound(router)
+    waiting = threading.Thread(target=pytest.raises, args=(UsageError, router.recv))
+    waiting.start()
+    began = time.monotonic()
+    with pytest.raises(WaitTimeout):
+        router.recv(timeout=0.1)
+    assert time.monotonic() - began < SOON
+    router.close()
+    waiting.join(SOON)
+    assert not waiting.is_alive()
+
+
+@pytest.mark.parametrize("waits", [True, False])
+def test_a_signal_may_close_a_socket(router, waits: bool) -> None:
+    bound(router)
+    before = signal.signal(signal.SIGUSR1, lambda *_: router.close())
+    try:
+        if waits:
+            threading.Timer(0.2, os.kill, (os.getpid(), signal.SIGUSR1)).start()
+        else:
+            signal.raise_signal(signal.SIGUSR1)
+        with pytest.raises(UsageError, match="this socket is closed"):
+            router.recv(timeout=SOON)
+    finally:
+        signal.signal(signal.SIGUSR1, before)
+    assert router.socket.closed
+
+
+# --- forks ----------------------------------------------------------------------------------------
+
+
+def in_child(work: Callable[[], object]) -> str:
+    """What `work` raises, or returns, in a child that is forked."""
+    reader, writer = os.pipe()
+    if (child := os.fork()) == 0:
+        try:
+            said = repr(work())
+        except CipherMQError as error:
+            said = f"{type(error).__name__}: {error}"
+        except BaseException as error:  # noqa: BLE001 - the child must not go on as a test
+            said = f"another error: {error!r}"
+        os.write(writer, said.encode())
+        os._exit(0)
+    os.close(writer)
+    with os.fdopen(reader, "rb") as found:
+        text = found.read().decode()
+    os.waitpid(child, 0)
+    return text
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+@pytest.mark.parametrize("kind", [TlsDealer, TlsReq])
+def test_a_client_of_before_a_fork_says_so(echo, dealer, kind: type[TlsDealer]) -> None:
+    alice = dealer(echo().address, kind=kind)
+    alice.send(b"one")
+    assert alice.recv(timeout=SOON) == b"aliceone"
+    for call in (lambda: alice.send(b"x"), alice.recv, alice.flush):
+        said = in_child(call)
+        assert "UsageError: this socket belongs to process" in said
+        assert "after the fork" in said
+    assert in_child(alice.close) == "None"
+    alice.send(b"two")  # its parent's session has noticed nothing
+    assert alice.recv(timeout=SOON) == b"alicetwo"
+    assert alice.sessions == 1
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_a_server_of_before_a_fork_says_so(router, dealer) -> None:
+    alice = dealer(bound(router))
+    alice.send(b"one")
+    peer, _ = router.recv(timeout=SOON)
+    waiting = threading.Thread(target=router.recv)  # has the lock when the child is forked
+    waiting.start()
+    while not router._lock.locked():
+        time.sleep(0.01)
+    for call in (lambda: router.send(peer, b"x"), router.recv, lambda: router.end(peer)):
+        assert "UsageError: this socket belongs to process" in in_child(call)
+    assert in_child(router.close) == "None"
+    alice.send(b"two")
+    waiting.join(SOON)
+    router.send(peer, b"answer")
+    assert alice.recv(timeout=SOON) == b"answer"
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_a_child_makes_sockets_of_its_own(echo, dealer, certificates: Certificates) -> None:
+    end = echo()
+    dealer(end.address).send(b"parent")
+
+    def ask() -> bytes:
+        with TlsReq(client(certificates), server_name="localhost") as alice:
+            alice.connect(end.address)
+            alice.send(b"child")
+            return alice.recv(timeout=SOON)
+
+    assert in_child(ask) == repr(b"alicechild")
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+async def test_a_socket_of_a_loop_says_so_too(certificates: Certificates) -> None:
+    alice = looped.TlsDealer(client(certificates), server_name="localhost")
+
+    def call() -> None:
+        with contextlib.suppress(StopIteration):
+            alice.recv().send(None)
+
+    assert "UsageError: this socket belongs to process" in in_child(call)
+    assert in_child(alice.close) == "None"
+    alice.close()
