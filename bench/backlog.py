@@ -23,13 +23,13 @@ import uvloop
 
 from bench import machine
 from bench.waiting import PAYLOAD, QUEUE, RawClient, journal_seconds, size_of, template
-from ciphermq._common import limits
 from ciphermq.protocol import ids
 from ciphermq.server.broker import Broker
 from ciphermq.server.broker.payloads import UnfinishedPayload
 from ciphermq.server.broker.queues import StoredBatch
 from ciphermq.server.broker.records import BatchRecord, RecordKind, encode
 from ciphermq.server.broker.state import Sealed
+from ciphermq.server.context import MAX_PENDING_BYTES
 from ciphermq.server.journal import Journal
 from ciphermq.testing.processes import CommandProcess, TemporaryDeployment, free_port
 
@@ -117,7 +117,7 @@ def _fill(stage: TemporaryDeployment, messages: int) -> None:
         journal.append(RecordKind.BATCH, encode(record), before + batch_id + after)
         if number % 1024 == 0:
             now_ms = time.time_ns() // 1_000_000
-            while journal.pending_bytes > limits.MAX_PENDING_BYTES:
+            while journal.pending_bytes > MAX_PENDING_BYTES:
                 time.sleep(0.01)
     journal.close()
 

@@ -18,7 +18,6 @@ from api_reference import api_page
 from limit_reference import limits_section
 
 from ciphermq import errors
-from ciphermq._common import limits
 from ciphermq._common.http.metrics import Family, full_name
 from ciphermq.cli.common import errors as endings
 from ciphermq.cli.main import app
@@ -32,6 +31,7 @@ from ciphermq.proxy.control.parser import KINDS
 from ciphermq.proxy.model import ProxyTimeouts
 from ciphermq.proxy.stats import metrics
 from ciphermq.server import metrics as broker_metrics
+from ciphermq.server.metrics import HTTP_METRIC_QUEUES
 from ciphermq.server.settings.server import sections
 from ciphermq.server.settings.values import Address
 
@@ -513,7 +513,7 @@ def monitoring_page() -> str:
 
 _BROKER_METRICS = f"""\
 Totals begin at 0 when the broker starts. Metrics with the label `queue` exist for the first
-{limits.HTTP_METRIC_QUEUES:,} queues, and for none with `http.names = false`; the others cover all
+{HTTP_METRIC_QUEUES:,} queues, and for none with `http.names = false`; the others cover all
 queues.
 
 """

@@ -2,7 +2,8 @@
 
 A limit is a public, annotated number at the top level of a module, followed by a docstring that
 gives its reason. Every such number in a `limits.py` is a limit. In other modules its name must
-match `LIMIT_NAME`, which leaves out protocol constants such as reply codes.
+match `LIMIT_NAME`, or its line end with ``# limit``. That leaves out protocol constants such as
+reply codes.
 """
 
 from __future__ import annotations
@@ -30,6 +31,13 @@ SECTIONS = {
     "ciphermq.client": "The client",
     "ciphermq.cluster": "The cluster",
     "ciphermq.server": "The broker",
+    "ciphermq.protocol.cmq2": "Frames and connections",
+    "ciphermq.protocol": "The sealed batch",
+    "ciphermq.crypto": "Key records and certificates",
+    "ciphermq.transport": "Frames and connections",
+    "ciphermq.tables": "Hash tables in mapped files",
+    "ciphermq._common.audit": "The audit trail",
+    "ciphermq._common.http": "Metrics, health checks and the page",
     "ciphermq": "Other limits",
 }
 """The heading for a package's limits; the first match counts. The core's `_common/limits.py` has
@@ -49,17 +57,19 @@ class Limit(NamedTuple):
 def _limits_in(path: Path) -> Iterator[Limit]:
     module = ".".join(path.relative_to(PACKAGE.parent).with_suffix("").parts)
     source = path.read_text(encoding="utf-8")
+    lines = source.splitlines()
     section = next(title for name, title in SECTIONS.items() if module.startswith(f"{name}."))
     headings = [
         (number, line.strip("# -"))
-        for number, line in enumerate(source.splitlines(), 1)
+        for number, line in enumerate(lines, 1)
         if module == "ciphermq._common.limits" and line.startswith("# ---")
     ]
     body = ast.parse(source).body
     for node, following in zip(body, [*body[1:], None], strict=False):
         if not isinstance(node, ast.AnnAssign) or (name := ast.unparse(node.target)) in UNITS:
             continue
-        if path.name != "limits.py" and not LIMIT_NAME.fullmatch(name):
+        is_marked = lines[node.lineno - 1].endswith("# limit")
+        if not (path.name == "limits.py" or is_marked or LIMIT_NAME.fullmatch(name)):
             continue
         value = getattr(importlib.import_module(module), name)
         if not isinstance(value, int | float):
@@ -73,7 +83,7 @@ def _limits_in(path: Path) -> Iterator[Limit]:
 
 def collect() -> list[Limit]:
     """Return every limit of the package, those of the core's `_common/limits.py` first."""
-    core = PACKAGE / "limits.py"
+    core = PACKAGE / "_common" / "limits.py"
     paths = sorted(PACKAGE.rglob("*.py"), key=lambda path: (path != core, path))
     return [limit for path in paths for limit in _limits_in(path)]
 

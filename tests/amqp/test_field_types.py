@@ -11,7 +11,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ciphermq._common import limits
 from ciphermq.amqp import property_list
 from ciphermq.amqp.property_values import MOST_DEPTH
 from ciphermq.errors import BodyRefused, RuleNotTaken, UsageError
@@ -115,7 +114,9 @@ def test_both_ends_have_the_same_limits(ends: Ends, monkeypatch: pytest.MonkeyPa
     assert not ends.is_sealed_and_opens(nested(MOST_DEPTH + 1))
     assert not ends.is_sealed_and_opens(b"\x20\0" + sized(b"", text("a") + b"?"))
     assert ends.is_sealed_and_opens(property_list.encode({"headers": {"a": "x" * 100_000}}))
-    monkeypatch.setattr(limits, "AMQP_MESSAGE", 1000)  # the body fits, but not with its seal
+    monkeypatch.setattr(
+        "ciphermq.amqp.limits.AMQP_MESSAGE", 1000
+    )  # the body fits, but not with its seal
     assert not ends.is_sealed_and_opens(b"\0\0")
     with pytest.raises(UsageError):
         ends.sealer.seal(b"1")

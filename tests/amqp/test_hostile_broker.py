@@ -6,9 +6,9 @@ import re
 
 import pytest
 
-from ciphermq._common import limits
 from ciphermq.amqp import format as amqp_format
 from ciphermq.amqp import property_list
+from ciphermq.amqp.limits import AMQP_MESSAGE
 from ciphermq.errors import CipherMQError
 from ciphermq.proxy.sealing import frames
 from support.sealed_amqp import Company
@@ -204,7 +204,7 @@ def test_a_broker_chooses_no_consumer_tag(company: Company) -> None:
     assert re.search(rb"ciphermq-[\w-]{22}", billing.client(consume))
 
 
-@pytest.mark.parametrize("size", [limits.AMQP_MESSAGE + 1, 2**63])
+@pytest.mark.parametrize("size", [AMQP_MESSAGE + 1, 2**63])
 def test_a_message_that_is_too_large(company: Company, size: int) -> None:
     billing = Session(company, "billing")
     billing.consume("billing")

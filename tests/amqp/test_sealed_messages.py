@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from ciphermq import amqp
-from ciphermq._common import limits
 from ciphermq.amqp import format as amqp_format
 from ciphermq.amqp import property_list
+from ciphermq.amqp.opener import AMQP_KEY_SPAN
 from ciphermq.errors import (
     BadSignature,
     BatchError,
@@ -159,7 +159,7 @@ def test_former_receivers_cannot_write_later_messages(
 ) -> None:
     sealer = company.sealer()
     key = sealer.renew()
-    late = key.created_ms + (limits.AMQP_KEY_SPAN + 10) * 1000
+    late = key.created_ms + (AMQP_KEY_SPAN + 10) * 1000
     body = key.seal(late, amqp_format.route(b"", b""), b"\0\0", b"1")
     real = time.time_ns
     monkeypatch.setattr(time, "time_ns", lambda: real() + 4000 * 10**9)

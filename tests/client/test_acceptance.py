@@ -101,7 +101,7 @@ async def test_senders_by_group(
 async def test_a_message_waits_while_the_record_of_its_senders_group_cant_be_had(
     broker: Broker, alice: Client, bob: Client, monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
-    monkeypatch.setattr(limits, "GROUP_KEY_PAUSE", 0.001)
+    monkeypatch.setattr("ciphermq.client.receiving.unseal.GROUP_KEY_PAUSE", 0.001)
     await alice.register_key()
     await bob.declare_queue("jobs", max_tries=2)
     await alice.sender("bob", queue="jobs").send("x")
@@ -264,7 +264,7 @@ def test_without_async(deployment: Deployment) -> None:
 async def test_a_batch_for_a_strangers_group_ends_in_the_dead_letters(
     broker: Broker, alice: Client, bob: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "GROUP_KEY_PAUSE", 0.001)
+    monkeypatch.setattr("ciphermq.client.receiving.unseal.GROUP_KEY_PAUSE", 0.001)
     await alice.register_key()
     wrap = groups._member
     monkeypatch.setattr(

@@ -10,12 +10,13 @@ from hypothesis import strategies as st
 
 from ciphermq._common import limits
 from ciphermq.client.connection.reconnect import Backoff
+from ciphermq.client.receiving.credit import FIRST_CREDIT
 from ciphermq.client.receiving.deliveries import CreditWindow
 
 
 def test_small_messages_are_prefetched_by_count() -> None:
     credit = CreditWindow(4096)
-    assert credit.open() == limits.FIRST_CREDIT
+    assert credit.open() == FIRST_CREDIT
     credit.delivered(64, 64 * 100)
     assert credit.top_up() == 4096 - 64
     credit.delivered(4000, 4000 * 100)

@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 
 from ciphermq._common import limits
 from ciphermq.client.identity import bundle, enrol, view
+from ciphermq.client.identity.bundle import MAX_IDENTITY_FILE, MAX_IDENTITY_PARTS
 from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.keystore import armour
 from ciphermq.crypto.keystore.passphrase import CHEAP
@@ -346,8 +347,8 @@ def test_what_is_too_large(alice: Path) -> None:
     with pytest.raises(IdentityError, match=r"key\.pem in the file has 65537 bytes"):
         bundle.unpack(text)
     with pytest.raises(IdentityError, match="an identity at most"):
-        bundle.unpack(b" " * (limits.MAX_IDENTITY_FILE + 1))
-    many = {f"sealing/{index:032x}.key": b"" for index in range(limits.MAX_IDENTITY_PARTS)}
+        bundle.unpack(b" " * (MAX_IDENTITY_FILE + 1))
+    many = {f"sealing/{index:032x}.key": b"" for index in range(MAX_IDENTITY_PARTS)}
     crowded = msgspec.structs.replace(exported, files={**exported.files, **many})
     text = armour.armour("CIPHERMQ IDENTITY", msgspec.msgpack.encode(crowded))
     with pytest.raises(IdentityError, match="is damaged"):

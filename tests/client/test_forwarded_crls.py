@@ -16,9 +16,14 @@ from ciphermq.client.identity import enrol
 from ciphermq.client.identity.files import IdentitySettings
 from ciphermq.client.sending import sealing
 from ciphermq.client.sending.batching import bodies
-from ciphermq.client.sending.crl_forwarding import CrlForwarding, announced_numbers, is_forwarded
+from ciphermq.client.sending.crl_forwarding import (
+    MAX_PASSED_CRL,
+    CrlForwarding,
+    announced_numbers,
+    is_forwarded,
+)
 from ciphermq.errors import BadRequest, KeyRecordRevoked, TlsFailed
-from ciphermq.protocol.body import NUMBER_HEADER, Body, decode
+from ciphermq.protocol.body import MAX_HEADERS, NUMBER_HEADER, Body, decode
 from ciphermq.protocol.cmq2 import frames
 from ciphermq.protocol.message import OutgoingMessage
 from support.broker import Broker
@@ -55,7 +60,7 @@ def test_a_full_batch_has_room_for_a_list() -> None:
     messages = [b"x" * 1000] * limits.MAX_BATCH_MESSAGES
     full, *_ = bodies(messages)
     assert len(full.data) > limits.SEND_BATCH - 2000
-    assert full.with_list(bytes(limits.MAX_PASSED_CRL)) is not None
+    assert full.with_list(bytes(MAX_PASSED_CRL)) is not None
 
 
 def test_it_goes_again_after_1_2_4_batches_and_each_day(deployment: Deployment) -> None:
@@ -78,7 +83,7 @@ def test_it_goes_again_after_1_2_4_batches_and_each_day(deployment: Deployment) 
 
 def test_a_batch_without_room_for_it_is_not_counted(deployment: Deployment) -> None:
     crls, forwarding = deployment.load("alice").verifier.revocation_lists, CrlForwarding()
-    full = Body.of([OutgoingMessage(b"", {str(n): "" for n in range(limits.MAX_HEADERS)})])
+    full = Body.of([OutgoingMessage(b"", {str(n): "" for n in range(MAX_HEADERS)})])
     for _ in range(2):
         assert forwarding.add_to(full, ["bob"], crls, 0) is full
     later = forwarding.add_to(Body.of_payloads([b"x"], 0), ["bob"], crls, 0)
@@ -92,7 +97,7 @@ def test_a_list_that_hides_nothing_or_is_too_long_stays(
         deployment.load(name).verifier.revocation_lists for name in ("bob", "alice")
     )
     assert (is_forwarded(empty), is_forwarded(crl)) == (False, True)
-    monkeypatch.setattr(limits, "MAX_PASSED_CRL", 100)
+    monkeypatch.setattr("ciphermq.client.sending.crl_forwarding.MAX_PASSED_CRL", 100)
     assert not is_forwarded(crl)
 
 

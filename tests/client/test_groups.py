@@ -287,7 +287,7 @@ async def test_a_key_that_a_sender_invented(
     shop: Client,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(limits, "GROUP_KEY_PAUSE", 0.01)
+    monkeypatch.setattr("ciphermq.client.receiving.unseal.GROUP_KEY_PAUSE", 0.01)
     group = await alice.groups.create(GROUP, ["bob"])
     invented = GroupKey.create(group.suite).opener()
     wrong = ReceiverKey(GROUP, invented.key_id, invented.suite, invented.public_key)

@@ -14,6 +14,7 @@ from ciphermq.client.identity.files import IdentitySettings
 from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.keystore.passphrase import CHEAP
 from ciphermq.crypto.pki.authority import Authority
+from ciphermq.crypto.pki.profiles import CRL_LIFETIME
 from ciphermq.errors import (
     CertificateError,
     ClockWrong,
@@ -144,7 +145,7 @@ def test_it_warns_for_thirty_days(deployment: Deployment) -> None:
     loaded, soon = Identity.load(path), now_ms() + 340 * DAY_MS
     assert loaded.warnings(soon)[0].startswith("the certificate of 'carol' expires in 2")
     assert files.warnings(path, soon) == loaded.warnings(soon)
-    later = now_ms() + limits.CRL_LIFETIME * 1000 - 9 * DAY_MS
+    later = now_ms() + CRL_LIFETIME * 1000 - 9 * DAY_MS
     assert any("revocation list 1 expires" in sentence for sentence in loaded.warnings(later))
 
 

@@ -10,6 +10,7 @@ import pytest
 
 from ciphermq._common import limits
 from ciphermq.client import Client, Inbox, Message, Outbox
+from ciphermq.client.identity.identity import KEY_RECORD_LIFETIME
 from ciphermq.client.receiving import unseal
 from ciphermq.errors import ClockWrong, WaitTimeout
 from support.broker import Broker
@@ -24,7 +25,7 @@ async def test_who_is_away_can_be_sent_to(
 ) -> None:
     """For as long as the receiver's certificate lasts, but for the days of the last renewal."""
     record = await bob.register_key()
-    last = min(limits.CERTIFICATE_LIFETIME, limits.KEY_RECORD_LIFETIME) - limits.DAY
+    last = min(limits.CERTIFICATE_LIFETIME, KEY_RECORD_LIFETIME) - limits.DAY
     alice.identity.verifier.use_crl = lambda *_, **__: None  # type: ignore[method-assign]
     monkeypatch.setattr("ciphermq.crypto.pki.crl.RevocationList.check_current", lambda *_: None)
     verified = alice.identity.accept(record, "bob", now_ms() + last * 1000)
@@ -35,7 +36,7 @@ async def test_a_sender_is_told_in_time_that_a_key_ends(
     monkeypatch: pytest.MonkeyPatch, alice: Client, bob: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     bob.identity.keys.new_record(bob.identity.signer, "bob", now_ms(), now_ms() + 10 * DAY_MS)
-    monkeypatch.setattr("ciphermq._common.limits.KEY_RECORD_RENEWAL", 0)
+    monkeypatch.setattr("ciphermq.client.identity.sealing_keys.KEY_RECORD_RENEWAL", 0)
     monkeypatch.setattr(bob.identity, "key_record", lambda _: _newest(bob))
     await bob.register_key()
     await alice.sender("bob").send(b"x")
@@ -80,8 +81,8 @@ async def test_a_clock_that_jumps_sends_nothing_to_the_dead_letters(
 async def test_a_full_disk_costs_no_message_its_tries(
     monkeypatch: pytest.MonkeyPatch, alice: Client, bob: Client, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr("ciphermq._common.limits.REQUEUE_PAUSE_FIRST", 0.01)
-    monkeypatch.setattr("ciphermq._common.limits.REQUEUE_PAUSE_MOST", 0.01)
+    monkeypatch.setattr("ciphermq.client.receiving.handling.REQUEUE_PAUSE_FIRST", 0.01)
+    monkeypatch.setattr("ciphermq.client.receiving.handling.REQUEUE_PAUSE_MOST", 0.01)
     own = sqlite3.connect(tmp_path / "app.db")
     own.execute("CREATE TABLE effects (x)")
     inbox, calls = Inbox(own), 0
@@ -109,7 +110,7 @@ async def test_a_clock_that_jumps_loses_nothing_from_an_outbox(
     monkeypatch: pytest.MonkeyPatch, alice: Client, bob: Client, tmp_path: Path
 ) -> None:
     """What is sealed with a date of the future, the broker refuses for good."""
-    monkeypatch.setattr("ciphermq._common.limits.OUTBOX_HOLD", 0.05)
+    monkeypatch.setattr("ciphermq.client.sending.relay.OUTBOX_HOLD", 0.05)
     await alice.sender("bob").send(b"while they agree")
     with Outbox(tmp_path / "outbox.db") as outbox:
         async with alice.relay(outbox) as relay:

@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ciphermq._common import limits
 from ciphermq.client.identity import sealing_keys
-from ciphermq.client.identity.sealing_keys import SealingKeys
+from ciphermq.client.identity.identity import KEY_RECORD_LIFETIME
+from ciphermq.client.identity.sealing_keys import KEY_RECORD_RENEWAL, SealingKeys
 from ciphermq.errors import IdentityError, PassphraseError
 from ciphermq.protocol import keyrecord
 from ciphermq.protocol.keyrecord import KeyRecord
@@ -19,8 +19,8 @@ from ciphermq.protocol.suites import Suite
 from support.sealing import DAY_MS, NOW_MS, MemoryAuthority, Party
 
 BOB = MemoryAuthority().party("bob")
-LIFE_MS = limits.KEY_RECORD_LIFETIME * 1000
-RENEWAL_MS = limits.KEY_RECORD_RENEWAL * 1000
+LIFE_MS = KEY_RECORD_LIFETIME * 1000
+RENEWAL_MS = KEY_RECORD_RENEWAL * 1000
 
 
 @pytest.fixture

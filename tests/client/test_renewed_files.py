@@ -11,7 +11,6 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from ciphermq._common import limits
 from ciphermq.client import Client, connect
 from ciphermq.client.identity import enrol, files
 from ciphermq.client.identity.identity import Identity
@@ -202,7 +201,7 @@ async def test_who_is_revoked_tries_on_and_says_why(deployment: Deployment) -> N
 async def test_a_disk_that_fails_once_does_not_end_the_hourly_look(
     deployment: Deployment, broker: Broker, join, monkeypatch, caplog
 ) -> None:
-    monkeypatch.setattr(limits, "CLIENT_ROUND", 0.05)
+    monkeypatch.setattr("ciphermq.client.context.CLIENT_ROUND", 0.05)
     alice = await join("alice")
     lock = deployment.identity("alice") / files.LOCK
     lock.unlink(missing_ok=True)

@@ -14,21 +14,21 @@ from typing import Any
 
 import pytest
 
-from ciphermq._common import limits
 from ciphermq.client import Client
 from ciphermq.client.payloads import content
 from ciphermq.client.payloads.reader import SourceReader
+from ciphermq.client.payloads.record import PAYLOAD_PIECE
 from ciphermq.client.sending import sender
 from ciphermq.errors import UsageError
 from support.broker import Broker
 
-SIZE = 5 * limits.PAYLOAD_PIECE
+SIZE = 5 * PAYLOAD_PIECE
 
 
 @pytest.fixture
 def large(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A file that goes in chunks, and of which a sender has read only a part at its first one."""
-    monkeypatch.setattr(sender, "_SURELY_LARGE", limits.PAYLOAD_PIECE)
+    monkeypatch.setattr(sender, "_SURELY_LARGE", PAYLOAD_PIECE)
     (tmp_path / "file").write_bytes(b"o" * SIZE)
     return tmp_path / "file"
 

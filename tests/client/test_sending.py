@@ -12,6 +12,8 @@ import pytest
 
 from ciphermq._common import limits
 from ciphermq.client import Client, Receiver, Sender
+from ciphermq.client.sending.publisher import SEND_WINDOW_BYTES
+from ciphermq.client.sending.sender import SEND_BUFFER
 from ciphermq.errors import (
     BatchTooLarge,
     CertificateError,
@@ -567,8 +569,8 @@ async def test_who_sends_faster_than_the_broker_stores_must_wait(
         await broker.until(lambda _: len(posted) >= 16)
         await asyncio.sleep(0.3)
         # What waits in the sender, what is on its way, and the one batch that it had sealed.
-        sent = limits.SEND_WINDOW_BYTES // 1_000_000 + 1
-        assert len(posted) <= limits.SEND_BUFFER // 1_000_000 + sent + 1
+        sent = SEND_WINDOW_BYTES // 1_000_000 + 1
+        assert len(posted) <= SEND_BUFFER // 1_000_000 + sent + 1
         assert not posting.done()
         proxy.answers = True
         proxy.cut()

@@ -18,6 +18,8 @@ from ciphermq.errors import BadRequest, NotFound, PreconditionFailed, ResourceLi
 from ciphermq.protocol.envelope import MAX_TIME_MS
 from ciphermq.protocol.topology import Binding, ExchangeSpec, ExchangeType, QueueSpec
 from ciphermq.server.broker.exchanges import TopicMatcher
+from ciphermq.server.broker.state import MAX_TARGETS
+from ciphermq.server.broker.topology import MAX_QUEUE_TTL
 from support.engine_kit import batch, consume, fetch
 from support.rabbitmq import Vhost
 from support.rabbitmq_kit import blue, options, postgres, rabbitmq, rabbitmq_shared, topology, vhost
@@ -161,7 +163,7 @@ async def test_any_limit_expiry_and_delay_works(engine: RabbitEngine) -> None:
     edges = [128, 2**15, 2**16, 2**31 - 1, 2**31, 2**32 - 1, 2**32]
     for edge in [*edges, limits.MAX_QUEUE_BYTES - 1]:
         most = min(edge, limits.MAX_QUEUE_MESSAGES - 1)
-        ttl_ms = min(max(edge, 2**31 - 1), int(limits.MAX_QUEUE_TTL) * 1000)
+        ttl_ms = min(max(edge, 2**31 - 1), int(MAX_QUEUE_TTL) * 1000)
         spec = QueueSpec(f"q{edge}", max_messages=most, max_bytes=max(edge, 2**15), ttl_ms=ttl_ms)
         await engine.declare_queue(spec)
         await engine.publish(batch(spec.name))
@@ -181,7 +183,7 @@ async def test_any_limit_expiry_and_delay_works(engine: RabbitEngine) -> None:
 async def test_more_queue_names_than_fit_a_header_are_refused(engine: RabbitEngine) -> None:
     """The queues need not exist: RabbitMQ would close the connection before it looks."""
     await engine.declare_queue(QueueSpec("q"))
-    many = ["q", *(f"{number:0250}" for number in range(limits.MAX_TARGETS - 1))]
+    many = ["q", *(f"{number:0250}" for number in range(MAX_TARGETS - 1))]
     for due_ms in 0, now_ms() + YEAR_MS:
         with pytest.raises(ResourceLimit):
             await engine._publishes.publish(batch(due_ms=due_ms), many)

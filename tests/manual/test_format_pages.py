@@ -18,6 +18,7 @@ from ciphermq.client.identity import files
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.identity.sealing_keys import SealingKeysState
 from ciphermq.client.identity.trust import KnownClient, TrustFile, _TrustContent
+from ciphermq.protocol.body import MAX_HEADERS
 from ciphermq.protocol.envelope import HeaderTemplate, ReceiverRef
 from ciphermq.protocol.suites import Suite
 
@@ -44,7 +45,7 @@ def test_the_limits() -> None:
         limits.MAX_HEADER_P,
         limits.MAX_NAME,
         limits.MAX_PLAINTEXT,
-        limits.MAX_HEADERS,
+        MAX_HEADERS,
         limits.MAX_PROPERTIES,
         limits.MAX_CHAIN,
         limits.MAX_SIGNATURE,

@@ -6,7 +6,6 @@ import ast
 import re
 import subprocess
 import tokenize
-from collections import Counter
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
@@ -14,7 +13,6 @@ from pathlib import Path
 import pytest
 
 from ciphermq import errors
-from ciphermq._common import limits
 
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGE = ROOT / "src" / "ciphermq"
@@ -153,32 +151,6 @@ def test_every_error_a_caller_may_catch_is_in_the_tree() -> None:
         and any(ast.unparse(base).rpartition(".")[2] in vars(errors) for base in node.bases)
     ]
     assert elsewhere == []
-
-
-def test_every_limit_has_its_reason() -> None:
-    body = ast.parse((PACKAGE / "limits.py").read_text()).body
-    bare = {
-        ast.unparse(node.target)
-        for node, after in zip(body, [*body[1:], None], strict=True)
-        if isinstance(node, ast.AnnAssign) and not isinstance(after, ast.Expr)
-    }
-    assert bare == {"KIB", "MIB", "DAY"}
-
-
-def test_limits_are_positive_numbers() -> None:
-    for name, value in vars(limits).items():
-        if name.isupper():
-            assert isinstance(value, int | float), name
-            assert value > 0, name
-
-
-def test_every_limit_is_used() -> None:
-    """A limit nobody checks is a promise nobody keeps."""
-    text = "".join(path.read_text() for path in modules() if path != PACKAGE / "limits.py")
-    used = set(re.findall(r"\blimits\.(\w+)", text))
-    own = Counter(re.findall(r"\w+", (PACKAGE / "limits.py").read_text()))
-    names = [name for name in vars(limits) if name.isupper()]
-    assert [name for name in names if name not in used and own[name] < 2] == []
 
 
 @pytest.mark.parametrize(

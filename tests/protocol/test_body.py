@@ -10,9 +10,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ciphermq._common import limits
+from ciphermq.client.sending.crl_forwarding import MAX_PASSED_CRL
 from ciphermq.errors import BatchTooLarge, BodyRefused, UsageError
 from ciphermq.protocol import body
-from ciphermq.protocol.body import LIST_HEADER, Body, decode, decode_properties, encode_properties
+from ciphermq.protocol.body import (
+    LIST_HEADER,
+    MAX_HEADERS,
+    Body,
+    decode,
+    decode_properties,
+    encode_properties,
+)
 from ciphermq.protocol.envelope import MAX_TIME_MS
 from ciphermq.protocol.message import NO_PROPERTIES, OutgoingMessage
 
@@ -161,7 +169,7 @@ def test_the_plaintext_is_bounded() -> None:
 
 
 def test_headers_are_bounded() -> None:
-    many = {str(number): "" for number in range(limits.MAX_HEADERS)}
+    many = {str(number): "" for number in range(MAX_HEADERS)}
     assert len(body.decode(Body.of([OutgoingMessage(b"", many)]).data)[0].properties.headers) == 100
     with pytest.raises(BatchTooLarge, match="101 headers; 100 at most"):
         Body.of([OutgoingMessage(b"", many | {"one": "more"})])
@@ -253,7 +261,7 @@ def test_a_list_that_does_not_fit_stays_out() -> None:
         large = OutgoingMessage(bytes(most - 100))
         assert Body.of([large]).with_list(bytes(100)) is None
     mebibyte = OutgoingMessage(bytes(limits.MIB))
-    assert Body.of([mebibyte]).with_list(bytes(limits.MAX_PASSED_CRL)) is not None
+    assert Body.of([mebibyte]).with_list(bytes(MAX_PASSED_CRL)) is not None
 
 
 def test_a_header_of_that_name_that_holds_no_list_is_the_application_s() -> None:

@@ -13,7 +13,14 @@ from ciphermq._common import limits
 from ciphermq.errors import KeyRecordMalformed, UsageError
 from ciphermq.protocol import grouprecord, ids, signedrecord
 from ciphermq.protocol.envelope import MAX_TIME_MS
-from ciphermq.protocol.grouprecord import GroupMember, GroupRecord, WrappedSecret
+from ciphermq.protocol.grouprecord import (
+    MAX_FORMER_KEYS,
+    MAX_GROUP_CERTIFICATES,
+    MAX_GROUP_MEMBERS,
+    GroupMember,
+    GroupRecord,
+    WrappedSecret,
+)
 from ciphermq.protocol.suites import Suite
 
 SECRET = WrappedSecret(Suite.X25519, bytes(range(16)), bytes(80))
@@ -97,15 +104,15 @@ def test_the_layout_byte_by_byte() -> None:
 def test_the_largest_group_fits() -> None:
     suite = Suite.MLKEM768_X25519
     secret = WrappedSecret(suite, bytes(16), bytes(suite.wrap_size))
-    clients = [f"{number:03}".ljust(64, "x") for number in range(limits.MAX_GROUP_MEMBERS)]
+    clients = [f"{number:03}".ljust(64, "x") for number in range(MAX_GROUP_MEMBERS)]
     record = msgspec.structs.replace(
         RECORD,
         group=f"{clients[0]}/{'y' * 64}",
         suite=suite,
         public_key=bytes(suite.public_key_size),
         members=tuple(GroupMember(client, secret) for client in clients),
-        former_keys=bytes(16 + 33 * limits.MAX_FORMER_KEYS),
-        certificates=tuple(range(limits.MAX_GROUP_CERTIFICATES)),
+        former_keys=bytes(16 + 33 * MAX_FORMER_KEYS),
+        certificates=tuple(range(MAX_GROUP_CERTIFICATES)),
     )
     chain = (bytes(limits.MAX_CHAIN - 3),)
     whole = grouprecord.build(grouprecord.encode_body(record), chain, b"s" * limits.MAX_SIGNATURE)
@@ -156,7 +163,7 @@ def test_no_body_does_anything_else_than_be_refused(body: bytes) -> None:
         ({"former_keys": bytes(17)}, "former keys of 'bob/jobs' have 17 bytes"),
         ({"former_keys": b""}, "former keys of 'bob/jobs' have 0 bytes"),
         ({"certificates": (2, 1)}, "certificates .* not in order"),
-        ({"certificates": tuple(range(limits.MAX_GROUP_CERTIFICATES + 1))}, "too many"),
+        ({"certificates": tuple(range(MAX_GROUP_CERTIFICATES + 1))}, "too many"),
         ({"certificates": (1 << 160,)}, "too big"),
     ],
 )

@@ -14,7 +14,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 from prometheus_client.parser import text_string_to_metric_families
 
-from ciphermq._common import limits
 from ciphermq.proxy import limits as proxy_limits
 from ciphermq.proxy.messages import Report
 from ciphermq.proxy.model import Destination
@@ -300,7 +299,7 @@ async def test_a_process_that_can_not_look_at_itself_ends_no_statistics() -> Non
 
 
 async def test_a_scraper_that_stops_reading_is_left(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "HTTP_TIMEOUT", 0.2)
+    monkeypatch.setattr("ciphermq._common.http.server.HTTP_TIMEOUT", 0.2)
     tally = StatTotals()
     for number in range(8000):
         tally.vhosts[f"vhost {number}"] = Counts()

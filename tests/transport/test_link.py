@@ -9,7 +9,6 @@ from typing import Any
 
 import pytest
 
-from ciphermq._common import limits
 from ciphermq.errors import (
     ConnectionLost,
     FrameTooLarge,
@@ -35,6 +34,7 @@ from ciphermq.protocol.cmq2.frames import (
     PublishFrame,
     Reconnect,
 )
+from ciphermq.protocol.cmq2.rules import MAX_FRAME
 from ciphermq.transport.options import LinkOptions
 from support.certificates import Certificates
 
@@ -106,7 +106,7 @@ async def test_both_know_each_other(server, certificates: Certificates) -> None:
 async def test_frames_in_both_directions_and_of_all_sizes(server) -> None:
     client = await server.dial()
     end = await server.next()
-    sizes = [0, 1, 3000, 70_000, limits.MAX_FRAME - 100, 17]
+    sizes = [0, 1, 3000, 70_000, MAX_FRAME - 100, 17]
     for seq, size in enumerate(sizes, 1):
         client.link.send(PublishFrame(seq, False, bytes([seq]) * size))
         client.link.send(Credit(consumer=1, messages=seq))
@@ -209,7 +209,7 @@ async def test_a_frame_is_cut_short(stranger) -> None:
 @pytest.mark.parametrize(
     ("data", "error", "code"),
     [
-        (HEAD.pack(limits.MAX_FRAME + 1, FrameType.PUBLISH), FrameTooLarge, "frame-too-large"),
+        (HEAD.pack(MAX_FRAME + 1, FrameType.PUBLISH), FrameTooLarge, "frame-too-large"),
         (HEAD.pack(5, 99) + b"what", UnknownFrame, "unknown-frame"),
         (b"GET / HTTP/1.1\r\n\r\n", UnknownFrame, "unknown-frame"),
         (b"".join(encode(Hello(version=3))), RemoteProtocolError, "protocol"),

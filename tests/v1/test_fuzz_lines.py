@@ -11,9 +11,9 @@ from typing import Any
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from ciphermq._common import limits
 from ciphermq.errors import FrameTooLarge
-from ciphermq.v1.protocol.codec import RULES, encode_command, encode_reply
+from ciphermq.v1.limits import MAX_V1_MESSAGE
+from ciphermq.v1.protocol.codec import MAX_LINE, RULES, encode_command, encode_reply
 from ciphermq.v1.protocol.machine import V1ClientMachine, V1Machine, V1ServerMachine
 from ciphermq.v1.protocol.messages import InvalidCommand
 from support.lines import commands, replies
@@ -59,8 +59,8 @@ def feed(machine: V1Machine[Any], whole: V1Machine[Any], data: bytes, cuts: list
 @example(b"", [])
 @example(b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03", [])
 @example(b"\n\n\r\n \n", [1] * 5)
-@example(b"publish x k " + b"x" * (limits.MAX_V1_MESSAGE + limits.MAX_LINE) + b"\nack a\n", [])
-@example(b"publish" + b"x" * limits.MAX_LINE + b"\n", [5, 4100])
+@example(b"publish x k " + b"x" * (MAX_V1_MESSAGE + MAX_LINE) + b"\nack a\n", [])
+@example(b"publish" + b"x" * MAX_LINE + b"\n", [5, 4100])
 def test_any_bytes(data: bytes, cuts: list[int]) -> None:
     feed(V1ServerMachine(), V1ServerMachine(), data, cuts)
     feed(V1ClientMachine(), V1ClientMachine(), data, cuts)

@@ -7,8 +7,11 @@ from pathlib import Path
 import pytest
 
 from ciphermq._common import limits
+from ciphermq.transport.options import FRAME_TIMEOUT
+from ciphermq.v1.limits import MAX_V1_BATCH, MAX_V1_COMMANDS, MAX_V1_ID, MAX_V1_MESSAGE
 from ciphermq.v1.message import _MEMBERS
 from ciphermq.v1.protocol import codec
+from ciphermq.v1.protocol.codec import MAX_BATCH_LINE, MAX_LINE
 from ciphermq.v1.protocol.messages import FixedReply
 
 PAGE = Path(__file__).parents[2].joinpath("docs/guides/ciphermq-1.x.md").read_text()
@@ -53,14 +56,14 @@ def test_every_member_of_a_message(member: str) -> None:
 @pytest.mark.parametrize(
     "limit",
     [
-        limits.MAX_LINE,
-        limits.MAX_V1_MESSAGE,
-        limits.MAX_BATCH_LINE,
-        limits.MAX_V1_BATCH,
-        limits.MAX_V1_ID,
-        limits.MAX_V1_COMMANDS,
+        MAX_LINE,
+        MAX_V1_MESSAGE,
+        MAX_BATCH_LINE,
+        MAX_V1_BATCH,
+        MAX_V1_ID,
+        MAX_V1_COMMANDS,
         limits.V1_WINDOW,
-        limits.FRAME_TIMEOUT,
+        FRAME_TIMEOUT,
     ],
 )
 def test_every_limit(limit: float) -> None:

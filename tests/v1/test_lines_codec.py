@@ -6,9 +6,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ciphermq._common import limits
 from ciphermq.errors import LocalProtocolError
+from ciphermq.v1.limits import MAX_V1_MESSAGE
 from ciphermq.v1.protocol.codec import (
+    MAX_BATCH_LINE,
+    MAX_LINE,
     RULES,
     decode_command,
     decode_reply,
@@ -158,7 +160,7 @@ def test_what_a_client_says_is_what_a_server_hears(command: Command) -> None:
         V1DeclareQueue("q\r"),
         V1DeclareQueue("q\u2028"),
         V1DeclareQueue("\ud800"),
-        V1DeclareQueue("q" * limits.MAX_LINE),
+        V1DeclareQueue("q" * MAX_LINE),
         V1Bind("a queue", "x", "k"),
         V1Bind("q", "", "k"),
         V1Bind("q", "x", ""),
@@ -167,8 +169,8 @@ def test_what_a_client_says_is_what_a_server_hears(command: Command) -> None:
         V1Publish("x", "k", b""),
         V1Publish("x", "k", b"{\n}"),
         V1Publish("x", "k", b"{}\r"),
-        V1Publish("x", "k", b"x" * (limits.MAX_V1_MESSAGE + limits.MAX_LINE)),
-        V1PublishBatch("x", "k", b"x" * limits.MAX_BATCH_LINE),
+        V1Publish("x", "k", b"x" * (MAX_V1_MESSAGE + MAX_LINE)),
+        V1PublishBatch("x", "k", b"x" * MAX_BATCH_LINE),
         V1Ack(""),
         V1Ack("a b"),
         RegisterKey("a\nb"),
@@ -281,4 +283,4 @@ def test_a_reason_is_no_longer_than_a_line(text: str) -> None:
     longest = max(
         len(encode_reply(ErrorReply(text, text))), len(encode_reply(InvalidMessageReply(text)))
     )
-    assert longest <= limits.MAX_LINE
+    assert longest <= MAX_LINE

@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ciphermq._common import limits
 from ciphermq.errors import FrameTooLarge
 from ciphermq.protocol.cmq2.machine import new_scratch
-from ciphermq.v1.protocol.codec import encode_command, encode_reply
+from ciphermq.v1.limits import MAX_V1_ID, MAX_V1_MESSAGE
+from ciphermq.v1.protocol.codec import MAX_BATCH_LINE, MAX_LINE, encode_command, encode_reply
 from ciphermq.v1.protocol.machine import V1ClientMachine, V1Machine, V1ServerMachine
 from ciphermq.v1.protocol.messages import (
     Command,
@@ -28,7 +28,7 @@ from ciphermq.v1.protocol.messages import (
 )
 from support.lines import commands, replies
 
-LONG_MESSAGE = b"publish x k " + b"x" * limits.MAX_V1_MESSAGE
+LONG_MESSAGE = b"publish x k " + b"x" * MAX_V1_MESSAGE
 MESSAGE = b'{"message_id":"a"}'
 
 
@@ -136,11 +136,11 @@ def test_machines_may_share_their_scratch_buffer(order: list[int]) -> None:
 # --- lines that are too long ----------------------------------------------------------------------
 
 TOO_LONG = {
-    b"consume " + b"q" * limits.MAX_LINE: limits.MAX_LINE,
-    b"x" * (limits.MAX_LINE + 1): limits.MAX_LINE,
-    b"publis " + b"x" * limits.MAX_LINE: limits.MAX_LINE,
-    LONG_MESSAGE + b"x" * limits.MAX_LINE: limits.MAX_V1_MESSAGE,
-    b"publish_batch x k " + b"x" * limits.MAX_BATCH_LINE: limits.MAX_BATCH_LINE,
+    b"consume " + b"q" * MAX_LINE: MAX_LINE,
+    b"x" * (MAX_LINE + 1): MAX_LINE,
+    b"publis " + b"x" * MAX_LINE: MAX_LINE,
+    LONG_MESSAGE + b"x" * MAX_LINE: MAX_V1_MESSAGE,
+    b"publish_batch x k " + b"x" * MAX_BATCH_LINE: MAX_BATCH_LINE,
 }
 
 
@@ -162,7 +162,7 @@ def test_a_server_says_that_a_line_is_too_long_and_hears_the_next(line: bytes, s
 
 def test_it_says_so_before_the_line_ends_and_keeps_none_of_it() -> None:
     server = V1ServerMachine()
-    server.receive_data(b"x" * limits.MAX_LINE)
+    server.receive_data(b"x" * MAX_LINE)
     assert server.events() == []
     server.receive_data(b"x")
     assert len(server.events()) == 1
@@ -178,12 +178,12 @@ def test_it_says_so_before_the_line_ends_and_keeps_none_of_it() -> None:
 def test_the_longest_lines_are_heard() -> None:
     server, client = V1ServerMachine(), V1ClientMachine()
     server.receive_data(LONG_MESSAGE + b"\n")
-    assert server.events() == [V1Publish("x", "k", b"x" * limits.MAX_V1_MESSAGE)]
+    assert server.events() == [V1Publish("x", "k", b"x" * MAX_V1_MESSAGE)]
     batch = b"publish_batch x k "
-    rest = b"x" * (limits.MAX_BATCH_LINE - len(batch))
+    rest = b"x" * (MAX_BATCH_LINE - len(batch))
     server.receive_data(batch + rest + b"\n")
     assert server.events() == [V1PublishBatch("x", "k", rest)]
-    message = MessageReply("i" * limits.MAX_V1_ID, b"x" * limits.MAX_V1_MESSAGE)
+    message = MessageReply("i" * MAX_V1_ID, b"x" * MAX_V1_MESSAGE)
     client.receive_data(encode_reply(message))
     assert client.events() == [message]
 
@@ -191,7 +191,7 @@ def test_the_longest_lines_are_heard() -> None:
 @pytest.mark.parametrize("start", [b"Error: ", b"Message: a "])
 def test_a_client_takes_a_line_that_is_too_long_for_a_fault(start: bytes) -> None:
     client = V1ClientMachine()
-    client.receive_data(b"No messages\n" + start + b"x" * (limits.MAX_V1_MESSAGE + 5000))
+    client.receive_data(b"No messages\n" + start + b"x" * (MAX_V1_MESSAGE + 5000))
     assert client.events() == [FixedReply.NO_MESSAGES]
     assert type(client.fault) is FrameTooLarge
     fault = client.fault

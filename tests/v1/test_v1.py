@@ -10,11 +10,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ciphermq._common import limits
 from ciphermq.errors import BatchTooLarge, MalformedBatch, UsageError
 from ciphermq.protocol import envelope
 from ciphermq.protocol.ids import is_batch_id, new_batch_id
 from ciphermq.v1 import message as v1
+from ciphermq.v1.limits import MAX_V1_BATCH, MAX_V1_ID, MAX_V1_MESSAGE
 
 MEMBERS = {
     "message_id": "sender_1-1a2b3c4d-receiver_1",
@@ -139,9 +139,9 @@ def test_what_is_no_message_is_refused_with_the_reason(data: bytes, why: str) ->
 
 
 def test_a_message_may_have_so_many_bytes() -> None:
-    room = limits.MAX_V1_MESSAGE - len(said(ciphertext=""))
+    room = MAX_V1_MESSAGE - len(said(ciphertext=""))
     assert v1.parse(said(ciphertext="A" * room)).ciphertext == "A" * room
-    with pytest.raises(BatchTooLarge, match=str(limits.MAX_V1_MESSAGE)):
+    with pytest.raises(BatchTooLarge, match=str(MAX_V1_MESSAGE)):
         v1.parse(said(ciphertext="A" * (room + 1)))
 
 
@@ -162,7 +162,7 @@ def test_any_bytes_are_a_message_or_refused(data: bytes) -> None:
         "Grüße/№:7",
         "😀" * 60,
         "{}",
-        "x" * limits.MAX_V1_ID,
+        "x" * MAX_V1_ID,
     ],
 )
 def test_an_id_is_one_word(text: str) -> None:
@@ -175,7 +175,7 @@ def test_an_id_is_one_word(text: str) -> None:
     [
         *("", " ", "a b", "a\n", "a\nACK b", "\r", "a\tb", "\x00", "\x1b[2J", "\x7f"),
         *("a\x85b", "\u2028", "\u2029", "\xa0", "\u3000", "\x1c", "\ud800"),
-        "x" * (limits.MAX_V1_ID + 1),
+        "x" * (MAX_V1_ID + 1),
         "é" * 128,
     ],
 )
@@ -236,9 +236,9 @@ def test_an_array_of_nothing_is_refused() -> None:
 
 
 def test_an_array_may_have_so_many() -> None:
-    assert len(v1.split(b"[" + b"0," * (limits.MAX_V1_BATCH - 1) + b"0]")) == (limits.MAX_V1_BATCH)
-    with pytest.raises(BatchTooLarge, match=str(limits.MAX_V1_BATCH)):
-        v1.split(b"[" + b"0," * limits.MAX_V1_BATCH + b"0]")
+    assert len(v1.split(b"[" + b"0," * (MAX_V1_BATCH - 1) + b"0]")) == (MAX_V1_BATCH)
+    with pytest.raises(BatchTooLarge, match=str(MAX_V1_BATCH)):
+        v1.split(b"[" + b"0," * MAX_V1_BATCH + b"0]")
 
 
 # --- made here --------------------------------------------------------------------------------
@@ -270,7 +270,7 @@ def test_what_is_built_is_what_is_parsed() -> None:
     "changes",
     [
         {"message_id": "a b"},
-        {"ciphertext": "A" * limits.MAX_V1_MESSAGE},
+        {"ciphertext": "A" * MAX_V1_MESSAGE},
         {"nonce": 5},
         {"others": {"nonce": "mine"}},
         {"others": {"x": object()}},

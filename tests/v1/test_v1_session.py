@@ -16,6 +16,7 @@ from ciphermq._common import limits
 from ciphermq.protocol.cmq2.frames import Consume, Declare, List, Peek, Status
 from ciphermq.server.settings.access_rules import AccessSection
 from ciphermq.transport.options import LinkOptions
+from ciphermq.v1.protocol.codec import MAX_LINE
 from support.server_rig import Rig, batch
 from support.v1_clients import TLS_1_2, TLS_1_3, Lines, Place, connect, encode
 
@@ -167,7 +168,7 @@ async def test_every_command_has_its_reply(v1_rig: V1Rig, tls: ssl.TLSVersion) -
         ("declare_queue dead.q", "Error: "),
         ("register_public_key AAAA", "Error: this is no public key"),
         (f"register_key bob {PUBLIC}", "Error: 'alice' can only register a key of its own"),
-        ("x" * (limits.MAX_LINE + 1), "Error: a command has"),
+        ("x" * (MAX_LINE + 1), "Error: a command has"),
     ],
 )
 async def test_what_is_refused_and_why(v1_rig: V1Rig, line: str, reply: str) -> None:

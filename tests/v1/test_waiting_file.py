@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from ciphermq._common import limits
 from ciphermq.errors import CatalogError
 from ciphermq.server.catalog.interface import V1Publication
 from ciphermq.server.catalog.pending import MessageRow, PendingMetadata
@@ -146,7 +145,7 @@ async def test_a_full_disk_is_said_once_and_stops_nobody(
 
 
 async def test_it_has_a_bound(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "WAITING_METADATA", 2000)
+    monkeypatch.setattr("ciphermq.server.catalog.spool.WAITING_METADATA", 2000)
     waiting = opened(path)
     for number in range(200):
         waiting.published(publication(f"m-{number}"))

@@ -20,6 +20,7 @@ from ciphermq.client.identity import enrol, tokens
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.identity.tokens import TokenPlan
 from ciphermq.crypto.keystore.passphrase import CHEAP
+from ciphermq.crypto.pki.profiles import CRL_LIFETIME
 from ciphermq.errors import IdentityNotFound, PassphraseError, TlsFailed, UsageError, WaitTimeout
 from ciphermq.zmq import TlsReq, TlsRouter, client_context, server_context
 from ciphermq.zmq.protocol import limits as zmq_limits
@@ -302,7 +303,7 @@ def test_a_service_that_only_waits_is_warned(
     with TlsRouter(of_server(place)) as router:
         router.socket.bind_to_random_port("tcp://127.0.0.1")
         now, monotonic = time.time_ns, time.monotonic
-        later = limits.CRL_LIFETIME - 5 * limits.DAY
+        later = CRL_LIFETIME - 5 * limits.DAY
         monkeypatch.setattr(time, "time_ns", lambda: now() + later * 10**9)
         monkeypatch.setattr(time, "monotonic", lambda: monotonic() + later)
         with pytest.raises(WaitTimeout):

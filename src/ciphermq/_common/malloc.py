@@ -3,8 +3,13 @@
 from __future__ import annotations
 
 import functools
+from typing import Final
 
 from ciphermq._common import limits
+
+KEPT_MEMORY: Final = 16 * limits.MIB  # limit
+"""Half of the freed memory that a process keeps for its next batches instead of giving it back to
+the system."""
 
 
 @functools.cache
@@ -17,4 +22,4 @@ def keep_freed_memory() -> None:
     batch. Freeing one large, untouched block raises that threshold; with other C libraries it does
     no harm.
     """
-    bytes(limits.KEPT_MEMORY)
+    bytes(KEPT_MEMORY)

@@ -29,6 +29,17 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from ciphermq._common import limits
 from ciphermq.errors import BatchError, BodyRefused, MalformedBatch, UnsupportedVersion
 
+AMQP_KEY_LIFETIME: Final = 900
+"""How long, in seconds, a sender of sealed AMQP messages uses a data key. A receiver that is
+removed from a rule elsewhere can read on for as long."""
+
+AMQP_KEY_MESSAGES: Final = 2**24
+"""Messages that are sealed with one data key."""
+
+AMQP_KEY_BATCH: Final = 64 * limits.KIB
+"""The sealed batch that carries a data key: for 32 receivers it has 40 KiB."""
+
+
 MAGIC: Final = b"CMQA"
 VERSION: Final = 1
 SIGNED: Final = 1
@@ -122,8 +133,8 @@ class DataKey:
         """Whether another message may be sealed with it: it is this process's own, and not too old
         or used too often."""
         return (
-            self._next < limits.AMQP_KEY_MESSAGES
-            and 0 <= now_ms - self.created_ms < limits.AMQP_KEY_LIFETIME * 1000
+            self._next < AMQP_KEY_MESSAGES
+            and 0 <= now_ms - self.created_ms < AMQP_KEY_LIFETIME * 1000
             and self._forks == _Forks.count
         )
 
@@ -165,7 +176,7 @@ def head_of(body: bytes) -> bytes:
     _, version, flags, length = _HEAD.unpack_from(body)
     if version != VERSION or flags & ~SIGNED:
         raise UnsupportedVersion(f"sealed AMQP messages of version {version}, flags {flags}")
-    if length > limits.AMQP_KEY_BATCH or len(body) < _HEAD.size + length + _NONCE_SIZE + _TAG_SIZE:
+    if length > AMQP_KEY_BATCH or len(body) < _HEAD.size + length + _NONCE_SIZE + _TAG_SIZE:
         raise MalformedBatch("the message is shorter than its head says")
     return body[: _HEAD.size + length]
 

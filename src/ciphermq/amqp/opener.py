@@ -17,6 +17,7 @@ from ciphermq.amqp import format as amqp_format
 from ciphermq.amqp import property_list
 from ciphermq.amqp.directory import Directory, open_directory
 from ciphermq.amqp.format import MessageKey
+from ciphermq.amqp.limits import AMQP_MAX_AGE
 from ciphermq.amqp.sealer import RULE_HEADER, VHOST_HEADER
 from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.pki.verify import SignerInfo
@@ -33,8 +34,16 @@ from ciphermq.errors import (
 )
 from ciphermq.protocol import envelope
 
+AMQP_KEY_SPAN: Final = 3600
+"""A message's time is within this many seconds of its data key's. So those who have learnt a key
+can write no messages with later times."""
+
+AMQP_KNOWN_KEYS: Final = 1024
+"""Opened data keys that a consumer keeps for a queue. Each has 2 KiB or more."""
+
+
 _SKEW_MS: Final = limits.CLOCK_SKEW * 1000
-_SPAN_MS: Final = limits.AMQP_KEY_SPAN * 1000
+_SPAN_MS: Final = AMQP_KEY_SPAN * 1000
 _MOST_WARNED: Final = 64
 """Other queues that an opener warns about. A queue for dead letters can have messages of many."""
 
@@ -141,7 +150,7 @@ class AmqpOpener:
         required: bool = False,
         signed: bool = False,
         unchanged: bool = False,
-        max_age: Seconds | None = limits.AMQP_MAX_AGE,
+        max_age: Seconds | None = AMQP_MAX_AGE,
         queue: str | None = None,
         other_vhosts: str | Iterable[str] = (),
     ) -> None:
@@ -352,7 +361,7 @@ class AmqpOpener:
             header.created_ms,
             added + property_list.id_field(key.key_id),
         )
-        while len(cache.keys) >= limits.AMQP_KNOWN_KEYS:
+        while len(cache.keys) >= AMQP_KNOWN_KEYS:
             cache.keys.pop(next(iter(cache.keys)), None)
         cache.keys[head] = known
         return known

@@ -43,6 +43,10 @@ from ciphermq.protocol.cmq2 import frames
 if TYPE_CHECKING:
     from ciphermq.client.client import Client
 
+AMQP_RECORD_TIMEOUT: Final = 10.0
+"""For the answer of a web server that has key records."""
+
+
 T = TypeVar("T")
 
 CRL_FILE: Final = "crl.pem"
@@ -123,7 +127,7 @@ class WebRecords:
     def _read(self, url: str, most: int = limits.MAX_GROUP_FILE) -> bytes | None:
         try:
             # `source_of` has checked that it is an address of the web, and not of a file.
-            with urllib.request.urlopen(url, timeout=limits.AMQP_RECORD_TIMEOUT) as answer:  # noqa: S310
+            with urllib.request.urlopen(url, timeout=AMQP_RECORD_TIMEOUT) as answer:  # noqa: S310
                 found: bytes = answer.read(most + 1)
                 return found
         except urllib.error.HTTPError as error:

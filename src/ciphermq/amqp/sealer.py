@@ -17,6 +17,7 @@ from ciphermq.amqp import format as amqp_format
 from ciphermq.amqp import property_list
 from ciphermq.amqp.directory import Directory, open_directory
 from ciphermq.amqp.format import DataKey
+from ciphermq.amqp.limits import AMQP_MESSAGE, AMQP_REFRESH
 from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.sealing import derivation
 from ciphermq.crypto.sealing.seal import seal
@@ -24,6 +25,13 @@ from ciphermq.errors import CipherMQError, UsageError
 from ciphermq.protocol import envelope, ids
 from ciphermq.protocol.message import OutgoingMessage
 from ciphermq.protocol.suites import SESSION_KEY_SIZE
+
+AMQP_KEY_RENEWAL: Final = 600
+"""After this time the next data key is made, while the present one is still used."""
+
+AMQP_FORMER_KEYS: Final = 6
+"""Former data keys that a sender keeps, to open what RabbitMQ returns to it."""
+
 
 RULE_HEADER: Final = "rule"
 VHOST_HEADER: Final = "vhost"
@@ -101,7 +109,7 @@ class AmqpSealer:
         self._signed = signed
         self._renewing = threading.Lock()
         self._current: _Current | None = None
-        self._former: deque[DataKey] = deque(maxlen=limits.AMQP_FORMER_KEYS)
+        self._former: deque[DataKey] = deque(maxlen=AMQP_FORMER_KEYS)
         self._background: threading.Thread | None = None
         self._next_attempt = 0.0
 
@@ -162,7 +170,7 @@ class AmqpSealer:
         if current is None or current.state != self._directory.state or not current.key.usable(now):
             return None
         key = current.key
-        if now - key.created_ms > limits.AMQP_KEY_RENEWAL * 1000:
+        if now - key.created_ms > AMQP_KEY_RENEWAL * 1000:
             self._renew_soon()
         return key
 
@@ -205,8 +213,8 @@ class AmqpSealer:
         if self._signed:
             signature = self._directory.identity.signer.sign(amqp_format.signed_bytes(sealed))
             sealed = amqp_format.with_signature(sealed, signature)
-        if len(sealed) > limits.AMQP_MESSAGE:
-            raise ValueError(f"with its seal it has over {limits.AMQP_MESSAGE} bytes")
+        if len(sealed) > AMQP_MESSAGE:
+            raise ValueError(f"with its seal it has over {AMQP_MESSAGE} bytes")
         return sealed
 
     def open_own(self, body: bytes) -> amqp_format.Plain | None:
@@ -259,7 +267,7 @@ class AmqpSealer:
     def _renew_soon(self) -> None:
         """Make the next key in a thread, before the present one can't be used any more."""
         if self._background is None and time.monotonic() > self._next_attempt:
-            self._next_attempt = time.monotonic() + limits.AMQP_REFRESH
+            self._next_attempt = time.monotonic() + AMQP_REFRESH
             self._background = threading.Thread(target=self._renew_in_background, daemon=True)
             self._background.start()
 

@@ -40,9 +40,14 @@ from ciphermq.protocol.cmq2 import frames
 from ciphermq.protocol.cmq2.frames import Request
 from ciphermq.transport.options import LinkOptions
 
+CLIENT_ROUND: Final = 3600.0  # limit
+"""How often a connected client asks for a newer revocation list and checks whether it must renew
+its key record."""
+
+
 T = TypeVar("T")
 
-_ROUNDS_A_DAY: Final = round(limits.DAY / limits.CLIENT_ROUND)
+_ROUNDS_A_DAY: Final = round(limits.DAY / CLIENT_ROUND)
 _REGISTRATIONS: Final = 8
 """Attempts to register a key record, as many as processes may begin with one identity at once."""
 
@@ -310,7 +315,7 @@ class ClientContext:
     async def _check_hourly(self) -> None:
         """Fetch what a connection that lasts for weeks would otherwise miss."""
         for count in itertools.count(1):
-            await asyncio.sleep(limits.CLIENT_ROUND)
+            await asyncio.sleep(CLIENT_ROUND)
             try:
                 if count % _ROUNDS_A_DAY == 0:
                     await in_thread(self._warn)

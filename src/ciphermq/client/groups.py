@@ -50,7 +50,12 @@ from ciphermq.errors import (
 )
 from ciphermq.protocol import grouprecord, ids
 from ciphermq.protocol.cmq2 import frames
-from ciphermq.protocol.grouprecord import GroupMember, GroupRecord
+from ciphermq.protocol.grouprecord import (
+    MAX_FORMER_KEYS,
+    MAX_GROUP_CERTIFICATES,
+    GroupMember,
+    GroupRecord,
+)
 
 _DAY_MS: Final = limits.DAY * 1000
 _ATTEMPTS: Final = 5
@@ -564,7 +569,7 @@ class Groups:
             or _is_holder_revoked(basis, keys)
             or before.suite is not identity.suite
             or not earlier  # the record doesn't say who had it
-            or len(earlier | certificates) > limits.MAX_GROUP_CERTIFICATES
+            or len(earlier | certificates) > MAX_GROUP_CERTIFICATES
             or self._has_revoked(earlier - certificates)
         ):
             present = GroupKey.create(identity.suite)
@@ -645,7 +650,7 @@ def _member(
 
 
 def _check_former(name: str, former: Sequence[GroupKey]) -> None:
-    if len(former) > limits.MAX_FORMER_KEYS:
+    if len(former) > MAX_FORMER_KEYS:
         raise UsageError(
             f"the group {name!r} has had {len(former)} keys, which is all that its record can "
             "hold: make another group"

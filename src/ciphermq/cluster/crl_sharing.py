@@ -11,18 +11,22 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from hashlib import sha256
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-from ciphermq._common import limits
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_thread
 from ciphermq.cluster.catalog.revocations import PostgresRevocations
 from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.errors import CatalogError, ReceiverFault, RevocationListStale
 from ciphermq.server.tls_reload import TlsReloader
+
+SHARED_LIST_POLL: Final = 1.0  # limit
+"""How often a broker compares its revocation lists with those in PostgreSQL. That costs one
+statement, which returns no row while nothing changes."""
+
 
 _log = get_logger("server")
 
@@ -54,11 +58,11 @@ class ListSharing:
         self._failing = False
 
     async def watch(self) -> None:
-        """Compare every `limits.SHARED_LIST_POLL` seconds, until cancelled."""
+        """Compare every `SHARED_LIST_POLL` seconds, until cancelled."""
         task = asyncio.current_task()
         # If a connection breaks while it is cancelled, the pool raises that error instead.
         while task is not None and not task.cancelling():
-            await asyncio.sleep(limits.SHARED_LIST_POLL)
+            await asyncio.sleep(SHARED_LIST_POLL)
             await self.compare()
 
     async def compare(self) -> None:

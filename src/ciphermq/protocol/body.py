@@ -46,6 +46,10 @@ from ciphermq.errors import BatchTooLarge, BodyRefused, UsageError
 from ciphermq.protocol.envelope import MAX_TIME_MS
 from ciphermq.protocol.message import NO_PROPERTIES, OpenedMessage, OutgoingMessage, Properties
 
+MAX_HEADERS: Final = 100
+"""Headers of one message. Most HTTP servers allow the same number."""
+
+
 LAYOUT: Final = 1
 ANNOUNCING: Final = 2
 """The layout of a message that announces a large payload."""
@@ -332,8 +336,8 @@ def _encode_header(name: str, value: str) -> bytes:
 
 
 def _encode_properties(content_type: str, headers: Mapping[str, str]) -> bytes:
-    if len(headers) > limits.MAX_HEADERS:
-        raise BatchTooLarge(f"a message has {len(headers)} headers; {limits.MAX_HEADERS} at most")
+    if len(headers) > MAX_HEADERS:
+        raise BatchTooLarge(f"a message has {len(headers)} headers; {MAX_HEADERS} at most")
     try:
         texts = [text.encode() for item in headers.items() for text in item]
         texts.insert(0, content_type.encode())
@@ -358,7 +362,7 @@ def decode_properties(data: bytes) -> Properties:
     content_type, at = _take_text(data, 0)
     count = int.from_bytes(data[at : at + 2], "big")
     at += 2
-    if count > limits.MAX_HEADERS:
+    if count > MAX_HEADERS:
         raise BodyRefused(f"a message has {count} headers")
     headers: dict[str, str] = {}
     for _ in range(count):

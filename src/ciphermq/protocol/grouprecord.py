@@ -42,6 +42,18 @@ from ciphermq.protocol.ids import group_owner, is_client_id
 from ciphermq.protocol.signedrecord import SignedRecordKind, check_key, check_time, suite_of
 from ciphermq.protocol.suites import TAG_SIZE, Suite
 
+MAX_GROUP_MEMBERS: Final = 256
+"""The group's secret is encrypted for each, 1.2 kB with ML-KEM."""
+
+MAX_FORMER_KEYS: Final = 1024
+"""Former keys in a group's record. Each removal of members adds one: with one a week these last for
+20 years."""
+
+MAX_GROUP_CERTIFICATES: Final = 1024
+"""Certificates in a group's record: those that its members have had since its last new key. With
+more, it gets a new key."""
+
+
 BODY_VERSION: Final = 1
 SERIAL_SIZE: Final = 20
 """Bytes of a certificate's serial number. RFC 5280 allows no more."""
@@ -189,9 +201,9 @@ def _encode_secret(secret: WrappedSecret | None) -> bytes:
 
 
 def _take_members(body: bytes, at: int, count: int) -> tuple[tuple[GroupMember, ...], int]:
-    if not 0 < count <= limits.MAX_GROUP_MEMBERS:
+    if not 0 < count <= MAX_GROUP_MEMBERS:
         raise KeyRecordMalformed(
-            f"the group has {count} members; 1 to {limits.MAX_GROUP_MEMBERS} are possible"
+            f"the group has {count} members; 1 to {MAX_GROUP_MEMBERS} are possible"
         )
     members: list[GroupMember] = []
     for _ in range(count):
@@ -221,7 +233,7 @@ def _serials(data: bytes) -> tuple[int, ...]:
     count, rest = divmod(len(data), SERIAL_SIZE)
     starts = range(0, len(data), SERIAL_SIZE)
     serials = tuple(int.from_bytes(data[at : at + SERIAL_SIZE]) for at in starts)
-    if rest or count > limits.MAX_GROUP_CERTIFICATES or list(serials) != sorted({*serials}):
+    if rest or count > MAX_GROUP_CERTIFICATES or list(serials) != sorted({*serials}):
         raise KeyRecordMalformed(
             "the certificates in the group record are too many, cut short, or not in order"
         )
@@ -239,7 +251,7 @@ def _check(record: GroupRecord) -> None:
     if record.member(owner) is None:
         raise KeyRecordMalformed(f"the owner of {group!r} is not among its members")
     keys, rest = divmod(len(record.former_keys) - TAG_SIZE, FORMER_KEY_SIZE)
-    if rest or not 0 <= keys <= limits.MAX_FORMER_KEYS:
+    if rest or not 0 <= keys <= MAX_FORMER_KEYS:
         raise KeyRecordMalformed(
             f"the former keys of {group!r} have {len(record.former_keys)} bytes"
         )

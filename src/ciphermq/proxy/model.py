@@ -17,7 +17,7 @@ from typing import Annotated, Final, Literal
 import msgspec
 from msgspec.structs import replace
 
-from ciphermq._common import limits
+from ciphermq.amqp.limits import AMQP_MAX_AGE
 from ciphermq.proxy import limits as proxy_limits
 
 LimitKind = Literal[
@@ -202,7 +202,7 @@ class ConsumeRule(_Setting, frozen=True, kw_only=True):
     required: bool = False
     signed: bool = False
     unchanged: bool = False
-    max_age: Annotated[int, msgspec.Meta(ge=0)] = limits.AMQP_MAX_AGE
+    max_age: Annotated[int, msgspec.Meta(ge=0)] = AMQP_MAX_AGE
     refused: str = ""
     other_vhosts: tuple[str, ...] = ()
 

@@ -23,6 +23,7 @@ from msgspec.structs import asdict
 
 from ciphermq._common import limits
 from ciphermq._common.telemetry import get_logger
+from ciphermq.amqp.limits import AMQP_REFRESH
 from ciphermq.errors import TableError
 from ciphermq.proxy import limits as proxy_limits
 from ciphermq.proxy import messages
@@ -203,7 +204,7 @@ class Worker:
 
     async def _refresh_sealing(self) -> None:
         while True:
-            await asyncio.sleep(limits.AMQP_REFRESH)
+            await asyncio.sleep(AMQP_REFRESH)
             if self._admission.sealing is not None:
                 try:
                     await self._admission.sealing.refresh()

@@ -21,6 +21,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from ciphermq._common import limits
 from ciphermq._common.telemetry import get_logger
 from ciphermq.crypto.pki import dates, names
+from ciphermq.crypto.pki.dates import CERTIFICATE_WARNING
 from ciphermq.errors import CertificateError, CipherMQError
 from ciphermq.protocol import grouprecord, keyrecord
 from ciphermq.protocol.ids import group_owner
@@ -80,7 +81,7 @@ class CertificateDates(NamedTuple):
         lifetime_ms = self.not_after_ms - self.not_before_ms
         if lifetime_ms < _AUTOMATED_MS:
             return math.inf
-        return self.not_after_ms - min(limits.CERTIFICATE_WARNING * 1000, lifetime_ms // 4)
+        return self.not_after_ms - min(CERTIFICATE_WARNING * 1000, lifetime_ms // 4)
 
     def renews(self, other: CertificateDates) -> bool:
         """Whether this is a later certificate for the same key."""
@@ -285,7 +286,7 @@ class ClientCertificates:
         found = []
         for client in expiring[:_MOST_NAMED]:
             what, end_ms = f"the certificate of client {client.name}", client.expiry_ms(now_ms) or 0
-            said = dates.ending(what, end_ms, limits.CERTIFICATE_WARNING * 1000, now_ms)
+            said = dates.ending(what, end_ms, CERTIFICATE_WARNING * 1000, now_ms)
             found.append(f"{said}: run `ciphermq identity renew {client.name}` where the CA is")
         if (more := len(expiring) - _MOST_NAMED) > 0:
             found.append(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from typing import Final
 
 from ciphermq._common import limits
 from ciphermq._common.audit.trail import AuditTrail, NoTrail
@@ -30,6 +31,14 @@ from ciphermq.server.crl_intake import CrlIntake
 from ciphermq.server.engine.interface import Engine
 from ciphermq.server.key_directory import KeyDirectory
 from ciphermq.server.reply_queues import ReplyQueues
+
+EXPEL_SLICE: Final = 64  # limit
+"""Connections that are checked against new certificate files before the event loop goes on. Each
+takes 2 µs, or 0.4 ms when the authority was replaced."""
+
+MAX_PENDING_BYTES: Final = 64 * limits.MIB
+"""Published bytes that are not yet on disk, of all connections. Above it the broker doesn't read
+from publishers. This is eight groups, and a fast disk needs about 10 ms for each."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -125,7 +134,7 @@ class ServerContext:
         """End the consumers whose clients may not consume their queues any more."""
         for count, session in enumerate(list(self.sessions), 1):
             await session.consuming.end_forbidden()
-            if count % limits.EXPEL_SLICE == 0:
+            if count % EXPEL_SLICE == 0:
                 await asyncio.sleep(0)
 
     def require_publish(self, client: str, header: Header) -> None:
@@ -172,7 +181,7 @@ class Backpressure:
 
     _REASON = "the disk"
 
-    def __init__(self, engine: Engine, most: int = limits.MAX_PENDING_BYTES) -> None:
+    def __init__(self, engine: Engine, most: int = MAX_PENDING_BYTES) -> None:
         self._engine = engine
         self._most = most
         self._held: set[ReadPause] = set()

@@ -33,6 +33,13 @@ from ciphermq._common.telemetry.record import NOTES
 from ciphermq.errors import ConfigError
 from ciphermq.server.settings import LoggingSection
 
+LOG_QUEUE: Final = 10_000  # limit
+"""Log lines that wait for a slow disk or terminal. More are dropped and counted."""
+
+LOG_NOTES: Final = 65_536  # limit
+"""The same for lines about single messages: one second at full speed, 30 MB at most."""
+
+
 _PERIODS: Final = {"never": 0, "hourly": 3600, "daily": 86_400}
 
 
@@ -64,9 +71,9 @@ class _BoundedQueueHandler(QueueHandler):
             self.dropped += 1
 
     def put_notes(self, notes: list[MessageEvent]) -> None:
-        """Queue many lines about messages in one record; at most `limits.LOG_NOTES` lines may
+        """Queue many lines about messages in one record; at most `LOG_NOTES` lines may
         wait."""
-        if self.notes_waiting + len(notes) > limits.LOG_NOTES:
+        if self.notes_waiting + len(notes) > LOG_NOTES:
             self.dropped += len(notes)
             return
         record = logging.LogRecord(f"{ROOT}.server", logging.INFO, __file__, 0, "", None, None)
@@ -159,7 +166,7 @@ class Logging:
         self, level: int, handlers: list[logging.Handler], *, traffic: bool = False
     ) -> None:
         self._handlers = handlers
-        self._front = _BoundedQueueHandler(Queue(limits.LOG_QUEUE))
+        self._front = _BoundedQueueHandler(Queue(LOG_QUEUE))
         self._listener = _Listener(self._front.queue, *handlers, respect_handler_level=True)
         self._listener.front = self._front
         self.message_log = MessageLog(self._front.put_notes if traffic else None)

@@ -31,6 +31,10 @@ from ciphermq.server.engine.interface import Disk
 from ciphermq.transport.acceptor import ConnectionAcceptor
 from ciphermq.version import __version__
 
+HTTP_METRIC_QUEUES: Final = 10_000  # limit
+"""Queues that have metrics by name: Prometheus keeps every series for weeks. The sums have all."""
+
+
 PREFIX: Final = "ciphermq_"
 
 MAX_NAMED_CLIENTS: Final = 1000
@@ -149,7 +153,7 @@ QUEUE_FAMILIES: Final[tuple[Family, ...]] = (
     Family("queue_messages_delivered", "counter", "Messages given to its consumers", ("queue",)),
     Family("queue_messages_acked", "counter", "Messages that are done with", ("queue",)),
 )
-"""Metrics by queue name, for the first `limits.HTTP_METRIC_QUEUES` queues."""
+"""Metrics by queue name, for the first `HTTP_METRIC_QUEUES` queues."""
 
 
 class BrokerFacts(NamedTuple):
@@ -196,7 +200,7 @@ class _Queues:
         self._cluster = cluster
         self._shared_ready = self._shared_dead = 0
         self._now_ms = now_ms
-        self._left = limits.HTTP_METRIC_QUEUES if names else 0
+        self._left = HTTP_METRIC_QUEUES if names else 0
         self._ready = self._delayed = self._unacked = self._dead = self._count = 0
         self._oldest_ms = now_ms
         self._metrics = [full_name(PREFIX, family) for family in QUEUE_FAMILIES]

@@ -24,7 +24,7 @@ from ciphermq.server.access.reload import AccessReloader, describe
 from ciphermq.server.catalog.interface import Catalog
 from ciphermq.server.client_session import ClientSession
 from ciphermq.server.cluster_monitor import ClusterMonitor, store_warnings
-from ciphermq.server.context import Backpressure, ServerContext
+from ciphermq.server.context import EXPEL_SLICE, Backpressure, ServerContext
 from ciphermq.server.crl_intake import CrlIntake
 from ciphermq.server.engine.interface import Engine
 from ciphermq.server.key_directory import KeyDirectory
@@ -45,6 +45,11 @@ from ciphermq.v1.connection import V1Connection
 from ciphermq.v1.server.session import V1Session
 from ciphermq.version import __version__
 from ciphermq.zmq.sockets.listener import ZmqListener
+
+DESCRIPTOR_RESERVE: Final = 160  # limit
+"""Open files that are not for connections: 64 segments that are being read, those that are being
+written, the catalog, logs, listening sockets, and connections that are being refused."""
+
 
 _STOPPING: Final = "the broker is stopping"
 _DRAIN_STEP: Final = 0.02
@@ -438,7 +443,7 @@ class Server:
                 now.recheck(session.connection.peer_certificate, issuer=gone)
             except CertificateError as error:
                 self._disconnect(session, str(error))
-            if count % limits.EXPEL_SLICE == 0:
+            if count % EXPEL_SLICE == 0:
                 await asyncio.sleep(0)
 
     def _disconnect(self, session: ClientSession, reason: str) -> None:
@@ -533,7 +538,7 @@ def connections_possible(wanted: int) -> int:
 
     Logs a warning if that is fewer than `wanted`.
     """
-    reserve = limits.DESCRIPTOR_RESERVE + limits.HTTP_CONNECTIONS
+    reserve = DESCRIPTOR_RESERVE + limits.HTTP_CONNECTIONS
     needed = wanted + reserve
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft != resource.RLIM_INFINITY and soft < needed:

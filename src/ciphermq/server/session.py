@@ -40,6 +40,11 @@ from ciphermq.server.requests import HANDLERS
 from ciphermq.transport.frame_connection import FrameConnection
 from ciphermq.version import SOFTWARE
 
+MAX_REQUESTS_IN_WORK: Final = 256
+"""Requests of one connection in work. Above it the broker reads nothing more from the connection
+until half of them are answered."""
+
+
 _MAX_MESSAGE: Final = 4096
 _MAX_SOFTWARE: Final = 100
 _TOO_MANY_REQUESTS: Final = "requests"
@@ -191,7 +196,7 @@ class Session:
             isinstance(frame, KeyPut) and len(frame.record) > limits.MAX_KEY_RECORD
         ):
             self._read_pause.hold(_LARGE_RECORD)
-        if len(self._requests) >= limits.MAX_REQUESTS_IN_WORK:
+        if len(self._requests) >= MAX_REQUESTS_IN_WORK:
             self._read_pause.hold(_TOO_MANY_REQUESTS)
 
     async def _do_request(self, frame: Request) -> None:
@@ -224,7 +229,7 @@ class Session:
     def _on_request_done(self, task: asyncio.Task[None]) -> None:
         self._requests.discard(task)
         self._read_pause.release(_LARGE_RECORD)
-        if len(self._requests) <= limits.MAX_REQUESTS_IN_WORK // 2:
+        if len(self._requests) <= MAX_REQUESTS_IN_WORK // 2:
             self._read_pause.release(_TOO_MANY_REQUESTS)
         self._close_if_done()
 

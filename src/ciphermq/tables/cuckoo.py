@@ -16,9 +16,12 @@ from __future__ import annotations
 
 from typing import Final
 
-from ciphermq._common import limits
 from ciphermq.errors import TableFull
 from ciphermq.tables.layout import ORDER, TAG, Layout, tag_of
+
+TABLE_CHAIN: Final = 512  # limit
+"""Buckets that are looked at to make room for a key. At 95 % full, fewer than ten are usual."""
+
 
 _BUCKET: Final = 8
 _SPREAD: Final = 0x9E3779B1
@@ -65,7 +68,7 @@ class Cuckoo(Layout):
                     free = source
                 tags[free] = 0
                 return free
-            if len(full) < limits.TABLE_CHAIN:
+            if len(full) < TABLE_CHAIN:
                 for slot, tag in enumerate(tags[first : first + _BUCKET], first):
                     other = (tag * _SPREAD - bucket) % buckets
                     if other not in came_from:

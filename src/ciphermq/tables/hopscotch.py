@@ -22,9 +22,9 @@ from __future__ import annotations
 from itertools import compress, count
 from typing import Final
 
-from ciphermq._common import limits
 from ciphermq.errors import TableFull
 from ciphermq.tables.layout import Layout, tag_of
+from ciphermq.tables.limits import TABLE_REACH
 
 _NEIGHBOURHOOD: Final = 256
 
@@ -43,7 +43,7 @@ class Hopscotch(Layout):
     def insert(self, digest: bytes, record: bytes) -> None:
         tag, _ = tag_of(digest)
         place = tag * self._slots >> 32
-        free = self._free(place, min(place + limits.TABLE_REACH, self._end))
+        free = self._free(place, min(place + TABLE_REACH, self._end))
         while free >= place + _NEIGHBOURHOOD:
             free = self._hop(free)
         if free < 0:

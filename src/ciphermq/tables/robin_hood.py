@@ -30,9 +30,9 @@ from itertools import compress, count
 from operator import ge
 from typing import Final
 
-from ciphermq._common import limits
 from ciphermq.errors import TableFull
 from ciphermq.tables.layout import Layout, tag_of
+from ciphermq.tables.limits import TABLE_REACH
 from ciphermq.tables.mapped import MappedFile
 
 _TAIL: Final = 4096
@@ -70,7 +70,7 @@ class RobinHood(Layout):
     def insert(self, digest: bytes, record: bytes) -> None:
         tag, _ = tag_of(digest)
         place = tag // self._width
-        free = self._free(place, min(place + limits.TABLE_REACH, self._end - _WINDOW))
+        free = self._free(place, min(place + TABLE_REACH, self._end - _WINDOW))
         if free < 0:
             raise TableFull("the table has no slot for this key: make a larger one")
         slot = bisect_right(self._tags, tag, place, free)

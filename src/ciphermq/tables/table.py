@@ -10,7 +10,6 @@ from itertools import islice
 from pathlib import Path
 from typing import Final, Self, TypeVar
 
-from ciphermq._common import limits
 from ciphermq._common.quantities import Seconds, to_seconds
 from ciphermq.errors import TableError, TableFull, TableRefused, UsageError
 from ciphermq.tables.cuckoo import Cuckoo
@@ -28,6 +27,11 @@ from ciphermq.tables.mapped import (
     seal,
 )
 from ciphermq.tables.robin_hood import RobinHood
+
+TABLE_TIMEOUT: Final = 1.0
+"""How long a reader waits for the end of a change, which takes microseconds. After that, the writer
+has probably ended in the middle of it."""
+
 
 LAYOUTS: Final[dict[str, type[Layout]]] = {
     "robin-hood": RobinHood,
@@ -101,7 +105,7 @@ def open_table(path: Path) -> tuple[HashTable, bytes]:
     return HashTable(file), note
 
 
-def read_table(path: Path, patience: Seconds = limits.TABLE_TIMEOUT) -> TableReader:
+def read_table(path: Path, patience: Seconds = TABLE_TIMEOUT) -> TableReader:
     """Open a table for reading, while another process may write to it.
 
     Args:

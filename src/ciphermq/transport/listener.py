@@ -22,6 +22,17 @@ from ciphermq.transport.tls_connection import TlsConnection
 
 __all__ = ["ConnectionAcceptor", "StartSession", "TcpListener"]
 
+KEEPALIVE_IDLE: Final = 30  # limit
+"""Silence until TCP sends a keepalive on a 1.x connection. The 1.x protocol has no heartbeat, and
+what a dead client holds must return to its queue."""
+
+KEEPALIVE_INTERVAL: Final = 10  # limit
+"""Time between two such keepalives."""
+
+KEEPALIVE_COUNT: Final = 3  # limit
+"""Unanswered keepalives until the connection counts as lost."""
+
+
 _MOST_ACCEPTS: Final = 64
 _ACCEPT_PAUSE: Final = 1.0
 """Seconds until the next attempt to accept after descriptors ran out."""
@@ -152,9 +163,9 @@ def _keep_alive(sock: socket.socket) -> None:
     """Have the kernel detect peers that are gone without closing."""
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for name, value in (
-        ("TCP_KEEPIDLE", limits.KEEPALIVE_IDLE),
-        ("TCP_KEEPINTVL", limits.KEEPALIVE_INTERVAL),
-        ("TCP_KEEPCNT", limits.KEEPALIVE_COUNT),
+        ("TCP_KEEPIDLE", KEEPALIVE_IDLE),
+        ("TCP_KEEPINTVL", KEEPALIVE_INTERVAL),
+        ("TCP_KEEPCNT", KEEPALIVE_COUNT),
     ):
         if hasattr(socket, name):  # some systems can't set it for one socket
             sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)

@@ -3,8 +3,28 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Final
 
 from ciphermq._common import limits
+
+FRAME_TIMEOUT: Final = 60.0
+"""From a frame's first byte to its last. A peer that sends one byte a second is disconnected."""
+
+HEARTBEAT: Final = 20.0  # limit
+"""Silence until a side sends PING. After three times as much it closes the connection."""
+
+WRITE_STALL_TIMEOUT: Final = 60.0
+"""A peer that reads nothing for this long is disconnected, and its deliveries return to their
+queues."""
+
+WRITE_HIGH_WATER: Final = 4 * limits.MIB  # limit
+"""Unsent bytes above which a connection gets no more deliveries. A few batches keep a fast network
+busy."""
+
+MAX_UNTAKEN: Final = 16 * limits.MIB
+"""Unsent bytes above which the broker reads nothing more from a client. A request has twenty bytes
+and its answer may have a million, so a client that doesn't read could otherwise take any amount of
+memory."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -15,12 +35,12 @@ class LinkOptions:
     """For the name look-up and TCP."""
     handshake_timeout: float = limits.HANDSHAKE_TIMEOUT
     """For TLS, and then again for the peer's HELLO."""
-    frame_timeout: float = limits.FRAME_TIMEOUT
-    heartbeat: float = limits.HEARTBEAT
-    write_stall_timeout: float = limits.WRITE_STALL_TIMEOUT
+    frame_timeout: float = FRAME_TIMEOUT
+    heartbeat: float = HEARTBEAT
+    write_stall_timeout: float = WRITE_STALL_TIMEOUT
     linger: float = limits.LINGER
-    write_high_water: int = limits.WRITE_HIGH_WATER
-    most_untaken: int = limits.MAX_UNTAKEN
+    write_high_water: int = WRITE_HIGH_WATER
+    most_untaken: int = MAX_UNTAKEN
     tls_records: int = limits.TLS_RECORDS_BEFORE_RECONNECT
     """Records in one direction after which the connection should be replaced."""
 

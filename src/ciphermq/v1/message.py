@@ -30,9 +30,9 @@ from typing import Any, Final
 
 import msgspec
 
-from ciphermq._common import limits
 from ciphermq.errors import BatchTooLarge, MalformedBatch, UsageError
 from ciphermq.protocol.envelope import HASH_SIZE, Buffer, Header
+from ciphermq.v1.limits import MAX_V1_BATCH, MAX_V1_ID, MAX_V1_MESSAGE
 
 START: Final = b"{"
 """How every 1.x message begins, and no sealed batch."""
@@ -45,7 +45,7 @@ _ROUTING_KEY: Final = "routing_key"
 ID_LABEL: Final = b"CipherMQ/2 1.x message id\0"
 _NO_ID: Final = re.compile(r"[\s\x00-\x1f\x7f-\x9f]")
 """White space of any script, and control characters."""
-_PLAIN_ID: Final = re.compile(rf"[!-~]{{1,{limits.MAX_V1_ID}}}")
+_PLAIN_ID: Final = re.compile(rf"[!-~]{{1,{MAX_V1_ID}}}")
 """Matches nearly all ids, and only valid ones: a fast check."""
 _SURROGATE: Final = re.compile(r"[\ud800-\udfff]")
 """JSON can encode single surrogates, UTF-8 can't."""
@@ -116,10 +116,8 @@ def check_message_id(text: str) -> str:
         raise MalformedBatch(
             f"the message_id {shortened(text)!r} has white space or control characters in it"
         )
-    if len(text.encode()) > limits.MAX_V1_ID:
-        raise MalformedBatch(
-            f"the message_id {shortened(text)!r} has more than {limits.MAX_V1_ID} bytes"
-        )
+    if len(text.encode()) > MAX_V1_ID:
+        raise MalformedBatch(f"the message_id {shortened(text)!r} has more than {MAX_V1_ID} bytes")
     return text
 
 
@@ -151,8 +149,8 @@ def is_internal_id(data: bytes) -> bool:
 
 def parse(data: Buffer) -> V1Message:
     """Parse a message; `MalformedBatch` or `BatchTooLarge` when it is invalid."""
-    if len(data) > limits.MAX_V1_MESSAGE:
-        raise BatchTooLarge(f"a message of {len(data)} bytes; {limits.MAX_V1_MESSAGE} at most")
+    if len(data) > MAX_V1_MESSAGE:
+        raise BatchTooLarge(f"a message of {len(data)} bytes; {MAX_V1_MESSAGE} at most")
     raw = bytes(data).strip(b" \t")
     try:
         text = raw.decode()
@@ -208,8 +206,8 @@ def split(data: Buffer) -> list[bytes]:
         raise MalformedBatch(f"not an array of messages: {error}") from error
     if not found:
         raise MalformedBatch("the array of messages is empty")
-    if len(found) > limits.MAX_V1_BATCH:
-        raise BatchTooLarge(f"{len(found)} messages at once; {limits.MAX_V1_BATCH} at most")
+    if len(found) > MAX_V1_BATCH:
+        raise BatchTooLarge(f"{len(found)} messages at once; {MAX_V1_BATCH} at most")
     return [bytes(each) for each in found]
 
 

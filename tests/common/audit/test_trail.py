@@ -15,10 +15,10 @@ from typing import Any
 import pytest
 
 from ciphermq._common import limits
-from ciphermq._common.audit.entries import Event, TrailHead, make_line
+from ciphermq._common.audit.entries import AUDIT_LINE, Event, TrailHead, make_line
 from ciphermq._common.audit.files import TrailFiles
-from ciphermq._common.audit.heads import KeptHead, dump, keep_head, read_heads
-from ciphermq._common.audit.trail import Trail
+from ciphermq._common.audit.heads import AUDIT_HEADS, KeptHead, dump, keep_head, read_heads
+from ciphermq._common.audit.trail import AUDIT_BURST, Trail
 from ciphermq._common.audit.verify import Verdict, verify
 from ciphermq._common.clock import now_ms
 from ciphermq.errors import AuditError
@@ -82,7 +82,7 @@ def test_what_strangers_choose_stays_in_its_line_and_place() -> None:
 def test_a_monstrous_entry_loses_its_details() -> None:
     details = {"by": "admin", "routing_keys": ["x" * 1000] * 100}
     line = make_line(1, 0, "", "bound", details)
-    assert len(line) < limits.AUDIT_LINE
+    assert len(line) < AUDIT_LINE
     assert json.loads(line)["left_out_bytes"] > 100_000
 
 
@@ -101,7 +101,7 @@ def test_a_trail_goes_on_after_a_restart(directory: Path) -> None:
 def test_files_are_changed_and_removed_without_breaking_the_chain(
     directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "AUDIT_FILE", 2000)
+    monkeypatch.setattr("ciphermq._common.audit.files.AUDIT_FILE", 2000)
     files = TrailFiles(directory, most_bytes=6000, keep_days=400)
     heads = [files.append(events(f"event {number}")) for number in range(100)]
     names = sorted(path.name for path in directory.iterdir())
@@ -280,7 +280,7 @@ def test_a_client_keeps_the_newest_head(tmp_path: Path) -> None:
     assert "it is a new one" in keep_head(path, TrailHead("1" * 32, 1, "a" * 64), BROKER, 4)
     for number in range(100):
         keep_head(path, TrailHead(f"{number:032}", 1, "a" * 64), f"cmq://{number}", 5)
-    assert len(read_heads(path)) == limits.AUDIT_HEADS
+    assert len(read_heads(path)) == AUDIT_HEADS
     path.write_text("{")
     with pytest.raises(AuditError, match="can't be read"):
         read_heads(path)
@@ -325,7 +325,7 @@ def test_strangers_are_summed_up_and_bounded(
     assert closed(trail, directory).problems == []
     found = [line for line in lines(directory) if line["event"] == "connection refused"]
     assert sum(line["count"] for line in found) == 20_000
-    assert len(found) == limits.AUDIT_BURST + 1
+    assert len(found) == AUDIT_BURST + 1
     assert found[-1]["address"] == "others"
 
 
@@ -346,7 +346,7 @@ def test_a_client_is_summed_up_once_it_goes_too_far(
     found = lines(directory)
     alice = [line for line in found if line.get("by") == "alice"]
     assert sum(line.get("count", 1) for line in alice) == 503
-    assert len(alice) == limits.AUDIT_BURST + 1 + 3
+    assert len(alice) == AUDIT_BURST + 1 + 3
     assert sum(line.get("by") == "bob" for line in found) == 1
     assert sum(line["event"] == "purged" for line in found) == 500
 
@@ -359,8 +359,8 @@ def test_a_full_disk_costs_entries_and_says_so(
 ) -> None:
     """A file may grow to so many bytes only, which is as good as a disk that is full."""
     monkeypatch.setattr(limits, "AUDIT_DELAY", 0.001)
-    monkeypatch.setattr(limits, "AUDIT_RETRY", 0.01)
-    monkeypatch.setattr(limits, "AUDIT_WAITING", 50)
+    monkeypatch.setattr("ciphermq._common.audit.trail.AUDIT_RETRY", 0.01)
+    monkeypatch.setattr("ciphermq._common.audit.trail.AUDIT_WAITING", 50)
     tried, failed = threading.Event(), threading.Event()
     append = TrailFiles.append
 

@@ -90,7 +90,7 @@ def test_invented_trails_push_no_head_out(watched: Watched, replaced: bool) -> N
         shutil.rmtree(watched.directory)
     else:
         rewrite(watched.directory, 2, by="alice")
-    for number in range(limits.AUDIT_HEADS):
+    for number in range(heads.AUDIT_HEADS):
         keep_head(watched.path, TrailHead(f"{number:032}", 1, "a" * 64), f"cmq://{number}", 5)
     assert BROKER not in {head.broker for head in read_heads(watched.path)}
     watched.see(2)

@@ -16,7 +16,13 @@ from hypothesis import strategies as st
 
 from ciphermq._common import limits
 from ciphermq._common.telemetry import message_log
-from ciphermq._common.telemetry.message_log import KINDS, NOT_IN_A_LINE, MessageEvent, MessageLog
+from ciphermq._common.telemetry.message_log import (
+    KINDS,
+    LOG_CHUNK,
+    NOT_IN_A_LINE,
+    MessageEvent,
+    MessageLog,
+)
 from ciphermq.server.logs import JsonFormatter, Logging, start_logging
 from ciphermq.server.settings import LoggingSection
 
@@ -70,13 +76,11 @@ def test_each_note_is_a_line_that_nobody_can_break(
 
 async def test_they_stand_among_the_others_in_order(tmp_path: Path) -> None:
     logs = open_logs(tmp_path)
-    for number in range(limits.LOG_CHUNK + 10):
+    for number in range(LOG_CHUNK + 10):
         logs.message_log.note(message_log.MessageAcknowledged, f"m-{number}", "bob")
     logs.stop()
     found = read(tmp_path / "info.log")
-    assert [line["message_id"] for line in found] == [
-        f"m-{n}" for n in range(limits.LOG_CHUNK + 10)
-    ]
+    assert [line["message_id"] for line in found] == [f"m-{n}" for n in range(LOG_CHUNK + 10)]
     assert (tmp_path / "error.log").read_text() == ""
 
 
@@ -130,7 +134,7 @@ async def test_files_are_rotated_by_their_size(tmp_path: Path) -> None:
 async def test_a_stalled_disk_costs_lines_and_no_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "LOG_NOTES", 2000)
+    monkeypatch.setattr("ciphermq.server.logs.LOG_NOTES", 2000)
     stalled, begun = threading.Event(), threading.Event()
     real = JsonFormatter.format
 
@@ -145,7 +149,7 @@ async def test_a_stalled_disk_costs_lines_and_no_time(
         logs.message_log.note(message_log.MessageAcknowledged, f"m-{number}", "bob")
     assert await asyncio.to_thread(begun.wait, 20)
     dropped = logs.stats()["lines_dropped"]
-    assert dropped >= 3000 - limits.LOG_CHUNK
+    assert dropped >= 3000 - LOG_CHUNK
     assert logs.stats()["lines_waiting"] <= 2000 + 1
     stalled.set()
     logs.stop()

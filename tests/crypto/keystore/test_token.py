@@ -20,14 +20,15 @@ from cryptography.x509.oid import NameOID
 from pkcs11 import exceptions
 
 from ciphermq._common import limits
+from ciphermq.client.receiving.unseal import TOKEN_SESSION_KEY_LIFETIME
 from ciphermq.crypto.keystore import keys, signatures
 from ciphermq.crypto.keystore.pkcs11 import discovery, library
 from ciphermq.crypto.keystore.pkcs11.address import TokenAddress
 from ciphermq.crypto.keystore.pkcs11.opener import TokenOpener
 from ciphermq.crypto.keystore.pkcs11.pin import Pin
-from ciphermq.crypto.keystore.pkcs11.session import thread_of
+from ciphermq.crypto.keystore.pkcs11.session import TOKEN_TIMEOUT, thread_of
 from ciphermq.crypto.keystore.pkcs11.signer import TokenSigner, TokenSigningKey
-from ciphermq.crypto.keystore.pkcs11.token import Token
+from ciphermq.crypto.keystore.pkcs11.token import TOKEN_KEY_TIMEOUT, Token
 from ciphermq.errors import PinError, TokenAway, TokenError, TokenKeyUnclear, UsageError
 from ciphermq.protocol.suites import Suite
 from support.faulty import Faults, put_between
@@ -528,5 +529,5 @@ def test_a_token_that_is_not_there_at_the_start_is_said_to_be_away(hsm: SoftHsm)
 
 
 def test_limits_make_sense() -> None:
-    assert limits.TOKEN_POLL < limits.TOKEN_TIMEOUT < limits.TOKEN_KEY_TIMEOUT
-    assert limits.TOKEN_SESSION_KEY_LIFETIME > limits.NACK_BACKOFF_MOST
+    assert limits.TOKEN_POLL < TOKEN_TIMEOUT < TOKEN_KEY_TIMEOUT
+    assert TOKEN_SESSION_KEY_LIFETIME > limits.NACK_BACKOFF_MOST

@@ -18,6 +18,7 @@ from ciphermq._common import limits
 from ciphermq.crypto.keystore import armour, passphrase
 from ciphermq.crypto.pki import keyfile, names, profiles
 from ciphermq.crypto.pki.authority import Authority, AuthorityDirectory, key_beneath, load_request
+from ciphermq.crypto.pki.profiles import CRL_LIFETIME
 from ciphermq.crypto.pki.verify import ChainVerifier
 from ciphermq.errors import AuthorityError, CertificateError, PassphraseError, UsageError
 from ciphermq.v1 import certificates
@@ -50,7 +51,7 @@ def test_its_key_is_p384_and_its_first_list_is_number_one(authority: Authority) 
     first = authority.revocation_list()
     assert first.number == 1
     assert first.serials == set()
-    assert first.next_update_ms == NOW_MS + limits.CRL_LIFETIME * 1000
+    assert first.next_update_ms == NOW_MS + CRL_LIFETIME * 1000
     constraints = authority.certificate.extensions.get_extension_for_class(x509.BasicConstraints)
     assert constraints.critical
     assert constraints.value == x509.BasicConstraints(ca=True, path_length=0)
@@ -352,7 +353,7 @@ def test_each_list_has_a_higher_number_and_forgets_nobody(authority: Authority) 
     assert (second.number, second.serials) == (2, {5})
     assert (third.number, third.serials) == (3, {5, 7})
     assert authority.revocation_list().der == third.der
-    assert third.next_update_ms == NOW_MS + 20 * DAY_MS + limits.CRL_LIFETIME * 1000
+    assert third.next_update_ms == NOW_MS + 20 * DAY_MS + CRL_LIFETIME * 1000
 
 
 def test_a_list_counts_for_as_long_as_every_certificate_that_is_out(authority: Authority) -> None:

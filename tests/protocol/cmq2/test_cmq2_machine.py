@@ -8,7 +8,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ciphermq._common import limits
 from ciphermq.errors import (
     FrameTooLarge,
     LocalProtocolError,
@@ -16,7 +15,7 @@ from ciphermq.errors import (
     RemoteProtocolError,
     UnknownFrame,
 )
-from ciphermq.protocol.cmq2.codec import HEAD, encode
+from ciphermq.protocol.cmq2.codec import HEAD, READ_BUFFER, encode
 from ciphermq.protocol.cmq2.frames import (
     AckFrame,
     ConfirmFrame,
@@ -31,7 +30,7 @@ from ciphermq.protocol.cmq2.frames import (
     Return,
 )
 from ciphermq.protocol.cmq2.machine import Cmq2Machine, new_scratch
-from ciphermq.protocol.cmq2.rules import Role
+from ciphermq.protocol.cmq2.rules import MAX_FRAME, Role
 from support.frames import greeted, to_server, transfer
 
 
@@ -46,7 +45,7 @@ def pieces(data: bytes, sizes: Iterator[int]) -> Iterator[bytes]:
 @st.composite
 def conversations(draw: st.DrawFn) -> list[Frame]:
     """What a client may send: numbered frames, small and larger than the scratch buffer."""
-    sizes = st.integers(0, 400) | st.sampled_from([limits.READ_BUFFER - 14, 150_000])
+    sizes = st.integers(0, 400) | st.sampled_from([READ_BUFFER - 14, 150_000])
     frames: list[Frame] = []
     for number in range(1, draw(st.integers(1, 8)) + 1):
         size = draw(sizes)
@@ -153,8 +152,8 @@ def test_machines_may_share_their_scratch_buffer(order: list[int]) -> None:
         (HEAD.pack(10, 99), UnknownFrame, "type 99"),
         (b"GET / HTTP/1.1\r\n", UnknownFrame, "type 47"),
         (HEAD.pack(0, FrameType.PING), MalformedFrame, "length 0"),
-        (HEAD.pack(limits.MAX_FRAME + 1, FrameType.PUBLISH), FrameTooLarge, "PUBLISH"),
-        (HEAD.pack(2**32 - 1, FrameType.PUBLISH), FrameTooLarge, str(limits.MAX_FRAME)),
+        (HEAD.pack(MAX_FRAME + 1, FrameType.PUBLISH), FrameTooLarge, "PUBLISH"),
+        (HEAD.pack(2**32 - 1, FrameType.PUBLISH), FrameTooLarge, str(MAX_FRAME)),
         (HEAD.pack(2, FrameType.PING) + b"\xc1", MalformedFrame, "PING"),
         (HEAD.pack(2, FrameType.CONFIRM), RemoteProtocolError, "client.*CONFIRM"),
         (b"".join(encode(Hello())), RemoteProtocolError, "HELLO"),
@@ -194,13 +193,13 @@ def test_another_version_is_refused_by_its_number(role: Role) -> None:
 def test_nothing_is_allocated_for_a_frame_that_is_refused() -> None:
     _, server = greeted()
     server.receive_data(HEAD.pack(2**32 - 1, FrameType.PUBLISH))
-    assert len(server.get_buffer()) <= limits.READ_BUFFER
+    assert len(server.get_buffer()) <= READ_BUFFER
 
 
 def test_a_frame_that_is_too_large_is_not_sent() -> None:
     client, _ = greeted()
-    with pytest.raises(LocalProtocolError, match=f"at most {limits.MAX_FRAME}"):
-        client.send(PublishFrame(1, False, bytes(limits.MAX_FRAME)))
+    with pytest.raises(LocalProtocolError, match=f"at most {MAX_FRAME}"):
+        client.send(PublishFrame(1, False, bytes(MAX_FRAME)))
 
 
 # --- numbers --------------------------------------------------------------------------------------

@@ -18,6 +18,7 @@ from ciphermq.errors import (
 )
 from ciphermq.protocol.cmq2.frames import FrameType, Hello, Packed
 from ciphermq.protocol.cmq2.rules import LENGTHS, RULES, ConnectionState, Role
+from ciphermq.transport.options import FRAME_TIMEOUT, HEARTBEAT, WRITE_STALL_TIMEOUT
 
 PAGE = Path(__file__).parents[3].joinpath("docs/internals/cmq2.md").read_text()
 ROWS = [
@@ -72,10 +73,10 @@ def test_every_code() -> None:
 def test_the_times() -> None:
     for seconds in (
         limits.HANDSHAKE_TIMEOUT,
-        limits.FRAME_TIMEOUT,
-        limits.HEARTBEAT,
-        3 * limits.HEARTBEAT,
-        limits.WRITE_STALL_TIMEOUT,
+        FRAME_TIMEOUT,
+        HEARTBEAT,
+        3 * HEARTBEAT,
+        WRITE_STALL_TIMEOUT,
         limits.LINGER,
     ):
         assert any(row[-1].split()[0] == f"{seconds:g}" for row in ROWS if row[-1])

@@ -7,7 +7,6 @@ import tracemalloc
 
 import pytest
 
-from ciphermq._common import limits
 from support.broker_rig import START, Connection, Rig, header
 
 
@@ -106,7 +105,7 @@ def test_no_timer_is_left_of_what_was_put_off_and_removed() -> None:
 @pytest.mark.long
 def test_receivers_that_never_come_back_are_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
     """However many consumers one says it has, and though all that they had is gone."""
-    monkeypatch.setattr(limits, "MISSING_DELIVERIES", 100, raising=False)
+    monkeypatch.setattr("ciphermq.server.broker.retries.MISSING_DELIVERIES", 100, raising=False)
     rig = Rig()
     rig.queue()
 

@@ -2,9 +2,9 @@ from __future__ import annotations
 
 import pytest
 
-from ciphermq._common import limits
 from ciphermq.errors import BadRequest, NotFound, QueueFull
 from ciphermq.protocol.topology import Binding, ExchangeSpec
+from ciphermq.server.broker.dead_letters import MAX_DEAD_DETAIL, MAX_DEAD_REASON
 from ciphermq.server.broker.records import RecordKind
 from support.broker_rig import Connection, Rig, numbers
 
@@ -53,8 +53,8 @@ def test_reasons_and_details_are_bounded() -> None:
     reject(rig, reason="r" * 10_000, detail="d" * 10_000)
     (entry,) = rig.broker.peek("dead.q", 1)
     assert entry.dead is not None
-    assert len(entry.dead.reason) == limits.MAX_DEAD_REASON
-    assert len(entry.dead.detail) == limits.MAX_DEAD_DETAIL
+    assert len(entry.dead.reason) == MAX_DEAD_REASON
+    assert len(entry.dead.detail) == MAX_DEAD_DETAIL
 
 
 def test_a_dead_letter_is_given_out_only_when_its_record_is_durable() -> None:

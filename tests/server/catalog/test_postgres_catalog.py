@@ -15,7 +15,6 @@ import msgspec
 import pytest
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM, ChaCha20Poly1305
 
-from ciphermq._common import limits
 from ciphermq.cluster.move.catalogs import copy_keys, copy_metadata
 from ciphermq.errors import CatalogError
 from ciphermq.protocol.ids import new_batch_id
@@ -808,7 +807,7 @@ async def test_news_of_a_message_that_never_was_is_given_up(
         catalog.note_event("acked", internal_id("never"), 1, NOW_MS)
         await catalog.trace_message("never")
         assert catalog.stats()["metadata_rows_waiting"] == 1
-        monkeypatch.setattr(limits, "DATABASE_GRACE", 0.0)
+        monkeypatch.setattr("ciphermq.server.catalog.postgres_writer.DATABASE_GRACE", 0.0)
 
         async def given_up() -> bool:
             return catalog.stats()["metadata_rows_waiting"] == 0

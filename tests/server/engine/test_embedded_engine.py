@@ -16,6 +16,7 @@ from ciphermq._common.limits import KIB
 from ciphermq.errors import JournalInUse, NoSpace, QueueFull, ResourceLimit, Unavailable
 from ciphermq.protocol.topology import QueueSpec
 from ciphermq.server.broker import BrokerLimits
+from ciphermq.server.engine.dispatch import READ_AHEAD
 from ciphermq.server.engine.embedded import EmbeddedEngine, EmbeddedOptions, disk_space_log
 from ciphermq.server.engine.embedded.journal_store import StoreOptions
 from support.engine_disk import MoodyFiles, flip
@@ -84,7 +85,7 @@ async def test_an_ack_is_written_with_the_next_batch(
     _, consumer = await consume(engine)
     await publish(engine, batch())
     await until(lambda: len(consumer.got) == 1, "the batch")
-    monkeypatch.setattr(limits, "ACK_WAIT", 3600)
+    monkeypatch.setattr("ciphermq.server.engine.embedded.journal_store.ACK_WAIT", 3600)
     ack = asyncio.ensure_future(engine.ack(consumer, consumer.got[0].tag, None))
     await asyncio.sleep(0.05)
     assert not ack.done()
@@ -95,7 +96,7 @@ async def test_an_ack_is_written_with_the_next_batch(
 async def test_the_end_of_a_consumer_writes_its_acks(
     running: Open, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "ACK_WAIT", 3600)
+    monkeypatch.setattr("ciphermq.server.engine.embedded.journal_store.ACK_WAIT", 3600)
     engine = await running()
     number, consumer = await consume(engine)
     await publish(engine, batch())
@@ -108,7 +109,7 @@ async def test_the_end_of_a_consumer_writes_its_acks(
 async def test_an_ack_of_1x_is_written_at_once(
     running: Open, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "ACK_WAIT", 3600)
+    monkeypatch.setattr("ciphermq.server.engine.embedded.journal_store.ACK_WAIT", 3600)
     engine = await running()
     _, consumer = await consume(engine, v1=True)
     await publish(engine, v1_message("one"))
@@ -119,7 +120,7 @@ async def test_an_ack_of_1x_is_written_at_once(
 async def test_acks_that_wait_are_written_before_the_end(
     running: Open, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "ACK_WAIT", 3600)
+    monkeypatch.setattr("ciphermq.server.engine.embedded.journal_store.ACK_WAIT", 3600)
     engine = await running()
     _, consumer = await consume(engine)
     await publish(engine, batch(), batch())
@@ -180,7 +181,7 @@ async def test_order_holds_between_disk_and_memory(running: Open) -> None:
 
 async def test_reading_ahead_is_bounded(running: Open) -> None:
     engine = await running(fresh=1)
-    size = limits.READ_AHEAD // 4
+    size = READ_AHEAD // 4
     await publish(engine, *[batch(size=size) for _ in range(12)])
     _, consumer = await consume(engine)
     most = 0

@@ -103,7 +103,7 @@ Start = Callable[..., Awaitable[Rig]]
 async def start(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Start]:
     monkeypatch.setattr(journal_store, "_PROBE_EVERY", 0.01)
     monkeypatch.setattr("ciphermq.server.journal.writer._CHECK_EVERY", 0.0)
-    monkeypatch.setattr("ciphermq._common.limits.ACK_WAIT", 0.0)
+    monkeypatch.setattr("ciphermq.server.engine.embedded.journal_store.ACK_WAIT", 0.0)
     rigs: list[Rig] = []
 
     async def make(segments: float = 6, reserve: int = 2 * SEGMENT) -> Rig:

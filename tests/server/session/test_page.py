@@ -10,6 +10,8 @@ import httpx
 import pytest
 
 from ciphermq._common import limits
+from ciphermq._common.http.logins import HTTP_LOGIN_LIFETIME
+from ciphermq._common.http.site import HTTP_HISTORY_STEP
 from ciphermq.errors import AccessRefused
 from ciphermq.protocol.cmq2.frames import Consume, Declare, Nack, Page, PublishFrame
 from ciphermq.protocol.topology import Binding, ExchangeSpec, ExchangeType, QueueSpec
@@ -245,7 +247,7 @@ async def test_the_overview_has_rates_of_the_last_hour(rig: Rig) -> None:
     await history.note()
     found = await view(rig, "overview")
     rates, stock = found["charts"]
-    assert rates["lines"]["published"][-1] == 10 / limits.HTTP_HISTORY_STEP
+    assert rates["lines"]["published"][-1] == 10 / HTTP_HISTORY_STEP
     assert stock["lines"]["all"][-1] == 10
     assert {each["label"]: each["value"] for each in found["figures"]}["connections"] == 2
 
@@ -340,7 +342,7 @@ async def test_links_and_logins_end(rig: Rig) -> None:
         late = await client.post("/login", json={"token": invitation["token"]})
         assert late.status_code == 403
         assert (await client.get("/view/dead", headers=headers)).json()["client"] == "carol"
-        rig.broker.clock_ahead_ms = int(limits.HTTP_LOGIN_LIFETIME * 1000) + 1000
+        rig.broker.clock_ahead_ms = int(HTTP_LOGIN_LIFETIME * 1000) + 1000
         assert (await client.get("/view/dead", headers=headers)).json()["client"] is None
         rig.broker.clock_ahead_ms = 0
         rig.broker.server.web.end_logins()  # as when certificates were replaced

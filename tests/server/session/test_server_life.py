@@ -261,7 +261,7 @@ async def test_a_flood_is_held_back_and_loses_nothing(
 async def test_too_many_requests_at_once_are_answered_all(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "MAX_REQUESTS_IN_WORK", 4)
+    monkeypatch.setattr("ciphermq.server.session.MAX_REQUESTS_IN_WORK", 4)
     alice = await rig.client("alice")
     asked = [alice.asking(List, what="queues") for _ in range(200)]
     assert await asyncio.gather(*asked) == [[]] * 200

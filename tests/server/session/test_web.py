@@ -96,7 +96,7 @@ async def test_the_metrics_tell_what_happened(start: Callable) -> None:
 async def test_queues_are_named_within_a_bound_or_not_at_all(
     start: Callable, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "HTTP_METRIC_QUEUES", 5)
+    monkeypatch.setattr("ciphermq.server.metrics.HTTP_METRIC_QUEUES", 5)
     monkeypatch.setattr(limits, "HTTP_METRIC_SLICE", 3)
     rig: Rig = await start(http=ANYWHERE)
     for number in range(8):

@@ -32,6 +32,10 @@ import msgspec
 from ciphermq._common import limits
 from ciphermq._common.telemetry.logger import clean
 
+AUDIT_LINE: Final = 16 * limits.KIB  # limit
+"""An entry; real ones have 200 bytes. What is longer loses its details."""
+
+
 FIRST_EVENT: Final = "trail begun"
 NEXT_FILE_EVENT: Final = "file begun"
 REMOVED_EVENT: Final = "files removed"
@@ -90,7 +94,7 @@ def make_line(
         f"{key}_" if key in _RESERVED else key: clean(key, value) for key, value in details.items()
     }
     line = _encode({**fixed, **cleaned})
-    if len(line) > limits.AUDIT_LINE:
+    if len(line) > AUDIT_LINE:
         line = _encode({**fixed, "by": cleaned.get("by", ""), "left_out_bytes": len(line)})
     return line
 

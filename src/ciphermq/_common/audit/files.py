@@ -21,6 +21,7 @@ import msgspec
 
 from ciphermq._common import disk, limits, system
 from ciphermq._common.audit.entries import (
+    AUDIT_LINE,
     FILE_NAME,
     FIRST_EVENT,
     NEXT_FILE_EVENT,
@@ -33,6 +34,9 @@ from ciphermq._common.audit.entries import (
     make_line,
 )
 from ciphermq._common.clock import RetentionClock
+
+AUDIT_FILE: Final = 16 * limits.MIB  # limit
+"""Some 60,000 entries, which a start reads in a fifth of a second."""
 
 
 class _End(NamedTuple):
@@ -101,7 +105,7 @@ class TrailFiles:
         """Whether to begin a new file: by size, and by age, since the entries of a quiet trail
         would never be removed otherwise."""
         share = max(1.0, self._keep_days / 12) * limits.DAY * 1000
-        return end.size >= limits.AUDIT_FILE or abs(now_ms - end.begun_ms) >= share
+        return end.size >= AUDIT_FILE or abs(now_ms - end.begun_ms) >= share
 
     def _old_files(self, end: _End, now_ms: int) -> tuple[list[Path], list[Event]]:
         """The files to remove when a new one is begun after `end`, and the event that records
@@ -242,13 +246,13 @@ def read_lines(path: Path) -> Iterator[Read]:
     """Read every line of a file, valid or not. `OSError` when the file can't be read."""
     end = 0
     with path.open("rb") as file:
-        while line := file.readline(2 * limits.AUDIT_LINE):
+        while line := file.readline(2 * AUDIT_LINE):
             end += len(line)
             whole = line.removesuffix(b"\n")
             if whole != line:
                 yield Read(whole, end, parse(whole))
             else:
-                yield Read(line, end, None, torn=len(line) < 2 * limits.AUDIT_LINE)
+                yield Read(line, end, None, torn=len(line) < 2 * AUDIT_LINE)
 
 
 def parse(line: bytes) -> Entry | None:

@@ -21,6 +21,10 @@ from ciphermq._common import clock, disk, limits
 from ciphermq._common.audit.entries import TrailHead
 from ciphermq.errors import AuditError
 
+AUDIT_HEADS: Final = 64  # limit
+"""Trails that a client remembers the newest head of."""
+
+
 _FORMAT: Final = 1
 _RUN_HEADS: Final = 1024
 _RUN_MS: Final = limits.DAY * 1000
@@ -146,9 +150,9 @@ def keep_head(
             if not newest.of_several:
                 return ""
         rest = [each for each in witness.heads if each not in before]
-        witness.heads = [*rest, new][-limits.AUDIT_HEADS :]
+        witness.heads = [*rest, new][-AUDIT_HEADS:]
         # Also the heads of other trails: a broker could invent trails to push its own out.
-        for each in (*before, *rest[: max(0, len(rest) + 1 - limits.AUDIT_HEADS)]):
+        for each in (*before, *rest[: max(0, len(rest) + 1 - AUDIT_HEADS)]):
             _add_to_run(witness.earlier, each)
         _drop_oldest_runs(witness)
         disk.write_file(path, _encode(witness), replace=True)

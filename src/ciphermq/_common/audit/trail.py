@@ -26,6 +26,20 @@ from ciphermq._common.audit.entries import Event, TrailHead, format_time
 from ciphermq._common.audit.files import TrailFiles
 from ciphermq._common.telemetry import get_logger
 
+AUDIT_WAITING: Final = 10_000  # limit
+"""Entries that wait for a full disk before more are lost (and counted): some 10 MB of memory."""
+
+AUDIT_RETRY: Final = 5.0  # limit
+"""How long a trail that can't be written is left alone."""
+
+AUDIT_BURST: Final = 60  # limit
+"""Entries that a client, and all strangers together, may cause at once, besides one a minute: at
+most 1 MB a day for each kind of event."""
+
+AUDIT_SOURCES: Final = 1000  # limit
+"""Addresses or clients that are told apart within a minute."""
+
+
 _MINUTE: Final = 60.0
 _OTHERS: Final = "others"
 """Stands for an address or a client when there are too many."""
@@ -44,17 +58,17 @@ class _Sum:
 
 
 class Allowance:
-    """Limits the entries that one source may cause: `limits.AUDIT_BURST` at once, and one more each
+    """Limits the entries that one source may cause: `AUDIT_BURST` at once, and one more each
     minute."""
 
     __slots__ = ("_at", "_left")
 
     def __init__(self, now: float) -> None:
-        self._left, self._at = float(limits.AUDIT_BURST), now
+        self._left, self._at = float(AUDIT_BURST), now
 
     def take(self, now: float) -> bool:
         """Use one entry of the allowance; False when none is left."""
-        self._left = min(limits.AUDIT_BURST, self._left + (now - self._at) / _MINUTE)
+        self._left = min(AUDIT_BURST, self._left + (now - self._at) / _MINUTE)
         self._at = now
         if self._left < 1:
             return False
@@ -62,7 +76,7 @@ class Allowance:
         return True
 
     def full(self, now: float) -> bool:
-        return self._left + (now - self._at) / _MINUTE >= limits.AUDIT_BURST
+        return self._left + (now - self._at) / _MINUTE >= AUDIT_BURST
 
 
 class Trail:
@@ -133,7 +147,7 @@ class Trail:
             self._sum_up(self._monotonic(), event, address, details, stranger=True)
 
     def _add(self, event: Event) -> None:
-        if len(self._waiting) >= limits.AUDIT_WAITING:
+        if len(self._waiting) >= AUDIT_WAITING:
             self._lost += 1
             return
         self._waiting.append(event)
@@ -148,7 +162,7 @@ class Trail:
             self._changed.notify()
         found = self._sums.get((event, source))
         if found is None:
-            if len(self._sums) >= limits.AUDIT_SOURCES:
+            if len(self._sums) >= AUDIT_SOURCES:
                 source, details = _OTHERS, {"address" if stranger else "by": _OTHERS}
             found = self._sums.setdefault(
                 (event, source), _Sum(self._now_ms(), details, stranger=stranger)
@@ -156,7 +170,7 @@ class Trail:
         found.count += 1
 
     def _forget_quiet_clients(self, now: float) -> None:
-        if len(self._clients) >= limits.AUDIT_SOURCES:
+        if len(self._clients) >= AUDIT_SOURCES:
             self._clients = {
                 client: allowance
                 for client, allowance in self._clients.items()
@@ -194,7 +208,7 @@ class Trail:
                     self._changed.wait(self._seconds_to_sums())
                 if self._waiting and not self._closing:
                     # Events that arrive during this wait share one sync.
-                    self._changed.wait(limits.AUDIT_RETRY if self._failure else limits.AUDIT_DELAY)
+                    self._changed.wait(AUDIT_RETRY if self._failure else limits.AUDIT_DELAY)
                 if self._closing or self._sums_due():
                     self._write_sums()
                 closing = self._closing
@@ -246,8 +260,8 @@ class Trail:
             self._failure = reason
             with self._changed:
                 self._waiting = events[: len(events) - bool(lost)] + self._waiting
-                self._lost += len(self._waiting[limits.AUDIT_WAITING :])
-                del self._waiting[limits.AUDIT_WAITING :]
+                self._lost += len(self._waiting[AUDIT_WAITING:])
+                del self._waiting[AUDIT_WAITING:]
             return
         self._lost_told += lost
         if self._failure:

@@ -16,6 +16,13 @@ from typing import Final, NamedTuple
 from ciphermq._common import limits
 from ciphermq._common.audit.trail import AuditTrail, NoTrail
 
+HTTP_LOGIN_LIFETIME: Final = 12 * 3600.0  # limit
+"""An administrator's login on the page: a working day."""
+
+HTTP_LOGINS: Final = 1000  # limit
+"""Links and logins at a time; the oldest goes first."""
+
+
 _TOKEN_BYTES: Final = 32
 
 
@@ -55,7 +62,7 @@ class Logins:
         if login is None or not self._counts(login):
             return None
         self._audit.note("logged in on the page", by=login.client, address=address)
-        return self._add(self._keys, login.client, limits.HTTP_LOGIN_LIFETIME)
+        return self._add(self._keys, login.client, HTTP_LOGIN_LIFETIME)
 
     def client(self, key: str) -> str | None:
         """The client that has this key; None when the key is not valid."""
@@ -76,7 +83,7 @@ class Logins:
     def _add(self, logins: dict[bytes, Login], client: str, seconds: float) -> str:
         token = secrets.token_urlsafe(_TOKEN_BYTES)
         logins[_digest(token)] = Login(client, self._now_ms() + int(seconds * 1000))
-        if len(logins) > limits.HTTP_LOGINS:
+        if len(logins) > HTTP_LOGINS:
             del logins[next(iter(logins))]
         return token
 

@@ -24,6 +24,16 @@ from ciphermq._common.audit.trail import AuditTrail, NoTrail
 from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import ListenFailed
 
+HTTP_TIMEOUT: Final = 10.0
+"""For a request, its answer and the client to take it: what stalls has its place taken away."""
+
+HTTP_HEAD: Final = 16 * limits.KIB  # limit
+"""A request's first line and headers: browsers send less than 2 KiB."""
+
+HTTP_BODY: Final = 16 * limits.KIB  # limit
+"""A request's body: a command with a queue's name."""
+
+
 PLAIN: Final = "text/plain; charset=utf-8"
 JSON: Final = "application/json"
 _SHOWN_PATH: Final = 100
@@ -171,11 +181,11 @@ class HttpServer:
     async def _serve(self, sock: socket.socket, peer: str) -> None:
         loop = asyncio.get_running_loop()
         sock.setblocking(False)
-        connection = h11.Connection(h11.SERVER, max_incomplete_event_size=limits.HTTP_HEAD)
+        connection = h11.Connection(h11.SERVER, max_incomplete_event_size=HTTP_HEAD)
         request = None
         # These errors: the client left, stalled, or only tested whether the port is open.
         with contextlib.suppress(OSError, TimeoutError, EOFError):
-            async with asyncio.timeout(limits.HTTP_TIMEOUT):
+            async with asyncio.timeout(HTTP_TIMEOUT):
                 try:
                     request = await _read(connection, sock, peer)
                     self._protect(asyncio.current_task())
@@ -232,7 +242,7 @@ async def _read(connection: h11.Connection, sock: socket.socket, peer: str) -> R
         if event is h11.NEED_DATA:
             if connection.they_are_waiting_for_100_continue:
                 raise h11.RemoteProtocolError("no body is waited for", 417)
-            data = await asyncio.get_running_loop().sock_recv(sock, limits.HTTP_HEAD)
+            data = await asyncio.get_running_loop().sock_recv(sock, HTTP_HEAD)
             if not data:
                 raise EOFError
             connection.receive_data(data)
@@ -261,13 +271,13 @@ async def _discard_rest(sock: socket.socket) -> None:
     and the answer would be lost."""
     sock.shutdown(socket.SHUT_WR)
     left = _MOST_DISCARDED
-    while left > 0 and (data := await asyncio.get_running_loop().sock_recv(sock, limits.HTTP_HEAD)):
+    while left > 0 and (data := await asyncio.get_running_loop().sock_recv(sock, HTTP_HEAD)):
         left -= len(data)
 
 
 def _check_length(size: int) -> None:
-    if size > limits.HTTP_BODY:
-        raise h11.RemoteProtocolError(f"more than {limits.HTTP_BODY} bytes of body", 413)
+    if size > HTTP_BODY:
+        raise h11.RemoteProtocolError(f"more than {HTTP_BODY} bytes of body", 413)
 
 
 def _encode(connection: h11.Connection, response: Response, *, with_body: bool) -> bytes:

@@ -41,6 +41,10 @@ from ciphermq._common.http.views import (
 from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import Refused
 
+HTTP_HISTORY_STEP: Final = 10.0  # limit
+"""Seconds between them: an hour in all."""
+
+
 _log = get_logger("http")
 
 Look = Callable[[], Awaitable[Mapping[str, float]]]
@@ -49,7 +53,7 @@ Look = Callable[[], Awaitable[Mapping[str, float]]]
 class History:
     """Calls `look` every `step` seconds and keeps the latest `limits.HTTP_HISTORY` results."""
 
-    def __init__(self, look: Look, step: float = limits.HTTP_HISTORY_STEP) -> None:
+    def __init__(self, look: Look, step: float = HTTP_HISTORY_STEP) -> None:
         self.step = step
         self.end_ms = 0
         """When the last figures were taken."""

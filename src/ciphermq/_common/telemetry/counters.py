@@ -5,10 +5,12 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Sequence
+from typing import Final
 
 import msgspec
 
-from ciphermq._common import limits
+REFUSALS_REMEMBERED: Final = 200  # limit
+"""Clients and addresses that were refused of late, for the page."""
 
 
 class Counters(Counter[str]):
@@ -77,7 +79,7 @@ class Refusals:
         entry.times += 1
         entry.last_ms = self._now_ms()
         self._recent[who, code] = entry
-        if len(self._recent) > limits.REFUSALS_REMEMBERED:
+        if len(self._recent) > REFUSALS_REMEMBERED:
             self._recent.popitem(last=False)
 
     def recent(self) -> list[RecentRefusal]:

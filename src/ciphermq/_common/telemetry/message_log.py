@@ -15,7 +15,12 @@ from typing import ClassVar, Final
 
 import msgspec
 
-from ciphermq._common import limits
+LOG_CHUNK: Final = 1024  # limit
+"""Lines about messages that the log's thread gets at a time: a millisecond of its work."""
+
+LOG_FLUSH: Final = 0.1  # limit
+"""How long fewer such lines wait."""
+
 
 _LEVEL: Final = "INFO"
 _LOGGER: Final = "ciphermq.server"
@@ -149,8 +154,8 @@ class MessageLog:
         notes = self._notes
         notes.append(kind(self._moment, _LEVEL, _LOGGER, message, kind.what, *members))
         if len(notes) == 1:
-            asyncio.get_running_loop().call_later(limits.LOG_FLUSH, self.flush)
-        elif len(notes) >= limits.LOG_CHUNK:
+            asyncio.get_running_loop().call_later(LOG_FLUSH, self.flush)
+        elif len(notes) >= LOG_CHUNK:
             self.flush()
 
     def flush(self) -> None:

@@ -29,6 +29,10 @@ from ciphermq.errors import (
     WaitTimeout,
 )
 
+RETIRE_POLL: Final = 0.05  # limit
+"""How often a client checks whether a replaced connection has all its answers."""
+
+
 _log = get_logger("client")
 _user_log = get_logger("client.connection")
 """For what a waiting user should see."""
@@ -265,7 +269,7 @@ class ReconnectingConnection:
         while connection.alive and self._loop.time() < deadline:
             if all(listener.settled(connection) for listener in self._listeners):
                 break
-            await asyncio.sleep(limits.RETIRE_POLL)
+            await asyncio.sleep(RETIRE_POLL)
         connection.close("replaced")
 
     # --- called by the connections --------------------------------------------------------------

@@ -29,6 +29,14 @@ from ciphermq.errors import IdentityError, PassphraseError
 from ciphermq.protocol import ids
 from ciphermq.v1.keys import PRIVATE_FILE, PUBLIC_FILE
 
+MAX_IDENTITY_FILE: Final = 32 * limits.MIB
+"""An exported identity with keys, revocation list and trust file in base64. It is read before its
+content can be verified, so it must fit in memory several times."""
+
+MAX_IDENTITY_PARTS: Final = 1024
+"""Files in an exported identity: about a dozen, and one for each sealing key."""
+
+
 _FORMAT: Final = 1
 _PLAIN: Final = "CIPHERMQ IDENTITY"
 _ENCRYPTED: Final = "CIPHERMQ ENCRYPTED IDENTITY"
@@ -70,7 +78,7 @@ class Bundle(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     kind: Literal["identity", "certificate"]
     name: str
-    files: Annotated[dict[str, bytes], msgspec.Meta(max_length=limits.MAX_IDENTITY_PARTS)]
+    files: Annotated[dict[str, bytes], msgspec.Meta(max_length=MAX_IDENTITY_PARTS)]
     format: int = _FORMAT
 
 
@@ -118,9 +126,9 @@ def needs_passphrase(text: bytes) -> bool:
 def unpack(text: bytes, phrase: str | None = None) -> Bundle:
     """Decode what `pack` encoded. Raises `PassphraseError`, or `IdentityError` when the file is of
     another kind, is damaged, or has parts that an identity does not have."""
-    if len(text) > limits.MAX_IDENTITY_FILE:
+    if len(text) > MAX_IDENTITY_FILE:
         raise IdentityError(
-            f"the file has {len(text)} bytes, an identity at most {limits.MAX_IDENTITY_FILE}"
+            f"the file has {len(text)} bytes, an identity at most {MAX_IDENTITY_FILE}"
         )
     label = label_of(text)
     if label not in {_PLAIN, _ENCRYPTED, _CERTIFICATE}:
@@ -147,7 +155,7 @@ def read(path: Path) -> bytes:
     certificate that is not PEM, such as those of Active Directory."""
     try:
         with path.open("rb") as file:
-            text = file.read(limits.MAX_IDENTITY_FILE + 1)
+            text = file.read(MAX_IDENTITY_FILE + 1)
     except OSError as error:
         raise IdentityError(f"{path} can't be read: {error.strerror}") from error
     if label_of(text) is None and (why := formats.explain(path)):

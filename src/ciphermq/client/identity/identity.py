@@ -10,7 +10,7 @@ import ssl
 from collections.abc import Iterable
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -47,6 +47,10 @@ from ciphermq.v1.client.reader import V1Reader
 if TYPE_CHECKING:
     from ciphermq.crypto.keystore.pkcs11.pin import Pin
     from ciphermq.crypto.keystore.pkcs11.token import Token
+
+KEY_RECORD_LIFETIME: Final = 365 * limits.DAY  # limit
+"""How long others can send to a client that is offline. A key record also ends with its
+certificate."""
 
 
 def read_secret(path: Path, passphrase: str | None, token: Token | None) -> bytes | None:
@@ -480,4 +484,4 @@ class Identity:
     def _record_end(self, now_ms: int) -> int:
         """A record must not outlive the certificate that signs it."""
         end_ms = dates.to_ms(self.certificate.not_valid_after_utc)
-        return max(now_ms + 1, min(now_ms + limits.KEY_RECORD_LIFETIME * 1000, end_ms))
+        return max(now_ms + 1, min(now_ms + KEY_RECORD_LIFETIME * 1000, end_ms))

@@ -38,13 +38,18 @@ if TYPE_CHECKING:
     from ciphermq.crypto.keystore.pkcs11.opener import TokenOpener
     from ciphermq.crypto.keystore.pkcs11.token import Token
 
+KEY_RECORD_RENEWAL: Final = 15 * limits.DAY  # limit
+"""A connected client signs a new record when it would be valid for this much longer than the
+last."""
+
+
 STATE: Final = "keys.json"
 RECORD: Final = "record.pem"
 KEY_SUFFIX: Final = ".key"
 _LOCK: Final = ".lock"
 _RECORD_LABEL: Final = "CIPHERMQ KEY RECORD"
 _FORMAT: Final = 1
-_RENEWAL_MS: Final = limits.KEY_RECORD_RENEWAL * 1000
+_RENEWAL_MS: Final = KEY_RECORD_RENEWAL * 1000
 _STILL_USED_MS: Final = int(limits.KEY_CACHE_LIFETIME + limits.CLOCK_SKEW) * 1000
 
 _KeyId = Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{32}$")]
@@ -165,7 +170,7 @@ class SealingKeys:
 
     def record(self, signer: Signer, client: str, now_ms: int, not_after_ms: int) -> bytes:
         """The record to register: the last one, unless a new one, valid until `not_after_ms`, lasts
-        longer by `limits.KEY_RECORD_RENEWAL`."""
+        longer by `KEY_RECORD_RENEWAL`."""
         last = read_record(self.directory)
         if last is not None and self._still_good(last, signer, client, now_ms, not_after_ms):
             return last

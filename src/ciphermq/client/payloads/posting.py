@@ -8,6 +8,7 @@ the order in which the application sent them.
 from __future__ import annotations
 
 import asyncio
+from typing import Final
 
 from ciphermq._common import limits
 from ciphermq._common.quantities import Seconds
@@ -15,6 +16,10 @@ from ciphermq.client.payloads.content import BytesContent
 from ciphermq.client.payloads.sending import PayloadSender
 from ciphermq.client.sending.publisher import PublishStream
 from ciphermq.protocol.message import OutgoingMessage
+
+PAYLOADS_AT_ONCE: Final = 16 * limits.MIB  # limit
+"""A sender sends so many bytes of payloads from memory at the same time, or one larger payload. The
+first megabytes keep sender and broker busy; the rest is for payloads of different sizes."""
 
 
 class PayloadPoster:
@@ -36,7 +41,7 @@ class PayloadPoster:
         """
         async with self._turn:
             while self._under_way:
-                if sum(self._under_way.values()) + size <= limits.PAYLOADS_AT_ONCE:
+                if sum(self._under_way.values()) + size <= PAYLOADS_AT_ONCE:
                     break
                 self._ended.clear()
                 await self._ended.wait()

@@ -20,6 +20,14 @@ from ciphermq._common import disk, limits, system
 from ciphermq.client.payloads.content import FileContent, FileState
 from ciphermq.protocol import payload as naming
 
+PAYLOAD_PIECE: Final = limits.MIB  # limit
+"""Bytes of a piece, which is the only message of a batch. Half of it would take a tenth more of the
+processors' time, since each piece is sealed and signed."""
+
+UPLOAD_RECORD: Final = 30 * limits.DAY  # limit
+"""How long a sender remembers a file that it has not finished. The broker has deleted it before."""
+
+
 _DIRECTORY: Final = "uploads"
 _SAVED_EVERY: Final = 1.0
 """Seconds between two notes on how far the file was read."""
@@ -53,7 +61,7 @@ class UploadRecord:
 
     def __init__(self) -> None:
         self.payload = naming.new_id()
-        self.piece_size = limits.PAYLOAD_PIECE
+        self.piece_size = PAYLOAD_PIECE
         self.batch_id = b""
         """Of the announcing batch, once that may have been sent."""
         self.begun = False
@@ -142,9 +150,7 @@ def open_record(
     old = _read(descriptor)
     if old is not None and old.state == content.state and old.piece_size <= limits.MAX_PLAINTEXT:
         return FileRecord(descriptor, path, old, resumed=True), None
-    fresh = _Saved(
-        str(content.path), content.state, to, f"{naming.new_id():016x}", limits.PAYLOAD_PIECE
-    )
+    fresh = _Saved(str(content.path), content.state, to, f"{naming.new_id():016x}", PAYLOAD_PIECE)
     record = FileRecord(descriptor, path, fresh, resumed=False)
     record.announce(b"")
     return record, None if old is None or old.batch_id else int(old.payload, 16)
@@ -162,7 +168,7 @@ def _read(descriptor: int) -> _Saved | None:
 
 def _prune(directory: Path) -> None:
     """Delete the records of files that nobody sends any more."""
-    before = time.time() - limits.UPLOAD_RECORD
+    before = time.time() - UPLOAD_RECORD
     for path in directory.glob("*.json"):
         with suppress(OSError):
             if path.stat().st_mtime < before:

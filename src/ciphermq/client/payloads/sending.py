@@ -22,7 +22,7 @@ from ciphermq._common.threads import in_thread
 from ciphermq.client.context import ClientContext
 from ciphermq.client.payloads.content import Content, FileContent
 from ciphermq.client.payloads.headers import CHUNK_HEADER, PayloadManifest, chunk_mark
-from ciphermq.client.payloads.record import UploadRecord, open_record
+from ciphermq.client.payloads.record import PAYLOAD_PIECE, UploadRecord, open_record
 from ciphermq.client.payloads.shared_timeout import SharedTimeout
 from ciphermq.client.sending.batching import expiry_ms
 from ciphermq.client.sending.publisher import InFlightBatch, OrderedPublisher, PublishStream
@@ -117,7 +117,7 @@ class PayloadSender:
             except _Changed:
                 done = True
                 content.reopen()
-                if content.state.size < limits.PAYLOAD_PIECE:
+                if content.state.size < PAYLOAD_PIECE:
                     return None
             except Refused:
                 done = not (record.begun or record.resumed)

@@ -20,7 +20,7 @@ from ciphermq._common.telemetry import get_logger
 from ciphermq.client.connection.broker_connection import BrokerConnection
 from ciphermq.client.connection.reconnect import Backoff
 from ciphermq.client.context import ClientContext
-from ciphermq.client.receiving.credit import CreditWindow
+from ciphermq.client.receiving.credit import FIRST_CREDIT, CreditWindow
 from ciphermq.client.receiving.deliveries import (
     BrokerDelivery,
     ConsumerDeliveries,
@@ -67,7 +67,7 @@ class QueueSubscription:
         self._context = context
         self._credit = CreditWindow(prefetch)
         self._prefetch = prefetch
-        self._shares = prefetch < limits.FIRST_CREDIT
+        self._shares = prefetch < FIRST_CREDIT
         self._on_ending = on_ending
         self._buffer: deque[BrokerDelivery] = deque()
         self._consumers: list[ConsumerDeliveries] = []

@@ -12,6 +12,10 @@ from typing import Final
 from ciphermq._common import limits
 from ciphermq.errors import RemoteProtocolError
 
+FIRST_CREDIT: Final = 64  # limit
+"""Messages that a receiver asks for before it knows their size: at most 64 MiB."""
+
+
 _KEPT: float = 7 / 8
 """Weight of the old average in the new one: a few batches are enough to adapt."""
 _LARGE: Final = limits.SEND_BATCH // 2
@@ -84,5 +88,5 @@ class CreditWindow:
 
     def _target(self) -> int:
         if not self._average:
-            return min(self._prefetch, limits.FIRST_CREDIT)
+            return min(self._prefetch, FIRST_CREDIT)
         return min(self._prefetch, max(1, int(self._budget / self._average)))

@@ -37,6 +37,11 @@ from ciphermq.errors import (
 )
 from ciphermq.protocol.envelope import Header, ReceiverRef
 
+GROUP_RECORD_FRESH: Final = 1.0  # limit
+"""How long a member doesn't ask again for the record of a group whose key it lacks, and how long
+the message waits in its queue after the first time. Each further time doubles that."""
+
+
 _CLOCKS_MS: Final = 2 * limits.CLOCK_SKEW * 1000
 """How far the clocks of a sender and of a group's owner may differ."""
 
@@ -74,7 +79,7 @@ class GroupKeys:
     def __init__(self, context: ClientContext) -> None:
         self._context = context
         self._keyrings: dict[str, Keyring] = {}
-        self._newest = FetchCache(self._fetch, limits.GROUP_RECORD_FRESH, limits.MAX_GROUPS)
+        self._newest = FetchCache(self._fetch, GROUP_RECORD_FRESH, limits.MAX_GROUPS)
         self._told: set[str] = set()
         """Groups for which it was logged that a key is missing."""
 

@@ -32,7 +32,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from itertools import groupby
 from pathlib import Path
-from typing import NamedTuple, Self
+from typing import Final, NamedTuple, Self
 
 from ciphermq._common import disk, limits
 from ciphermq._common.quantities import Seconds, to_seconds
@@ -53,6 +53,10 @@ from ciphermq.errors import (
 )
 from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.protocol.body import Messages
+
+STORE_PRUNE: Final = 3600.0  # limit
+"""How often an Inbox deletes ids that are older than any message can be."""
+
 
 _log = get_logger("client")
 
@@ -268,7 +272,7 @@ class Inbox:
         Raises:
             InboxError: The Inbox can't be used.
         """
-        if not 0 <= self._clock() - self._pruned_at < limits.STORE_PRUNE:
+        if not 0 <= self._clock() - self._pruned_at < STORE_PRUNE:
             self.prune()
         admitted = []
         # A payload that came in chunks stays with the broker until its message is done.

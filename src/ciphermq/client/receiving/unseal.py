@@ -11,6 +11,7 @@ The broker gets only the code of a refusal. Its text may quote what is sealed, a
 from __future__ import annotations
 
 import asyncio
+from typing import Final
 
 import msgspec
 
@@ -24,7 +25,7 @@ from ciphermq.client.receiving.acceptance import EVERYTHING, Acceptance
 from ciphermq.client.receiving.acks import DeliveryInfo
 from ciphermq.client.receiving.deliveries import BrokerDelivery
 from ciphermq.client.receiving.gate import SenderGate
-from ciphermq.client.receiving.group_keys import GroupKeys, Postponed
+from ciphermq.client.receiving.group_keys import GROUP_RECORD_FRESH, GroupKeys, Postponed
 from ciphermq.client.receiving.inbox import UnsealedBatch
 from ciphermq.crypto.sealing.open import OpenedBatch, SessionKeys, VerifiedBatch, verify_batch
 from ciphermq.errors import (
@@ -46,6 +47,18 @@ from ciphermq.protocol.topology import DeadInfo
 from ciphermq.v1.client.reader import open_v1
 from ciphermq.v1.message import is_v1
 
+TOKEN_SESSION_KEYS: Final = 64  # limit
+"""Session keys that a client with a token keeps in memory for redeliveries. Each one more is a
+secret outside the token."""
+
+TOKEN_SESSION_KEY_LIFETIME: Final = 120.0  # limit
+"""How long it keeps them. A redelivery after a lost connection or a nack comes within
+`NACK_BACKOFF_MOST`."""
+
+GROUP_KEY_PAUSE: Final = 10.0  # limit
+"""The longest such wait. A sender that invents keys costs the members little."""
+
+
 _log = get_logger("client")
 _decode_dead = msgspec.msgpack.Decoder(DeadInfo).decode
 
@@ -57,9 +70,7 @@ class Unsealer:
         self._context = context
         self._groups = GroupKeys(context)
         self._gate = SenderGate(context)
-        self._session_keys = SessionKeys(
-            limits.TOKEN_SESSION_KEYS, limits.TOKEN_SESSION_KEY_LIFETIME
-        )
+        self._session_keys = SessionKeys(TOKEN_SESSION_KEYS, TOKEN_SESSION_KEY_LIFETIME)
         self.refused = 0
         """Messages that were dead-lettered because their batch was not valid."""
         self.token_answers = 0
@@ -216,7 +227,7 @@ class Unsealer:
             return verified.open(known)
         key = await in_thread(verified.unwrap, keyring, session_keys)
         self.token_answers += 1
-        asyncio.get_running_loop().call_later(limits.TOKEN_SESSION_KEY_LIFETIME, session_keys.prune)
+        asyncio.get_running_loop().call_later(TOKEN_SESSION_KEY_LIFETIME, session_keys.prune)
         return verified.open(key)
 
     def _verify(self, delivery: BrokerDelivery, receiver: str) -> VerifiedBatch:
@@ -273,7 +284,5 @@ def _first_group(delivery: BrokerDelivery) -> str:
 
 def _requeue(delivery: BrokerDelivery, postponed: Postponed) -> None:
     """Requeue a batch that waits for a group's record or key, with a longer delay each time."""
-    pause = limits.GROUP_RECORD_FRESH * 2.0 ** min(delivery.frame.redeliveries, 10)
-    delivery.put_off(
-        delivery.live, delay=min(pause, limits.GROUP_KEY_PAUSE), tried=postponed.counted
-    )
+    pause = GROUP_RECORD_FRESH * 2.0 ** min(delivery.frame.redeliveries, 10)
+    delivery.put_off(delivery.live, delay=min(pause, GROUP_KEY_PAUSE), tried=postponed.counted)

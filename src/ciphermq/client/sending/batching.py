@@ -27,11 +27,20 @@ from ciphermq.errors import BatchTooLarge, UsageError
 from ciphermq.protocol.body import HEAD_SIZE, MESSAGE_OVERHEAD, Body, encoded_size
 from ciphermq.protocol.message import NO_HEADERS, OutgoingMessage, Payload
 
+EXPIRY_GRAIN: Final = 1.0  # limit
+"""Messages whose times to live end within this time share a batch, and expire with the first of
+them."""
+
+DUE_GRAIN: Final = 0.1  # limit
+"""Messages that become due within this time share a batch, and are delivered with the last of
+them."""
+
+
 CHUNK: Final = limits.MAX_BATCH_MESSAGES
 """Messages handled in one step."""
 
-_GRAIN_MS: Final = int(limits.EXPIRY_GRAIN * 1000)
-_DUE_GRAIN_MS: Final = int(limits.DUE_GRAIN * 1000)
+_GRAIN_MS: Final = int(EXPIRY_GRAIN * 1000)
+_DUE_GRAIN_MS: Final = int(DUE_GRAIN * 1000)
 _SURELY_FITS: Final = limits.MAX_PLAINTEXT // 2
 
 

@@ -17,6 +17,11 @@ from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.protocol.body import Body
 
+MAX_PASSED_CRL: Final = 8 * limits.KIB
+"""A revocation list that a client sends inside a batch: some 150 revoked certificates. In base64 it
+leaves a third of `MAX_PROPERTIES` for the first message's own headers."""
+
+
 _AGAIN_MS: Final = limits.DAY * 1000
 
 _MOST_RECEIVERS: Final = 50_000
@@ -25,7 +30,7 @@ _MOST_RECEIVERS: Final = 50_000
 
 def is_forwarded(crl: RevocationList) -> bool:
     """Whether senders forward this CRL: it revokes something, and fits into a header."""
-    return bool(crl.serials) and len(crl.der) <= limits.MAX_PASSED_CRL
+    return bool(crl.serials) and len(crl.der) <= MAX_PASSED_CRL
 
 
 def announced_numbers(identity: Identity) -> dict[str, int]:

@@ -46,6 +46,11 @@ from ciphermq.errors import (
 from ciphermq.protocol.cmq2.frames import PublishFrame
 from ciphermq.protocol.envelope import has_more_than
 
+SEND_WINDOW_BYTES: Final = 8 * limits.MIB  # limit
+"""Bytes of unconfirmed batches above which a sender sends no further one. A batch's time-out runs
+while those before it cross the network: these take a minute at 1.1 Mbit/s."""
+
+
 TEMPORARY: Final = (QueueFull, NoSpace, Unavailable)
 """Refusals after which the same batch may be accepted later."""
 
@@ -75,10 +80,7 @@ class PublishStream:
     async def __aenter__(self) -> None:
         await self._turn.acquire()
         try:
-            while (
-                self.unconfirmed >= self._window
-                or self.unconfirmed_bytes >= limits.SEND_WINDOW_BYTES
-            ):
+            while self.unconfirmed >= self._window or self.unconfirmed_bytes >= SEND_WINDOW_BYTES:
                 self._done.clear()
                 await self._done.wait()
         except BaseException:

@@ -21,7 +21,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple, ParamSpec, Self, TypeVar
 
-from ciphermq._common import disk, limits
+from ciphermq._common import disk
 from ciphermq._common.quantities import Seconds, to_seconds
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import Threads
@@ -48,6 +48,17 @@ from ciphermq.errors import (
     UsageError,
     WaitTimeout,
 )
+
+OUTBOX_POLL: Final = 0.05  # limit
+"""How often an idle relay looks into its Outbox, which any process can write to."""
+
+OUTBOX_HOLD: Final = 10.0  # limit
+"""How long a patient relay waits before it tries a refused receiver, key or exchange again. A
+person has to correct the cause."""
+
+OUTBOX_WIPE: Final = 1.0  # limit
+"""How long a relay is idle before it removes sent messages from the Outbox's log."""
+
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -244,13 +255,13 @@ class Relay:
                 if not self._retries_forever or self._closing:
                     raise
                 _log.error("the outbox can't be used for now", reason=str(error))
-                await self._pause(limits.OUTBOX_HOLD)
+                await self._pause(OUTBOX_HOLD)
                 continue
             if self._closing:
                 self._abandon(self._refused())
                 if not self._in_flight:
                     return
-            await self._pause(limits.OUTBOX_POLL)
+            await self._pause(OUTBOX_POLL)
 
     async def _work(self) -> bool:
         """Do what can be done now. Returns whether there was anything to send."""
@@ -312,14 +323,14 @@ class Relay:
             self._rows.move, sealed=sealed, confirmed=confirmed, failed=failed, lost=lost
         )
         del self._confirmed[: len(confirmed)], self._failed[: len(failed)]
-        self._wipe_at = self._loop.time() + limits.OUTBOX_WIPE
+        self._wipe_at = self._loop.time() + OUTBOX_WIPE
         return rows
 
     async def _wipe_log_when_due(self) -> None:
         """Wipe the log once nothing has been written for a while: it takes two syncs."""
         if self._wipe_at is not None and self._wipe_at <= self._loop.time():
             wiped = await self._in_thread(self._rows.wipe_log)
-            self._wipe_at = None if wiped else self._loop.time() + limits.OUTBOX_WIPE
+            self._wipe_at = None if wiped else self._loop.time() + OUTBOX_WIPE
 
     async def _send_sealed(self) -> bool:
         """Send the sealed batches that the window has capacity for. Returns whether there were
@@ -448,7 +459,7 @@ class Relay:
         if not self._retries_forever:
             self._error = self._error or error
         if pause:
-            self._paused[route] = _PausedRoute(self._loop.time() + limits.OUTBOX_HOLD, error)
+            self._paused[route] = _PausedRoute(self._loop.time() + OUTBOX_HOLD, error)
         else:
             self._paused.pop(route, None)
         _log.warning(

@@ -37,6 +37,13 @@ from ciphermq.protocol import ids
 from ciphermq.protocol.body import HEAD_SIZE, MESSAGE_OVERHEAD, Body, encoded_size
 from ciphermq.protocol.message import OutgoingMessage, Payload
 
+SEND_BUFFER: Final = 16 * limits.MIB  # limit
+"""Bytes that wait in a sender. Above it `send` waits."""
+
+SEND_BUFFER_MESSAGES: Final = 65_536  # limit
+"""The same in messages. Each takes about half a kilobyte beside its own bytes."""
+
+
 _SURELY_LARGE: Final = limits.MAX_PLAINTEXT - HEAD_SIZE - MESSAGE_OVERHEAD
 """A larger payload doesn't fit a batch, even without headers."""
 _TOGETHER: Final = 0.05
@@ -590,9 +597,7 @@ class Sender:
 
     def _full(self, size: int) -> bool:
         batcher = self._batcher
-        return (
-            batcher.size + size > limits.SEND_BUFFER or batcher.count >= limits.SEND_BUFFER_MESSAGES
-        )
+        return batcher.size + size > SEND_BUFFER or batcher.count >= SEND_BUFFER_MESSAGES
 
     def _expire(self, item: _UnconfirmedMessage) -> None:
         if item.answer.done():

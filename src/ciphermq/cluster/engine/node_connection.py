@@ -30,7 +30,7 @@ from pamqp.header import ContentHeader
 from ciphermq.errors import ResourceLimit
 from ciphermq.server.engine.interface import Sealed
 
-HEARTBEAT: Final = 5
+HEARTBEAT: Final = 5  # limit
 """Seconds, the fewest that RabbitMQ recommends. When a server and a node don't reach each other any
 more, the node notices after two to three times as many, and puts the server's messages back into
 their queues. The server notices a little later. So its next consumer gets them in order."""

@@ -29,6 +29,17 @@ from ciphermq._common import limits, textfile
 from ciphermq.crypto import fips
 from ciphermq.errors import PassphraseError, SecretDamaged
 
+MAX_SCRYPT_MEMORY: Final = 1024 * limits.MIB
+"""Memory for opening a file with a passphrase, eight times what our own files need. A file from
+somebody else must not take all memory."""
+
+MAX_SCRYPT_PASSES: Final = 16
+"""The same for time: at most this many passes over that memory."""
+
+MAX_PBKDF2_LOG: Final = 24
+"""The same for files of FIPS 140 mode: 2 to this power rounds, 16 times what our own need."""
+
+
 _HEAD: Final = struct.Struct(">4s B B B B 16s 12s")
 _MAGIC: Final = b"CMQP"
 _SCRYPT: Final = 1
@@ -77,7 +88,7 @@ def open_box(passphrase: bytes, box: bytes, label: bytes, what: str) -> bytes:
         raise SecretDamaged(f"{what} is of a kind this program doesn't know")
     _check_not_empty(passphrase)
     if version == _PBKDF2:
-        if log_n > limits.MAX_PBKDF2_LOG:
+        if log_n > MAX_PBKDF2_LOG:
             raise SecretDamaged(f"{what} asks for 2^{log_n} rounds of PBKDF2: it is damaged")
         key = _pbkdf2(passphrase, salt, 1 << log_n)
     else:
@@ -127,7 +138,7 @@ def _check_not_empty(passphrase: bytes | str) -> None:
 
 def _scrypt_of_box(passphrase: bytes, salt: bytes, log_n: int, r: int, p: int, what: str) -> bytes:
     memory = r << log_n + 7  # 128 * n * r
-    if not (log_n and 0 < memory <= limits.MAX_SCRYPT_MEMORY and 0 < p <= limits.MAX_SCRYPT_PASSES):
+    if not (log_n and 0 < memory <= MAX_SCRYPT_MEMORY and 0 < p <= MAX_SCRYPT_PASSES):
         raise SecretDamaged(
             f"{what} asks for scrypt n=2^{log_n} r={r} p={p}, far more than any of our files: it "
             "is damaged"

@@ -36,6 +36,7 @@ from ciphermq.crypto.keystore.passphrase import STRONG, Cost
 from ciphermq.crypto.pki import dates, keyfile, names, pem, profiles
 from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.crypto.pki.issued import ISSUED, Issued, IssuedCertificates
+from ciphermq.crypto.pki.profiles import CRL_LIFETIME
 from ciphermq.crypto.pki.verify import ChainVerifier, key_sha256
 from ciphermq.errors import AuthorityError, CertificateError, RevocationListStale
 
@@ -400,7 +401,7 @@ class Authority(AuthorityDirectory):
         about to be issued."""
         if days := self.policy.list_days:
             return now_ms + days * dates.DAY_MS
-        return max(now_ms + limits.CRL_LIFETIME * 1000, covers_ms, self._issued.last_end_ms())
+        return max(now_ms + CRL_LIFETIME * 1000, covers_ms, self._issued.last_end_ms())
 
     def _check_not_taken_back(self, name: str, public_key: _PublicKey) -> None:
         """Raise `AuthorityError` when every certificate for this key and `name` is revoked."""

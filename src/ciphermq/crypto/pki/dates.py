@@ -9,6 +9,17 @@ from cryptography import x509
 
 from ciphermq._common import limits
 
+CERTIFICATE_WARNING: Final = 30 * limits.DAY  # limit
+"""How long before a certificate's end the warnings begin."""
+
+AUTHORITY_WARNING: Final = 180 * limits.DAY  # limit
+"""The same for an authority, which takes longer to replace."""
+
+CRL_WARNING: Final = 10 * limits.DAY  # limit
+"""How long before a list's end the warnings begin. For lists of a few days, in the last third of
+their time."""
+
+
 DAY_MS: Final = limits.DAY * 1000
 
 
@@ -37,7 +48,7 @@ def certificate_warning(certificate: x509.Certificate, what: str, now_ms: int) -
         to_ms(certificate.not_valid_before_utc),
         to_ms(certificate.not_valid_after_utc),
     )
-    notice_ms = min(limits.CERTIFICATE_WARNING * 1000, (end_ms - begin_ms) // 4)
+    notice_ms = min(CERTIFICATE_WARNING * 1000, (end_ms - begin_ms) // 4)
     return ending(what, end_ms, notice_ms, now_ms)
 
 
@@ -45,7 +56,7 @@ def authority_warning(certificate: x509.Certificate, now_ms: int) -> str | None:
     """Like `certificate_warning`, for a CA. It is warned about early, because its certificates
     expire with it, and replacing it takes a change at every client."""
     end_ms = to_ms(certificate.not_valid_after_utc)
-    said = ending("the authority", end_ms, limits.AUTHORITY_WARNING * 1000, now_ms)
+    said = ending("the authority", end_ms, AUTHORITY_WARNING * 1000, now_ms)
     return said and (
         f"{said}, and so do all its certificates: make the next authority in time with `ciphermq "
         "init`, and have broker and clients trust both"
@@ -54,7 +65,7 @@ def authority_warning(certificate: x509.Certificate, now_ms: int) -> str | None:
 
 def list_notice_ms(begin_ms: int, end_ms: int) -> int:
     """How long before its expiry a CRL with these dates is warned about, in milliseconds."""
-    return min(limits.CRL_WARNING * 1000, (end_ms - begin_ms) // 3)
+    return min(CRL_WARNING * 1000, (end_ms - begin_ms) // 3)
 
 
 def ending(what: str, end_ms: int, notice_ms: int, now_ms: int) -> str | None:

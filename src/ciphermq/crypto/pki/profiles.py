@@ -22,6 +22,12 @@ from ciphermq._common import limits
 from ciphermq.crypto.pki import dates, names
 from ciphermq.errors import AuthorityError, UsageError
 
+CRL_LIFETIME: Final = limits.CERTIFICATE_LIFETIME + 30 * limits.DAY  # limit
+"""How long a revocation list is valid at least, unless the operator sets another time. A
+certificate that is issued within 30 days of the list ends before the list does, so an unattended
+deployment works as long as its certificates."""
+
+
 SERVER_COMMON_NAME: Final = "CipherMQ server"
 """Has a space, so that it can't be a client id."""
 
@@ -104,9 +110,9 @@ def revocation_list(
     last_ms: int = 0,
     number_in_batches: bool = False,
 ) -> x509.CertificateRevocationList:
-    """Make a complete CRL, valid until `end_ms`, by default for `limits.CRL_LIFETIME`. `last_ms` is
+    """Make a complete CRL, valid until `end_ms`, by default for `CRL_LIFETIME`. `last_ms` is
     the time of the CRL before it. `number_in_batches`: see `names.NUMBER_IN_BATCHES`."""
-    end_ms = now_ms + limits.CRL_LIFETIME * 1000 if end_ms is None else end_ms
+    end_ms = now_ms + CRL_LIFETIME * 1000 if end_ms is None else end_ms
     begin = dates.from_ms(now_ms) - _SKEW
     # If OpenSSL has both CRLs, it uses the one with the later date, and dates have whole seconds.
     if 0 <= last_ms - dates.to_ms(begin) < limits.CLOCK_SKEW * 500:

@@ -35,6 +35,10 @@ from ciphermq.errors import (
     UntrustedSender,
 )
 
+MAX_SIGNERS: Final = 1024
+"""Certificates that are remembered as verified, 2 kB each."""
+
+
 _SKEW_MS: Final = limits.CLOCK_SKEW * 1000
 
 
@@ -261,7 +265,7 @@ class ChainVerifier:
         return path.chain[-1]
 
     def _remember(self, leaf: bytes, verified: _Verified) -> None:
-        if len(self._signers) >= limits.MAX_SIGNERS:
+        if len(self._signers) >= MAX_SIGNERS:
             self._signers.popitem(last=False)
         self._signers[leaf] = verified
 

@@ -30,6 +30,11 @@ from ciphermq.protocol.cmq2.frames import (
 )
 from ciphermq.protocol.cmq2.rules import RULES
 
+READ_BUFFER: Final = 64 * limits.KIB  # limit
+"""Shared by all connections of an event loop. One read brings up to twenty batches of one message,
+and little of a large batch has to be copied."""
+
+
 Buffer = bytes | bytearray | memoryview
 
 HEAD: Final = Struct("!IB")
@@ -99,7 +104,7 @@ def _encode_ack(frame: AckFrame) -> list[Buffer]:
     return [_HEAD_ACK.pack(length, FrameType.ACK, frame.number, frame.tag, len(bitmap)) + bitmap]
 
 
-_COPIED: Final = limits.READ_BUFFER
+_COPIED: Final = READ_BUFFER
 """Smaller frames are made of one piece."""
 
 _pack: Final = msgspec.msgpack.Encoder().encode

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from typing import Final, NoReturn
 
-from ciphermq._common import limits
 from ciphermq.errors import (
     FrameTooLarge,
     LocalProtocolError,
@@ -19,6 +18,7 @@ from ciphermq.protocol.cmq2.codec import (
     DELIVER_FLAGS,
     HEAD,
     LENGTH_SIZE,
+    READ_BUFFER,
     Buffer,
     decode,
     encode,
@@ -50,7 +50,7 @@ _MOVING: Final = frozenset({FrameType.HELLO, FrameType.CLOSE})
 
 def new_scratch() -> memoryview:
     """A buffer for `Cmq2Machine`; all machines of one thread can share it."""
-    return memoryview(bytearray(limits.READ_BUFFER))
+    return memoryview(bytearray(READ_BUFFER))
 
 
 class Cmq2Machine:

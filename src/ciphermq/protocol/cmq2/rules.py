@@ -24,6 +24,15 @@ from ciphermq.protocol.cmq2.frames import (
     FrameType,
 )
 
+MAX_REQUEST_FRAME: Final = 32 * limits.KIB
+"""A client's request: names and numbers, or a key record with its chain."""
+
+MAX_ANSWER_FRAME: Final = limits.MAX_CRL + 64 * limits.KIB
+"""The broker's answer. The largest is the revocation list."""
+
+MAX_FRAME: Final = limits.MAX_SEALED + 64 * limits.KIB
+"""PUBLISH and DELIVER: a sealed batch and the fields before it."""
+
 
 class Role(Enum):
     """A side of the connection."""
@@ -59,16 +68,16 @@ class FrameRule(NamedTuple):
     server: int
 
 
-_ASK: Final = limits.MAX_REQUEST_FRAME
+_ASK: Final = MAX_REQUEST_FRAME
 
 RULES: Final[Mapping[FrameType, FrameRule]] = {
     FrameType.HELLO: FrameRule(frames.Hello, _ASK, _ASK),
-    FrameType.OK: FrameRule(frames.Ok, _ASK, limits.MAX_ANSWER_FRAME),
+    FrameType.OK: FrameRule(frames.Ok, _ASK, MAX_ANSWER_FRAME),
     FrameType.ERROR: FrameRule(frames.Error, 0, _ASK),
-    FrameType.PUBLISH: FrameRule(frames.PublishFrame, limits.MAX_FRAME, 0),
+    FrameType.PUBLISH: FrameRule(frames.PublishFrame, MAX_FRAME, 0),
     FrameType.CONFIRM: FrameRule(frames.ConfirmFrame, 0, 10),
     FrameType.RETURN: FrameRule(frames.Return, 0, _ASK),
-    FrameType.DELIVER: FrameRule(frames.DeliverFrame, 0, limits.MAX_FRAME),
+    FrameType.DELIVER: FrameRule(frames.DeliverFrame, 0, MAX_FRAME),
     FrameType.ACK: FrameRule(frames.AckFrame, 19 + limits.MAX_BATCH_MESSAGES // 8, 0),
     FrameType.NACK: FrameRule(frames.Nack, _ASK, 0),
     FrameType.DECLARE: FrameRule(frames.Declare, _ASK, 0),

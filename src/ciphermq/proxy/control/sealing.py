@@ -12,6 +12,7 @@ from msgspec import to_builtins
 
 from ciphermq._common import limits
 from ciphermq._common.telemetry import get_logger
+from ciphermq.amqp.limits import AMQP_MAX_AGE
 from ciphermq.errors import CipherMQError, ProxyError
 from ciphermq.proxy import changes, sealing_checks
 from ciphermq.proxy.control.parser import ParsedCommand
@@ -138,7 +139,7 @@ async def set_consume_rule(proxy: ControlledProxy, call: ParsedCommand) -> None:
         required="REQUIRED" in call.keywords,
         signed="SIGNED" in call.keywords,
         unchanged="UNCHANGED" in call.keywords,
-        max_age=limits.AMQP_MAX_AGE if age is None else age,
+        max_age=AMQP_MAX_AGE if age is None else age,
         refused=call.get("refused_queue") or "",
         other_vhosts=tuple(call.get("other_vhosts") or ()),
     )
@@ -227,7 +228,7 @@ def _lines(settings: SealingSettings) -> Iterable[str]:
         options = [
             name.upper() for name in ("required", "signed", "unchanged") if getattr(rule_, name)
         ]
-        if rule_.max_age != limits.AMQP_MAX_AGE:
+        if rule_.max_age != AMQP_MAX_AGE:
             options.append(f"AGE {rule_.max_age}")
         if rule_.refused:
             options.append(f"REFUSED {quote(rule_.refused)}")

@@ -13,8 +13,8 @@ from __future__ import annotations
 from collections import deque
 from typing import Final, NamedTuple
 
-from ciphermq._common import limits
 from ciphermq._common.telemetry import get_logger
+from ciphermq.amqp.limits import AMQP_MESSAGE
 from ciphermq.errors import AmqpFault
 from ciphermq.proxy.amqp import methods
 from ciphermq.proxy.amqp.fast_scan import METHOD
@@ -74,7 +74,7 @@ class RefusedMessages:
             text = f"{MOST_WAITING} refused messages wait to be stored: set a prefetch limit"
             self._channels.refuse(channel.number, PRECONDITION_FAILED, text)
             return
-        if self._bytes <= limits.AMQP_MESSAGE:
+        if self._bytes <= AMQP_MESSAGE:
             copy = _Copy(channel, tag, queue, properties, body)
         elif tag:
             copy = _Copy(channel, tag, "")

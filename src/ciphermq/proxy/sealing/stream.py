@@ -12,6 +12,7 @@ from typing import Final, Protocol
 
 from ciphermq._common import limits
 from ciphermq._common.telemetry import get_logger
+from ciphermq.amqp.limits import AMQP_MESSAGE
 from ciphermq.errors import AmqpFault
 from ciphermq.proxy import limits as proxy_limits
 from ciphermq.proxy.amqp.fast_scan import BODY, END, HEAD, HEADER, HEARTBEAT, METHOD
@@ -63,8 +64,8 @@ class MessageFrames:
             self.missing = int.from_bytes(payload[4:12], "big")
             self.properties = payload[12:]
             self.parts = []
-            if self.missing > limits.AMQP_MESSAGE:
-                raise ValueError(f"it has over {limits.AMQP_MESSAGE} bytes")
+            if self.missing > AMQP_MESSAGE:
+                raise ValueError(f"it has over {AMQP_MESSAGE} bytes")
         elif kind == BODY and 0 < len(payload) <= self.missing:
             self.parts.append(payload)
             self.missing -= len(payload)
@@ -260,7 +261,7 @@ class FrameStream(ABC):
             if kind == BODY:
                 self._held += len(payload)
                 message.held += len(payload)
-            if self._held > limits.AMQP_MESSAGE:
+            if self._held > AMQP_MESSAGE:
                 raise ValueError(f"messages that are not whole have {self._held} bytes")
             whole = message.add(kind, payload)
         except (ValueError, IndexError) as error:

@@ -22,7 +22,6 @@ from enum import Enum, Flag, auto
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from ciphermq._common import limits
 from ciphermq._common.patterns import matches
 from ciphermq.errors import AccessRefused
 from ciphermq.protocol.ids import DEAD_PREFIX, reply_queue_owner
@@ -33,6 +32,9 @@ from ciphermq.server.settings.access_rules import (
     GrantedAction,
     ObjectPattern,
 )
+
+MAX_ACCESS_DECISIONS: Final = 16_384
+"""Answers of the access rules that are remembered: what clients do, they do again."""
 
 
 class Action(Enum):
@@ -242,8 +244,8 @@ class Access:
             )
             for number, rule in enumerate(section.rules, 1)
         ]
-        self._decided = lru_cache(limits.MAX_ACCESS_DECISIONS)(self.explain)
-        self._rules_for = lru_cache(limits.MAX_ACCESS_DECISIONS)(self._find_rules)
+        self._decided = lru_cache(MAX_ACCESS_DECISIONS)(self.explain)
+        self._rules_for = lru_cache(MAX_ACCESS_DECISIONS)(self._find_rules)
 
     def decide(self, client: str, action: Action, resource: Resource) -> bool:
         """Whether `client` may do that. Cached, because it is called for each batch."""

@@ -26,8 +26,23 @@ from ciphermq.protocol import bitmap
 from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.server.broker.dead_letters import DeadLetters
 from ciphermq.server.broker.merging import first_reason, merge_siblings
-from ciphermq.server.broker.queues import Consumer, Queue, QueueEntry, Unacked
+from ciphermq.server.broker.queues import (
+    LOSSES_BEFORE_SUSPECT,
+    Consumer,
+    Queue,
+    QueueEntry,
+    Unacked,
+)
 from ciphermq.server.broker.state import BrokerState
+
+SHARED_BYTES: Final = 1 * limits.MIB  # limit
+"""When consumers with little credit share a batch, each delivery has the whole batch. All of these
+deliveries together have at most this many bytes; otherwise the parts are larger."""
+
+SUSPECTS_TOGETHER: Final = 32  # limit
+"""Messages that are then delivered together first, and afterwards one by one. So a batch of 1024
+with one bad message is delivered some 64 times, not 1024 times."""
+
 
 _SOME: Final = 16
 _MANY: Final = 4096
@@ -169,12 +184,12 @@ def _suspects(entry: QueueEntry) -> Bitmap:
     first = ready & -ready
     if not first & entry.suspects:
         return 0
-    few = ready & entry.losses.get(limits.LOSSES_BEFORE_SUSPECT, 0)
+    few = ready & entry.losses.get(LOSSES_BEFORE_SUSPECT, 0)
     if not first & few:
         return first
     if others := ready & ~few:
         few &= (others & -others) - 1
-    return bitmap.lowest(few, limits.SUSPECTS_TOGETHER)
+    return bitmap.lowest(few, SUSPECTS_TOGETHER)
 
 
 def _part(entry: QueueEntry, ready: int, consumer: Consumer) -> int:
@@ -187,6 +202,6 @@ def _part(entry: QueueEntry, ready: int, consumer: Consumer) -> int:
         return ready
     # Unacked messages count as well: while other batches follow, whole batches are delivered.
     fair = -(-(queue.messages - queue.parked_messages) // sharing)
-    cheap = -(-ready * entry.batch.size // limits.SHARED_BYTES)
+    cheap = -(-ready * entry.batch.size // SHARED_BYTES)
     shrinking = min(-(-ready // (2 * sharing)), cheap)
     return min(ready, fair, max(consumer.most_credit, shrinking))

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Callable
+from typing import Final
 
 from ciphermq._common import limits
 from ciphermq.errors import AccessRefused, BadRequest, NotFound, QueueFull
@@ -27,10 +28,20 @@ from ciphermq.server.broker.records import DeadRecord, RecordKind, RedriveRecord
 from ciphermq.server.broker.state import BrokerState
 from ciphermq.server.broker.topology import Topology
 
+MAX_DEAD_REASON: Final = 64
+"""Characters of a dead letter's reason, which is an error's code."""
+
+MAX_DEAD_REASONS: Final = 32
+"""Reasons that are counted apart: more than a broker has itself, and few enough for a chart."""
+
+MAX_DEAD_DETAIL: Final = 512
+"""Characters of its detail, which stays in memory as long as the dead letter is there."""
+
+
 DAMAGED = "payload-damaged"
 """The reason for a message whose stored bytes fail their checksum."""
 OTHER = "other"
-"""The counter for all reasons beyond `limits.MAX_DEAD_REASONS`."""
+"""The counter for all reasons beyond `MAX_DEAD_REASONS`."""
 
 DeadLetterGuard = Callable[[QueueSpec, QueueSpec], bool]
 """Whether the dead letters of the first queue may go into the second."""
@@ -58,8 +69,8 @@ class DeadLetters:
         targets = self._targets(entry, bits)
         info = DeadInfo(
             queue=queue.spec.name,
-            reason=reason[: limits.MAX_DEAD_REASON],
-            detail=detail[: limits.MAX_DEAD_DETAIL],
+            reason=reason[:MAX_DEAD_REASON],
+            detail=detail[:MAX_DEAD_DETAIL],
             at_ms=self._state.times.of_day(now),
         )
         record = DeadRecord(
@@ -76,7 +87,7 @@ class DeadLetters:
 
     def _count(self, reason: str, messages: int) -> None:
         """Consumers may give any reason, so the number of counters is limited."""
-        known = reason in self.by_reason or len(self.by_reason) < limits.MAX_DEAD_REASONS
+        known = reason in self.by_reason or len(self.by_reason) < MAX_DEAD_REASONS
         self.by_reason[reason if known else OTHER] += messages
 
     def move(

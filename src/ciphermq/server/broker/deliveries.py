@@ -17,6 +17,15 @@ from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.server.broker.queues import Consumer, ConsumerSink, Queue, QueueEntry, Unacked
 from ciphermq.server.broker.timers import TimerWheel
 
+LATE_DELIVERIES: Final = 4096  # limit
+"""Deliveries of a connection that have timed out and can still be acknowledged, as long as no other
+consumer got them."""
+
+SUSPECT_WATCH: Final = 10.0  # limit
+"""How long a consumer gets nothing beside a message that may crash it. Most crashes come at once,
+and long work must not keep the consumer from other messages."""
+
+
 _TIMEOUT_QUANTUM_MS: Final = 50
 _TAGS_A_MS: Final = 20
 """The number of low bits for tags within a millisecond: a million of them."""
@@ -139,7 +148,7 @@ class Deliveries:
             consumer.held[tag] = held
         if suspects:
             self._watch(held, connection, 1)
-            self.watches.add(now + int(limits.SUSPECT_WATCH * 1000), held)
+            self.watches.add(now + int(SUSPECT_WATCH * 1000), held)
         messages = bits.bit_count()
         queue.unacked += messages
         queue.given += messages
@@ -227,7 +236,7 @@ class Deliveries:
         """Remember the messages of a timed-out delivery; its owner may still settle them."""
         connection = self._connection(held.owner)
         connection.late[held.tag] = (held.entry, bits)
-        if len(connection.late) > limits.LATE_DELIVERIES:
+        if len(connection.late) > LATE_DELIVERIES:
             del connection.late[next(iter(connection.late))]
 
     def late(self, owner: object, tag: int) -> tuple[QueueEntry, Bitmap] | None:
@@ -266,7 +275,7 @@ class Deliveries:
                 self._wake(consumer.queue)
 
     def stop_watching(self, now: int, most: int) -> None:
-        """Stop watching suspects that have been unacked for `limits.SUSPECT_WATCH` without harm."""
+        """Stop watching suspects that have been unacked for `SUSPECT_WATCH` without harm."""
         for held in self.watches.due(now, most):
             self._watch(held, self._connection(held.owner), -1)
 

@@ -26,7 +26,6 @@ from typing import Final, Protocol
 
 import msgspec
 
-from ciphermq._common import limits
 from ciphermq.protocol.payload import parse_queue
 from ciphermq.server.broker.payloads import Payloads
 from ciphermq.server.broker.queues import (
@@ -46,6 +45,14 @@ from ciphermq.server.broker.queues import (
 )
 from ciphermq.server.broker.timers import TimerWheel
 
+RESIDENT_BATCHES: Final = 16_384  # limit
+"""Waiting batches at the head of a queue that stay in memory, 9 MB. What waits behind them goes to
+the disk, in pages."""
+
+PAGE_BATCHES: Final = 1024  # limit
+"""Batches in a page. Writing or reading one takes 2 ms of the event loop's time."""
+
+
 _EXPIRY_QUANTUM_MS: Final = 250
 _READ_PAGES: Final = 16
 """How many pages are remembered after one of their rows was taken out: the next is often near."""
@@ -54,8 +61,8 @@ _READ_PAGES: Final = 16
 class PagingOptions(msgspec.Struct, frozen=True):
     """When batches go into pages."""
 
-    resident: int = limits.RESIDENT_BATCHES
-    page: int = limits.PAGE_BATCHES
+    resident: int = RESIDENT_BATCHES
+    page: int = PAGE_BATCHES
 
 
 class PageStore(Protocol):

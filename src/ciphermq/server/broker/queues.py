@@ -22,6 +22,11 @@ from ciphermq.protocol.topology import DeadInfo, QueueInfo, QueueSpec
 from ciphermq.server.broker.ready import ReadyQueue
 from ciphermq.server.broker.rotation import ConsumerRotation
 
+LOSSES_BEFORE_SUSPECT: Final = 3  # limit
+"""Consumers that may be lost with a message before it is delivered apart from others. Restarts and
+bad networks lose some, too."""
+
+
 UNTIL_DUE: Final = -1
 """Stands in `Queue.parked` for the entry's `due_ms`, which is a time of day."""
 
@@ -612,7 +617,7 @@ class QueueEntry(msgspec.Struct, gc=False, eq=False, weakref=False):
             return 0
         bits = 0
         for losses, those in self.history.losses.items():
-            if losses >= limits.LOSSES_BEFORE_SUSPECT:
+            if losses >= LOSSES_BEFORE_SUSPECT:
                 bits |= those
         return bits & self.live
 

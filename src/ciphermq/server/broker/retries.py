@@ -23,14 +23,27 @@ When the last try that a queue allows fails, the message becomes a dead letter. 
 
 from __future__ import annotations
 
+from typing import Final
+
 from ciphermq._common import limits
 from ciphermq.protocol import bitmap
 from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.server.broker.dead_letters import DeadLetters
-from ciphermq.server.broker.queues import Consumer, QueueEntry, Unacked
+from ciphermq.server.broker.queues import LOSSES_BEFORE_SUSPECT, Consumer, QueueEntry, Unacked
 from ciphermq.server.broker.records import RecordKind, TryRecord
 from ciphermq.server.broker.recovery import loss_record
 from ciphermq.server.broker.state import BrokerState
+
+MISSING_DELIVERIES: Final = 1024 * limits.BLAMED_DELIVERIES  # limit
+"""Deliveries of lost consumers that may come back. Beyond that number, those that were lost first
+count as dead."""
+
+LOSSES_BEFORE_PAUSE: Final = 6  # limit
+"""From this many losses on, messages behind such a message can overtake it. Random crashes rarely
+hit one message so often."""
+
+SUSPECT_PAUSE: Final = 1.0  # limit
+"""How long that message then waits after each loss."""
 
 
 def backoff_ms(tries: int) -> int:
@@ -100,7 +113,7 @@ class Retries:
         entry, bits, consumer = held.entry, held.bits, held.consumer
         if held.suspects and _alone(held):
             losses = max(bitmap.by_level(entry.losses, bits)) + 1
-            if losses >= limits.LOSSES_BEFORE_SUSPECT + entry.queue.spec.max_tries:
+            if losses >= LOSSES_BEFORE_SUSPECT + entry.queue.spec.max_tries:
                 self._state.deliveries.take_back(held, bits)
                 detail = f"{losses} consumers were lost with it in hand, the last with it alone"
                 self._dead_letters.dead_letter(entry, bits, "consumer-lost", detail, now)
@@ -109,7 +122,7 @@ class Retries:
         if consumer is not None and consumer.instance:
             self._missing.setdefault(_receiver(consumer), []).append((entry, bits))
             self._missing_deliveries += 1
-            while self._missing_deliveries > limits.MISSING_DELIVERIES:
+            while self._missing_deliveries > MISSING_DELIVERIES:
                 self._found(next(iter(self._missing)))
 
     def back(self, consumer: Consumer) -> None:
@@ -156,7 +169,7 @@ class Retries:
         for before, those in bitmap.by_level(entry.losses, bits).items():
             losses = before + 1
             self._note_losses(entry, those, losses)
-            pause = limits.SUSPECT_PAUSE if losses >= limits.LOSSES_BEFORE_PAUSE else 0
+            pause = SUSPECT_PAUSE if losses >= LOSSES_BEFORE_PAUSE else 0
             self._put_off(entry, those, int(pause * 1000), now)
 
     def _note_losses(self, entry: QueueEntry, bits: Bitmap, losses: int) -> None:

@@ -29,6 +29,10 @@ from ciphermq.server.broker.timers import TimerWheel
 from ciphermq.server.broker.times import Times
 from ciphermq.v1.message_index import V1MessageIndex
 
+MAX_TARGETS: Final = 1024
+"""Queues that one publish may go to. Its journal record names all of them."""
+
+
 _EXPIRY_QUANTUM_MS: Final = 250
 """How late an expired message may appear among the dead letters. It is never delivered."""
 _BACKOFF_QUANTUM_MS: Final = 50
@@ -44,7 +48,7 @@ class BrokerLimits(msgspec.Struct, frozen=True):
     max_queues: int = limits.MAX_QUEUES
     max_exchanges: int = limits.MAX_EXCHANGES
     max_bindings: int = limits.MAX_BINDINGS
-    max_targets: int = limits.MAX_TARGETS
+    max_targets: int = MAX_TARGETS
     dedup_window_ms: int = int(limits.DEDUP_WINDOW * 1000)
     max_dedup_entries: int = limits.MAX_DEDUP_ENTRIES
     max_payload: int = limits.MAX_PAYLOAD

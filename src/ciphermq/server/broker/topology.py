@@ -25,15 +25,19 @@ from ciphermq.server.broker.queues import Consumer, Queue, QueueEntry
 from ciphermq.server.broker.records import RecordKind, TopologyRecord, UpdateRecord, encode
 from ciphermq.server.broker.state import BrokerState
 
+MAX_QUEUE_TTL: Final = 365 * limits.DAY
+"""The longest time to live and ack time-out that a queue can have."""
+
+
 _CONTROL: Final = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 _MAX_QUEUE_NAME: Final = limits.MAX_NAME - len(DEAD_PREFIX)
 """Leaves room for the prefix in the name of the queue's dead-letter queue."""
 _BOUNDS: Final = (
     ("max_messages", 1, limits.MAX_QUEUE_MESSAGES),
     ("max_bytes", 1, limits.MAX_QUEUE_BYTES),
-    ("ttl_ms", 0, limits.MAX_QUEUE_TTL * 1000),
+    ("ttl_ms", 0, MAX_QUEUE_TTL * 1000),
     ("max_tries", 1, limits.MAX_QUEUE_TRIES),
-    ("ack_timeout_ms", 0, limits.MAX_QUEUE_TTL * 1000),
+    ("ack_timeout_ms", 0, MAX_QUEUE_TTL * 1000),
 )
 
 

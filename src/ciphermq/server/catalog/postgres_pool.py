@@ -21,7 +21,6 @@ from weakref import WeakSet
 
 import asyncpg
 
-from ciphermq._common import limits
 from ciphermq._common.telemetry import get_logger
 from ciphermq.crypto.keystore import formats
 from ciphermq.crypto.pki.tls import client_context
@@ -36,9 +35,13 @@ from ciphermq.server.settings import DatabaseSection
 from ciphermq.server.settings.catalog import shown
 from ciphermq.server.settings.values import Address
 
+DATABASE_TIMEOUT: Final = 10.0
+"""For one statement, or one attempt to connect."""
+
+
 T = TypeVar("T")
 
-_TIMEOUT: Final = limits.DATABASE_TIMEOUT
+_TIMEOUT: Final = DATABASE_TIMEOUT
 _BROKEN: Final = (
     ConnectionError,
     asyncpg.PostgresConnectionError,

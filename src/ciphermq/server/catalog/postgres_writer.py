@@ -24,10 +24,18 @@ from ciphermq._common import limits
 from ciphermq._common.telemetry import Counters, get_logger
 from ciphermq.server.catalog import postgres_schema as schema
 from ciphermq.server.catalog.pending import MessageRow, PendingMetadata, PendingRows
-from ciphermq.server.catalog.postgres_pool import PostgresPool
+from ciphermq.server.catalog.postgres_pool import DATABASE_TIMEOUT, PostgresPool
 from ciphermq.server.catalog.postgres_primary import FAILURES
 from ciphermq.server.catalog.spool import SpoolFile
 from ciphermq.v1.catalog import timestamp
+
+DATABASE_ROWS: Final = 1000  # limit
+"""Rows of metadata in one statement, which takes some milliseconds of the event loop's time."""
+
+DATABASE_GRACE: Final = 10.0  # limit
+"""How long a note about a 1.x message waits for the message's row, which is written a moment
+later."""
+
 
 _log = get_logger("catalog")
 
@@ -98,7 +106,7 @@ class MetadataWriter:
         self._stopping.set()
         await task
         try:
-            async with asyncio.timeout(limits.DATABASE_TIMEOUT):
+            async with asyncio.timeout(DATABASE_TIMEOUT):
                 await self.flush()
                 async with self._pool.connection() as connection:
                     day_ms = int(limits.DAY * 1000)
@@ -153,7 +161,7 @@ class MetadataWriter:
     def _take(self) -> bool:
         """Take the next group if necessary; return whether there is one to write."""
         if not self._unwritten:
-            news = self._pending.take(limits.DATABASE_ROWS)
+            news = self._pending.take(DATABASE_ROWS)
             if news.rows:
                 self._unwritten.append(news)
         return bool(self._unwritten)
@@ -277,7 +285,7 @@ def _may_come(row: MessageRow) -> bool:
     now = time.monotonic()
     if row.missed_at is None:
         row.missed_at = now
-    return now - row.missed_at < limits.DATABASE_GRACE
+    return now - row.missed_at < DATABASE_GRACE
 
 
 def _halves(news: PendingRows) -> list[PendingRows]:

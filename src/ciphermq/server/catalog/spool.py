@@ -24,6 +24,11 @@ from ciphermq.errors import CatalogError
 from ciphermq.server.catalog.interface import V1Publication
 from ciphermq.server.catalog.pending import MessageRow, PendingMetadata
 
+WAITING_METADATA: Final = 64 * limits.MIB  # limit
+"""Notes on 1.x messages in a file, until PostgreSQL has them. `MAX_PENDING_METADATA` rows need
+less."""
+
+
 _LENGTH: Final = 4
 _AT_ONCE: Final = 32
 """Notes written together at most. The journal syncs acks in another thread: what is not written by
@@ -113,7 +118,7 @@ class SpoolFile:
                     self.happened(event, row.internal_id, at_ms)
 
     def _note(self, data: bytes) -> None:
-        if self._descriptor < 0 or self._failed or self._size > limits.WAITING_METADATA:
+        if self._descriptor < 0 or self._failed or self._size > WAITING_METADATA:
             return
         self._notes += (len(data).to_bytes(_LENGTH, "big"), data)
         if len(self._notes) >= 2 * _AT_ONCE:

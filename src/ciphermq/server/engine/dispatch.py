@@ -22,6 +22,10 @@ from ciphermq.server.broker.queues import Consumer, StoredBatch, Unacked
 from ciphermq.server.engine.clock import BrokerClock
 from ciphermq.server.engine.interface import Delivery, EngineSink, Sealed
 
+READ_AHEAD: Final = 2 * limits.MIB  # limit
+"""Payloads that are being read for one consumer: a few large batches, or a thousand small ones."""
+
+
 _MOST_DELIVERIES: Final = 256
 """Deliveries made before the event loop gets to run other tasks."""
 
@@ -317,7 +321,7 @@ class DeliveryQueue:
     @property
     def writable(self) -> bool:
         """Whether the connection takes more, and not too much is being read for it."""
-        return self._ahead < limits.READ_AHEAD and self.sink.writable
+        return self._ahead < READ_AHEAD and self.sink.writable
 
     def push(self, held: Unacked) -> None:
         """Add the next delivery, and send it at once if its bytes are in memory."""
@@ -335,7 +339,7 @@ class DeliveryQueue:
     def _arrived(self, slot: _Slot, result: Result) -> None:
         slot.result = result
         waiting = self._waiting
-        full = self._ahead >= limits.READ_AHEAD
+        full = self._ahead >= READ_AHEAD
         while waiting and waiting[0].result is not None:
             first = waiting.popleft()
             self._ahead -= first.held.entry.batch.size
@@ -346,7 +350,7 @@ class DeliveryQueue:
                 self._on_damaged(first.held, first.result)
             elif not isinstance(first.result, Unavailable | None):
                 self._deliver(first.held, first.result)
-        if full and self._ahead < limits.READ_AHEAD:
+        if full and self._ahead < READ_AHEAD:
             self._on_writable(self.sink.owner)
 
     def _deliver(self, held: Unacked, sealed: Sealed) -> None:

@@ -8,7 +8,6 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from ciphermq._common import limits
 from ciphermq._common.http.paging import TableField, paged_table
 from ciphermq._common.http.site import History
 from ciphermq._common.http.views import Chart, Column, Figure, Kind, PageAction, PageView, Table
@@ -23,6 +22,10 @@ from ciphermq.server.page.exchanges import bindings_of
 from ciphermq.server.page.queue_history import QueueHistory
 from ciphermq.server.page.scanning import find_queues
 from ciphermq.server.recording import record_request
+
+HTTP_FIRST: Final = 20  # limit
+"""Batches of a queue that the page shows, the oldest ones."""
+
 
 _SEALED: Final = (
     "Messages are encrypted from end to end: neither this page nor the broker can show their "
@@ -140,7 +143,7 @@ class QueueViews:
             columns += [Column("was in"), Column("reason"), Column("detail")]
             columns.append(Column("dead", "since"))
         rows: list[list[Any]] = []
-        for each in self._engine.peek_in_memory(name, batches=limits.HTTP_FIRST):
+        for each in self._engine.peek_in_memory(name, batches=HTTP_FIRST):
             row = [
                 message_id(each.batch_id, 0),
                 each.header.sender,
@@ -182,7 +185,7 @@ class QueueViews:
         return PageView("Dead letters", tables=tables, filter=True)
 
     def _reasons(self, info: QueueInfo) -> str:
-        first = self._engine.peek_in_memory(info.spec.name, batches=limits.HTTP_FIRST)
+        first = self._engine.peek_in_memory(info.spec.name, batches=HTTP_FIRST)
         return ", ".join(dict.fromkeys(each.dead.reason for each in first if each.dead))
 
     # --- actions ------------------------------------------------------------------------------

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import hmac
 from collections.abc import Callable, Coroutine
-from typing import Any
+from typing import Any, Final
 
 from ciphermq._common import limits
 from ciphermq._common.threads import in_thread
@@ -20,6 +20,9 @@ from ciphermq.errors import (
     PinnedKeyChanged,
 )
 from ciphermq.v1.keys import fingerprint
+
+V1_KEY_CACHE: Final = 1000  # limit
+"""Keys of 1.x receivers that a client keeps in memory."""
 
 
 class V1KeyCache:
@@ -36,7 +39,7 @@ class V1KeyCache:
         fetch: Callable[[str], Coroutine[Any, Any, bytes]],
         *,
         lifetime: float = limits.KEY_CACHE_LIFETIME,
-        max_entries: int = limits.V1_KEY_CACHE,
+        max_entries: int = V1_KEY_CACHE,
     ) -> None:
         """`fetch` gets a client's current key from the broker; it is called again after `lifetime`
         seconds."""

@@ -29,6 +29,7 @@ from ciphermq.v1 import message as v1
 from ciphermq.v1.client.connection import V1ClientConnection
 from ciphermq.v1.client_settings import BindingPart, ReceiverFile
 from ciphermq.v1.keys import V1Key, write_public_key
+from ciphermq.v1.limits import MAX_V1_BATCH
 from ciphermq.v1.message import Dialect, PayloadCipher
 from ciphermq.v1.programs.peer import RETRY_PAUSE, Reporter, V1Peer, declare, spell
 from ciphermq.v1.programs.record import ReceivedFile, ReceivedMessage
@@ -286,7 +287,7 @@ class V1Receiver:
             text = self._open(message.message)
         except BatchError as error:
             if message.message_id not in self._refused:
-                if len(self._refused) < limits.MAX_V1_BATCH:
+                if len(self._refused) < MAX_V1_BATCH:
                     self._refused.add(message.message_id)
                 self._say(
                     "refused",

@@ -31,6 +31,7 @@ from ciphermq.errors import (
 from ciphermq.v1.client.connection import V1ClientConnection
 from ciphermq.v1.client_settings import Generation, SenderFile
 from ciphermq.v1.keys import read_public_key
+from ciphermq.v1.limits import MAX_V1_COMMANDS
 from ciphermq.v1.message import Dialect
 from ciphermq.v1.programs.peer import (
     RETRY_PAUSE,
@@ -85,7 +86,7 @@ class V1Sender:
         self._dialect = dialect
         self._say = say
         self._count = self._pace.num_messages if count is None else count
-        self._window = min(self._pace.max_inflight, limits.MAX_V1_COMMANDS)
+        self._window = min(self._pace.max_inflight, MAX_V1_COMMANDS)
         self._sealing: dict[str, bytes] = {}
         self._new: Iterator[list[V1OutgoingMessage]] = iter(())
         self._again: deque[V1OutgoingMessage] = deque()

@@ -13,6 +13,7 @@ import msgspec
 
 from ciphermq._common import limits
 from ciphermq.errors import BatchError, FrameTooLarge, LocalProtocolError, MalformedBatch
+from ciphermq.v1.limits import MAX_V1_ID, MAX_V1_MESSAGE
 from ciphermq.v1.message import check_message_id, shortened
 from ciphermq.v1.protocol.messages import (
     AcknowledgedReply,
@@ -39,6 +40,16 @@ from ciphermq.v1.protocol.messages import (
     V1PublishBatch,
     V1Resend,
 )
+
+MAX_LINE: Final = 4 * limits.KIB
+"""A line of the 1.x protocol without a message: three names, or a key."""
+
+MAX_BATCH_LINE: Final = 12 * limits.MIB
+"""A ``publish_batch`` with `MAX_V1_BATCH` small messages."""
+
+MAX_REASON: Final = 500
+"""Characters of an error in the 1.x protocol. With an id it fits a line in any script."""
+
 
 # --- words ------------------------------------------------------------------------------------
 
@@ -78,7 +89,7 @@ def _json(message: bytes) -> bytes:
     return message
 
 
-def _harmless(reason: str, most: int = limits.MAX_REASON) -> bytes:
+def _harmless(reason: str, most: int = MAX_REASON) -> bytes:
     """A reason as one line. It may quote other clients' names and ids, with line breaks in them."""
     text = "".join(
         each if each.isprintable() else repr(each)[1:-1] for each in shortened(reason, most)
@@ -109,7 +120,7 @@ class V1CommandRule(NamedTuple):
     command: type[Command]
     words: tuple[V1Word, ...]
     missing: FixedReply
-    longest: int = limits.MAX_LINE
+    longest: int = MAX_LINE
 
 
 _PUBLISHED: Final = (_NAME, _NAME_OR_NOTHING, _MESSAGES)
@@ -124,10 +135,10 @@ RULES: Final[Mapping[bytes, V1CommandRule]] = {
         V1Publish,
         _PUBLISHED,
         FixedReply.MISSING_PARAMETERS,
-        limits.MAX_LINE + limits.MAX_V1_MESSAGE,
+        MAX_LINE + MAX_V1_MESSAGE,
     ),
     b"publish_batch": V1CommandRule(
-        V1PublishBatch, _PUBLISHED, FixedReply.MISSING_PARAMETERS, limits.MAX_BATCH_LINE
+        V1PublishBatch, _PUBLISHED, FixedReply.MISSING_PARAMETERS, MAX_BATCH_LINE
     ),
     b"consume": V1CommandRule(V1Consume, (_REST,), FixedReply.MISSING_QUEUE),
     b"fetch": V1CommandRule(V1Fetch, (_REST,), FixedReply.MISSING_QUEUE),
@@ -152,7 +163,7 @@ def longest_command(line: bytes | bytearray) -> int:
     few)."""
     verb, space, _ = line[: _LONGEST_VERB + 1].partition(b" ")
     rule = RULES.get(bytes(verb)) if space else None
-    return limits.MAX_LINE if rule is None else rule.longest
+    return MAX_LINE if rule is None else rule.longest
 
 
 def decode_command(line: bytes) -> Command | InvalidCommand:
@@ -185,7 +196,7 @@ def command_too_long(line: bytes | bytearray) -> InvalidCommand:
     verb, _, _ = bytes(line[: _LONGEST_VERB + 1]).partition(b" ")
     most = longest_command(line)
     if verb == b"publish":
-        return InvalidCommand(ErrorReply(f"a message has {limits.MAX_V1_MESSAGE} bytes at most"))
+        return InvalidCommand(ErrorReply(f"a message has {MAX_V1_MESSAGE} bytes at most"))
     if verb == b"publish_batch":
         return InvalidCommand(
             ErrorReply(f"a batch of messages has {most} bytes at most: publish it in parts")
@@ -232,7 +243,7 @@ _REPLIES: Final[Mapping[bytes, Callable[[str], Reply]]] = {
 def longest_reply(line: bytes | bytearray) -> int:
     """The greatest length of a line that begins with these bytes (all of them, if there are
     few)."""
-    return limits.MAX_LINE + (limits.MAX_V1_MESSAGE if line.startswith(_MESSAGE) else 0)
+    return MAX_LINE + (MAX_V1_MESSAGE if line.startswith(_MESSAGE) else 0)
 
 
 def reply_too_long(line: bytes | bytearray) -> NoReturn:
@@ -273,7 +284,7 @@ def encode_reply(reply: Reply) -> bytes:
         case ErrorReply(reason, None):
             return _FAILED + _harmless(reason) + b"\n"
         case ErrorReply(reason, message_id):
-            named = _harmless(message_id or "", limits.MAX_V1_ID)
+            named = _harmless(message_id or "", MAX_V1_ID)
             return _FAILED + _harmless(reason) + b" for message " + named + b"\n"
         case InvalidMessageReply(reason):
             return _INVALID_MESSAGE + _harmless(reason) + b"\n"

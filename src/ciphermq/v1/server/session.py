@@ -12,7 +12,6 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from ciphermq._common import limits
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.telemetry.message_log import MessageAcknowledged
 from ciphermq.errors import (
@@ -48,6 +47,7 @@ from ciphermq.server.recording import (
 from ciphermq.v1 import keys
 from ciphermq.v1 import message as v1
 from ciphermq.v1.connection import V1Connection
+from ciphermq.v1.limits import MAX_V1_COMMANDS
 from ciphermq.v1.protocol import messages as protocol
 from ciphermq.v1.protocol.messages import Command, ErrorReply, FixedReply, InvalidCommand, Reply
 from ciphermq.v1.server.consuming import V1ConsumerHandler
@@ -158,7 +158,7 @@ class V1Session:
     def _on_command(self, command: Command | InvalidCommand) -> None:
         self._commands.append(command)
         self._start_commands()
-        if len(self._commands) >= limits.MAX_V1_COMMANDS:
+        if len(self._commands) >= MAX_V1_COMMANDS:
             self._read_pause.hold(_COMMANDS)
 
     def _start_commands(self) -> None:
@@ -167,14 +167,14 @@ class V1Session:
             return
         self._starting = True
         commands = self._commands
-        while commands and self._running is None and len(self._replies) < limits.MAX_V1_COMMANDS:
+        while commands and self._running is None and len(self._replies) < MAX_V1_COMMANDS:
             command = commands.popleft()
             try:
                 self._start_command(command)
             except Exception as error:  # noqa: BLE001  (one client must not end the others)
                 self._fail(error)
         self._starting = False
-        if len(commands) <= limits.MAX_V1_COMMANDS // 2:
+        if len(commands) <= MAX_V1_COMMANDS // 2:
             self._read_pause.release(_COMMANDS)
 
     def _start_command(self, command: Command | InvalidCommand) -> None:

@@ -14,6 +14,10 @@ from typing import Final
 from ciphermq._common import disk, limits, textfile
 from ciphermq.errors import ConfigError, PinError
 
+MAX_PIN: Final = 64
+"""Bytes of a PIN. Smart cards allow 6 to 16 characters."""
+
+
 VARIABLE: Final = "CIPHERMQ_PIN"
 PROMPT: Final = "prompt"
 _ENVIRONMENT: Final = "env:"
@@ -29,8 +33,8 @@ class Pin:
         """Strips the white space that files and secret stores add: a token locks itself after a few
         wrong PINs. `PinError` for a value that no token accepts."""
         value = value.removeprefix(textfile.MARK).strip()
-        if not 0 < len(value.encode()) <= limits.MAX_PIN or not value.isprintable():
-            raise PinError(f"a PIN has 1 to {limits.MAX_PIN} bytes, all of them printable")
+        if not 0 < len(value.encode()) <= MAX_PIN or not value.isprintable():
+            raise PinError(f"a PIN has 1 to {MAX_PIN} bytes, all of them printable")
         self._value = value
 
     def reveal(self) -> str:

@@ -23,7 +23,6 @@ import pkcs11
 from pkcs11 import Attribute, KeyType, Mechanism, ObjectClass, TokenFlag
 from pkcs11.exceptions import PKCS11Error
 
-from ciphermq._common import limits
 from ciphermq.crypto.keystore.guarded import Guarded
 from ciphermq.crypto.keystore.pkcs11 import library, objects
 from ciphermq.crypto.keystore.pkcs11.address import TokenAddress
@@ -35,6 +34,10 @@ from ciphermq.errors import TokenAway, TokenError, TokenKeyUnclear
 
 if TYPE_CHECKING:
     from ciphermq.crypto.keystore.pkcs11.address import TokenAddress
+
+TOKEN_TIMEOUT: Final = 30.0
+"""For one operation on a token and those that wait before it. RSA-4096 takes seconds on a smart
+card."""
 
 
 T = TypeVar("T")
@@ -89,7 +92,7 @@ class ModuleThread:
         self._jobs: queue.SimpleQueue[_Job[Any]] = queue.SimpleQueue()
         threading.Thread(target=self._work, name=f"ciphermq token {path}", daemon=True).start()
 
-    def do(self, work: Callable[[ModuleThread], T], *, timeout: float = limits.TOKEN_TIMEOUT) -> T:
+    def do(self, work: Callable[[ModuleThread], T], *, timeout: float = TOKEN_TIMEOUT) -> T:
         """Run `work` in the module's thread, and return its result or raise its error.
 
         `TokenAway` when that takes longer than `timeout` seconds, waiting for earlier jobs

@@ -11,9 +11,8 @@ from __future__ import annotations
 import secrets
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import TypeVar
+from typing import Final, TypeVar
 
-from ciphermq._common import limits
 from ciphermq.crypto.keystore.guarded import Guarded
 from ciphermq.crypto.keystore.pkcs11 import library
 from ciphermq.crypto.keystore.pkcs11.address import TokenAddress
@@ -22,6 +21,7 @@ from ciphermq.crypto.keystore.pkcs11.objects import PublicKey
 from ciphermq.crypto.keystore.pkcs11.pin import Pin
 from ciphermq.crypto.keystore.pkcs11.private_key import PrivateKey
 from ciphermq.crypto.keystore.pkcs11.session import (
+    TOKEN_TIMEOUT,
     KeyInfo,
     ModuleThread,
     TokenSession,
@@ -29,6 +29,10 @@ from ciphermq.crypto.keystore.pkcs11.session import (
     thread_of,
 )
 from ciphermq.errors import PinError, TokenError, UsageError, WrapRefused
+
+TOKEN_KEY_TIMEOUT: Final = 600.0
+"""For making a key on a token. An RSA key takes a smart card minutes."""
+
 
 T = TypeVar("T")
 
@@ -42,7 +46,7 @@ class Token:
     """One token, with its PIN."""
 
     def __init__(
-        self, address: TokenAddress, pin: Pin | None, *, timeout: float = limits.TOKEN_TIMEOUT
+        self, address: TokenAddress, pin: Pin | None, *, timeout: float = TOKEN_TIMEOUT
     ) -> None:
         """Does not call the token, which may be away. `pin`: None is enough for public objects."""
         if not address.label and not address.serial:
@@ -183,7 +187,7 @@ class Token:
             make(session, new)
             return new
 
-        return self._do(work, timeout=limits.TOKEN_KEY_TIMEOUT)
+        return self._do(work, timeout=TOKEN_KEY_TIMEOUT)
 
     # --- sessions -------------------------------------------------------------------------------
 

@@ -60,6 +60,10 @@ from ciphermq.server.engine.interface import (
 from ciphermq.server.engine.queue_state import peeked, state_of
 from ciphermq.server.journal.disk import remote_file_system
 
+CHECKPOINT_RECORDS: Final = 65_536  # limit
+"""Records of the journal between two checkpoints. A start replays them in about half a second."""
+
+
 _REDRIVE_STEP: Final = 256
 _LEAST_FREE: Final = limits.MIB
 """If less of the disk is free, it counts as full, because the next batches won't fit."""
@@ -85,7 +89,7 @@ class EmbeddedOptions(msgspec.Struct, frozen=True):
     fresh_payloads: int = limits.FRESH_PAYLOADS
     """How many bytes of payloads are kept in memory."""
     paging: PagingOptions = PagingOptions()
-    checkpoint: int = limits.CHECKPOINT_RECORDS
+    checkpoint: int = CHECKPOINT_RECORDS
     """How many records are written between two checkpoints."""
 
 

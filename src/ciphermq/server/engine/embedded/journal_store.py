@@ -41,6 +41,15 @@ from ciphermq.server.engine.queue_state import log_abandoned
 from ciphermq.server.journal import Files, Journal, Location, OsFiles, RecoveryReport
 from ciphermq.server.journal.marks import CACHE, Mark, beginnings, misfit
 
+ACK_WAIT: Final = 0.01  # limit
+"""How long the broker keeps an ack to write it together with a new batch: longer than large batches
+take to follow each other. A sync for each ack would delay the batches. Acks that a receiver waits
+for are written at once: when it is closed, and those of CipherMQ 1.x."""
+
+PAGE_FILE: Final = 64 * limits.MIB  # limit
+"""A file with pages, about a thousand. It can be deleted when none of them is needed any more."""
+
+
 _CARRIED: Final = frozenset({RecordKind.COPY, RecordKind.DEDUP})
 """The records that compaction writes."""
 _PROBE_EVERY: Final = 1.0
@@ -66,7 +75,7 @@ class StoreOptions(msgspec.Struct, frozen=True):
     segment_size: int = limits.SEGMENT_SIZE
     reserve: int = limits.JOURNAL_RESERVE
     max_group: int = limits.MAX_GROUP
-    page_file: int = limits.PAGE_FILE
+    page_file: int = PAGE_FILE
     files: Files | None = None
     """File operations; None: the operating system's."""
     lender: SpaceLender | None = None
@@ -263,7 +272,7 @@ class JournalStore:
             raise self.unavailable() from error
         self.last_lsn = lsn
         if patient and self._ack_timer is None:
-            self._ack_timer = self._loop.call_later(limits.ACK_WAIT, self.write_acks)
+            self._ack_timer = self._loop.call_later(ACK_WAIT, self.write_acks)
         return lsn
 
     def write_acks(self) -> None:
