@@ -11,12 +11,12 @@ from typing import Any
 
 import pytest
 
-from ciphermq.cli.broker.serve import check_dates
 from ciphermq.cli.main import run
 from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.pki import names, pem
 from ciphermq.crypto.pki.authority import Authority, AuthorityDirectory, Policy
 from ciphermq.crypto.pki.crl import RevocationList
+from ciphermq.server.assembly import check_dates
 from ciphermq.server.settings import load_server_settings
 from cli.stored import run_json
 from support.deployment import Deployment, make_deployment, now_ms

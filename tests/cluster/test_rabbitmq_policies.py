@@ -14,7 +14,6 @@ from unittest.mock import Mock
 import httpx
 import pytest
 
-from ciphermq.cli.broker.serve import assemble
 from ciphermq.cli.main import run
 from ciphermq.cluster.catalog.topology import PostgresTopology
 from ciphermq.cluster.engine import RabbitEngine, monitor
@@ -28,6 +27,7 @@ from ciphermq.cluster.engine.policies import (
     read_hazards,
 )
 from ciphermq.protocol.topology import ExchangeSpec, ExchangeType, QueueSpec
+from ciphermq.server.assembly import assemble
 from ciphermq.server.server import Server
 from ciphermq.server.settings import EngineSection, load_server_settings
 from support.deployment import make_deployment

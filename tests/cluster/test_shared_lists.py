@@ -17,7 +17,6 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from ciphermq._common import limits
 from ciphermq._common.telemetry.message_log import MessageLog
-from ciphermq.cli.broker.serve import assemble, check_dates
 from ciphermq.cli.common import deployment as real
 from ciphermq.crypto.pki import pem
 from ciphermq.crypto.pki.crl import RevocationList
@@ -29,6 +28,7 @@ from ciphermq.errors import (
     TlsFailed,
 )
 from ciphermq.protocol.cmq2.frames import CrlGet, Hello, Ping
+from ciphermq.server.assembly import assemble, check_dates
 from ciphermq.server.server import Server
 from ciphermq.server.settings import load_server_settings
 from ciphermq.server.tls_reload import KEPT_LISTS

@@ -13,12 +13,12 @@ from pydantic import ValidationError
 from pydantic_settings import BaseSettings, PydanticBaseSettingsSource
 
 from ciphermq._common.clock import now_ms
-from ciphermq.cli.broker.serve import assemble
 from ciphermq.cli.common import deployment
 from ciphermq.client.connecting import connect
 from ciphermq.client.identity import enrol
 from ciphermq.client.sync.loop import running_loop
 from ciphermq.errors import ConfigError, ConnectionLost
+from ciphermq.server.assembly import assemble
 from ciphermq.server.server import Server
 from ciphermq.server.settings import ServerSettings, StorageSection, TlsSection
 from ciphermq.testing.ports import PortPool

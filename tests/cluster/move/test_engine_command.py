@@ -15,6 +15,7 @@ import pytest
 from ciphermq.cli.broker import serve
 from ciphermq.cluster import cli as engine
 from ciphermq.errors import PreconditionFailed, Unfinished
+from ciphermq.server.assembly import assemble
 from ciphermq.server.settings import ServerSettings, load_server_settings
 from ciphermq.server.storage import presence
 from ciphermq.server.storage.move_note import MoveFile, MoveNote, MoveStep
@@ -148,7 +149,7 @@ def test_a_start_with_the_former_engine_clears_a_move_that_never_began(
     stopped: StoppedServer,
 ) -> None:
     stopped.file.write(MoveNote(target="rabbitmq", step=MoveStep.STOPPING))
-    serve.assemble(load_server_settings(stopped.config), Mock(), stopped.config)
+    assemble(load_server_settings(stopped.config), Mock(), stopped.config)
     note = stopped.file.read()
     assert note is not None
     assert not note.under_way

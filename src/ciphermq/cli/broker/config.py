@@ -30,7 +30,7 @@ def check(
     effect, and if RabbitMQ or PostgreSQL is reached over a network without verified TLS. Connects
     only to engine.management_urls, to warn of RabbitMQ's policies that can lose messages.
     """
-    from ciphermq.cli.broker.serve import check_dates, cluster_options
+    from ciphermq.server.assembly import check_dates, cluster_options
     from ciphermq.server.catalog.configured import configured_catalog
     from ciphermq.server.settings import check_files, load_server_settings
     from ciphermq.server.settings.connections import postgresql_warnings, rabbitmq_warnings
