@@ -27,9 +27,10 @@ import ciphermq
 from bench import machine
 from bench.postgres import PASSWORD, USER, Postgres, binaries
 from ciphermq.cli.common.deployment import ADMINISTRATOR
+from ciphermq.protocol.v1_format import SessionSeal
 from ciphermq.testing.processes import CommandProcess, TemporaryDeployment, free_port
 from ciphermq.v1.keys import V1Key
-from ciphermq.v1.message import Dialect, SessionSeal
+from ciphermq.v1.message import Dialect
 from ciphermq.v1.seal import seal_message
 
 TEXT = 169

@@ -14,8 +14,8 @@ import pytest
 from ciphermq._common import limits
 from ciphermq.errors import CatalogError, KeyRecordRolledBack
 from ciphermq.protocol.ids import new_batch_id
+from ciphermq.protocol.v1_format import internal_id
 from ciphermq.server.catalog import Catalog, Publication, V1Publication
-from ciphermq.v1.message import internal_id
 
 NOW_MS = 1_800_000_000_000
 DAY_MS = 86_400_000

@@ -15,9 +15,10 @@ import pytest
 from nacl import bindings
 
 from ciphermq.errors import IdentityError, Refused, TlsFailed
+from ciphermq.protocol.v1_format import PayloadCipher, SessionSeal
 from ciphermq.v1.client_settings import ReceiverFile, load_client_file
 from ciphermq.v1.keys import V1Key
-from ciphermq.v1.message import Dialect, PayloadCipher, SessionSeal
+from ciphermq.v1.message import Dialect
 from ciphermq.v1.programs import receiver as module
 from ciphermq.v1.programs.peer import V1Peer, dialect_of, find_own_key
 from ciphermq.v1.programs.receiver import V1Receiver

@@ -7,8 +7,9 @@ from pathlib import Path
 import pytest
 
 from ciphermq._common import limits
+from ciphermq.protocol.v1_format import MAX_V1_ID
 from ciphermq.transport.options import FRAME_TIMEOUT
-from ciphermq.v1.limits import MAX_V1_BATCH, MAX_V1_COMMANDS, MAX_V1_ID, MAX_V1_MESSAGE
+from ciphermq.v1.limits import MAX_V1_BATCH, MAX_V1_COMMANDS, MAX_V1_MESSAGE
 from ciphermq.v1.message import _MEMBERS
 from ciphermq.v1.protocol import codec
 from ciphermq.v1.protocol.codec import MAX_BATCH_LINE, MAX_LINE

@@ -10,7 +10,8 @@ from hypothesis import strategies as st
 
 from ciphermq.errors import FrameTooLarge
 from ciphermq.protocol.cmq2.machine import new_scratch
-from ciphermq.v1.limits import MAX_V1_ID, MAX_V1_MESSAGE
+from ciphermq.protocol.v1_format import MAX_V1_ID
+from ciphermq.v1.limits import MAX_V1_MESSAGE
 from ciphermq.v1.protocol.codec import MAX_BATCH_LINE, MAX_LINE, encode_command, encode_reply
 from ciphermq.v1.protocol.machine import V1ClientMachine, V1Machine, V1ServerMachine
 from ciphermq.v1.protocol.messages import (

@@ -11,10 +11,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ciphermq.errors import BatchTooLarge, MalformedBatch, UsageError
-from ciphermq.protocol import envelope
+from ciphermq.protocol import envelope, v1_format
 from ciphermq.protocol.ids import is_batch_id, new_batch_id
+from ciphermq.protocol.v1_format import MAX_V1_ID
 from ciphermq.v1 import message as v1
-from ciphermq.v1.limits import MAX_V1_BATCH, MAX_V1_ID, MAX_V1_MESSAGE
+from ciphermq.v1.limits import MAX_V1_BATCH, MAX_V1_MESSAGE
 
 MEMBERS = {
     "message_id": "sender_1-1a2b3c4d-receiver_1",
@@ -166,7 +167,7 @@ def test_any_bytes_are_a_message_or_refused(data: bytes) -> None:
     ],
 )
 def test_an_id_is_one_word(text: str) -> None:
-    assert v1.check_message_id(text) == text
+    assert v1_format.check_message_id(text) == text
     assert v1.parse(said(message_id=text)).message_id == text
 
 
@@ -181,7 +182,7 @@ def test_an_id_is_one_word(text: str) -> None:
 )
 def test_what_could_be_read_as_something_else_is_no_id(text: str) -> None:
     with pytest.raises(MalformedBatch, match="message_id") as caught:
-        v1.check_message_id(text)
+        v1_format.check_message_id(text)
     assert len(str(caught.value)) < 400
     with pytest.raises(MalformedBatch, match="message_id"):
         v1.parse(said(message_id=text))
@@ -190,7 +191,7 @@ def test_what_could_be_read_as_something_else_is_no_id(text: str) -> None:
 @given(st.text())
 def test_no_id_ends_a_line_or_a_word(text: str) -> None:
     try:
-        v1.check_message_id(text)
+        v1_format.check_message_id(text)
     except MalformedBatch:
         return
     assert text.split() == [text]
@@ -200,20 +201,20 @@ def test_no_id_ends_a_line_or_a_word(text: str) -> None:
 
 @given(words, words)
 def test_equal_ids_have_equal_internal_ids(one: str, other: str) -> None:
-    assert (v1.internal_id(one) == v1.internal_id(other)) == (one == other)
-    assert v1.is_internal_id(v1.internal_id(one))
-    assert not is_batch_id(v1.internal_id(one))
+    assert (v1_format.internal_id(one) == v1_format.internal_id(other)) == (one == other)
+    assert v1_format.is_internal_id(v1_format.internal_id(one))
+    assert not is_batch_id(v1_format.internal_id(one))
 
 
 def test_an_internal_id_never_changes() -> None:
     # It is in journals: another value would let what was published before be published again.
-    found = v1.internal_id("sender_1-1a2b3c4d-receiver_1")
+    found = v1_format.internal_id("sender_1-1a2b3c4d-receiver_1")
     assert found.hex() == "0f26b574f9dd8d4c80c5cba8e03d9fbe"
 
 
 def test_a_batch_id_is_no_internal_id() -> None:
-    assert not v1.is_internal_id(new_batch_id(1_800_000_000_000))
-    assert not v1.is_internal_id(b"short")
+    assert not v1_format.is_internal_id(new_batch_id(1_800_000_000_000))
+    assert not v1_format.is_internal_id(b"short")
 
 
 # --- several at once --------------------------------------------------------------------------
@@ -262,7 +263,7 @@ def test_what_is_built_is_what_is_parsed() -> None:
     assert (message.message_id, message.receiver, message.tag) == ("a", "b", "f")
     assert message.text == data
     assert json.loads(data)["note"] == "Grüße\u2028"
-    assert v1.is_v1(data)
+    assert v1_format.is_v1(data)
     assert "tag" not in json.loads(build())
 
 
@@ -287,10 +288,10 @@ def test_an_engine_sees_it_as_a_batch_of_one() -> None:
     header = v1.header(message, client="sender_1", exchange="x", routing_key="k", now_ms=7)
     assert (header.sender, header.exchange, header.routing_key) == ("sender_1", "x", "k")
     assert (header.count, header.created_ms, header.expires_ms) == (1, 7, 0)
-    assert header.batch_id == v1.internal_id(message.message_id)
+    assert header.batch_id == v1_format.internal_id(message.message_id)
 
 
 def test_the_two_kinds_are_told_apart_by_their_first_byte() -> None:
-    assert v1.is_v1(memoryview(said()))
-    assert not v1.is_v1(envelope.MAGIC)
-    assert not v1.is_v1(b"")
+    assert v1_format.is_v1(memoryview(said()))
+    assert not v1_format.is_v1(envelope.MAGIC)
+    assert not v1_format.is_v1(b"")

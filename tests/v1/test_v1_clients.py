@@ -13,10 +13,11 @@ from pathlib import Path
 import pytest
 from nacl import bindings
 
+from ciphermq.protocol.v1_format import SessionSeal
 from ciphermq.v1 import message as v1
 from ciphermq.v1 import seal as sealing
 from ciphermq.v1.keys import V1Key
-from ciphermq.v1.message import Dialect, SessionSeal
+from ciphermq.v1.message import Dialect
 from support.certificates import Certificates
 from support.v1_clients import (
     TLS_1_2,

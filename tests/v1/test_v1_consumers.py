@@ -6,8 +6,8 @@ import msgspec
 import pytest
 
 from ciphermq.errors import AccessRefused, NotFound
+from ciphermq.protocol.v1_format import internal_id
 from ciphermq.server.broker.queues import Unacked
-from ciphermq.v1.message import internal_id
 from support.broker_rig import Connection, Rig, header
 
 

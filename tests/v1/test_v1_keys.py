@@ -17,10 +17,10 @@ from ciphermq.errors import (
     PinnedKeyChanged,
     WrapRefused,
 )
+from ciphermq.protocol.v1_format import SessionSeal
 from ciphermq.v1 import keys
 from ciphermq.v1.client.key_cache import check_pinned
 from ciphermq.v1.keys import V1Key
-from ciphermq.v1.message import SessionSeal
 
 OTHER = {SessionSeal.V1_4: SessionSeal.V1_5, SessionSeal.V1_5: SessionSeal.V1_4}
 

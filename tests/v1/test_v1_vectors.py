@@ -14,10 +14,11 @@ from nacl import bindings
 
 from ciphermq import errors
 from ciphermq.errors import BatchError
+from ciphermq.protocol.v1_format import PayloadCipher, SessionSeal
 from ciphermq.v1 import keys as v1_keys
 from ciphermq.v1 import message as v1
 from ciphermq.v1.keys import V1Key
-from ciphermq.v1.message import Dialect, PayloadCipher, SessionSeal
+from ciphermq.v1.message import Dialect
 from ciphermq.v1.seal import assemble, open_message, seal_message
 from support import nacl
 from vectors import make_v1

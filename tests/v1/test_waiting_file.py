@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 from ciphermq.errors import CatalogError
+from ciphermq.protocol.v1_format import internal_id
 from ciphermq.server.catalog.interface import V1Publication
 from ciphermq.server.catalog.pending import MessageRow, PendingMetadata
 from ciphermq.server.catalog.spool import SpoolFile
-from ciphermq.v1.message import internal_id
 
 
 def publication(name: str, **others: object) -> V1Publication:

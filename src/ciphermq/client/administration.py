@@ -12,7 +12,7 @@ from ciphermq.errors import UsageError
 from ciphermq.protocol import ids
 from ciphermq.protocol.cmq2 import frames
 from ciphermq.protocol.topology import ExchangeType
-from ciphermq.v1.message import is_message_id
+from ciphermq.protocol.v1_format import is_message_id
 
 
 class Administration:

@@ -23,6 +23,7 @@ from ciphermq.errors import (
     ResourceLimit,
     Unavailable,
 )
+from ciphermq.protocol import v1_format
 from ciphermq.protocol.cmq2.frames import ConfirmKind, PublishFrame, Return, Sealed
 from ciphermq.protocol.envelope import Header, read_header
 from ciphermq.protocol.payload import parse_queue
@@ -100,7 +101,7 @@ class PublishHandler:
             )
         if self.stopping:
             raise Unavailable("the broker is stopping")
-        if sealed[:1] == v1.START:
+        if sealed[:1] == v1_format.START:
             header = self._v1_header(sealed)
         else:
             try:
@@ -166,7 +167,7 @@ class PublishHandler:
     def _note_stored(self, header: Header, sealed: Sealed, *, duplicate: bool) -> None:
         """Note a stored batch in the log, if that has each message, and in the catalog."""
         context, client = self._context, self._client
-        if sealed[:1] == v1.START:
+        if sealed[:1] == v1_format.START:
             message_id, _ = v1.stored_id(sealed)
             note_message(context, client, header, message_id, duplicate=duplicate)
             return

@@ -11,7 +11,7 @@ import msgspec
 
 from ciphermq._common import limits
 from ciphermq.errors import AccessRefused, BadRequest, NotFound, UsageError
-from ciphermq.protocol import bitmap
+from ciphermq.protocol import bitmap, v1_format
 from ciphermq.protocol.cmq2.frames import (
     AuditHead,
     Bind,
@@ -54,7 +54,6 @@ from ciphermq.server.broker.merging import split_reasons
 from ciphermq.server.context import ServerContext, exchange_resource
 from ciphermq.server.engine.interface import Peeked
 from ciphermq.server.settings.access_rules import ObjectPattern, parse_question
-from ciphermq.v1 import message
 
 RequestHandler = Callable[[ServerContext, str, Any], Awaitable[Any]]
 """Handles a client's frame; returns the answer's `result` or raises `Refused`."""
@@ -388,7 +387,7 @@ async def trace(context: ServerContext, client: str, frame: Trace) -> Row | None
     Returns None if it is unknown, or if the client may not see it.
     """
     row: Row | None
-    if frame.message_id and message.is_message_id(frame.message_id):
+    if frame.message_id and v1_format.is_message_id(frame.message_id):
         row = await context.catalog.trace_message(frame.message_id)
     elif is_batch_id(frame.batch_id):
         row = await context.catalog.trace(frame.batch_id)

@@ -33,7 +33,7 @@ from ciphermq._common.telemetry import get_logger
 from ciphermq.crypto import fips
 from ciphermq.errors import IdentityError, KeyRecordMalformed, WrapRefused
 from ciphermq.protocol.suites import SESSION_KEY_SIZE
-from ciphermq.v1.message import SessionSeal
+from ciphermq.protocol.v1_format import SessionSeal
 
 KEY_SIZE: Final = 32
 SEALED_SIZE: Final = KEY_SIZE + 16 + SESSION_KEY_SIZE

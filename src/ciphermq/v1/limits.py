@@ -9,10 +9,6 @@ from ciphermq._common.limits import MIB
 MAX_V1_MESSAGE: Final = 1 * MIB
 """One 1.x message as JSON, so three quarters of that as text. It fits where a batch does."""
 
-MAX_V1_ID: Final = 255
-"""The id of a 1.x message, which PostgreSQL has in an index. 1.x clients make ids of about 40
-characters."""
-
 MAX_V1_BATCH: Final = 20_000
 """Messages in one ``publish_batch``: the largest batch in the published measurements of 1.x."""
 

@@ -21,11 +21,13 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM, ChaCha20Poly1305
 
 from ciphermq.errors import BodyRefused, MalformedBatch, NotForThisReceiver
+from ciphermq.protocol import v1_format
 from ciphermq.protocol.suites import SESSION_KEY_SIZE, TAG_SIZE
+from ciphermq.protocol.v1_format import PayloadCipher
 from ciphermq.v1 import keys as custody
 from ciphermq.v1 import message as model
 from ciphermq.v1.keys import V1Key
-from ciphermq.v1.message import Dialect, PayloadCipher, V1Message
+from ciphermq.v1.message import Dialect, V1Message
 
 _NONCE_SIZE: Final = 12
 _CIPHERS: Final[Mapping[PayloadCipher, type[ChaCha20Poly1305 | AESGCM]]] = {
@@ -106,7 +108,7 @@ def open_message(message: V1Message, *, receiver: str, key: V1Key, dialect: Dial
     # 1. The message is for this receiver: the server may have put it into the wrong queue.
     if message.receiver != receiver:
         raise NotForThisReceiver(
-            f"the message {message.message_id!r} is for {model.shortened(message.receiver)!r}; "
+            f"the message {message.message_id!r} is for {v1_format.shortened(message.receiver)!r}; "
             f"this is {receiver!r}"
         )
     # 2. Its members are valid.

@@ -18,6 +18,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM, ChaCha20Poly1305
 from ciphermq.cluster.move.catalogs import copy_keys, copy_metadata
 from ciphermq.errors import CatalogError
 from ciphermq.protocol.ids import new_batch_id
+from ciphermq.protocol.v1_format import internal_id
 from ciphermq.server.catalog import (
     AtRestKey,
     PostgresCatalog,
@@ -27,7 +28,6 @@ from ciphermq.server.catalog import (
 )
 from ciphermq.server.catalog import postgres_schema as schema
 from ciphermq.server.settings import DatabaseSection
-from ciphermq.v1.message import internal_id
 from support.catalog_conformance import (
     NOW_MS,
     CatalogConformance,

@@ -109,7 +109,7 @@ def trace(
     1.x has its own row and id (the header `message_id` where it was received).
     """
     from ciphermq.protocol.ids import batch_of
-    from ciphermq.v1.message import is_message_id
+    from ciphermq.protocol.v1_format import is_message_id
 
     if not is_message_id(message):
         raise UsageError(f"{message!r} is not a message id: those have no white space")

@@ -48,7 +48,8 @@ from ciphermq.errors import (
 )
 from ciphermq.protocol import ids
 from ciphermq.protocol.suites import DEFAULT_SUITE, Suite
-from ciphermq.v1.message import Dialect, PayloadCipher, SessionSeal
+from ciphermq.protocol.v1_format import PayloadCipher, SessionSeal
+from ciphermq.v1.message import Dialect
 
 SETTINGS: Final = "identity.toml"
 CERTIFICATE: Final = "cert.pem"

@@ -44,8 +44,8 @@ from ciphermq.errors import (
 )
 from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.protocol.topology import DeadInfo
+from ciphermq.protocol.v1_format import is_v1
 from ciphermq.v1.client.reader import open_v1
-from ciphermq.v1.message import is_v1
 
 TOKEN_SESSION_KEYS: Final = 64  # limit
 """Session keys that a client with a token keeps in memory for redeliveries. Each one more is a

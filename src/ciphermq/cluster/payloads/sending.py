@@ -24,11 +24,11 @@ from ciphermq.errors import (
 )
 from ciphermq.protocol import payload as naming
 from ciphermq.protocol.topology import QueueInfo, QueueSpec
+from ciphermq.protocol.v1_format import is_internal_id
 from ciphermq.server.broker import Broker
 from ciphermq.server.broker import payloads as rules
 from ciphermq.server.engine.clock import BrokerClock
 from ciphermq.server.engine.interface import Published, PublishRequest
-from ciphermq.v1.message import is_internal_id
 
 _UNLIMITED: Final = QueueSpec("").max_bytes
 

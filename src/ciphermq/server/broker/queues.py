@@ -448,7 +448,7 @@ PLACED: Final = 1 << PLACE_SHIFT
 _VERSION_SHIFT: Final = 76
 """The position of the version in a UUID (RFC 9562 section 4.2)."""
 _V1_VERSION: Final = 8
-"""The UUID version of `ciphermq.v1.message.internal_id`; a batch id has version 7."""
+"""The UUID version of `ciphermq.protocol.v1_format.internal_id`; a batch id has version 7."""
 
 
 class StoredBatch(msgspec.Struct, gc=False, eq=False, weakref=False):

@@ -24,7 +24,7 @@ class V1Publication(msgspec.Struct, frozen=True):
     """What is recorded of a published 1.x message."""
 
     message_id: str
-    """The sender's own id. Events use `ciphermq.v1.message.internal_id` instead."""
+    """The sender's own id. Events use `ciphermq.protocol.v1_format.internal_id` instead."""
     client: str
     exchange: str
     routing_key: str

@@ -13,8 +13,8 @@ from typing import NamedTuple, TypeVar
 import msgspec
 
 from ciphermq._common import limits
+from ciphermq.protocol.v1_format import internal_id, is_internal_id
 from ciphermq.server.catalog.interface import Publication, V1Publication
-from ciphermq.v1.message import internal_id, is_internal_id
 
 Noted = TypeVar("Noted")
 

@@ -5,10 +5,11 @@ back to 1.x, and other programs that read these tables go on working. The other 
 ``ciphermq_…``, belong to this catalog and have versions. Each step migrates from the version before
 it, and an older program refuses a newer catalog.
 
-Events identify a 1.x message by `ciphermq.v1.message.internal_id`, for which its row has no column.
-An index on an expression finds the row. The expression computes the hash from which the id is made,
-and uses the bytes of it that a UUIDv8's version and variant don't overwrite: the last seven (in the
-index) and the first six. It needs a database that stores text as UTF-8 (or as SQL_ASCII).
+Events identify a 1.x message by `ciphermq.protocol.v1_format.internal_id`, for which its row has no
+column. An index on an expression finds the row. The expression computes the hash from which the id
+is made, and uses the bytes of it that a UUIDv8's version and variant don't overwrite: the last
+seven (in the index) and the first six. It needs a database that stores text as UTF-8 (or as
+SQL_ASCII).
 
 All statements take one array for each column, so that a thousand rows need one statement.
 """
@@ -17,8 +18,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from ciphermq.protocol.v1_format import ID_LABEL
 from ciphermq.server.catalog.sqlite_schema import TRACE_COLUMNS
-from ciphermq.v1.message import ID_LABEL
 
 LOCK: Final = 0x43_69_70_68_65_72_4D_51
 """The id of an advisory lock, "CipherMQ", that keeps two servers from migrating at once."""

@@ -26,13 +26,13 @@ from ciphermq._common import limits
 from ciphermq._common.clock import RetentionClock
 from ciphermq._common.telemetry import Counters, get_logger
 from ciphermq.errors import CatalogError, KeyRecordRolledBack
+from ciphermq.protocol.v1_format import internal_id
 from ciphermq.server.catalog import sqlite_schema
 from ciphermq.server.catalog.at_rest import ANOTHER_AES_KEY, AtRestKey
 from ciphermq.server.catalog.identity import FIRST_CHECK, of_sqlite
 from ciphermq.server.catalog.interface import KeyEntry, V1Publication
 from ciphermq.server.catalog.pending import MetadataNotes
 from ciphermq.v1.catalog import timestamp
-from ciphermq.v1.message import internal_id
 
 T = TypeVar("T")
 

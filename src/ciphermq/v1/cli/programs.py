@@ -169,8 +169,8 @@ async def _until_stopped(program: V1Receiver, console: V1Console) -> bool:
 def _load(config: Path, kind: type[FileT], dialect: str | None) -> FileT:
     """Load the configuration and check its files; prints a warning for each unknown key."""
 
+    from ciphermq.protocol.v1_format import SessionSeal
     from ciphermq.v1.client_settings import load_client_file
-    from ciphermq.v1.message import SessionSeal
     from ciphermq.v1.programs.peer import check_files
 
     if dialect is not None and dialect not in list(SessionSeal):

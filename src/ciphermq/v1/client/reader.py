@@ -17,7 +17,7 @@ from ciphermq._common.installed import needing
 from ciphermq.client.identity.files import V1IdentitySettings
 from ciphermq.crypto.keystore.interface import Opener
 from ciphermq.errors import IdentityError, OnexNotEnabled
-from ciphermq.protocol import body
+from ciphermq.protocol import body, v1_format
 from ciphermq.protocol.body import Body, Messages
 from ciphermq.protocol.envelope import MAX_TIME_MS, Buffer
 from ciphermq.protocol.message import OutgoingMessage
@@ -93,7 +93,7 @@ def open_v1(
         )
     messages = reader.open(sealed, receiver, published_ms)
     message_id = messages.properties(0).headers[MESSAGE_ID]
-    return messages, v1.internal_id(message_id), hashlib.sha256(sealed).digest()
+    return messages, v1_format.internal_id(message_id), hashlib.sha256(sealed).digest()
 
 
 def _sent_ms(said: str | None, otherwise: int) -> int:

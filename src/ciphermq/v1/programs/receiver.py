@@ -25,12 +25,14 @@ from ciphermq.errors import (
     TlsFailed,
     TransportError,
 )
+from ciphermq.protocol import v1_format
+from ciphermq.protocol.v1_format import PayloadCipher
 from ciphermq.v1 import message as v1
 from ciphermq.v1.client.connection import V1ClientConnection
 from ciphermq.v1.client_settings import BindingPart, ReceiverFile
 from ciphermq.v1.keys import V1Key, write_public_key
 from ciphermq.v1.limits import MAX_V1_BATCH
-from ciphermq.v1.message import Dialect, PayloadCipher
+from ciphermq.v1.message import Dialect
 from ciphermq.v1.programs.peer import RETRY_PAUSE, Reporter, V1Peer, declare, spell
 from ciphermq.v1.programs.record import ReceivedFile, ReceivedMessage
 from ciphermq.v1.protocol import messages as speech
@@ -283,7 +285,7 @@ class V1Receiver:
     def _opened(self, message: MessageReply) -> ReceivedMessage | None:
         """The opened message; None when it does not open, which is reported once."""
         try:
-            v1.check_message_id(message.message_id)  # an ack could not hold an invalid one
+            v1_format.check_message_id(message.message_id)  # an ack could not hold an invalid one
             text = self._open(message.message)
         except BatchError as error:
             if message.message_id not in self._refused:

@@ -24,7 +24,7 @@ from typing import Final, NamedTuple, Self
 
 from ciphermq._common import disk, system
 from ciphermq.errors import StoreError
-from ciphermq.v1.message import internal_id, is_message_id
+from ciphermq.protocol.v1_format import internal_id, is_message_id
 
 _SCHEMA: Final = """
     CREATE TABLE IF NOT EXISTS shown (id BLOB PRIMARY KEY, at INTEGER NOT NULL) WITHOUT ROWID;

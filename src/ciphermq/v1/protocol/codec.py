@@ -13,8 +13,8 @@ import msgspec
 
 from ciphermq._common import limits
 from ciphermq.errors import BatchError, FrameTooLarge, LocalProtocolError, MalformedBatch
-from ciphermq.v1.limits import MAX_V1_ID, MAX_V1_MESSAGE
-from ciphermq.v1.message import check_message_id, shortened
+from ciphermq.protocol.v1_format import MAX_V1_ID, check_message_id, shortened
+from ciphermq.v1.limits import MAX_V1_MESSAGE
 from ciphermq.v1.protocol.messages import (
     AcknowledgedReply,
     Command,

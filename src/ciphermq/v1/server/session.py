@@ -27,6 +27,7 @@ from ciphermq.errors import (
     Refused,
     Unavailable,
 )
+from ciphermq.protocol import v1_format
 from ciphermq.protocol.cmq2 import frames
 from ciphermq.protocol.envelope import Header
 from ciphermq.protocol.ids import is_client_id
@@ -398,7 +399,7 @@ class V1Session:
 
     async def _resend(self, message_id: str) -> Reply:
         """Deliver an unacked message again, at its sender's request."""
-        batch_id = v1.internal_id(message_id)
+        batch_id = v1_format.internal_id(message_id)
         # The engine only searches the client's own messages.
         own = Resource(ResourceKind.BATCH, message_id, self.client)
         self._context.access.require(self.client, Action.RESEND, own)
