@@ -17,7 +17,7 @@ from typing import Any
 import ciphermq
 from bench import machine, queue, v1
 from bench.postgres import PASSWORD, USER
-from ciphermq.cli.common.deployment import ADMINISTRATOR
+from ciphermq.deployment import ADMINISTRATOR
 from ciphermq.testing.processes import TemporaryDeployment
 
 KINDS = ("sqlite", "postgresql")

@@ -26,7 +26,7 @@ from typing import Any, NamedTuple
 import ciphermq
 from bench import machine
 from bench.postgres import PASSWORD, USER, Postgres, binaries
-from ciphermq.cli.common.deployment import ADMINISTRATOR
+from ciphermq.deployment import ADMINISTRATOR
 from ciphermq.protocol.v1_format import SessionSeal
 from ciphermq.testing.processes import CommandProcess, TemporaryDeployment, free_port
 from ciphermq.v1.keys import V1Key

@@ -12,12 +12,12 @@ import pytest
 from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from ciphermq.cli.common.deployment import Deployment, server_hosts
 from ciphermq.cli.common.options import read_passphrase_file
 from ciphermq.cli.main import run
 from ciphermq.client.connecting import load_identity
 from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.pki.authority import Authority
+from ciphermq.deployment import Deployment, server_hosts
 from ciphermq.errors import PassphraseError
 from ciphermq.server.settings import Address, load_server_settings
 from support.deployment import now_ms

@@ -15,9 +15,9 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from ciphermq import deployment as real
 from ciphermq._common import limits
 from ciphermq._common.telemetry.message_log import MessageLog
-from ciphermq.cli.common import deployment as real
 from ciphermq.crypto.pki import pem
 from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.errors import (

@@ -15,8 +15,8 @@ from pathlib import Path
 
 from msgspec import structs
 
+from ciphermq import deployment as real
 from ciphermq._common import disk, limits
-from ciphermq.cli.common import deployment as real
 from ciphermq.client.identity import enrol
 from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.keystore.passphrase import CHEAP

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 import ciphermq
-from ciphermq.cli.common.deployment import ADMINISTRATOR
+from ciphermq.deployment import ADMINISTRATOR
 from ciphermq.testing.processes import TemporaryDeployment, free_port
 from support.postgres import PASSWORD, USER, Postgres, required_binaries
 from support.v1_clients import Binding, PipelinedSender, Place, Receiver

@@ -12,8 +12,8 @@ from typing import Any, Final
 from pydantic import ValidationError
 from pydantic_settings import BaseSettings, PydanticBaseSettingsSource
 
+from ciphermq import deployment
 from ciphermq._common.clock import now_ms
-from ciphermq.cli.common import deployment
 from ciphermq.client.connecting import connect
 from ciphermq.client.identity import enrol
 from ciphermq.client.sync.loop import running_loop

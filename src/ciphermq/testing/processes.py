@@ -21,12 +21,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 
 import ciphermq
+from ciphermq import deployment
 from ciphermq._common.clock import now_ms
-from ciphermq.cli.common import deployment
-from ciphermq.cli.common.deployment import ADMINISTRATOR
-from ciphermq.cli.common.options import HOME_VARIABLE
-from ciphermq.client.connecting import ConnectContext
+from ciphermq.client.connecting import HOME_VARIABLE, ConnectContext
 from ciphermq.client.identity import enrol
+from ciphermq.deployment import ADMINISTRATOR
 from ciphermq.errors import Unfinished, WaitTimeout
 from ciphermq.testing.ports import PortPool
 

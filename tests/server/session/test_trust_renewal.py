@@ -16,7 +16,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from ciphermq.cli.common import deployment as real
+from ciphermq import deployment as real
 from ciphermq.crypto.pki import keyfile
 from ciphermq.crypto.pki.authority import Authority
 from ciphermq.errors import AccessRefused, TlsFailed

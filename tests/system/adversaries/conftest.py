@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from ciphermq.cli.common import deployment as real
+from ciphermq import deployment as real
 from ciphermq.client import Client, connect
 from support.adversary_kit import Join
 from support.broker import Broker, running_broker

@@ -62,7 +62,7 @@ def status(
 
 def _ending_here(access: ConnectionOptions) -> list[str]:
     """Warnings about what expires soon in the deployment, as far as it is on this machine."""
-    from ciphermq.cli.common.deployment import ADMINISTRATOR, Deployment
+    from ciphermq.deployment import ADMINISTRATOR, Deployment
 
     deployment = Deployment(home_directory(access.home))
     found = []

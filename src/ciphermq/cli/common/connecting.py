@@ -116,10 +116,10 @@ def load_identity(access: ConnectionOptions, *, administers: bool = False) -> Id
 
     With `administers`, the default is the administrator's identity, if it is on this machine.
     """
-    from ciphermq.cli.common.deployment import ADMINISTRATOR
     from ciphermq.client.identity import files
     from ciphermq.client.identity.files import WRAPPED
     from ciphermq.client.identity.identity import Identity
+    from ciphermq.deployment import ADMINISTRATOR
 
     home = home_directory(access.home)
     selector = access.identity

@@ -15,8 +15,8 @@ from ciphermq.cli.common.options import HOME_VARIABLE, complete_identities
 from ciphermq.errors import UsageError
 
 if TYPE_CHECKING:
-    from ciphermq.cli.common.deployment import Deployment
     from ciphermq.crypto.pki.authority import Authority
+    from ciphermq.deployment import Deployment
     from ciphermq.protocol.suites import Suite
 
 NameArgument = Annotated[

@@ -26,8 +26,8 @@ from ciphermq.cli.identities.revocation import handing_out
 from ciphermq.errors import AuthorityError, CertificateError, UsageError
 
 if TYPE_CHECKING:
-    from ciphermq.cli.common.deployment import Deployment
     from ciphermq.crypto.pki.crl import RevocationList
+    from ciphermq.deployment import Deployment
 
 
 def sign(
@@ -77,7 +77,6 @@ def sign(
     from cryptography.hazmat.primitives.serialization import Encoding
 
     from ciphermq._common import limits
-    from ciphermq.cli.common.deployment import Deployment
     from ciphermq.client.identity import enrol, view
     from ciphermq.crypto import key_records
     from ciphermq.crypto.pki import names
@@ -88,6 +87,7 @@ def sign(
         request_key,
     )
     from ciphermq.crypto.pki.verify import key_sha256
+    from ciphermq.deployment import Deployment
     from ciphermq.transport.address import parse_url
 
     deployment = Deployment(home_directory(home))
@@ -165,7 +165,7 @@ def server(
     as_json: JsonOption = False,
 ) -> None:
     """Give the broker a new certificate for another year; its key stays."""
-    from ciphermq.cli.common import deployment as layout
+    from ciphermq import deployment as layout
     from ciphermq.client.identity import view
 
     deployment = layout.Deployment(home_directory(home))
@@ -207,8 +207,8 @@ def usage(
     """
     from msgspec import structs
 
-    from ciphermq.cli.common.deployment import Deployment
     from ciphermq.crypto.pki import names
+    from ciphermq.deployment import Deployment
 
     if which not in {None, "new", "old"}:
         raise UsageError(f"{which!r} is neither new nor old")
@@ -228,10 +228,10 @@ def usage(
 
 def status(home: HomeOption = None, as_json: JsonOption = False) -> None:
     """Show the authority's fingerprint and dates, its revocation list, and what ends soon."""
-    from ciphermq.cli.common.deployment import Deployment
     from ciphermq.client.identity import view
     from ciphermq.client.identity.enrol import fingerprint_of
     from ciphermq.crypto.key_records import fingerprint
+    from ciphermq.deployment import Deployment
 
     deployment = Deployment(home_directory(home))
     authority = deployment.authority()
@@ -280,7 +280,7 @@ def make(
     Only for deployments that keep 1.x clients. What `ciphermq init` makes is safer in every
     respect.
     """
-    from ciphermq.cli.common.deployment import DEFAULT_HOSTS
+    from ciphermq.deployment import DEFAULT_HOSTS
     from ciphermq.v1 import certificates
 
     names = clients or []
@@ -323,10 +323,10 @@ def adopt(
     """
     from cryptography import x509
 
-    from ciphermq.cli.common.deployment import Deployment
     from ciphermq.crypto.keystore import formats
     from ciphermq.crypto.pki import keyfile, names
     from ciphermq.crypto.pki.authority import Authority
+    from ciphermq.deployment import Deployment
 
     deployment = Deployment(home_directory(home))
     try:
@@ -353,8 +353,8 @@ def warnings_of(deployment: Deployment, newest: RevocationList) -> list[str]:
     certificate, and the newest certificate of each client."""
     from cryptography import x509
 
-    from ciphermq.cli.common.deployment import SERVER_CERTIFICATE
     from ciphermq.crypto.pki import dates
+    from ciphermq.deployment import SERVER_CERTIFICATE
 
     now = now_ms()
     authority = deployment.authority()

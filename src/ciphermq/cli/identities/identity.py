@@ -32,7 +32,7 @@ from ciphermq.cli.identities.revocation import handing_out
 from ciphermq.errors import AuthorityError, CipherMQError, UsageError
 
 if TYPE_CHECKING:
-    from ciphermq.cli.common.deployment import Deployment
+    from ciphermq.deployment import Deployment
 
 
 def add(
@@ -54,8 +54,8 @@ def add(
 ) -> None:
     """Make an identity where the authority is: certificate, keys, and all else that a client
     needs."""
-    from ciphermq.cli.common.deployment import Deployment
     from ciphermq.client.identity import enrol
+    from ciphermq.deployment import Deployment
     from ciphermq.transport.address import parse_url
 
     deployment = Deployment(home_directory(home))
@@ -115,8 +115,8 @@ def add(
 def list_(home: HomeOption = None, as_json: JsonOption = False) -> None:
     """List all identities on this machine and, if the authority is here, those that it knows
     elsewhere."""
-    from ciphermq.cli.common.deployment import Deployment
     from ciphermq.client.identity import files
+    from ciphermq.deployment import Deployment
 
     deployment = Deployment(home_directory(home))
     found = [_described(path) for path in files.known(deployment.home)]
@@ -194,9 +194,9 @@ def renew(
     as_json: JsonOption = False,
 ) -> None:
     """Give an identity a new certificate for another year; its key stays."""
-    from ciphermq.cli.common.deployment import Deployment
     from ciphermq.client.identity import enrol, files, view
     from ciphermq.crypto.pki import names
+    from ciphermq.deployment import Deployment
 
     deployment = Deployment(home_directory(home))
     path = deployment.identity(name)

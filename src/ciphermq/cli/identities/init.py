@@ -56,7 +56,7 @@ def init(
     as_json: JsonOption = False,
 ) -> None:
     """Make an authority, a broker's directory and an administrator's identity."""
-    from ciphermq.cli.common import deployment
+    from ciphermq import deployment
     from ciphermq.client.identity.enrol import fingerprint_of
     from ciphermq.crypto.key_records import fingerprint
 

@@ -21,10 +21,10 @@ from ciphermq.errors import CipherMQError, IdentityError, UsageError
 if TYPE_CHECKING:
     from cryptography import x509
 
-    from ciphermq.cli.common.deployment import Deployment
     from ciphermq.crypto.pki.crl import RevocationList
     from ciphermq.crypto.pki.issued import Issued
     from ciphermq.crypto.pki.revoke import CertificateStatus, RevocationTarget
+    from ciphermq.deployment import Deployment
 
 
 def list_(
@@ -41,8 +41,8 @@ def list_(
     Revoked certificates that the authority doesn't know, as after `ca adopt`, are at the end,
     without a name.
     """
-    from ciphermq.cli.common.deployment import Deployment
     from ciphermq.crypto.pki import revoke as revoking
+    from ciphermq.deployment import Deployment
 
     authority = Deployment(home_directory(home)).authority()
     found = [_described(each) for each in revoking.standing(authority)]
@@ -99,8 +99,8 @@ def revoke(
     what they signed. If one of the arguments matches no certificate, nothing is done. The command
     can be repeated.
     """
-    from ciphermq.cli.common.deployment import Deployment
     from ciphermq.crypto.pki import revoke as revoking
+    from ciphermq.deployment import Deployment
 
     deployment = Deployment(home_directory(home))
     flag = revoking.reason_named(reason)
@@ -159,8 +159,8 @@ def crl(
     """
     from msgspec import structs
 
-    from ciphermq.cli.common.deployment import Deployment
     from ciphermq.crypto.pki.authority import MOST_DAYS
+    from ciphermq.deployment import Deployment
 
     if days is not None and days > MOST_DAYS:
         raise UsageError(
@@ -227,9 +227,9 @@ def _warn(deployment: Deployment, targets: list[RevocationTarget], at: str) -> N
     """Warn of effects that the user may not have intended."""
     from cryptography import x509
 
-    from ciphermq.cli.common.deployment import ADMINISTRATOR, SERVER_CERTIFICATE
     from ciphermq.crypto.pki import names
     from ciphermq.crypto.pki import revoke as revoking
+    from ciphermq.deployment import ADMINISTRATOR, SERVER_CERTIFICATE
 
     serials = {target.serial for target in targets}
     path = deployment.server / SERVER_CERTIFICATE
@@ -296,8 +296,8 @@ def _since(entry: dict[str, Any]) -> str:
 
 
 if TYPE_CHECKING:
-    from ciphermq.cli.common.deployment import Deployment
     from ciphermq.crypto.pki.authority import AuthorityDirectory
+    from ciphermq.deployment import Deployment
 
 
 def hand_out(deployment: Deployment, authority: AuthorityDirectory) -> tuple[list[str], list[str]]:

@@ -20,9 +20,9 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final
 
+from ciphermq import deployment
 from ciphermq._common.clock import now_ms
 from ciphermq.amqp.records import export_records
-from ciphermq.cli.common import deployment
 from ciphermq.client.identity import enrol
 from ciphermq.client.identity.identity import Identity
 from ciphermq.errors import CipherMQError, Unfinished, UsageError
