@@ -27,7 +27,7 @@ from ciphermq.crypto.pki.authority import (
     CERTIFICATE,
     REVOCATION_LIST,
     Authority,
-    AuthorityDirectory,
+    CaDirectory,
 )
 from ciphermq.errors import AuthorityError, CipherMQError, IdentityNotFound, UsageError
 from ciphermq.protocol.suites import Suite
@@ -87,9 +87,9 @@ class Deployment:
             ) from None
         return settings.url, settings.server_name
 
-    def authority(self) -> AuthorityDirectory:
+    def authority(self) -> CaDirectory:
         """The CA for reading only."""
-        return AuthorityDirectory(self.ca)
+        return CaDirectory(self.ca)
 
     def open_authority(self, passphrase: str | None) -> Authority:
         return Authority.open(self.ca, passphrase)

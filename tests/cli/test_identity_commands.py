@@ -15,7 +15,7 @@ from ciphermq.cli.main import run
 from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto import key_records
 from ciphermq.crypto.pki import names
-from ciphermq.crypto.pki.authority import AuthorityDirectory
+from ciphermq.crypto.pki.authority import CaDirectory
 from ciphermq.crypto.pki.names import format_serial
 from ciphermq.crypto.pki.verify import key_sha256
 from ciphermq.errors import PassphraseError
@@ -399,7 +399,7 @@ def test_the_next_list_goes_where_it_is_needed(deployment: Deployment, capsys: C
     status, done = run_json(capsys, "ca", "crl")
     assert status == 0
     assert (done["number"], done["revoked"]) == (2, 0)
-    newest = AuthorityDirectory(deployment.ca_dir).revocation_list()
+    newest = CaDirectory(deployment.ca_dir).revocation_list()
     assert newest.number == 2
     assert (deployment.server_dir / "crl.pem").read_bytes() == (
         deployment.ca_dir / "crl.pem"

@@ -14,7 +14,7 @@ import pytest
 from ciphermq.cli.main import run
 from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.pki import names, pem
-from ciphermq.crypto.pki.authority import Authority, AuthorityDirectory, Policy
+from ciphermq.crypto.pki.authority import Authority, CaDirectory, Policy
 from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.server.assembly import check_dates
 from ciphermq.server.settings import load_server_settings
@@ -43,7 +43,7 @@ def said(capsys: Capture, status: int, *words: str) -> tuple[str, str]:
 
 
 def number(deployment: Deployment) -> int:
-    return AuthorityDirectory(deployment.ca_dir).revocation_list().number
+    return CaDirectory(deployment.ca_dir).revocation_list().number
 
 
 def test_a_client_is_revoked_everywhere_here(deployment: Deployment, capsys: Capture) -> None:
@@ -54,7 +54,7 @@ def test_a_client_is_revoked_everywhere_here(deployment: Deployment, capsys: Cap
         ("alice", "client", False)
     ] * 2
     assert (done["revocation_list"]["number"], done["revocation_list"]["revoked"]) == (2, 2)
-    newest = AuthorityDirectory(deployment.ca_dir).revocation_list()
+    newest = CaDirectory(deployment.ca_dir).revocation_list()
     assert {names.format_serial(serial) for serial in newest.serials} == {
         row["serial"] for row in done["revoked"]
     }
@@ -224,14 +224,14 @@ def test_two_commands_at_once_leave_the_newer_list(
     monkeypatch.setattr(Authority, "issue_crl", overtaken)
     assert run(["ca", "revoke", "alice"]) == 0
     assert inner == [True, True]
-    newest = AuthorityDirectory(deployment.ca_dir).revocation_list()
+    newest = CaDirectory(deployment.ca_dir).revocation_list()
     assert (newest.number, len(newest.serials)) == (3, 2)
     for directory in (deployment.server_dir, deployment.identity("alice")):
         assert pem.blocks("X509 CRL", (directory / "crl.pem").read_bytes()) == (newest.der,)
 
 
 def test_nobody_else_issues_a_list_while_one_is_handed_out(deployment: Deployment) -> None:
-    with AuthorityDirectory(deployment.ca_dir).newest_list() as newest:
+    with CaDirectory(deployment.ca_dir).newest_crl() as newest:
         other = threading.Thread(target=run, args=(["ca", "crl"],))
         other.start()
         other.join(0.3)
@@ -253,7 +253,7 @@ def test_where_the_list_can_t_be_put_is_said_and_the_others_have_it(
     assert f"{other} (" in err
     assert "repeat the command" in err
     for directory in (deployment.server_dir, home):
-        newest = AuthorityDirectory(deployment.ca_dir).revocation_list()
+        newest = CaDirectory(deployment.ca_dir).revocation_list()
         assert pem.blocks("X509 CRL", (directory / "crl.pem").read_bytes()) == (newest.der,)
     (other / "trust.json").unlink()
     out, _ = said(capsys, 0, "ca", "revoke", "alice")

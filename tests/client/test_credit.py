@@ -112,7 +112,7 @@ def test_a_client_that_waits_for_days_still_has_a_delay(attempts: int) -> None:
     backoff = Backoff()
     for _ in range(attempts):
         backoff.next()
-    assert backoff.next() <= limits.RECONNECT_MOST
+    assert backoff.next() <= limits.RECONNECT_BACKOFF_MAX
 
 
 def test_each_full_batch_is_made_up_for_at_once() -> None:

@@ -17,7 +17,7 @@ from ciphermq.client.identity.files import IdentitySettings
 from ciphermq.client.sending import sealing
 from ciphermq.client.sending.batching import bodies
 from ciphermq.client.sending.crl_forwarding import (
-    MAX_PASSED_CRL,
+    MAX_FORWARDED_CRL,
     CrlForwarding,
     announced_numbers,
     is_forwarded,
@@ -60,7 +60,7 @@ def test_a_full_batch_has_room_for_a_list() -> None:
     messages = [b"x" * 1000] * limits.MAX_BATCH_MESSAGES
     full, *_ = bodies(messages)
     assert len(full.data) > limits.SEND_BATCH - 2000
-    assert full.with_list(bytes(MAX_PASSED_CRL)) is not None
+    assert full.with_crl(bytes(MAX_FORWARDED_CRL)) is not None
 
 
 def test_it_goes_again_after_1_2_4_batches_and_each_day(deployment: Deployment) -> None:
@@ -97,7 +97,7 @@ def test_a_list_that_hides_nothing_or_is_too_long_stays(
         deployment.load(name).verifier.revocation_lists for name in ("bob", "alice")
     )
     assert (is_forwarded(empty), is_forwarded(crl)) == (False, True)
-    monkeypatch.setattr("ciphermq.client.sending.crl_forwarding.MAX_PASSED_CRL", 100)
+    monkeypatch.setattr("ciphermq.client.sending.crl_forwarding.MAX_FORWARDED_CRL", 100)
     assert not is_forwarded(crl)
 
 

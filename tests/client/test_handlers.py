@@ -126,7 +126,7 @@ async def test_handlers_pause_together(bob: Client) -> None:
 async def test_a_stored_message_that_failed_wakes_the_idle_workers(
     bob: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "NACK_BACKOFF_FIRST", 0.05)
+    monkeypatch.setattr(limits, "NACK_BACKOFF_INITIAL", 0.05)
     await bob.sender("bob").send(b"x")
     asked = []
 
@@ -144,7 +144,7 @@ async def test_a_stored_message_that_failed_wakes_the_idle_workers(
 async def test_a_stored_message_has_the_tries_that_its_queue_allows(
     bob: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "NACK_BACKOFF_FIRST", 0.05)
+    monkeypatch.setattr(limits, "NACK_BACKOFF_INITIAL", 0.05)
     await bob.declare_queue("twice", max_tries=2)
     await bob.sender("bob", queue="twice").send(b"x")
     with ciphermq.Inbox(tmp_path / "inbox", store_payloads=True) as inbox:

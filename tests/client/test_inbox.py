@@ -398,7 +398,7 @@ def test_a_clock_that_goes_back_keeps_nothing_waiting(
         now[0] = 0.0
         due = inbox.next_due("bob")
         assert due is not None
-        assert due <= limits.NACK_BACKOFF_FIRST
+        assert due <= limits.NACK_BACKOFF_INITIAL
 
 
 # --- what can be wrong ----------------------------------------------------------------------------
@@ -670,7 +670,7 @@ def test_stored_messages_that_are_nacked_come_again_after_a_while(path: Path) ->
         batch[0].ack()
         batch.nack()
         flusher.flush()
-        assert inbox.next_due("bob") == pytest.approx(limits.NACK_BACKOFF_FIRST)
+        assert inbox.next_due("bob") == pytest.approx(limits.NACK_BACKOFF_INITIAL)
         assert inbox.take("bob", flusher) is None
         now += 1
         assert inbox.next_due("bob") == 0

@@ -11,7 +11,7 @@ import pytest
 
 from ciphermq.client import Client, Inbox
 from ciphermq.client.payloads import assembly
-from ciphermq.client.payloads.record import PAYLOAD_PIECE
+from ciphermq.client.payloads.record import PAYLOAD_CHUNK
 from ciphermq.errors import BatchTooLarge, UsageError
 from support.broker import Broker
 from support.engines import client_only
@@ -19,7 +19,7 @@ from support.engines import client_only
 pytestmark = pytest.mark.both_engines
 
 MIB = 1 << 20
-PIECE = PAYLOAD_PIECE
+PIECE = PAYLOAD_CHUNK
 
 
 async def until_larger(directory: Path, size: int) -> list[Path]:

@@ -104,8 +104,8 @@ async def test_a_message_is_given_back_without_a_try_or_for_a_while(
 async def test_a_nack_may_say_when_to_come_again(
     bob: Client, five: list[bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "NACK_BACKOFF_FIRST", 3600)
-    monkeypatch.setattr(limits, "NACK_BACKOFF_MOST", 3600)
+    monkeypatch.setattr(limits, "NACK_BACKOFF_INITIAL", 3600)
+    monkeypatch.setattr(limits, "NACK_BACKOFF_MAX", 3600)
     async with bob.receiver(timeout=60) as receiver:
         batch = await receiver.next_batch()
         assert batch is not None

@@ -17,18 +17,18 @@ import pytest
 from ciphermq.client import Client
 from ciphermq.client.payloads import content
 from ciphermq.client.payloads.reader import SourceReader
-from ciphermq.client.payloads.record import PAYLOAD_PIECE
+from ciphermq.client.payloads.record import PAYLOAD_CHUNK
 from ciphermq.client.sending import sender
 from ciphermq.errors import UsageError
 from support.broker import Broker
 
-SIZE = 5 * PAYLOAD_PIECE
+SIZE = 5 * PAYLOAD_CHUNK
 
 
 @pytest.fixture
 def large(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A file that goes in chunks, and of which a sender has read only a part at its first one."""
-    monkeypatch.setattr(sender, "_SURELY_LARGE", PAYLOAD_PIECE)
+    monkeypatch.setattr(sender, "_SURELY_LARGE", PAYLOAD_CHUNK)
     (tmp_path / "file").write_bytes(b"o" * SIZE)
     return tmp_path / "file"
 

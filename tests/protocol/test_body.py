@@ -10,11 +10,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ciphermq._common import limits
-from ciphermq.client.sending.crl_forwarding import MAX_PASSED_CRL
+from ciphermq.client.sending.crl_forwarding import MAX_FORWARDED_CRL
 from ciphermq.errors import BatchTooLarge, BodyRefused, UsageError
 from ciphermq.protocol import body
 from ciphermq.protocol.body import (
-    LIST_HEADER,
+    CRL_HEADER,
     MAX_HEADERS,
     Body,
     decode,
@@ -235,7 +235,7 @@ def test_no_content_type_and_an_empty_one_are_the_same() -> None:
 @given(st.lists(messages, min_size=1, max_size=5), st.binary(min_size=1, max_size=500))
 def test_a_list_goes_along_and_changes_no_message(many: list[OutgoingMessage], der: bytes) -> None:
     body = Body.of(many)
-    fuller = body.with_list(der)
+    fuller = body.with_crl(der)
     assert fuller is not None
     plain, found = decode(body.data), decode(fuller.data)
     assert (plain.revocation_list, found.revocation_list) == (None, der)
@@ -247,23 +247,23 @@ def test_a_list_goes_along_and_changes_no_message(many: list[OutgoingMessage], d
 def test_to_a_release_that_does_not_know_it_the_list_is_a_header() -> None:
     """Its reader of headers, which has not changed, takes these bytes."""
     body = Body.of([OutgoingMessage(b"x", {"a": "b"}, "text/plain"), OutgoingMessage(b"y")])
-    fuller = body.with_list(b"list")
+    fuller = body.with_crl(b"list")
     assert fuller is not None
-    properties = encode_properties("text/plain", {"a": "b", LIST_HEADER: "bGlzdA=="})
+    properties = encode_properties("text/plain", {"a": "b", CRL_HEADER: "bGlzdA=="})
     assert properties in fuller.data
-    assert decode_properties(properties).headers[LIST_HEADER] == "bGlzdA=="
+    assert decode_properties(properties).headers[CRL_HEADER] == "bGlzdA=="
 
 
 def test_a_list_that_does_not_fit_stays_out() -> None:
     full = OutgoingMessage(b"", {"a": "b" * (limits.MAX_PROPERTIES - 100)})
-    assert Body.of([full]).with_list(bytes(100)) is None
+    assert Body.of([full]).with_crl(bytes(100)) is None
     for most in (limits.COMMON_PLAINTEXT, limits.MAX_PLAINTEXT):
         large = OutgoingMessage(bytes(most - 100))
-        assert Body.of([large]).with_list(bytes(100)) is None
+        assert Body.of([large]).with_crl(bytes(100)) is None
     mebibyte = OutgoingMessage(bytes(limits.MIB))
-    assert Body.of([mebibyte]).with_list(bytes(MAX_PASSED_CRL)) is not None
+    assert Body.of([mebibyte]).with_crl(bytes(MAX_FORWARDED_CRL)) is not None
 
 
 def test_a_header_of_that_name_that_holds_no_list_is_the_application_s() -> None:
-    (message,) = decode(Body.of([OutgoingMessage(b"", {LIST_HEADER: "no base64"})]).data)
-    assert message.properties.headers == {LIST_HEADER: "no base64"}
+    (message,) = decode(Body.of([OutgoingMessage(b"", {CRL_HEADER: "no base64"})]).data)
+    assert message.properties.headers == {CRL_HEADER: "no base64"}

@@ -78,8 +78,8 @@ def test_what_is_no_message_id(text: str) -> None:
 
 def test_only_announcing_batches_look_so() -> None:
     for _ in range(20_000):
-        assert not payload.may_announce(int.from_bytes(ids.new_batch_id(0), "big"))
+        assert not payload.may_be_manifest(int.from_bytes(ids.new_batch_id(0), "big"))
     announced = payload.new_id()
     batch = int.from_bytes(payload.batch_id(announced, 0, 0), "big")
-    assert payload.may_announce(batch)
-    assert payload.announced_by(batch) == announced
+    assert payload.may_be_manifest(batch)
+    assert payload.payload_of_manifest(batch) == announced

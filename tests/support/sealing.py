@@ -71,7 +71,7 @@ class MemoryAuthority:
 
     def __init__(self, now_ms: int = NOW_MS - DAY_MS) -> None:
         key = ec.generate_private_key(ec.SECP256R1())
-        self.issuer = profiles.Issuer(profiles.authority_certificate(key, now_ms), key)
+        self.issuer = profiles.Issuer(profiles.ca_certificate(key, now_ms), key)
         self.now_ms = now_ms
 
     @property

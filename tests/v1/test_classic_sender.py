@@ -286,4 +286,4 @@ async def test_what_is_declared(
 
 def test_pauses_grow_to_an_end() -> None:
     pauses = [_pause(tries) for tries in (1, 2, 3, 100_000)]
-    assert pauses == [1.0, 2.0, 4.0, limits.RECONNECT_MOST]
+    assert pauses == [1.0, 2.0, 4.0, limits.RECONNECT_BACKOFF_MAX]

@@ -453,7 +453,7 @@ async def test_what_a_connection_holds_is_bounded(
     assert [await receiver.message() for _ in range(6)] == [f"m-{n}" for n in range(6)]
     await receiver.lines.close()
     await v1_rig.broker.until(lambda broker: broker.queue("q") == (6, 0))
-    monkeypatch.setattr(limits, "MAX_HELD_BATCHES", 4)
+    monkeypatch.setattr(limits, "MAX_UNACKED_BATCHES", 4)
     receiver = await v1_rig.peer("bob")
     await receiver.ask("consume q")
     assert [await receiver.message() for _ in range(4)] == [f"m-{n}" for n in range(4)]

@@ -756,7 +756,7 @@ def test_a_next_session_that_is_refused_is_tried_again_in_time(
         net.dealer.send([b"%d" % number])
         net.settle()
     assert net.dealer.sessions == 2
-    net.now += limits.RECONNECT_MOST
+    net.now += limits.RECONNECT_BACKOFF_MAX
     net.settle()
     assert net.dealer.sessions == 3
     assert len(net.received()) == 11  # the first one goes on meanwhile
@@ -779,7 +779,7 @@ def test_a_session_fails_while_a_message_is_half_encrypted(certificates: Certifi
     with pytest.raises(TlsFailed):
         net.dealer.raise_error()
     net.dealer.send([b"again"])
-    net.now += limits.RECONNECT_MOST
+    net.now += limits.RECONNECT_BACKOFF_MAX
     net.settle()
     assert net.received()[-1] == [b"again"]
 

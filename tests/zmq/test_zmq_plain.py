@@ -160,7 +160,7 @@ def test_a_req_that_has_nothing_to_ask_begins_no_session(dealer) -> None:
     with pytest.raises(WaitTimeout, match="did not finish the handshake"):
         req.recv(timeout=SOON)
     begun = req.sessions
-    time.sleep(2 * limits.RECONNECT_FIRST + 4 * zmq_limits.ZMQ_TICK)
+    time.sleep(2 * limits.RECONNECT_BACKOFF_INITIAL + 4 * zmq_limits.ZMQ_TICK)
     assert req.sessions == begun
 
 

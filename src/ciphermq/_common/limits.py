@@ -82,7 +82,7 @@ MAX_KEY_FILE: Final = 64 * KIB
 MAX_TRUST_FILE: Final = 16 * MIB
 """What an identity has learnt about other clients: about 150 bytes each, so 100,000 of them."""
 
-AUTHORITY_LIFETIME: Final = 10 * 365 * DAY
+CA_LIFETIME: Final = 10 * 365 * DAY
 """Replacing an authority means a visit to every client, and its key signs little and stays
 offline."""
 
@@ -139,7 +139,7 @@ MAX_CONNECTIONS: Final = 10_000
 MAX_CONNECTIONS_PER_CLIENT: Final = 256
 """One client must not take the descriptors of all others."""
 
-MAX_HELD_BATCHES: Final = 65_536
+MAX_UNACKED_BATCHES: Final = 65_536
 """Unsettled batches of one connection. It gets no more above that, whatever its credit, so a client
 that never acks can't have a whole queue in the broker's memory."""
 
@@ -165,16 +165,16 @@ ACK_TIMEOUT: Final = 300.0
 """How long a delivered batch waits for an ack before it is delivered again. Each ack of a part
 restarts it."""
 
-NACK_BACKOFF_FIRST: Final = 1.0
+NACK_BACKOFF_INITIAL: Final = 1.0
 """How long a message waits after its first try. Each further try doubles it."""
 
-NACK_BACKOFF_MOST: Final = 60.0
+NACK_BACKOFF_MAX: Final = 60.0
 """The longest such wait."""
 
 BLAMED_DELIVERIES: Final = 32
 """Of all deliveries of a lost consumer, the oldest ones that it may have been working on."""
 
-MAX_PUT_OFF: Final = 1 * DAY
+MAX_REQUEUE_DELAY: Final = 1 * DAY
 """The longest delay that a receiver can choose for a message that it gives back."""
 
 MAX_DELAY: Final = 365 * DAY
@@ -237,7 +237,7 @@ JOURNAL_RESERVE: Final = 128 * MIB
 MAX_GROUP: Final = 8 * MIB
 """Payload bytes in one group. A fast disk needs about 10 ms for it, and confirms wait that long."""
 
-FRESH_PAYLOADS: Final = 32 * MIB
+RECENT_PAYLOAD_CACHE: Final = 32 * MIB
 """Payloads in memory that were just written, for consumers that wait for them. Older ones are read
 from disk."""
 
@@ -295,10 +295,10 @@ REQUEST_TIMEOUT: Final = 30.0
 SEND_TIMEOUT: Final = 60.0
 """From `send` to the confirm. A broker can restart in that time."""
 
-RECONNECT_FIRST: Final = 0.1
+RECONNECT_BACKOFF_INITIAL: Final = 0.1
 """Wait after the first failed attempt to connect. Each further one doubles it."""
 
-RECONNECT_MOST: Final = 5.0
+RECONNECT_BACKOFF_MAX: Final = 5.0
 """The longest such wait."""
 
 CLOSE_TIMEOUT: Final = 30.0
@@ -323,7 +323,7 @@ messages."""
 ACK_INTERVAL: Final = 1.0
 """How often a receiver tells the broker which messages of a batch are done."""
 
-ACK_PATIENCE: Final = 0.02
+ACK_LINGER: Final = 0.02
 """How long a receiver that has more batches in hand keeps an ack to send it with the next ones, and
 the broker the ack's confirm. Each frame on its own wakes the other side."""
 

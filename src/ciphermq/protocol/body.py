@@ -16,7 +16,7 @@ lengths must add up to the whole, so each batch has exactly one encoding.
 Layout 2 is that of a message which announces a large payload. Programs of 2.0.0a1 know no
 such messages: they refuse this layout, and make the batch a dead letter.
 
-The first message may have two more headers: `LIST_HEADER` with a CRL of the sender's CA, and
+The first message may have two more headers: `CRL_HEADER` with a CRL of the sender's CA, and
 `NUMBER_HEADER` with the numbers of the sender's CRLs. A broker that withholds a CRL can't remove
 them from the batch. They are no part of the message and are removed here; releases that don't know
 them show them as headers.
@@ -51,13 +51,13 @@ MAX_HEADERS: Final = 100
 
 
 LAYOUT: Final = 1
-ANNOUNCING: Final = 2
+MANIFEST_LAYOUT: Final = 2
 """The layout of a message that announces a large payload."""
 HEAD_SIZE: Final = 3
 MESSAGE_OVERHEAD: Final = 16
 """Bytes per message beside its properties and its payload: a time and two lengths."""
 
-LIST_HEADER: Final = "ciphermq-revocation-list"
+CRL_HEADER: Final = "ciphermq-revocation-list"
 """The header's value is the list (DER) in base64."""
 NUMBER_HEADER: Final = "ciphermq-crl-number"
 """The header's value is ``CA.NUMBER`` for each CA, with commas between them. CA is the first 16
@@ -144,9 +144,9 @@ class Body:
         )
         return body
 
-    def with_list(self, der: bytes) -> Body | None:
+    def with_crl(self, der: bytes) -> Body | None:
         """The same messages with a CRL for the receivers; None when it doesn't fit."""
-        return self._with_header(LIST_HEADER, base64.b64encode(der).decode())
+        return self._with_header(CRL_HEADER, base64.b64encode(der).decode())
 
     def with_crl_numbers(self, numbers: Mapping[str, int]) -> Body | None:
         """The same messages with the numbers of the sender's CRLs, by CA; None when they don't
@@ -274,7 +274,7 @@ def decode(plaintext: bytes) -> Messages:
     if not HEAD_SIZE <= size <= limits.MAX_PLAINTEXT:
         raise BodyRefused(f"a batch's plaintext can't have {size} bytes")
     layout, count = _HEAD.unpack_from(plaintext)
-    if not LAYOUT <= layout <= ANNOUNCING:
+    if not LAYOUT <= layout <= MANIFEST_LAYOUT:
         raise BodyRefused(f"the body has layout {layout}; this program knows 1 and 2")
     if not 0 < count <= limits.MAX_BATCH_MESSAGES:
         raise BodyRefused(f"the body says it has {count} messages")
@@ -290,7 +290,7 @@ def decode(plaintext: bytes) -> Messages:
     if max(sent) > MAX_TIME_MS:
         raise BodyRefused("a message's sent time is beyond the year 9999")
     properties = _decode_all(plaintext, columns, property_sizes) if payloads > columns else None
-    if layout == ANNOUNCING and properties is None:
+    if layout == MANIFEST_LAYOUT and properties is None:
         raise BodyRefused("a body of layout 2 announces a payload; this one has no headers")
     return Messages(plaintext, sent, properties, payload_sizes)
 
@@ -394,13 +394,13 @@ def _decode_all(plaintext: bytes, start: int, sizes: array[int]) -> list[Propert
 
 def _take_list(properties: list[Properties]) -> bytes | None:
     """Remove the CRL from the first message's headers and return it."""
-    if (text := properties[0].headers.get(LIST_HEADER)) is None:
+    if (text := properties[0].headers.get(CRL_HEADER)) is None:
         return None
     try:
         der = base64.b64decode(text, validate=True)
     except ValueError:
         return None  # the application uses a header of this name itself
-    properties[0] = _without(properties[0], LIST_HEADER)
+    properties[0] = _without(properties[0], CRL_HEADER)
     return der
 
 

@@ -55,12 +55,12 @@ def batch_id(payload: int, number: int, now_ms: int) -> bytes:
     return value.to_bytes(16, "big")
 
 
-def announced_by(batch: int) -> int:
+def payload_of_manifest(batch: int) -> int:
     """The payload that a batch with this id announces, if there is one of that id."""
     return (batch >> _HIGH_SHIFT & _HIGH) << _NUMBER_BITS | batch >> ids.INDEX_BITS & _NUMBERS
 
 
-def may_announce(batch: int) -> bool:
+def may_be_manifest(batch: int) -> bool:
     """Whether a batch with this id may announce a payload. So may one in 4,093 others of clients
     of 2.0.0a1, and none of newer ones."""
     return (
@@ -70,7 +70,7 @@ def may_announce(batch: int) -> bool:
 
 def number_of(payload: int, batch: int) -> int:
     """The number of the piece in a batch with this id; any other batch has a huge one."""
-    found = announced_by(batch)
+    found = payload_of_manifest(batch)
     if found >> _NUMBER_BITS != payload >> _NUMBER_BITS:
         return _NUMBERS
     return (found - payload) & _NUMBERS

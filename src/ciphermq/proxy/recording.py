@@ -58,7 +58,7 @@ def record(trail: AuditTrail, events: Iterable[SessionEvent]) -> None:
         if each.by:
             trail.note_client(each.event, each.by, address=each.address, **each.details)
         else:
-            trail.note_stranger(each.event, each.address, **each.details)
+            trail.note_unauthenticated(each.event, each.address, **each.details)
 
 
 def trail_in(directory: Path | None) -> AuditTrail:

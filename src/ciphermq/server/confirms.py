@@ -59,7 +59,7 @@ class ConfirmBatcher:
         self._due = False
         if self._reached > self._sent:
             self._sent = self._reached
-            patience = limits.ACK_PATIENCE if self._held else 0.0
+            patience = limits.ACK_LINGER if self._held else 0.0
             self._connection.send(ConfirmFrame(self._kind, self._reached), patience=patience)
         if not self.waiting:
             self._on_idle()

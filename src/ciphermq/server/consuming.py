@@ -98,7 +98,7 @@ class ConsumerHandler:
     @property
     def writable(self) -> bool:
         """Whether the client takes more deliveries, because it reads and settles them."""
-        self._full = len(self._held) >= limits.MAX_HELD_BATCHES
+        self._full = len(self._held) >= limits.MAX_UNACKED_BATCHES
         return self._connection.writable and not (self._full or self.stopping or self._ended)
 
     def deliver(self, delivery: Delivery) -> None:
@@ -363,7 +363,7 @@ class ConsumerHandler:
         """Count these deliveries as settled, and go on delivering if there were too many."""
         for tag in tags:
             del self._held[tag]
-        if self._full and len(self._held) < limits.MAX_HELD_BATCHES:
+        if self._full and len(self._held) < limits.MAX_UNACKED_BATCHES:
             self.resume()
 
     def _note(self, kind: type[MessageEvent], batch_id: bytes, bits: Bitmap, *queue: str) -> None:

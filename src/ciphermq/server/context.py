@@ -32,7 +32,7 @@ from ciphermq.server.engine.interface import Engine
 from ciphermq.server.key_directory import KeyDirectory
 from ciphermq.server.reply_queues import ReplyQueues
 
-EXPEL_SLICE: Final = 64  # limit
+RECHECK_SLICE: Final = 64  # limit
 """Connections that are checked against new certificate files before the event loop goes on. Each
 takes 2 µs, or 0.4 ms when the authority was replaced."""
 
@@ -134,7 +134,7 @@ class ServerContext:
         """End the consumers whose clients may not consume their queues any more."""
         for count, session in enumerate(list(self.sessions), 1):
             await session.consuming.end_forbidden()
-            if count % EXPEL_SLICE == 0:
+            if count % RECHECK_SLICE == 0:
                 await asyncio.sleep(0)
 
     def require_publish(self, client: str, header: Header) -> None:

@@ -36,7 +36,7 @@ from ciphermq.transport.frame_connection import FrameConnection
 from ciphermq.v1 import message as v1
 
 _SKEW_MS: Final = limits.CLOCK_SKEW * 1000
-_MAX_AGE_MS: Final = limits.AUTHORITY_LIFETIME * 1000
+_MAX_AGE_MS: Final = limits.CA_LIFETIME * 1000
 
 
 class PublishHandler:

@@ -24,7 +24,7 @@ from ciphermq.server.access.reload import AccessReloader, describe
 from ciphermq.server.catalog.interface import Catalog
 from ciphermq.server.client_session import ClientSession
 from ciphermq.server.cluster_monitor import ClusterMonitor, store_warnings
-from ciphermq.server.context import EXPEL_SLICE, Backpressure, ServerContext
+from ciphermq.server.context import RECHECK_SLICE, Backpressure, ServerContext
 from ciphermq.server.crl_intake import CrlIntake
 from ciphermq.server.engine.interface import Engine
 from ciphermq.server.key_directory import KeyDirectory
@@ -443,7 +443,7 @@ class Server:
                 now.recheck(session.connection.peer_certificate, issuer=gone)
             except CertificateError as error:
                 self._disconnect(session, str(error))
-            if count % EXPEL_SLICE == 0:
+            if count % RECHECK_SLICE == 0:
                 await asyncio.sleep(0)
 
     def _disconnect(self, session: ClientSession, reason: str) -> None:

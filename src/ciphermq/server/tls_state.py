@@ -110,7 +110,7 @@ class TlsState(NamedTuple):
         found = [
             own and f"{own}: run `ciphermq ca server` where the authority is",
             *[crl.warning(now_ms) for crl in self.verifier.revocation_lists],
-            *[dates.authority_warning(each, now_ms) for each in self.verifier.authorities],
+            *[dates.ca_warning(each, now_ms) for each in self.verifier.authorities],
         ]
         try:
             self.verifier.check_not_revoked(self.certificate)

@@ -121,7 +121,7 @@ class ConnectionAcceptor:
         self.counters.add("refused")
         self.refusals.remember(_host(peer), TlsFailed.code, str(error))
         _log.error("TLS handshake failed", peer=peer, reason=str(error))
-        self._audit.note_stranger("TLS handshake failed", _host(peer), reason=str(error))
+        self._audit.note_unauthenticated("TLS handshake failed", _host(peer), reason=str(error))
 
     def displaced(self, peer: str) -> None:
         """Record that a handshake was ended for a newer one. This may happen thousands of times a
@@ -129,7 +129,7 @@ class ConnectionAcceptor:
         self.counters.add("refused")
         self.counters.add("displaced")
         self.refusals.count(ResourceLimit.code)
-        self._audit.note_stranger("handshake displaced", _host(peer))
+        self._audit.note_unauthenticated("handshake displaced", _host(peer))
         self._displaced += 1
         if (now := time.monotonic()) - self._displaced_logged >= 1:
             _log.warning(
@@ -142,7 +142,7 @@ class ConnectionAcceptor:
         self.counters.add("refused")
         self.refusals.remember(_host(peer), error.code, str(error))
         _log.warning("connection refused", peer=peer, reason=str(error))
-        self._audit.note_stranger("connection refused", _host(peer), reason=str(error))
+        self._audit.note_unauthenticated("connection refused", _host(peer), reason=str(error))
 
     def accept(self, connection: TlsConnection, context: ssl.SSLContext) -> None:
         """Identify the client after its TLS handshake with `context`, and start the session for its

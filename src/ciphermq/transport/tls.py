@@ -120,7 +120,7 @@ def check_issuer(context: ssl.SSLContext, certificate: bytes) -> None:
 
 def _authorities(path: Path) -> list[x509.Certificate]:
     found = pem.blocks("CERTIFICATE", path.read_bytes())
-    return [each for each in map(names.load, found) if names.is_authority(each)]
+    return [each for each in map(names.load, found) if names.is_ca(each)]
 
 
 def _allow_1_2(context: ssl.SSLContext) -> None:

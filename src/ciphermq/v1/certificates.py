@@ -55,7 +55,7 @@ def make(directory: Path, clients: Sequence[str], *, hosts: Sequence[str], now_m
 
 def _fill(directory: Path, clients: Sequence[str], hosts: Sequence[str], now_ms: int) -> None:
     key = _new_key()
-    issuer = profiles.Issuer(profiles.authority_certificate(key, now_ms), key)
+    issuer = profiles.Issuer(profiles.ca_certificate(key, now_ms), key)
     _write(directory / "ca", issuer.certificate, key)
     key = _new_key()
     certificate = profiles.server_certificate(

@@ -212,7 +212,7 @@ def _follow_crl(context: ssl.SSLContext, path: Path | None, authority: Path) -> 
             crl = x509.load_der_x509_crl(der)
             if (end := crl.next_update_utc) is not None:
                 what, end_ms = f"the revocation list in {path}", dates.to_ms(end)
-                notice_ms = dates.list_notice_ms(dates.to_ms(crl.last_update_utc), end_ms)
+                notice_ms = dates.crl_notice_ms(dates.to_ms(crl.last_update_utc), end_ms)
                 said = dates.ending(what, end_ms, notice_ms, clock.now_ms())
                 _warn(said and f"{said}: with an expired one no client can connect")
     follow_crls(context, path, authority)

@@ -321,7 +321,7 @@ def test_strangers_are_summed_up_and_bounded(
     trail = make_trail(monotonic=Clock())
     for number in range(20_000):
         address = f"198.51.{number % 5000 // 250}.{number % 250}"
-        trail.note_stranger("connection refused", address, reason="full")
+        trail.note_unauthenticated("connection refused", address, reason="full")
     assert closed(trail, directory).problems == []
     found = [line for line in lines(directory) if line["event"] == "connection refused"]
     assert sum(line["count"] for line in found) == 20_000

@@ -50,7 +50,7 @@ def make_signer(
     def certified(public: ec.EllipticCurvePublicKey) -> tuple[bytes, ...]:
         authority = ec.generate_private_key(ec.SECP384R1())
         now_ms = int(time.time() * 1000)
-        issuer = profiles.Issuer(profiles.authority_certificate(authority, now_ms), authority)
+        issuer = profiles.Issuer(profiles.ca_certificate(authority, now_ms), authority)
         made = profiles.client_certificate(issuer, "alice", public, now_ms, 3600)
         return (made.public_bytes(Encoding.DER),)
 

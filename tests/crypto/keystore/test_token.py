@@ -530,4 +530,4 @@ def test_a_token_that_is_not_there_at_the_start_is_said_to_be_away(hsm: SoftHsm)
 
 def test_limits_make_sense() -> None:
     assert limits.TOKEN_POLL < TOKEN_TIMEOUT < TOKEN_KEY_TIMEOUT
-    assert TOKEN_SESSION_KEY_LIFETIME > limits.NACK_BACKOFF_MOST
+    assert TOKEN_SESSION_KEY_LIFETIME > limits.NACK_BACKOFF_MAX

@@ -17,7 +17,7 @@ from msgspec import structs
 from ciphermq._common import limits
 from ciphermq.crypto.keystore import armour, passphrase
 from ciphermq.crypto.pki import keyfile, names, profiles
-from ciphermq.crypto.pki.authority import Authority, AuthorityDirectory, key_beneath, load_request
+from ciphermq.crypto.pki.authority import Authority, CaDirectory, key_beneath, load_request
 from ciphermq.crypto.pki.profiles import CRL_LIFETIME
 from ciphermq.crypto.pki.verify import ChainVerifier
 from ciphermq.errors import AuthorityError, CertificateError, PassphraseError, UsageError
@@ -153,10 +153,10 @@ def test_a_damaged_wrapped_password(tmp_path: Path) -> None:
 
 def test_no_authority_there(tmp_path: Path) -> None:
     with pytest.raises(AuthorityError, match=r"no authority in .*`ciphermq init`"):
-        AuthorityDirectory(tmp_path)
+        CaDirectory(tmp_path)
     (tmp_path / "ca.crt").write_text("nonsense")
     with pytest.raises(AuthorityError, match="can't be read"):
-        AuthorityDirectory(tmp_path)
+        CaDirectory(tmp_path)
 
 
 def test_the_key_of_another_authority(tmp_path: Path, authority: Authority) -> None:

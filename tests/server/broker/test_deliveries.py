@@ -300,7 +300,7 @@ def test_a_delay_has_a_bound() -> None:
     rig.publish()
     connection = Connection()
     rig.nack(rig.fetch(connection)[0], delay=1e9)
-    rig.advance(limits.MAX_PUT_OFF + 0.1)
+    rig.advance(limits.MAX_REQUEUE_DELAY + 0.1)
     (held,) = rig.fetch(connection)
     rig.nack(held, delay=-5)
     assert len(rig.fetch(connection)) == 1

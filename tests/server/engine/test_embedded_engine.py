@@ -41,7 +41,7 @@ async def running(tmp_path: Path) -> AsyncIterator[Open]:
 
     async def start(
         *,
-        fresh: int = limits.FRESH_PAYLOADS,
+        fresh: int = limits.RECENT_PAYLOAD_CACHE,
         segment_size: int = limits.SEGMENT_SIZE,
         reserve: int = limits.MIB,
         files: MoodyFiles | None = None,
@@ -648,10 +648,14 @@ async def test_the_kernel_keeps_a_copy_of_the_journal_only_for_a_backlog(running
             super().uncache(fd, size)
 
     engine = await running(files=Watched())
-    count = limits.FRESH_PAYLOADS // 1_000_000 + 10
+    count = limits.RECENT_PAYLOAD_CACHE // 1_000_000 + 10
     for _ in range(count):
         await engine.publish(batch(size=1_000_000))
-    assert limits.FRESH_PAYLOADS - limits.MIB < max(freed) <= limits.FRESH_PAYLOADS + limits.MIB
+    assert (
+        limits.RECENT_PAYLOAD_CACHE - limits.MIB
+        < max(freed)
+        <= limits.RECENT_PAYLOAD_CACHE + limits.MIB
+    )
     assert await ack_all(engine) == count  # the oldest ones from the disk itself
     await engine.publish(batch())
     await engine.stop()

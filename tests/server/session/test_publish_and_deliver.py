@@ -390,7 +390,7 @@ async def test_consumers_of_a_connection_are_bounded(
 async def test_who_never_settles_is_given_no_more(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "MAX_HELD_BATCHES", 3)
+    monkeypatch.setattr(limits, "MAX_UNACKED_BATCHES", 3)
     _, bob = await published(rig, 6)
     await bob.ask(Consume, queue="bob", credit=1000)
     await bob.until(lambda: len(bob.deliveries) == 3)
@@ -404,7 +404,7 @@ async def test_who_never_settles_is_given_no_more(
 async def test_what_an_ended_consumer_had_unsettled_does_not_count(
     rig: Rig, monkeypatch: pytest.MonkeyPatch, end: str
 ) -> None:
-    monkeypatch.setattr(limits, "MAX_HELD_BATCHES", 3)
+    monkeypatch.setattr(limits, "MAX_UNACKED_BATCHES", 3)
     alice, bob = await published(rig, 1)
     await bob.ask(Declare, queue={"name": "jobs"})
     for _ in range(3):

@@ -1,8 +1,8 @@
 """Writes an audit trail.
 
-To record something, callers use `Trail.note`, `note_client` or `note_stranger`, which add it to a
-list and return. A thread of the trail chains the waiting events, writes them and syncs them, so
-neither a slow disk nor a full one delays anything else. Events that can't be written wait in
+To record something, callers use `Trail.note`, `note_client` or `note_unauthenticated`, which add it
+to a list and return. A thread of the trail chains the waiting events, writes them and syncs them,
+so neither a slow disk nor a full one delays anything else. Events that can't be written wait in
 bounded memory. Those for which there is no room are counted, and the count becomes an entry once
 there is room again.
 
@@ -140,7 +140,7 @@ class Trail:
             else:
                 self._sum_up(now, event, by, details, stranger=False)
 
-    def note_stranger(self, event: str, address: str, **details: Any) -> None:
+    def note_unauthenticated(self, event: str, address: str, **details: Any) -> None:
         """Record an action of an unauthenticated peer at `address` (without a port)."""
         with self._changed:
             details = {"address": address, **details}
@@ -286,7 +286,7 @@ class NoTrail:
     def note_client(self, event: str, by: str, **details: Any) -> None:
         """Do nothing."""
 
-    def note_stranger(self, event: str, address: str, **details: Any) -> None:
+    def note_unauthenticated(self, event: str, address: str, **details: Any) -> None:
         """Do nothing."""
 
     def stats(self) -> dict[str, int | float | str]:

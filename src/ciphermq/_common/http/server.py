@@ -209,7 +209,7 @@ class HttpServer:
             return await self._handler(request)
         except Refusal as refusal:
             details = {"path": request.path[:_SHOWN_PATH], "reason": str(refusal)}
-            self._audit.note_stranger("HTTP request refused", request.peer, **details)
+            self._audit.note_unauthenticated("HTTP request refused", request.peer, **details)
             return text(refusal.status, str(refusal))
         except Exception:  # noqa: BLE001  (the fault is logged, and other requests go on)
             _log.error("a request over HTTP failed", exc_info=True)

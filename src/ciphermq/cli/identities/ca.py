@@ -359,7 +359,7 @@ def warnings_of(deployment: Deployment, newest: RevocationList) -> list[str]:
     now = now_ms()
     authority = deployment.authority()
     found = [
-        dates.authority_warning(authority.certificate, now),
+        dates.ca_warning(authority.certificate, now),
         newest.warning(now),
     ]
     server_path = deployment.server / SERVER_CERTIFICATE

@@ -296,11 +296,11 @@ def _since(entry: dict[str, Any]) -> str:
 
 
 if TYPE_CHECKING:
-    from ciphermq.crypto.pki.authority import AuthorityDirectory
+    from ciphermq.crypto.pki.authority import CaDirectory
     from ciphermq.deployment import Deployment
 
 
-def hand_out(deployment: Deployment, authority: AuthorityDirectory) -> tuple[list[str], list[str]]:
+def hand_out(deployment: Deployment, authority: CaDirectory) -> tuple[list[str], list[str]]:
     """Copy the newest list to the broker's directory and to the identities on this machine. Returns
     where it was copied, and where that failed, with the reason."""
     from ciphermq._common import disk
@@ -308,7 +308,7 @@ def hand_out(deployment: Deployment, authority: AuthorityDirectory) -> tuple[lis
     from ciphermq.crypto.pki.authority import REVOCATION_LIST
 
     # The lock keeps two simultaneous commands from leaving the older list with the broker.
-    with authority.newest_list() as crl:
+    with authority.newest_crl() as crl:
         text = (authority.path / REVOCATION_LIST).read_bytes()
         places, missed = [], []
         broker = [deployment.server] if deployment.server.is_dir() else []
@@ -337,7 +337,7 @@ def check_handed_out(missed: list[str], then: str = "repeat the command") -> Non
 
 
 @contextmanager
-def handing_out(deployment: Deployment, authority: AuthorityDirectory) -> Iterator[None]:
+def handing_out(deployment: Deployment, authority: CaDirectory) -> Iterator[None]:
     """Wrap the issuing of certificates. This renews the revocation list if it would expire before
     them; the new list is then copied, which is reported on standard error."""
     from ciphermq.crypto.pki import dates

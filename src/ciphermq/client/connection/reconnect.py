@@ -201,7 +201,7 @@ class ReconnectingConnection:
         if task.cancelled():
             if not self._closed:
                 # Not at once: some programs cancel tasks until there are none.
-                self._loop.call_later(limits.RECONNECT_FIRST, self._start_reconnect_task)
+                self._loop.call_later(limits.RECONNECT_BACKOFF_INITIAL, self._start_reconnect_task)
         elif (error := task.exception()) is not None:
             _log.error("the connection failed for good", url=self.url, exc_info=error)
             self._fail_waiting(error)
@@ -258,9 +258,9 @@ class ReconnectingConnection:
         """Keep short-lived connections from following each other in a tight loop. After a useful
         one the delay is short; after others it grows each time."""
         lasted = self._loop.time() - connection.opened_at
-        if connection.useful or lasted > limits.RECONNECT_MOST:
+        if connection.useful or lasted > limits.RECONNECT_BACKOFF_MAX:
             self._backoff.reset()
-        if lasted <= limits.RECONNECT_MOST:
+        if lasted <= limits.RECONNECT_BACKOFF_MAX:
             self._backoff.next()
 
     async def _retire(self, connection: BrokerConnection) -> None:
@@ -309,8 +309,8 @@ class Backoff:
 
     def __init__(
         self,
-        first: float = limits.RECONNECT_FIRST,
-        most: float = limits.RECONNECT_MOST,
+        first: float = limits.RECONNECT_BACKOFF_INITIAL,
+        most: float = limits.RECONNECT_BACKOFF_MAX,
         rng: random.Random | None = None,
     ) -> None:
         self._first = first

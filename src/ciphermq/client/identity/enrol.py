@@ -30,7 +30,7 @@ from ciphermq.crypto.keystore.passphrase import STRONG, Cost
 from ciphermq.crypto.pki import dates, keyfile, names, pem
 from ciphermq.crypto.pki.authority import (
     Authority,
-    AuthorityDirectory,
+    CaDirectory,
     key_digest,
     load_companion,
     load_request,
@@ -164,7 +164,7 @@ def request_with_new_key(path: Path, passphrase: str | None) -> bytes:
 
 
 def answer(
-    authority: AuthorityDirectory,
+    authority: CaDirectory,
     certificate: x509.Certificate,
     url: str,
     server_name: str = "",
@@ -469,7 +469,7 @@ def _write_certificate(
 
 
 def _public_parts(
-    authority: AuthorityDirectory,
+    authority: CaDirectory,
     certificate: x509.Certificate,
     settings: IdentitySettings,
     second: x509.Certificate | None = None,

@@ -69,7 +69,7 @@ def describe(path: Path, now_ms: int) -> dict[str, Any]:
 def _record_warning(record: KeyRecord, name: str, now_ms: int) -> str | None:
     """A warning that the key record of `name` expires: clients can't seal for it then. A client
     that receives renews its record by itself."""
-    notice_ms = dates.list_notice_ms(record.not_before_ms, record.not_after_ms)
+    notice_ms = dates.crl_notice_ms(record.not_before_ms, record.not_after_ms)
     said = dates.ending(f"the key record of {name!r}", record.not_after_ms, notice_ms, now_ms)
     return said and (
         f"{said}: no client can send to it then. Receive with it, or run `ciphermq keys renew "

@@ -20,7 +20,7 @@ from ciphermq._common import disk, limits, system
 from ciphermq.client.payloads.content import FileContent, FileState
 from ciphermq.protocol import payload as naming
 
-PAYLOAD_PIECE: Final = limits.MIB  # limit
+PAYLOAD_CHUNK: Final = limits.MIB  # limit
 """Bytes of a piece, which is the only message of a batch. Half of it would take a tenth more of the
 processors' time, since each piece is sealed and signed."""
 
@@ -61,7 +61,7 @@ class UploadRecord:
 
     def __init__(self) -> None:
         self.payload = naming.new_id()
-        self.piece_size = PAYLOAD_PIECE
+        self.piece_size = PAYLOAD_CHUNK
         self.batch_id = b""
         """Of the announcing batch, once that may have been sent."""
         self.begun = False
@@ -150,7 +150,7 @@ def open_record(
     old = _read(descriptor)
     if old is not None and old.state == content.state and old.piece_size <= limits.MAX_PLAINTEXT:
         return FileRecord(descriptor, path, old, resumed=True), None
-    fresh = _Saved(str(content.path), content.state, to, f"{naming.new_id():016x}", PAYLOAD_PIECE)
+    fresh = _Saved(str(content.path), content.state, to, f"{naming.new_id():016x}", PAYLOAD_CHUNK)
     record = FileRecord(descriptor, path, fresh, resumed=False)
     record.announce(b"")
     return record, None if old is None or old.batch_id else int(old.payload, 16)

@@ -22,7 +22,7 @@ from ciphermq._common.threads import in_thread
 from ciphermq.client.context import ClientContext
 from ciphermq.client.payloads.content import Content, FileContent
 from ciphermq.client.payloads.headers import CHUNK_HEADER, PayloadManifest, chunk_mark
-from ciphermq.client.payloads.record import PAYLOAD_PIECE, UploadRecord, open_record
+from ciphermq.client.payloads.record import PAYLOAD_CHUNK, UploadRecord, open_record
 from ciphermq.client.payloads.shared_timeout import SharedTimeout
 from ciphermq.client.sending.batching import expiry_ms
 from ciphermq.client.sending.publisher import InFlightBatch, OrderedPublisher, PublishStream
@@ -38,7 +38,7 @@ from ciphermq.errors import (
 )
 from ciphermq.protocol import ids
 from ciphermq.protocol import payload as naming
-from ciphermq.protocol.body import ANNOUNCING, Body, encoded_size
+from ciphermq.protocol.body import MANIFEST_LAYOUT, Body, encoded_size
 from ciphermq.protocol.cmq2 import frames
 from ciphermq.protocol.message import OutgoingMessage
 
@@ -117,7 +117,7 @@ class PayloadSender:
             except _Changed:
                 done = True
                 content.reopen()
-                if content.state.size < PAYLOAD_PIECE:
+                if content.state.size < PAYLOAD_CHUNK:
                     return None
             except Refused:
                 done = not (record.begun or record.resumed)
@@ -287,7 +287,7 @@ class PayloadSender:
         answer: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         async with stream.turn():
             sealed = await self._sealer.seal(
-                Body.of([message], ANNOUNCING),
+                Body.of([message], MANIFEST_LAYOUT),
                 self._route,
                 keys,
                 expiry_ms(now, ttl),

@@ -116,10 +116,10 @@ class BatchAcks:
 
     def put_off(self, bits: Bitmap, *, delay: float | None, tried: bool) -> None:
         """The application wants these again after `delay` seconds; None: after the usual time."""
-        if delay is not None and not 0 <= delay <= limits.MAX_PUT_OFF:
+        if delay is not None and not 0 <= delay <= limits.MAX_REQUEUE_DELAY:
             raise UsageError(
                 f"a message can't be requeued with a delay of {delay} s; 0 to "
-                f"{limits.MAX_PUT_OFF} are allowed"
+                f"{limits.MAX_REQUEUE_DELAY} are allowed"
             )
         if delay is None and tried:
             self.nack(bits, requeue=True)

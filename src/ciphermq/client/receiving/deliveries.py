@@ -218,7 +218,7 @@ class BrokerDelivery:
             self.live ^= bits
             consumer = self._consumer
             # With other unacked deliveries, more acks or credit will follow.
-            linger = limits.ACK_PATIENCE if len(consumer.held) > 1 else 0.0
+            linger = limits.ACK_LINGER if len(consumer.held) > 1 else 0.0
             consumer.connection.ack(self.tag, self._encoded(bits), patience=linger)
             consumer.acked(self.batch, bits)
             consumer.settled(self, bits.bit_count())

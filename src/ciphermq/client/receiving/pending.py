@@ -242,7 +242,7 @@ class PendingMessages:
             if level >= most:
                 self.reject(seq, origin, those, "tries", f"given back {level} times")
                 continue
-            backoff = min(limits.NACK_BACKOFF_FIRST * 2.0 ** (level - 1), limits.NACK_BACKOFF_MOST)
+            backoff = min(limits.NACK_BACKOFF_INITIAL * 2.0 ** (level - 1), limits.NACK_BACKOFF_MAX)
             after = backoff if delay is None else delay
             self.deliver_at(self._passing() + after, seq, origin.queue, those)
 

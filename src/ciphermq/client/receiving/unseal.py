@@ -53,7 +53,7 @@ secret outside the token."""
 
 TOKEN_SESSION_KEY_LIFETIME: Final = 120.0  # limit
 """How long it keeps them. A redelivery after a lost connection or a nack comes within
-`NACK_BACKOFF_MOST`."""
+`NACK_BACKOFF_MAX`."""
 
 GROUP_KEY_PAUSE: Final = 10.0  # limit
 """The longest such wait. A sender that invents keys costs the members little."""

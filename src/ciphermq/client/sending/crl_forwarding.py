@@ -17,7 +17,7 @@ from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.protocol.body import Body
 
-MAX_PASSED_CRL: Final = 8 * limits.KIB
+MAX_FORWARDED_CRL: Final = 8 * limits.KIB
 """A revocation list that a client sends inside a batch: some 150 revoked certificates. In base64 it
 leaves a third of `MAX_PROPERTIES` for the first message's own headers."""
 
@@ -30,7 +30,7 @@ _MOST_RECEIVERS: Final = 50_000
 
 def is_forwarded(crl: RevocationList) -> bool:
     """Whether senders forward this CRL: it revokes something, and fits into a header."""
-    return bool(crl.serials) and len(crl.der) <= MAX_PASSED_CRL
+    return bool(crl.serials) and len(crl.der) <= MAX_FORWARDED_CRL
 
 
 def announced_numbers(identity: Identity) -> dict[str, int]:
@@ -74,7 +74,7 @@ class CrlForwarding:
             states = [self._state(name, crl) for name in receivers]
             due = any(state.is_due(now_ms) for state in states)
             if due:
-                if added or (fuller := body.with_list(crl.der)) is None:
+                if added or (fuller := body.with_crl(crl.der)) is None:
                     continue  # this batch is not counted, so the next one is due as well
                 body, added = fuller, True
             for state in states:

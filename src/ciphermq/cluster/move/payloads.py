@@ -161,8 +161,8 @@ class PayloadsToJournal:
         try:
             for batch in batches:
                 batch_id, sender, _, count, *_ = batch.facts
-                if count == 1 and naming.may_announce(batch_id):
-                    name = naming.queue_of(sender, naming.announced_by(batch_id))
+                if count == 1 and naming.may_be_manifest(batch_id):
+                    name = naming.queue_of(sender, naming.payload_of_manifest(batch_id))
                     found = await available(self._source.find(name))
                     if found is not None and found.state == PayloadState.ENDED:
                         continue

@@ -79,7 +79,7 @@ class AnnouncedPayloads:
         so this one is acknowledged.
         """
         batch, origin = entry.batch, self._delivered.origin(entry.batch)
-        if not naming.may_announce(batch.id) or origin is None:
+        if not naming.may_be_manifest(batch.id) or origin is None:
             return False
         if not any(
             each.batch.id == batch.id and each.batch.sender == batch.sender and each is not entry
@@ -105,7 +105,7 @@ class AnnouncedPayloads:
     async def moved(self, entry: QueueEntry, queue: str, state: BatchState) -> None:
         """Note that RabbitMQ has a message in another queue now, or anew in the same."""
         batch = entry.batch
-        if batch.count > 1 or not naming.may_announce(batch.id):
+        if batch.count > 1 or not naming.may_be_manifest(batch.id):
             return
         origin, place = self._delivered.origin(batch), (queue, state.placed_ms)
         if origin is None:
@@ -122,16 +122,16 @@ class AnnouncedPayloads:
     async def brought_back(self, state: BatchState, before: str, queue: str, at_ms: int) -> None:
         """Note that a dead letter is in its queue again, at `at_ms`."""
         batch = int(state.id, 16)
-        if state.messages == 1 and naming.may_announce(batch):
-            name = naming.queue_of(state.sender, naming.announced_by(batch))
+        if state.messages == 1 and naming.may_be_manifest(batch):
+            name = naming.queue_of(state.sender, naming.payload_of_manifest(batch))
             await self._leave(name, (before, state.placed_ms), (queue, at_ms))
 
     async def purged(self, states: list[BatchState], queue: str) -> None:
         """Note that messages are removed from a queue."""
         for state in states:
             batch = int(state.id, 16)
-            if state.messages == 1 and naming.may_announce(batch):
-                name = naming.queue_of(state.sender, naming.announced_by(batch))
+            if state.messages == 1 and naming.may_be_manifest(batch):
+                name = naming.queue_of(state.sender, naming.payload_of_manifest(batch))
                 await self._leave(name, (queue, state.placed_ms))
 
     async def _leave(
@@ -208,4 +208,4 @@ class AnnouncedPayloads:
 
 
 def _name(batch: StoredBatch) -> str:
-    return naming.queue_of(batch.sender, naming.announced_by(batch.id))
+    return naming.queue_of(batch.sender, naming.payload_of_manifest(batch.id))

@@ -72,7 +72,7 @@ class PayloadPublishes:
         """Begin a payload, or return what there is of it."""
         name = spec.name
         client, payload = naming.parse_queue(name) or ("", 0)
-        if not naming.may_announce(int.from_bytes(naming.batch_id(payload, 0, 0), "big")):
+        if not naming.may_be_manifest(int.from_bytes(naming.batch_id(payload, 0, 0), "big")):
             raise BadRequest(
                 f"{name!r} is no payload id of this version of cmq/2: upgrade the client, or send "
                 "the file again"
@@ -124,7 +124,7 @@ class PayloadPublishes:
             return self._turns.take(header.routing_key, publish, self._store_piece)
         if header.count == 1 and is_internal_id(header.batch_id):
             return self._v1.publish(publish)
-        if header.count == 1 and naming.may_announce(int.from_bytes(header.batch_id, "big")):
+        if header.count == 1 and naming.may_be_manifest(int.from_bytes(header.batch_id, "big")):
             return self._turns.take(client, publish, self._announce)
         if client in self._turns:  # later messages must not overtake one that waits for PostgreSQL
             return self._turns.take(client, publish, self._pass_on)
@@ -164,7 +164,7 @@ class PayloadPublishes:
     async def _announce(self, publish: PublishRequest) -> Awaitable[Published]:
         """Publish a message that may announce a payload."""
         header = publish.header
-        payload = naming.announced_by(int.from_bytes(header.batch_id, "big"))
+        payload = naming.payload_of_manifest(int.from_bytes(header.batch_id, "big"))
         name = naming.queue_of(publish.client, payload)
         if (first := self._announcing.get(name)) is not None:
             return self._repeat(first)

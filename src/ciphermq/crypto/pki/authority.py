@@ -54,7 +54,7 @@ _PublicKey = ec.EllipticCurvePublicKey
 
 POLICY: Final = "policy.json"
 
-MOST_DAYS: Final = limits.AUTHORITY_LIFETIME // limits.DAY
+MOST_DAYS: Final = limits.CA_LIFETIME // limits.DAY
 
 
 class Policy(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -84,7 +84,7 @@ class Policy(msgspec.Struct, frozen=True, omit_defaults=True):
         disk.write_file(authority / POLICY, text, mode=disk.PUBLIC, replace=True)
 
 
-class AuthorityDirectory:
+class CaDirectory:
     """The parts of a CA that can be read without its passphrase."""
 
     def __init__(self, path: Path) -> None:
@@ -128,7 +128,7 @@ class AuthorityDirectory:
             ) from error
 
     @contextmanager
-    def newest_list(self) -> Iterator[RevocationList]:
+    def newest_crl(self) -> Iterator[RevocationList]:
         """The newest CRL, locked so that no other is issued until the block ends: for commands that
         copy it. Raises the errors of `revocation_list`."""
         with self._locked():
@@ -170,7 +170,7 @@ class AuthorityDirectory:
         return None
 
 
-class Authority(AuthorityDirectory):
+class Authority(CaDirectory):
     """A CA with its private key, which can issue certificates."""
 
     def __init__(self, path: Path, key: ec.EllipticCurvePrivateKey) -> None:
@@ -184,7 +184,7 @@ class Authority(AuthorityDirectory):
     def open(cls, path: Path, passphrase: str | None) -> Authority:
         """Open the CA in `path`. Raises `PassphraseError` for a wrong or missing passphrase, else
         `AuthorityError`."""
-        directory = AuthorityDirectory(path)
+        directory = CaDirectory(path)
         password = keyfile.read_password(path / _WRAPPED, passphrase, _PURPOSE)
         return cls(directory.path, keyfile.read_key(path / KEY, password))
 
@@ -197,7 +197,7 @@ class Authority(AuthorityDirectory):
         Without a `passphrase` its key is not encrypted, which is for demonstrations and tests.
         """
         key = keyfile.new_key(ec.SECP384R1())
-        certificate = profiles.authority_certificate(key, now_ms)
+        certificate = profiles.ca_certificate(key, now_ms)
         return cls._keep_in(path, certificate, key, passphrase, now_ms, cost, new=True)
 
     @classmethod

@@ -78,7 +78,7 @@ class RevocationList:
     def warning(self, now_ms: int, then: str = _RENEWAL) -> str | None:
         """A warning that the CRL expires soon, with what to do `then`; None while it is valid for
         long enough."""
-        notice_ms = dates.list_notice_ms(self.this_update_ms, self.next_update_ms)
+        notice_ms = dates.crl_notice_ms(self.this_update_ms, self.next_update_ms)
         what = f"revocation list {self.number}"
         said = dates.ending(what, self.next_update_ms, notice_ms, now_ms)
         return said and f"{said}: {then}"

@@ -12,7 +12,7 @@ from ciphermq._common import limits
 CERTIFICATE_WARNING: Final = 30 * limits.DAY  # limit
 """How long before a certificate's end the warnings begin."""
 
-AUTHORITY_WARNING: Final = 180 * limits.DAY  # limit
+CA_WARNING: Final = 180 * limits.DAY  # limit
 """The same for an authority, which takes longer to replace."""
 
 CRL_WARNING: Final = 10 * limits.DAY  # limit
@@ -52,18 +52,18 @@ def certificate_warning(certificate: x509.Certificate, what: str, now_ms: int) -
     return ending(what, end_ms, notice_ms, now_ms)
 
 
-def authority_warning(certificate: x509.Certificate, now_ms: int) -> str | None:
+def ca_warning(certificate: x509.Certificate, now_ms: int) -> str | None:
     """Like `certificate_warning`, for a CA. It is warned about early, because its certificates
     expire with it, and replacing it takes a change at every client."""
     end_ms = to_ms(certificate.not_valid_after_utc)
-    said = ending("the authority", end_ms, AUTHORITY_WARNING * 1000, now_ms)
+    said = ending("the authority", end_ms, CA_WARNING * 1000, now_ms)
     return said and (
         f"{said}, and so do all its certificates: make the next authority in time with `ciphermq "
         "init`, and have broker and clients trust both"
     )
 
 
-def list_notice_ms(begin_ms: int, end_ms: int) -> int:
+def crl_notice_ms(begin_ms: int, end_ms: int) -> int:
     """How long before its expiry a CRL with these dates is warned about, in milliseconds."""
     return min(CRL_WARNING * 1000, (end_ms - begin_ms) // 3)
 

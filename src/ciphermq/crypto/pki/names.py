@@ -217,7 +217,7 @@ def _one_common_name(subject: x509.Name) -> str:
 
 
 def _check_is_client(certificate: x509.Certificate, name: str, usage_required: bool) -> None:
-    if is_authority(certificate):
+    if is_ca(certificate):
         raise CertificateError(f"{name!r} is an authority's certificate, not a client's")
     usages = _extended_usages(certificate)
     if usages is None:
@@ -276,7 +276,7 @@ def addresses(found: Iterable[x509.GeneralName]) -> frozenset[str]:
     )
 
 
-def list_addresses(certificate: x509.Certificate) -> frozenset[str]:
+def crl_addresses(certificate: x509.Certificate) -> frozenset[str]:
     """The URIs at which, according to the certificate, its CRL is published."""
     try:
         points = certificate.extensions.get_extension_for_class(x509.CRLDistributionPoints).value
@@ -285,7 +285,7 @@ def list_addresses(certificate: x509.Certificate) -> frozenset[str]:
     return frozenset().union(*(addresses(point.full_name or ()) for point in points))
 
 
-def is_authority(certificate: x509.Certificate) -> bool:
+def is_ca(certificate: x509.Certificate) -> bool:
     """Whether this is a CA's certificate."""
     try:
         extension = certificate.extensions.get_extension_for_class(x509.BasicConstraints)

@@ -43,13 +43,13 @@ class Issuer(NamedTuple):
     key: ec.EllipticCurvePrivateKey
 
 
-def authority_certificate(key: ec.EllipticCurvePrivateKey, now_ms: int) -> x509.Certificate:
+def ca_certificate(key: ec.EllipticCurvePrivateKey, now_ms: int) -> x509.Certificate:
     """Make a CA's self-signed certificate, with a random name so that no two are confused."""
     subject = _name(f"CipherMQ authority {secrets.token_hex(4)}")
     now = dates.from_ms(now_ms)
     builder = (
         _builder(subject, subject, key.public_key(), now - _SKEW)
-        .not_valid_after(now + timedelta(seconds=limits.AUTHORITY_LIFETIME))
+        .not_valid_after(now + timedelta(seconds=limits.CA_LIFETIME))
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(_key_usage(authority=True), critical=True)
         .add_extension(

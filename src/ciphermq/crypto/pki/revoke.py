@@ -19,7 +19,7 @@ from cryptography.exceptions import InvalidSignature
 
 from ciphermq._common import limits
 from ciphermq.crypto.pki import dates, names
-from ciphermq.crypto.pki.authority import AuthorityDirectory
+from ciphermq.crypto.pki.authority import CaDirectory
 from ciphermq.crypto.pki.issued import Issued, issued_as
 from ciphermq.errors import AuthorityError, CertificateError, UsageError
 
@@ -75,7 +75,7 @@ def reason_named(name: str) -> x509.ReasonFlags:
     raise UsageError(f"--reason {name!r}: it must be one of {', '.join(REASONS)}")
 
 
-def standing(authority: AuthorityDirectory) -> list[CertificateStatus]:
+def standing(authority: CaDirectory) -> list[CertificateStatus]:
     """The state of every issued certificate, oldest first, and of any others on the CRL."""
     revoked = {entry.serial_number: entry for entry in authority.revocations()}
     found = []
@@ -86,7 +86,7 @@ def standing(authority: AuthorityDirectory) -> list[CertificateStatus]:
 
 
 def find(
-    authority: AuthorityDirectory, words: Iterable[str], *, unknown: bool = False
+    authority: CaDirectory, words: Iterable[str], *, unknown: bool = False
 ) -> list[RevocationTarget]:
     """Find the certificates that `words` name, each once: client names, serial numbers or files.
 
@@ -102,7 +102,7 @@ def find(
 
 
 def _meant(
-    authority: AuthorityDirectory, issued: list[Issued], word: str, unknown: bool
+    authority: CaDirectory, issued: list[Issued], word: str, unknown: bool
 ) -> list[RevocationTarget]:
     # Names come first: a client's name may look like a serial number or a file.
     named = [item for item in issued if item.is_client and item.name == word]
@@ -126,7 +126,7 @@ def _meant(
     )
 
 
-def _read(authority: AuthorityDirectory, path: Path) -> x509.Certificate:
+def _read(authority: CaDirectory, path: Path) -> x509.Certificate:
     try:
         with path.open("rb") as stream:
             data = stream.read(_LONGEST_FILE)

@@ -234,7 +234,7 @@ class ChainVerifier:
             certificate = x509.load_der_x509_certificate(leaf)
             info = _signer_info(certificate, leaf)
             authority = self._anchor_of(certificate, _within(certificate, at_ms))
-            points = names.list_addresses(certificate)
+            points = names.crl_addresses(certificate)
         except CertificateError as error:
             raise UntrustedSender(str(error)) from error
         except names.UNREADABLE as error:
@@ -328,10 +328,10 @@ def key_sha256(key: ec.EllipticCurvePublicKey) -> bytes:
 def _load_authority(der: bytes) -> x509.Certificate:
     certificate = names.load(der)
     try:
-        is_authority = names.is_authority(certificate)
+        is_ca = names.is_ca(certificate)
     except names.UNREADABLE as error:
         raise CertificateError(f"the authority's certificate can't be read: {error}") from error
-    if not is_authority:
+    if not is_ca:
         raise CertificateError(
             f"{certificate.subject.rfc4514_string()!r} is not an authority's certificate: "
             "ca.crt must hold the certificate that `ciphermq init` made, or your own authority's"

@@ -27,7 +27,7 @@ from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.server.broker.dead_letters import DeadLetters
 from ciphermq.server.broker.merging import first_reason, merge_siblings
 from ciphermq.server.broker.queues import (
-    LOSSES_BEFORE_SUSPECT,
+    CRASHES_BEFORE_ISOLATION,
     Consumer,
     Queue,
     QueueEntry,
@@ -184,7 +184,7 @@ def _suspects(entry: QueueEntry) -> Bitmap:
     first = ready & -ready
     if not first & entry.suspects:
         return 0
-    few = ready & entry.losses.get(LOSSES_BEFORE_SUSPECT, 0)
+    few = ready & entry.losses.get(CRASHES_BEFORE_ISOLATION, 0)
     if not first & few:
         return first
     if others := ready & ~few:

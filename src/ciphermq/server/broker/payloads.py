@@ -189,7 +189,7 @@ class Payloads:
         """
         name = naming.parse_queue(routing_key)
         if name is None:
-            found = self._found.get((client, naming.announced_by(batch_id)))
+            found = self._found.get((client, naming.payload_of_manifest(batch_id)))
             return found.announced or None if found is not None else None
         payload = self._found.get(name)
         if payload is None:
@@ -205,7 +205,7 @@ class Payloads:
 
     def stored(self, batch: StoredBatch, queues: Sequence[Queue], now: int) -> None:
         """Note a new batch, if it is a piece or announces a payload."""
-        payload = self._found.get((batch.sender, naming.announced_by(batch.id)))
+        payload = self._found.get((batch.sender, naming.payload_of_manifest(batch.id)))
         if payload is not None:
             payload.announced = batch.seq
             payload.messages.add(batch.seq)
@@ -223,7 +223,7 @@ class Payloads:
 
     def undone(self, batch: StoredBatch) -> None:
         """Note that a batch was taken back: the disk had no room for it."""
-        payload = self._found.get((batch.sender, naming.announced_by(batch.id)))
+        payload = self._found.get((batch.sender, naming.payload_of_manifest(batch.id)))
         if payload is not None:
             payload.announced = 0
             payload.messages.discard(batch.seq)
@@ -241,7 +241,7 @@ class Payloads:
 
     def finished(self, batch: StoredBatch) -> None:
         """Note that no queue holds the batch any more."""
-        payload = self._found.get((batch.sender, naming.announced_by(batch.id)))
+        payload = self._found.get((batch.sender, naming.payload_of_manifest(batch.id)))
         if payload is None:
             return
         payload.messages.discard(batch.seq)
@@ -261,12 +261,12 @@ class Payloads:
 
     def size_behind(self, client: str, batch_id: int) -> int:
         """Return the sealed bytes of the payload that a batch with this id announces, or 0."""
-        payload = self._found.get((client, naming.announced_by(batch_id)))
+        payload = self._found.get((client, naming.payload_of_manifest(batch_id)))
         return 0 if payload is None else payload.size
 
     def announces(self, client: str, batch_id: int) -> bool:
         """Whether a batch with this id announces a payload."""
-        return (client, naming.announced_by(batch_id)) in self._found
+        return (client, naming.payload_of_manifest(batch_id)) in self._found
 
     def totals(self) -> tuple[int, int]:
         """Return how many pieces are stored, and their sealed bytes."""
@@ -277,7 +277,7 @@ class Payloads:
 
     def piece(self, announcing: StoredBatch, number: int) -> StoredBatch:
         """Return a piece of the payload that a batch announces; raise `NotFound` if it is gone."""
-        payload = self._found.get((announcing.sender, naming.announced_by(announcing.id)))
+        payload = self._found.get((announcing.sender, naming.payload_of_manifest(announcing.id)))
         if payload is None or announcing.seq not in payload.messages:
             raise no_payload()
         if not 0 < number <= len(payload.pieces):
@@ -304,7 +304,7 @@ class Payloads:
             payload.size = sum(batch.size for batch in payload.pieces)
             payload.touched_ms = max((each.published_ms for each in payload.pieces), default=0)
         for batch in batches:
-            announced = self._found.get((batch.sender, naming.announced_by(batch.id)))
+            announced = self._found.get((batch.sender, naming.payload_of_manifest(batch.id)))
             if announced is not None:
                 announced.announced = batch.seq
                 announced.messages.add(batch.seq)

@@ -22,7 +22,7 @@ from ciphermq.protocol.topology import DeadInfo, QueueInfo, QueueSpec
 from ciphermq.server.broker.ready import ReadyQueue
 from ciphermq.server.broker.rotation import ConsumerRotation
 
-LOSSES_BEFORE_SUSPECT: Final = 3  # limit
+CRASHES_BEFORE_ISOLATION: Final = 3  # limit
 """Consumers that may be lost with a message before it is delivered apart from others. Restarts and
 bad networks lose some, too."""
 
@@ -617,7 +617,7 @@ class QueueEntry(msgspec.Struct, gc=False, eq=False, weakref=False):
             return 0
         bits = 0
         for losses, those in self.history.losses.items():
-            if losses >= LOSSES_BEFORE_SUSPECT:
+            if losses >= CRASHES_BEFORE_ISOLATION:
                 bits |= those
         return bits & self.live
 

@@ -29,7 +29,7 @@ from ciphermq._common import limits
 from ciphermq.protocol import bitmap
 from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.server.broker.dead_letters import DeadLetters
-from ciphermq.server.broker.queues import LOSSES_BEFORE_SUSPECT, Consumer, QueueEntry, Unacked
+from ciphermq.server.broker.queues import CRASHES_BEFORE_ISOLATION, Consumer, QueueEntry, Unacked
 from ciphermq.server.broker.records import RecordKind, TryRecord
 from ciphermq.server.broker.recovery import loss_record
 from ciphermq.server.broker.state import BrokerState
@@ -48,8 +48,8 @@ SUSPECT_PAUSE: Final = 1.0  # limit
 
 def backoff_ms(tries: int) -> int:
     """Return the back-off in ms after so many failed tries."""
-    seconds = limits.NACK_BACKOFF_FIRST * 2 ** min(tries - 1, 30)
-    return int(min(seconds, limits.NACK_BACKOFF_MOST) * 1000)
+    seconds = limits.NACK_BACKOFF_INITIAL * 2 ** min(tries - 1, 30)
+    return int(min(seconds, limits.NACK_BACKOFF_MAX) * 1000)
 
 
 def _receiver(consumer: Consumer) -> tuple[str, str]:
@@ -103,7 +103,7 @@ class Retries:
         if delay_ms <= 0:
             self._state.put_back(entry, bits, now)
             return
-        until_ms = now + min(delay_ms, limits.MAX_PUT_OFF * 1000)
+        until_ms = now + min(delay_ms, limits.MAX_REQUEUE_DELAY * 1000)
         if entry.queue.park(entry, bits, until_ms):
             self._state.backoffs.add(until_ms, (entry, until_ms))
         self._state.check_expiry(entry, now)
@@ -113,7 +113,7 @@ class Retries:
         entry, bits, consumer = held.entry, held.bits, held.consumer
         if held.suspects and _alone(held):
             losses = max(bitmap.by_level(entry.losses, bits)) + 1
-            if losses >= LOSSES_BEFORE_SUSPECT + entry.queue.spec.max_tries:
+            if losses >= CRASHES_BEFORE_ISOLATION + entry.queue.spec.max_tries:
                 self._state.deliveries.take_back(held, bits)
                 detail = f"{losses} consumers were lost with it in hand, the last with it alone"
                 self._dead_letters.dead_letter(entry, bits, "consumer-lost", detail, now)

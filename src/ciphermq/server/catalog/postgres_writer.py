@@ -120,16 +120,16 @@ class MetadataWriter:
             )
 
     async def _run(self) -> None:
-        delay = limits.RECONNECT_FIRST
+        delay = limits.RECONNECT_BACKOFF_INITIAL
         while not self._stopping.is_set():
             try:
                 await self.flush()
                 await self._prune()
             except Exception:  # noqa: BLE001  (`flush` has logged it, and it is tried again)
                 await self._pause(delay)
-                delay = min(2 * delay, limits.RECONNECT_MOST)
+                delay = min(2 * delay, limits.RECONNECT_BACKOFF_MAX)
             else:
-                delay = limits.RECONNECT_FIRST
+                delay = limits.RECONNECT_BACKOFF_INITIAL
                 await self._pause(limits.METADATA_FLUSH)
 
     async def _pause(self, seconds: float) -> None:

@@ -256,7 +256,7 @@ class JournalWriter:
         The next write then uses the same memory, which is still in the processor's cache. That
         saves a third of the CPU time of writing.
         """
-        if self._usage.totals()[2] <= limits.FRESH_PAYLOADS:
+        if self._usage.totals()[2] <= limits.RECENT_PAYLOAD_CACHE:
             self.priority.in_system_call()
             tail.uncache()
             self.priority.running()

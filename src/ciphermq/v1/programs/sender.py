@@ -396,4 +396,4 @@ class V1Sender:
 
 def _pause(tries: int) -> float:
     """Seconds to wait after this many tries: doubles each time, as in 1.x, but with a limit."""
-    return min(2.0 ** min(tries - 1, 32), limits.RECONNECT_MOST)
+    return min(2.0 ** min(tries - 1, 32), limits.RECONNECT_BACKOFF_MAX)

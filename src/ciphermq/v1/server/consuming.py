@@ -82,7 +82,7 @@ class V1ConsumerHandler:
     def writable(self) -> bool:
         """Whether the client reads its messages. Credit limits its unacked messages, except
         redeliveries, which cost none and have a limit here."""
-        if self._count >= limits.MAX_HELD_BATCHES and not self._full:
+        if self._count >= limits.MAX_UNACKED_BATCHES and not self._full:
             self._full = True
             _log.warning(
                 "a 1.x client acks nothing, and gets no more messages on this connection",
@@ -188,9 +188,9 @@ class V1ConsumerHandler:
         context.access.require(self._client, Action.CONSUME, context.queue(queue))
         if self.stopping:
             raise Unavailable("the broker is stopping")
-        if self._count >= limits.MAX_HELD_BATCHES:
+        if self._count >= limits.MAX_UNACKED_BATCHES:
             raise ResourceLimit(
-                f"this connection has {limits.MAX_HELD_BATCHES} messages without an ack"
+                f"this connection has {limits.MAX_UNACKED_BATCHES} messages without an ack"
             )
         while deliveries := await context.engine.fetch(
             queue, client=self._client, owner=self, messages=1, v1=True
@@ -216,7 +216,7 @@ class V1ConsumerHandler:
             last = asyncio.ensure_future(engine.ack(self, kept.tag, None))
             if kept.costs:
                 engine.add_credit(kept.consumer, 1)
-        if self._full and self._count < limits.MAX_HELD_BATCHES:
+        if self._full and self._count < limits.MAX_UNACKED_BATCHES:
             self._full = False
             self.resume()
         return last

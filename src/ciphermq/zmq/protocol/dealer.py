@@ -465,7 +465,9 @@ class DealerMachine:
             self._harmless = endpoint.session.error is None and not unsent
 
     def _back_off(self, now: float, was_good: bool) -> None:
-        self._delay = min(max(2 * self._delay, limits.RECONNECT_FIRST), limits.RECONNECT_MOST)
+        self._delay = min(
+            max(2 * self._delay, limits.RECONNECT_BACKOFF_INITIAL), limits.RECONNECT_BACKOFF_MAX
+        )
         if was_good:
             self._delay = 0.0
         self._not_before = now + self._delay

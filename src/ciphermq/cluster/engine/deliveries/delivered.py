@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple, Protocol
 import msgspec
 
 from ciphermq.cluster.engine.messages import BatchState
-from ciphermq.protocol.payload import may_announce
+from ciphermq.protocol.payload import may_be_manifest
 from ciphermq.server.broker.payloads import UnfinishedPayload
 from ciphermq.server.broker.queues import StoredBatch
 from ciphermq.server.broker.records import RecordKind
@@ -229,7 +229,7 @@ class DeliveredBatches:
         self._settled.append(origin)
         if batch.count == 1 and batch.v1:
             self.v1_acks.add(origin.reader)
-        elif batch.count == 1 and may_announce(batch.id):
+        elif batch.count == 1 and may_be_manifest(batch.id):
             self.on_announcement(batch, origin)
             # A kept batch can't wait for the database: another server would give it out meanwhile.
             if not isinstance(origin.reader, KeptBatch):

@@ -86,7 +86,7 @@ class EmbeddedOptions(msgspec.Struct, frozen=True):
 
     broker: BrokerLimits = BrokerLimits()
     store: StoreOptions = StoreOptions()
-    fresh_payloads: int = limits.FRESH_PAYLOADS
+    fresh_payloads: int = limits.RECENT_PAYLOAD_CACHE
     """How many bytes of payloads are kept in memory."""
     paging: PagingOptions = PagingOptions()
     checkpoint: int = CHECKPOINT_RECORDS

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Awaitable
 from typing import Final
 
-from ciphermq.protocol.payload import announced_by, parse_queue, queue_of
+from ciphermq.protocol.payload import parse_queue, payload_of_manifest, queue_of
 from ciphermq.protocol.topology import Binding, ExchangeSpec, QueueSpec
 from ciphermq.server.broker import Broker
 from ciphermq.server.broker.queues import QueueEntry
@@ -80,7 +80,7 @@ class OutgoingQueues:
         payloads = self._broker.state.payloads
         if not payloads.found or not payloads.announces(batch.sender, batch.id):
             return None
-        return queue_of(batch.sender, announced_by(batch.id))
+        return queue_of(batch.sender, payload_of_manifest(batch.id))
 
     def is_announced(self, queue: str) -> bool:
         """Whether any message that announces a payload is still here."""
