@@ -99,8 +99,8 @@ def _check(settings: ServerSettings, path: Path) -> bool:
     """Return whether there is anything to move; raise an error that names what keeps it from
     that."""
     from ciphermq.cli.common.options import run
+    from ciphermq.cluster.assembly import cluster_options
     from ciphermq.cluster.move.contents import is_empty, read_topology
-    from ciphermq.server.assembly import cluster_options
 
     engine, database = settings.engine, settings.database
     if not engine.addresses or database is None:

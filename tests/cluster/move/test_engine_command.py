@@ -15,6 +15,7 @@ import pytest
 from ciphermq.cli.broker import serve
 from ciphermq.cluster import cli as engine
 from ciphermq.errors import PreconditionFailed, Unfinished
+from ciphermq.server import move_watch
 from ciphermq.server.assembly import assemble
 from ciphermq.server.settings import ServerSettings, load_server_settings
 from ciphermq.server.storage import presence
@@ -193,7 +194,7 @@ def test_any_failure_of_the_restart_leads_back_to_the_former_engine(
         return len(kinds) == 1
 
     monkeypatch.setattr(serve, "_serve", one_run)
-    monkeypatch.setattr(serve, "_log", log := Mock())
+    monkeypatch.setattr(move_watch, "_log", log := Mock())
     settings = load_server_settings(stopped.config)
     serve.serve(settings, Mock(), stopped.config, as_json=False, attended=False)
     assert kinds == ["embedded", "rabbitmq", "embedded"]
@@ -210,10 +211,10 @@ def test_any_failure_of_the_restart_leads_back_to_the_former_engine(
 async def test_partly_moved_queues_are_named_only_if_there_are_some(
     stopped: StoppedServer, monkeypatch: pytest.MonkeyPatch, seconds: float, reason: str
 ) -> None:
-    monkeypatch.setattr(serve, "_LOOK", 0.05)
+    monkeypatch.setattr(move_watch, "_POLL_INTERVAL", 0.05)
     stopped.file.write(MoveNote(target="embedded"))
     move = Mock(finish_queues=lambda: asyncio.sleep(seconds))
-    await serve._watch_for_move(stopped.file, stopped.config, move, asyncio.Event())
+    await move_watch.watch_for_move(stopped.file, stopped.config, move, asyncio.Event())
     assert stopped.file.read() == MoveNote(target="embedded", step=MoveStep.STOPPING, reason=reason)
 
 

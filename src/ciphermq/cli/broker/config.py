@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 import os
-from typing import TYPE_CHECKING, Annotated, NamedTuple
+from typing import Annotated
 
 import typer
 
 from ciphermq.cli.broker.server import ConfigOption
 from ciphermq.cli.common.options import HomeOption, JsonOption, home_directory, run
 from ciphermq.cli.common.output import print_json, printable
-from ciphermq.errors import ClusterError, ConfigError
-
-if TYPE_CHECKING:
-    from ciphermq.server.settings.engine import EngineSection
+from ciphermq.errors import ConfigError
 
 
 def check(
@@ -30,8 +27,13 @@ def check(
     effect, and if RabbitMQ or PostgreSQL is reached over a network without verified TLS. Connects
     only to engine.management_urls, to warn of RabbitMQ's policies that can lose messages.
     """
-    from ciphermq.server.assembly import check_dates, cluster_options
+    from ciphermq.server.assembly import check_dates
     from ciphermq.server.catalog.configured import configured_catalog
+    from ciphermq.server.cluster_extension import (
+        RABBITMQ_ENGINE,
+        check_cluster_extension,
+        cluster_extension,
+    )
     from ciphermq.server.settings import check_files, load_server_settings
     from ciphermq.server.settings.connections import postgresql_warnings, rabbitmq_warnings
     from ciphermq.server.settings.ineffective import ineffective_settings
@@ -40,11 +42,11 @@ def check(
     path = config if config is not None else home_directory(home) / "server" / "config.toml"
     settings = load_server_settings(path)
     check_files(settings, path)
+    check_cluster_extension(settings)
     check_dates(settings)
     policies = None
     if settings.engine.kind == "rabbitmq":
-        cluster_options(settings.engine)
-        policies = _check_policies(settings.engine)
+        policies = run(cluster_extension(RABBITMQ_ENGINE).check_config(settings.engine))
     catalog = configured_catalog(settings, make_key=False).stats()["kind"]
     warnings = [
         *rabbitmq_warnings(settings),
@@ -87,30 +89,6 @@ def check(
         )
     for sentence in settings.left_out:
         typer.echo(sentence)
-
-
-class _PolicyCheck(NamedTuple):
-    checked: bool
-    summary: str
-    warnings: list[str]
-
-
-def _check_policies(engine: EngineSection) -> _PolicyCheck:
-    """Missing access is no warning: ``--strict`` must go on accepting such a configuration."""
-    from ciphermq.cluster.engine.management import configured_api
-    from ciphermq.cluster.engine.monitor import POLICIES_NOT_CHECKED, POLICIES_UNREADABLE
-    from ciphermq.cluster.engine.policies import read_hazards
-
-    api = configured_api(engine)
-    if api is None:
-        return _PolicyCheck(False, POLICIES_NOT_CHECKED, [])
-    try:
-        warnings = [str(each) for each in run(read_hazards(api))]
-    except ClusterError as error:
-        failure = f"{POLICIES_UNREADABLE}: {error}"
-        return _PolicyCheck(False, "RabbitMQ's policies were not checked", [failure])
-    verdict = "see the warnings" if warnings else "none is harmful"
-    return _PolicyCheck(True, f"RabbitMQ's policies were checked: {verdict}", warnings)
 
 
 def show(config: ConfigOption = None, home: HomeOption = None, as_json: JsonOption = False) -> None:

@@ -1,0 +1,92 @@
+"""The seam at which the cluster extension gives a server its engine, CRL sharing and moves."""
+
+from __future__ import annotations
+
+import os
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+
+from ciphermq._common.extensions import Seam
+from ciphermq._common.installed import missing_extension
+from ciphermq.server.storage.move_note import MoveFile
+
+if TYPE_CHECKING:
+    from ciphermq.cluster.catalog.revocations import PostgresRevocations
+    from ciphermq.server.broker import BrokerLimits
+    from ciphermq.server.catalog import Catalog, PostgresCatalog
+    from ciphermq.server.cluster_monitor import ClusterMonitor
+    from ciphermq.server.engine.embedded import EmbeddedEngine
+    from ciphermq.server.engine.interface import Engine
+    from ciphermq.server.server import EngineMove
+    from ciphermq.server.settings import EngineSection, ServerSettings
+    from ciphermq.server.storage.move_note import MoveNote
+
+RABBITMQ_ENGINE: Final = 'engine.kind = "rabbitmq"'
+_NAME: Final = "cluster"
+
+
+class EngineParts(NamedTuple):
+    """A server's engine, with what watches it and what moves messages into it."""
+
+    engine: Engine
+    monitor: ClusterMonitor | None = None
+    move: EngineMove | None = None
+
+
+class PolicyCheck(NamedTuple):
+    """What ``ciphermq config check`` has found out about RabbitMQ's policies."""
+
+    checked: bool
+    summary: str
+    warnings: list[str]
+
+
+class ClusterExtension(Protocol):
+    """What a server needs to share its queues or its CRLs with other servers."""
+
+    def engine_parts(
+        self,
+        settings: ServerSettings,
+        catalog: Catalog,
+        embedded: EmbeddedEngine,
+        limits: BrokerLimits,
+        note: MoveNote | None,
+    ) -> EngineParts:
+        """Build the configured engine, and the move to it if `note` has one under way.
+
+        `embedded` is the engine of this server's journal. Nothing is started.
+        """
+
+    def crl_sharing(self, catalog: PostgresCatalog) -> PostgresRevocations:
+        """Return what shares CRLs with the other servers of this catalog."""
+
+    async def check_config(self, section: EngineSection) -> PolicyCheck:
+        """Check RabbitMQ's policies; raise `ConfigError` if a server couldn't use `section`."""
+
+    async def warn_of_stranded_messages(self, settings: ServerSettings) -> None:
+        """Log a warning if the engine that is not in use still has messages."""
+
+
+_SEAM: Final = Seam[ClusterExtension]("servers")
+
+
+def cluster_extension(needed_by: str) -> ClusterExtension:
+    """Import and return the extension; raise `NotInstalled`, which names `needed_by`."""
+    return _SEAM.get(_NAME, needed_by=needed_by, extension=_NAME)
+
+
+def has_cluster_extension() -> bool:
+    """Whether the extension is installed. This imports nothing."""
+    return _NAME in _SEAM
+
+
+def check_cluster_extension(settings: ServerSettings) -> None:
+    """Raise `NotInstalled` if the extension is missing, and messages may be in RabbitMQ."""
+    if has_cluster_extension():
+        return
+    if settings.engine.kind == "rabbitmq":
+        raise missing_extension(RABBITMQ_ENGINE, _NAME)
+    path = settings.storage.move_path
+    # Unlike `Path.exists`, this doesn't raise for a directory that can't be read.
+    note = MoveFile(path).read() if os.path.exists(path) else None  # noqa: PTH110
+    if note is not None and note.under_way:
+        raise missing_extension(f"the unfinished move of the queues in {path}", _NAME)

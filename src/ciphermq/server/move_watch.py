@@ -1,0 +1,100 @@
+"""What a running server does about the note of a move to another engine.
+
+The move itself is the cluster extension's. It begins when the server has started again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Final
+
+from ciphermq._common.telemetry import get_logger
+from ciphermq.errors import CipherMQError, ConfigError
+from ciphermq.server.cluster_extension import cluster_extension, has_cluster_extension
+from ciphermq.server.server import EngineMove
+from ciphermq.server.settings import ServerSettings, load_server_settings
+from ciphermq.server.storage.move_note import MoveFile, MoveStep
+
+_POLL_INTERVAL: Final = 0.5
+_REPORT_AFTER: Final = 0.05
+"""Seconds of waiting for partly moved queues after which the note says so."""
+
+_log = get_logger("server")
+
+
+async def watch_for_move(
+    file: MoveFile, config: Path, move: EngineMove | None, stop: asyncio.Event
+) -> None:
+    """Set `stop` and return when the queues are to move to another engine.
+
+    `move`: the move that is under way, which the new one may reverse.
+    """
+    while True:
+        await asyncio.sleep(_POLL_INTERVAL)
+        try:
+            if (note := file.asked()) is None:
+                continue
+            kind = load_server_settings(config).engine.kind
+        except ConfigError as error:
+            file.refuse(str(error))
+            continue
+        if kind != note.target:
+            file.refuse(f'{config}, as the server reads it, says engine.kind = "{kind}"')
+            continue
+        file.noticed()
+        if move is not None:
+            await _finish_queues(file, move)
+        _log.info("the queues are to move to another engine: the server starts again")
+        stop.set()
+        return
+
+
+async def _finish_queues(file: MoveFile, move: EngineMove) -> None:
+    """Complete the queues that are partly moved, and say so if there are any to wait for."""
+    reason = "queues that are partly moved come first"
+    report = asyncio.get_running_loop().call_later(_REPORT_AFTER, file.noticed, reason)
+    try:
+        await move.finish_queues()
+    finally:
+        report.cancel()
+
+
+def abandon_move(file: MoveFile, error: Exception) -> bool:
+    """Record why the start with the new engine has failed; return whether the former can go on."""
+    expected = isinstance(error, CipherMQError)
+    reason = str(error) if expected else f"{type(error).__name__}: {error}"
+    try:
+        if (note := file.read()) is not None and note.step is MoveStep.DONE:
+            return False  # the former engine has no queues any more
+        file.give_up(reason)
+    except (CipherMQError, OSError) as problem:
+        # A full disk may be the cause of both, and clients must still be able to receive.
+        _log.error("the note of the move can't be changed", reason=str(problem))
+    _log.error(
+        "the queues can't move; the server goes on as before", reason=reason, exc_info=not expected
+    )
+    return True
+
+
+async def warn_of_the_other_engine(settings: ServerSettings) -> None:
+    """Log a warning if the engine that is not configured has messages, and none of them move."""
+    note, kind = MoveFile(settings.storage.move_path).read(), settings.engine.kind
+    if settings.database is None and note is not None and note.step is MoveStep.DONE:
+        _log.warning(
+            "the key records are in PostgreSQL since the queues moved there and back, and the "
+            "configuration has no [database]: clients get outdated records. Write "
+            f"[database] into it again, or delete {settings.storage.move_path} if that is right"
+        )
+    if note is not None and note.under_way:
+        if note.target == kind:
+            return
+        if note.step is MoveStep.MOVING:
+            _log.warning(
+                "the queues were moving to the other engine when the configuration changed, and "
+                "it has some of the messages: `ciphermq engine move` brings them back",
+                moved=note.moved,
+            )
+            return
+    if settings.engine.addresses and has_cluster_extension():
+        await cluster_extension("engine.addresses").warn_of_stranded_messages(settings)
