@@ -127,8 +127,6 @@ from __future__ import annotations
 import re
 from typing import ClassVar, Literal
 
-from ciphermq._common.escaping import printable
-
 
 class CipherMQError(Exception):
     """The base class of CipherMQ's errors."""
@@ -668,4 +666,6 @@ def refusal(code: str, message: str) -> Refused:
     Returns:
         An instance of the class with that code, or of `Refused` for an unknown code.
     """
-    return REFUSALS.get(code, Refused)(printable(message))
+    # As `_common.escaping.printable` does; this module is the lowest layer and imports none.
+    escaped = "".join(each if each.isprintable() else repr(each)[1:-1] for each in message)
+    return REFUSALS.get(code, Refused)(escaped)

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import ciphermq
-from ciphermq import errors, sync, tables
+from ciphermq import errors, sync
 from ciphermq.testing import TemporaryBroker
 from docs.api_reference import Docstring
 
@@ -127,7 +127,10 @@ def test_inbox_and_outbox(bob: sync.Client, tmp_path: Path) -> None:
             raises(errors.StoreError, bob.drain, outbox)
 
 
+@pytest.mark.needs("tables")
 def test_tables(tmp_path: Path) -> None:
+    from ciphermq import tables
+
     path, sizes = tmp_path / "table", {"slots": 4096, "key_size": 2, "value_size": 1}
     raises(ValueError, tables.create_table, path, "linear", **sizes)
     raises(FileNotFoundError, tables.read_table, path)

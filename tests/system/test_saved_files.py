@@ -1,4 +1,4 @@
-"""Each file that people write or copy, as their editors save it: with a mark, with CRLF, with blank
+"""Each file that people write or copy, as their editors save it: with a BOM, with CRLF, with blank
 lines around it."""
 
 from __future__ import annotations
@@ -17,16 +17,13 @@ from ciphermq.crypto.keystore.pkcs11 import pin
 from ciphermq.crypto.pki.authority import load_request
 from ciphermq.errors import ConfigError, PinError
 from ciphermq.protocol.suites import Suite
-from ciphermq.proxy import config as proxy
-from ciphermq.proxy.migration import arguments
 from ciphermq.server.catalog.at_rest import AtRestKey
-from ciphermq.v1.keys import V1Key
 
 Save = Callable[[str], Path]
 
 _AS_SAVED: dict[str, Callable[[str], bytes]] = {
     "as it is": str.encode,
-    "with a mark": lambda text: text.encode("utf-8-sig"),
+    "with a BOM": lambda text: text.encode("utf-8-sig"),
     "by PowerShell": lambda text: text.replace("\n", "\r\n").encode("utf-16"),
     "with blank lines": lambda text: f"\n\r\n{text}\n\n".encode(),
 }
@@ -59,7 +56,10 @@ def test_an_at_rest_key(save: Save) -> None:
     assert AtRestKey.load(save(bytes(range(32)).hex() + "\n")).matches(key.check_value())
 
 
+@pytest.mark.needs("v1")
 def test_a_key_of_1x(save: Save) -> None:
+    from ciphermq.v1.keys import V1Key
+
     key = os.urandom(32)
     text = base64.b64encode(key).decode()
     assert V1Key.load(save(text)).public_key == V1Key(key).public_key
@@ -76,11 +76,17 @@ def test_an_identity_s_settings(save: Save) -> None:
     assert IdentitySettings.parse(save(text).read_bytes(), "it").name == "alice"
 
 
+@pytest.mark.needs("proxy")
 def test_a_proxy_s_configuration(save: Save) -> None:
+    from ciphermq.proxy import config as proxy
+
     assert proxy.load(save("[[listeners]]\nport = 5672\n")).listeners[0].port == 5672
 
 
+@pytest.mark.needs("proxy")
 def test_a_password_of_rabbitmq(save: Save) -> None:
+    from ciphermq.proxy.migration import arguments
+
     found = arguments.login("http://admin@localhost:15672", None, save("two words \n"), "")
     assert found.password == "two words "
 
@@ -90,9 +96,12 @@ def test_a_certificate_request(save: Save, tmp_path: Path) -> None:
     assert load_request(save(text).read_bytes()).is_signature_valid
 
 
+@pytest.mark.needs("proxy")
 def test_what_is_no_text_is_named_with_its_line(tmp_path: Path) -> None:
+    from ciphermq.proxy import config as proxy
+
     path = tmp_path / "saved"
     path.write_bytes("# one\n# grün\n".encode("latin-1"))
     path.chmod(0o600)
-    with pytest.raises(ConfigError, match="saved: line 2 is not UTF-8"):
+    with pytest.raises(ConfigError, match=r"saved: line 2\b.*UTF-8"):
         proxy.load(path)

@@ -21,7 +21,6 @@ from ciphermq.crypto.pki.authority import Authority, CaDirectory, key_beneath, l
 from ciphermq.crypto.pki.profiles import CRL_LIFETIME
 from ciphermq.crypto.pki.verify import ChainVerifier
 from ciphermq.errors import AuthorityError, CertificateError, PassphraseError, UsageError
-from ciphermq.v1 import certificates
 from support import odd_certificates as odd
 from support.odd_certificates import DAY_MS, NOW_MS
 
@@ -65,7 +64,10 @@ def test_two_authorities_are_not_taken_for_one_another(tmp_path: Path) -> None:
     assert made[0] != made[1]
 
 
+@pytest.mark.needs("v1")
 def test_one_from_elsewhere_is_adopted(tmp_path: Path) -> None:
+    from ciphermq.v1 import certificates
+
     certificates.make(tmp_path / "certs", ["bob"], hosts=["localhost"], now_ms=NOW_MS)
     files = tmp_path / "certs"
     certificate = x509.load_pem_x509_certificate((files / "ca.crt").read_bytes())
@@ -83,7 +85,10 @@ def test_one_from_elsewhere_is_adopted(tmp_path: Path) -> None:
         Authority.adopt(home, certificate, key, passphrase=None, now_ms=NOW_MS)
 
 
+@pytest.mark.needs("v1")
 def test_what_is_no_authority_is_not_adopted(tmp_path: Path) -> None:
+    from ciphermq.v1 import certificates
+
     certificates.make(tmp_path / "certs", [], hosts=["localhost"], now_ms=NOW_MS)
     files, home = tmp_path / "certs", tmp_path / "ca"
     certificate = x509.load_pem_x509_certificate((files / "server.crt").read_bytes())

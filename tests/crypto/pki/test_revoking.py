@@ -12,7 +12,6 @@ from cryptography.hazmat.primitives import serialization
 from ciphermq.crypto.pki import keyfile, revoke
 from ciphermq.crypto.pki.authority import Authority
 from ciphermq.errors import AuthorityError, CertificateError, UsageError
-from ciphermq.v1 import certificates
 from support import odd_certificates as odd
 from support.odd_certificates import DAY_MS, NOW_MS
 
@@ -95,7 +94,10 @@ def test_files_of_others_and_of_nobody(authority: Authority, tmp_path: Path) -> 
         revoke.find(authority, [str(authority.path / "ca.crt")])
 
 
+@pytest.mark.needs("v1")
 def test_an_adopted_authority_needs_the_file_or_an_unknown_serial(tmp_path: Path) -> None:
+    from ciphermq.v1 import certificates
+
     certificates.make(tmp_path / "certs", ["bob"], hosts=["localhost"], now_ms=NOW_MS)
     files = tmp_path / "certs"
     certificate = x509.load_pem_x509_certificate((files / "ca.crt").read_bytes())

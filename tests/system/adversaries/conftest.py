@@ -2,22 +2,17 @@
 
 from __future__ import annotations
 
-import secrets
-import shutil
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from ciphermq import deployment as real
 from ciphermq.client import Client, connect
 from support.adversary_kit import Join
 from support.broker import Broker, running_broker
-from support.cluster_kit import Cluster
 from support.deployment import Deployment, make_deployment
-from support.postgres import Postgres, required_binaries
 from support.softhsm import PIN, SoftHsm, make_softhsm
 
 
@@ -29,9 +24,7 @@ def template(tmp_path_factory: pytest.TempPathFactory) -> Deployment:
 
 @pytest.fixture
 def deployment(template: Deployment, tmp_path: Path) -> Deployment:
-    made = real.Deployment(tmp_path / "deployment")
-    shutil.copytree(template.home, made.home)
-    return Deployment(made, made.open_authority(None), template.suite)
+    return template.copy(tmp_path / "deployment")
 
 
 @pytest.fixture
@@ -80,23 +73,3 @@ async def mallory(join: Join) -> Client:
 def hsm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> SoftHsm:
     monkeypatch.setenv("CIPHERMQ_PIN", PIN)
     return make_softhsm(tmp_path / "hsm", monkeypatch)
-
-
-@pytest.fixture(scope="module")
-def postgres() -> Iterator[Postgres]:
-    with Postgres(required_binaries()) as running:
-        yield running
-
-
-@pytest.fixture
-async def cluster(deployment: Deployment, postgres: Postgres, blue: Any) -> AsyncIterator[Cluster]:
-    """A server on RabbitMQ and PostgreSQL. The test's module imports RabbitMQ's fixtures."""
-    database = f"test_{secrets.token_hex(8)}"
-    await postgres.execute(f"CREATE DATABASE {database}")
-    with blue.vhost() as vhost:
-        server = Cluster(deployment, vhost, postgres, database)
-        await server.start()
-        try:
-            yield server
-        finally:
-            await server.stop()

@@ -1,4 +1,4 @@
-"""Every "can't" in the tables of adversaries has a test in this folder, and every test a clause.
+"""Every "can't" in the tables of adversaries has a test in `FOLDERS`, and every test a clause.
 
 Clauses are separated by semicolons. A test is named ``test_cant_`` and the clause up to its first
 comma or bracket, so conditions and reasons can be reworded without a new name.
@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-HERE = Path(__file__).parent
-ROOT = HERE.parent.parent
+ROOT = Path(__file__).parents[3]
+FOLDERS = [ROOT / "tests" / part / "adversaries" for part in ("system", "cluster")]
 
 MODULES = {
     "SECURITY.md": {
@@ -57,8 +57,8 @@ def name_for(clause: str) -> str:
 
 
 def defined_in(module: str) -> set[str]:
-    path = HERE / f"{module}.py"
-    nodes = ast.parse(path.read_text()).body if path.exists() else []
+    paths = (path for folder in FOLDERS for path in folder.glob(f"{module}.py"))
+    nodes = (node for path in paths for node in ast.parse(path.read_text()).body)
     functions = (node for node in nodes if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef))
     return {node.name for node in functions if node.name.startswith("test_cant_")}
 

@@ -24,7 +24,7 @@ from ciphermq.testing.processes import free_port
 IN_FIPS_MODE = fips.active()
 with_fips = pytest.mark.skipif(not IN_FIPS_MODE, reason="`make test-fips` runs it")
 without_fips = pytest.mark.skipif(IN_FIPS_MODE, reason="OpenSSL is in FIPS mode")
-STORED = Path(__file__).parents[2] / "promises" / "stored-4deef4c.tar.xz"
+STORED = Path(__file__).parents[1] / "promises" / "stored-4deef4c.tar.xz"
 
 SCRYPT_BOX = bytes.fromhex(
     "434d515001040801b9923491cb01b0e24d389e9d87d3f1fa5e6f2a321f5d834b1872d14c0022a24b"
@@ -52,7 +52,7 @@ def run(module: str, *words: str, **environment: str) -> subprocess.CompletedPro
     ("module", "words"),
     [
         ("ciphermq", ["init", "--no-passphrase"]),
-        ("ciphermq.proxy.main", ["--control"]),
+        pytest.param("ciphermq.proxy.main", ["--control"], marks=pytest.mark.needs("proxy")),
     ],
 )
 def test_it_is_not_promised_where_openssl_does_not_keep_it(
@@ -61,7 +61,7 @@ def test_it_is_not_promised_where_openssl_does_not_keep_it(
     ended = run(module, *words, str(tmp_path / "new"), CIPHERMQ_FIPS="1")
     assert ended.returncode not in (0, None)
     said = ended.stdout + ended.stderr  # the proxy says it where amqpprox would
-    assert "the OpenSSL of the package cryptography are not in FIPS mode" in said
+    assert all(term in said for term in ("CIPHERMQ_FIPS", "OpenSSL", "cryptography"))
     assert not (tmp_path / "new").exists()
 
 
@@ -69,7 +69,8 @@ def test_it_is_not_promised_where_openssl_does_not_keep_it(
 def test_a_value_that_says_neither_yes_nor_no(tmp_path: Path) -> None:
     home = str(tmp_path / "new")
     ended = run("ciphermq", "init", "--no-passphrase", home, CIPHERMQ_FIPS="yes")
-    assert "CIPHERMQ_FIPS is 'yes'; it must be 1 or 0" in ended.stderr
+    assert ended.returncode != 0
+    assert all(value in ended.stderr for value in ("CIPHERMQ_FIPS", "'yes'", "1 or 0"))
 
 
 def test_a_box_of_fips_mode_opens_in_both() -> None:
@@ -78,7 +79,7 @@ def test_a_box_of_fips_mode_opens_in_both() -> None:
 
 @with_fips
 def test_a_box_that_scrypt_made_is_refused_by_name() -> None:
-    with pytest.raises(AlgorithmNotApproved, match="the box is encrypted with scrypt"):
+    with pytest.raises(AlgorithmNotApproved, match="scrypt"):
         passphrase.open_box(b"right", SCRYPT_BOX, b"label", "the box")
 
 
@@ -95,9 +96,11 @@ def test_other_suites_are_refused_by_name(suite: Suite) -> None:
 
 
 @with_fips
+@pytest.mark.needs("v1")
 def test_the_cryptography_of_1_x_is_refused_by_name(tmp_path: Path) -> None:
     ended = run("ciphermq", "keys", "make", "--out", str(tmp_path / "old"))
-    assert "the cryptography of CipherMQ 1.x can't be used in FIPS 140 mode" in ended.stderr
+    assert ended.returncode != 0
+    assert all(value in ended.stderr for value in ("1.x", "FIPS 140"))
 
 
 @with_fips

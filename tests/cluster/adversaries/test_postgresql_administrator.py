@@ -5,8 +5,6 @@ The tests also give this adversary the servers' at-rest key, so that the clients
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
-
 import pytest
 
 from ciphermq._common.clock import now_ms
@@ -20,20 +18,10 @@ from ciphermq.errors import (
 )
 from support.adversary_kit import FROM_ALICE, SECRET, Impostor, key_record, received, shows
 from support.cluster_kit import Cluster
-from support.rabbitmq import blue, rabbitmq, rabbitmq_shared
 from support.retries import without_retries
 from support.sealing import MemoryAuthority
 
-__all__ = ["blue", "rabbitmq", "rabbitmq_shared"]
-
 _VERSION = 2**62
-
-
-@pytest.fixture
-async def bob(cluster: Cluster) -> AsyncIterator[Client]:
-    async with cluster.client("bob") as client:
-        await client.register_key()
-        yield client
 
 
 async def store_as_bobs(cluster: Cluster, record: bytes) -> None:

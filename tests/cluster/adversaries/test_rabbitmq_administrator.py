@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import base64
 import json
-from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
@@ -29,17 +28,7 @@ from support.adversary_kit import (
     shows,
 )
 from support.cluster_kit import Cluster
-from support.rabbitmq import blue, rabbitmq, rabbitmq_shared
 from support.sealing import MemoryAuthority
-
-__all__ = ["blue", "rabbitmq", "rabbitmq_shared"]
-
-
-@pytest.fixture
-async def bob(cluster: Cluster) -> AsyncIterator[Client]:
-    async with cluster.client("bob") as client:
-        await client.register_key()
-        yield client
 
 
 @pytest.fixture
