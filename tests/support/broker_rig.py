@@ -14,6 +14,7 @@ from ciphermq.protocol.suites import Suite
 from ciphermq.protocol.topology import QueueInfo, QueueSpec
 from ciphermq.server.broker import Broker, BrokerLimits
 from ciphermq.server.broker.checkpoint import Collector, SavedState, restore, unpack_batches
+from ciphermq.server.broker.message_kinds import foreign_kind
 from ciphermq.server.broker.pages import PagingOptions, unpack_rows
 from ciphermq.server.broker.queues import PageRef, StoredBatch, Unacked
 from ciphermq.server.broker.records import RecordKind, decode_copy
@@ -313,7 +314,7 @@ class Rig:
             now=self.now,
             instance=instance,
             shares=shares,
-            v1=v1,
+            kind=foreign_kind() if v1 else None,
         )
         return consumer.number, connection
 
@@ -329,7 +330,11 @@ class Rig:
         self, connection: Connection, queue: str = "q", *, messages: int = 1, v1: bool = False
     ) -> list[Unacked]:
         return self.broker.assignment.fetch(
-            queue, owner=connection, messages=messages, now=self.now, v1=v1
+            queue,
+            owner=connection,
+            messages=messages,
+            now=self.now,
+            kind=foreign_kind() if v1 else None,
         )
 
     def ack(self, held: Unacked, *indices: int) -> None:

@@ -560,6 +560,7 @@ class EngineConformance:
 
     # --- clients of 1.x -----------------------------------------------------------------------
 
+    @pytest.mark.needs("v1")
     async def test_clients_of_1x_get_only_what_they_can_read(self, engine: Engine) -> None:
         old, sealed = [v1_message(f"m-{number}") for number in range(2)], batch()
         await publish(engine, sealed, *old)
@@ -570,6 +571,7 @@ class EngineConformance:
         _, other = await consume(engine, client="s")
         await until(lambda: other.ids() == [sealed.header.batch_id], "the rest, at a newer client")
 
+    @pytest.mark.needs("v1")
     async def test_a_message_of_1x_comes_again_on_request(self, engine: Engine) -> None:
         sent = v1_message("m")
         await publish(engine, sent)
@@ -640,6 +642,7 @@ class EngineConformance:
 
     # --- lasting ------------------------------------------------------------------------------
 
+    @pytest.mark.needs("v1")
     async def test_a_repeat_of_1x_is_recognised_after_a_restart(
         self, engine: Engine, make: Make
     ) -> None:

@@ -16,11 +16,11 @@ from ciphermq.protocol import payload as naming
 from ciphermq.protocol.envelope import Header, ReceiverRef
 from ciphermq.protocol.suites import Suite
 from ciphermq.protocol.topology import QueueSpec
+from ciphermq.server.broker.message_kinds import foreign_kind
 from ciphermq.server.broker.pages import PagingOptions
 from ciphermq.server.engine.clock import BrokerClock
 from ciphermq.server.engine.embedded import EmbeddedOptions, StoreOptions
 from ciphermq.server.engine.interface import Delivery, Engine, Published, PublishRequest
-from ciphermq.v1 import message as v1
 
 SMALL = EmbeddedOptions(
     store=StoreOptions(reserve=2**20), paging=PagingOptions(resident=64, page=32), checkpoint=500
@@ -163,7 +163,9 @@ async def publish_at_last(engine: Engine, request: PublishRequest) -> None:
 
 
 def v1_message(message_id: str, key: str = "q", *, nonce: str = "AAAA") -> PublishRequest:
-    """A message of CipherMQ 1.x, from a client of that name."""
+    """A message of CipherMQ 1.x, from a client of that name. It needs the extension."""
+    from ciphermq.v1 import message as v1
+
     members = {
         "message_id": message_id,
         "receiver_client_id": "r",
@@ -232,7 +234,12 @@ async def consume(
 ) -> tuple[int, Consumer]:
     consumer = Consumer()
     number = await engine.consume(
-        queue, client=client, name=name, credit=credit, sink=consumer, v1=v1
+        queue,
+        client=client,
+        name=name,
+        credit=credit,
+        sink=consumer,
+        kind=foreign_kind() if v1 else None,
     )
     return number, consumer
 

@@ -8,6 +8,7 @@ import pytest
 from ciphermq.errors import AccessRefused, NotFound
 from ciphermq.protocol.v1_format import internal_id
 from ciphermq.server.broker.queues import Unacked
+from ciphermq.v1.server.message_kind import V1_MESSAGES
 from support.broker_rig import Connection, Rig, header
 
 
@@ -28,13 +29,13 @@ def consume_v1(rig: Rig, credit: int = 100) -> tuple[int, Connection]:
         credit=credit,
         sink=connection,
         now=rig.now,
-        v1=True,
+        kind=V1_MESSAGES,
     )
     return consumer.number, connection
 
 
 def kinds(deliveries: list[Unacked]) -> str:
-    return "".join("x" if held.entry.batch.v1 else "s" for held in deliveries)
+    return "".join("x" if held.entry.batch.foreign else "s" for held in deliveries)
 
 
 @pytest.fixture
@@ -77,7 +78,7 @@ def test_both_kinds_of_consumer_take_turns_at_1x_messages(rig: Rig) -> None:
     mix(rig, "xxxxss")
     given = rig.deliveries()
     assert len(given) == 6
-    takers = [held.consumer.number for held in given if held.consumer and held.entry.batch.v1]
+    takers = [held.consumer.number for held in given if held.consumer and held.entry.batch.foreign]
     assert takers.count(both) == 2
     assert all(held.consumer and held.consumer.number == both for held in given[4:])
 
@@ -111,7 +112,9 @@ def test_no_time_out(rig: Rig) -> None:
 def test_a_fetch_of_1x(rig: Rig) -> None:
     mix(rig, "sx")
     connection = Connection()
-    found = rig.broker.assignment.fetch("q", owner=connection, messages=5, now=rig.now, v1=True)
+    found = rig.broker.assignment.fetch(
+        "q", owner=connection, messages=5, now=rig.now, kind=V1_MESSAGES
+    )
     assert kinds(found) == "x"
     rig.advance(100_000)
     assert found[0].bits

@@ -21,6 +21,7 @@ from hypothesis.stateful import (
 from ciphermq.errors import AccessRefused, BadRequest, NotFound, QueueFull, Unroutable
 from ciphermq.protocol.topology import Binding, ExchangeSpec, ExchangeType, QueueSpec
 from ciphermq.server.broker.broker import Accepted
+from ciphermq.server.broker.message_kinds import has_foreign_kind
 from ciphermq.server.broker.pages import PagingOptions
 from ciphermq.server.broker.queues import Unacked
 from ciphermq.server.broker.records import RecordKind, decode_copy
@@ -41,6 +42,8 @@ SPECS = {
 QUEUES = st.sampled_from(list(SPECS))
 GRAVES = ["dead.plain", "dead.fussy", "dead.graves", "graves"]
 SUBSETS = st.integers(1, 0b11111)
+V1 = st.booleans() if has_foreign_kind() else st.just(False)
+"""Messages and consumers of 1.x take part wherever that extension is installed."""
 SELDOM = st.integers(0, 4).map(lambda number: number == 0)
 
 
@@ -129,7 +132,7 @@ class BrokerMachine(RuleBasedStateMachine):
         self.sync()
         # Most runs never draw all of what it takes to have something to lose.
         self.steady = Connection()
-        for v1 in (False, True) * 3:
+        for v1 in (False, has_foreign_kind()) * 3:
             self.offer("", 1, 0, 1, v1=v1)
             self.hire(self.steady, "plain", 3, v1=v1)
         self.sync()
@@ -141,7 +144,7 @@ class BrokerMachine(RuleBasedStateMachine):
         count=st.integers(1, 5),
         ttl_s=st.one_of(st.just(0), st.integers(1, 20)),
         repeat=st.integers(0, 9),
-        v1=st.booleans(),
+        v1=V1,
     )
     def publish(self, queue: str, count: int, ttl_s: int, repeat: int, v1: bool) -> None:
         """Something new, or something again."""
@@ -270,7 +273,7 @@ class BrokerMachine(RuleBasedStateMachine):
         queue=QUEUES,
         credit=st.integers(0, 20),
         dead=SELDOM,
-        v1=st.booleans(),
+        v1=V1,
     )
     def consume(
         self, connection: Connection, queue: str, credit: int, dead: bool, v1: bool
@@ -329,7 +332,7 @@ class BrokerMachine(RuleBasedStateMachine):
         queue=QUEUES,
         dead=SELDOM,
         messages=st.integers(1, 6),
-        v1=st.booleans(),
+        v1=V1,
     )
     def fetch(
         self, connection: Connection, queue: str, dead: bool, messages: int, v1: bool
@@ -384,7 +387,7 @@ class BrokerMachine(RuleBasedStateMachine):
         if group.mixed:  # the first, and those with its reason
             bits &= held.bits | bits & -bits
         assert held.bits == bits
-        assert group.v1 == held.entry.batch.v1
+        assert group.v1 == held.entry.batch.foreign
         assert group.number == number(held.entry.batch.batch_id)
         ready = [message for index, message in group.messages.items() if bits >> index & 1]
         assert held.redeliveries == max(message.given for message in ready)

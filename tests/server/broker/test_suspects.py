@@ -119,6 +119,7 @@ def test_what_is_behind_goes_on_while_a_suspect_is_looked_at() -> None:
     assert numbers(others) == [2, 3, 4]
 
 
+@pytest.mark.needs("v1")
 def test_only_consumers_of_v1_are_given_messages_behind_a_suspect_that_must_wait() -> None:
     rig = Rig()
     rig.queue()

@@ -106,6 +106,7 @@ async def test_the_end_of_a_consumer_writes_its_acks(
     await asyncio.wait_for(ack, 60)
 
 
+@pytest.mark.needs("v1")
 async def test_an_ack_of_1x_is_written_at_once(
     running: Open, monkeypatch: pytest.MonkeyPatch
 ) -> None:

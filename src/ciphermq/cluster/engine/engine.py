@@ -75,6 +75,7 @@ from ciphermq.protocol.payload import parse_queue
 from ciphermq.protocol.topology import Binding, ExchangeSpec, QueueInfo, QueueSpec
 from ciphermq.server.broker import Broker, BrokerLimits
 from ciphermq.server.broker.dead_letters import DeadLetterGuard, RedriveCheck
+from ciphermq.server.broker.message_kinds import MessageKind
 from ciphermq.server.broker.queues import Queue, QueueEntry
 from ciphermq.server.broker.records import DedupRecord
 from ciphermq.server.engine.arrivals import Arrivals
@@ -635,7 +636,7 @@ class RabbitEngine:
         sink: EngineSink,
         instance: str = "",
         shares: bool = False,
-        v1: bool = False,
+        kind: MessageKind | None = None,
     ) -> int:
         """Start a consumer, which replaces an older one of the same client and name."""
         reader = await self._reader(queue, client)
@@ -647,7 +648,7 @@ class RabbitEngine:
             sink=sink,
             instance=instance,
             shares=shares,
-            v1=v1,
+            kind=kind,
         )
         reader.adjust()
         return number
@@ -682,14 +683,20 @@ class RabbitEngine:
                 reader.leave_soon()
 
     async def fetch(
-        self, queue: str, *, client: str, owner: object, messages: int, v1: bool = False
+        self,
+        queue: str,
+        *,
+        client: str,
+        owner: object,
+        messages: int,
+        kind: MessageKind | None = None,
     ) -> list[Delivery]:
         """Deliver the oldest batches until they hold `messages` or none is left."""
         await self._with_dead_letters(queue)
         reader = await self._reader(queue, client)
         found: list[Delivery] = []
         while messages > 0:
-            got = await self._dispatch.fetch(reader.key, owner=owner, messages=messages, v1=v1)
+            got = await self._dispatch.fetch(reader.key, owner=owner, messages=messages, kind=kind)
             messages -= sum(each.live.bit_count() for each in got)
             found += got
             try:

@@ -310,10 +310,10 @@ class QueueReader:
         # A client may grant credit before it acknowledges, as one with an Inbox does.
         credit = sum(max(each.most_credit, each.credit + len(each.held)) for each in consumers)
         waiting = len(self.queue.parked) + (0 if self.order is None else len(self.order))
-        if consumers.only_v1:
+        if consumers.only_foreign:
             # What they have had before costs them no credit, and they can't take sealed messages.
             credit = sum(consumer.credit + len(consumer.held) for consumer in consumers)
-            waiting += self.queue.messages - self.queue.v1_messages
+            waiting += self.queue.messages - self.queue.foreign_messages
             credit, most = 1 << credit.bit_length(), 4 * V1_WINDOW
         if credit and waiting:
             # What waits for another try must not keep the others away.

@@ -29,10 +29,10 @@ async def share_sealed(
     while True:
         await asyncio.sleep(_EVERY)
         for reader in readers:
-            if not reader.queue.consumers.only_v1:
+            if not reader.queue.consumers.only_foreign:
                 continue
             reader.adjust()  # more may come now, so that these messages hold up no others
-            if reader.queue.messages > reader.queue.v1_messages and others_read(reader):
+            if reader.queue.messages > reader.queue.foreign_messages and others_read(reader):
                 try:
                     await return_sealed(reader)
                 except (Refused, *FAILURES) as error:

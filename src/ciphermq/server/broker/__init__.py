@@ -10,6 +10,7 @@ replay.
 `topology`        declaring, binding and deleting queues and exchanges
 `exchanges`       which queues a routing key is routed to
 `queues`          queues, batches, entries and consumers
+`message_kinds`   the seam for messages that are no sealed batches
 `ready`           the order of a queue's ready entries
 `rotation`        round-robin over a queue's consumers
 `assignment`      which messages go to which consumer, and how a batch is shared out

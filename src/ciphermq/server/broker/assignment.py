@@ -26,6 +26,7 @@ from ciphermq.protocol import bitmap
 from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.server.broker.dead_letters import DeadLetters
 from ciphermq.server.broker.merging import first_reason, merge_siblings
+from ciphermq.server.broker.message_kinds import MessageKind
 from ciphermq.server.broker.queues import (
     CRASHES_BEFORE_ISOLATION,
     Consumer,
@@ -74,52 +75,58 @@ class Assignment:
         state = self._state
         entry = self._oldest(queue, now, _SOME)
         consumer = None if entry is None else self._next_consumer(entry)
-        v1 = entry is not None and consumer is None and not entry.batch.v1
-        if v1:
-            # No consumer takes the oldest message, which is sealed. A 1.x consumer may take a later
-            # one.
-            entry = self._oldest(queue, now, _SOME, v1=True) if queue.consumers.waits else None
-            consumer = None if entry is None else self._next_consumer(entry, only_v1=True)
+        only_foreign = entry is not None and consumer is None and not entry.batch.foreign
+        if only_foreign:
+            # No consumer takes the oldest message, which is sealed. Try the oldest foreign one.
+            entry = (
+                self._oldest(queue, now, _SOME, only_foreign=True)
+                if queue.consumers.waits
+                else None
+            )
+            consumer = None if entry is None else self._next_consumer(entry, only_foreign=True)
         if entry is None or consumer is None:
-            nothing_left = queue.head(state.durable, v1=v1) is None
+            nothing_left = queue.head(state.durable, only_foreign=only_foreign) is None
             if entry is not None or nothing_left or not queue.consumers.waits:
                 state.busy.pop(queue, None)
             return None
-        held = self._give(entry, consumer.sink.owner, consumer, now, untimed=consumer.v1)
-        if not (consumer.v1 and held.redelivered):
+        held = self._give(entry, consumer.sink.owner, consumer, now, untimed=consumer.untimed)
+        if not (consumer.free_redeliveries and held.redelivered):
             consumer.credit -= held.bits.bit_count()
         if queue.messages == queue.unacked + queue.parked_messages:
             state.busy.pop(queue, None)  # that was all
         return held
 
-    def _next_consumer(self, entry: QueueEntry, *, only_v1: bool = False) -> Consumer | None:
+    def _next_consumer(self, entry: QueueEntry, *, only_foreign: bool = False) -> Consumer | None:
         """Return the next consumer that may have this entry beside its unacked messages.
 
-        `only_v1`: older sealed messages are waiting. Only consumers of 1.x, which can't take those,
-        may have the entry, so that it doesn't overtake them for the others.
+        `only_foreign`: older sealed messages are waiting. Only consumers that can't take those may
+        have the entry, so that it doesn't overtake them for the others.
         """
         suspects, deliveries = bool(_suspects(entry)), self._state.deliveries
 
         def eligible(consumer: Consumer) -> bool:
-            if consumer.watched or (only_v1 and not consumer.v1):
+            if consumer.watched or (only_foreign and not consumer.foreign):
                 return False
             return not (suspects and deliveries.watching(consumer.sink.owner))
 
-        return entry.queue.consumers.next(v1=entry.batch.v1, eligible=eligible)
+        return entry.queue.consumers.next(foreign=entry.batch.foreign, eligible=eligible)
 
     def fetch(
-        self, name: str, *, owner: object, messages: int, now: int, v1: bool = False
+        self, name: str, *, owner: object, messages: int, now: int, kind: MessageKind | None = None
     ) -> list[Unacked]:
         """Deliver the oldest batches to the owner, until it has `messages` or none is left.
 
-        `v1`: only messages of 1.x, and without an ack time-out.
+        `kind`: deliver only foreign messages, as this kind prescribes.
         """
         queue, deliveries = self._state.queue(name), self._state.deliveries
+        only_foreign = kind is not None
+        untimed = kind is not None and not kind.has_ack_timeout
         found: list[Unacked] = []
-        while messages > 0 and (entry := self._oldest(queue, now, _MANY, v1=v1)) is not None:
-            if _suspects(entry) and deliveries.watching(owner):
+        while messages > 0:
+            entry = self._oldest(queue, now, _MANY, only_foreign=only_foreign)
+            if entry is None or (_suspects(entry) and deliveries.watching(owner)):
                 break
-            held = self._give(entry, owner, None, now, untimed=v1)
+            held = self._give(entry, owner, None, now, untimed=untimed)
             messages -= held.bits.bit_count()
             found.append(held)
         return found
@@ -161,7 +168,9 @@ class Assignment:
             suspects=suspects != 0,
         )
 
-    def _oldest(self, queue: Queue, now: int, most: int, *, v1: bool = False) -> QueueEntry | None:
+    def _oldest(
+        self, queue: Queue, now: int, most: int, *, only_foreign: bool = False
+    ) -> QueueEntry | None:
         """Return the next entry to deliver, dead-lettering expired ones on the way.
 
         So an expired message is never delivered, however late its timer is. Returns None also after
@@ -169,7 +178,7 @@ class Assignment:
         """
         durable, times = self._state.durable, self._state.times
         for _ in range(most):
-            entry = queue.head(durable, v1=v1)
+            entry = queue.head(durable, only_foreign=only_foreign)
             if entry is None or not (at_ms := entry.expires_ms) or at_ms > times.of_expiry(now):
                 return entry
             self._dead_letters.expire(entry, now)

@@ -26,6 +26,7 @@ from ciphermq.protocol.envelope import Header
 from ciphermq.server.broker.assignment import Assignment
 from ciphermq.server.broker.dead_letters import DeadLetters
 from ciphermq.server.broker.merging import merge_siblings
+from ciphermq.server.broker.message_kinds import MessageKind
 from ciphermq.server.broker.queues import (
     FULL,
     Consumer,
@@ -270,7 +271,7 @@ class Broker:
         now: int,
         instance: str = "",
         shares: bool = False,
-        v1: bool = False,
+        kind: MessageKind | None = None,
     ) -> tuple[Consumer, list[Consumer]]:
         """Add a consumer; return it and the consumers that it supersedes.
 
@@ -278,7 +279,7 @@ class Broker:
         ready before it gets any. A consumer without a name supersedes none.
 
         `instance`: the same on all connections of one receiver, see `Retries.back`.
-        `v1`: the consumer speaks 1.x, see `Consumer.v1`.
+        `kind`: the consumer takes only foreign messages, as this kind prescribes.
         """
         queue = self.state.queue(name)
         ghosts = [
@@ -289,7 +290,7 @@ class Broker:
         for ghost in ghosts:
             self._end(ghost, now)
         consumer = self.state.deliveries.add_consumer(
-            queue, client, consumer_name, sink, instance=instance, v1=v1
+            queue, client, consumer_name, sink, instance=instance, kind=kind
         )
         self._retries.back(consumer)
         consumer.shares = shares
@@ -356,12 +357,12 @@ class Broker:
             self._retries.returned(held, now, given=False)
 
     def requeue(self, client: str, batch_id: bytes, now: int) -> None:
-        """Deliver the client's unacked 1.x message again.
+        """Deliver the client's unacked foreign message again.
 
         Raises `NotFound` if no queue holds it, `AccessRefused` if it belongs to another client.
         """
         state = self.state
-        batch = state.v1.find(client, int.from_bytes(batch_id, "big"))
+        batch = state.foreign_index.find(client, int.from_bytes(batch_id, "big"))
         for entry in batch.all_entries():
             for held in [each for each in entry.queue.held.values() if each.entry is entry]:
                 self._retries.returned(held, now)
@@ -694,10 +695,12 @@ class Broker:
             "messages": sum(queue.messages for queue in queues) - pieces,
             "messages_unacked": sum(queue.unacked for queue in queues),
             "messages_delayed": sum(queue.delayed for queue in queues),
-            "messages_onex": sum(queue.v1_messages for queue in queues),
-            # Sealed messages in queues whose consumers all speak 1.x.
+            "messages_onex": sum(queue.foreign_messages for queue in queues),
+            # Sealed messages in queues whose consumers all take only foreign ones.
             "messages_nobody_takes": sum(
-                queue.messages - queue.v1_messages for queue in queues if queue.consumers.only_v1
+                queue.messages - queue.foreign_messages
+                for queue in queues
+                if queue.consumers.only_foreign
             ),
             "batches": len(state.batches) + (state.pager.batches if state.pager is not None else 0),
             "dedup_entries": state.dedup.entries,

@@ -14,6 +14,7 @@ from typing import Final
 from ciphermq._common import limits
 from ciphermq.errors import AccessRefused, BadRequest
 from ciphermq.protocol.bitmap import Bitmap
+from ciphermq.server.broker.message_kinds import MessageKind
 from ciphermq.server.broker.queues import Consumer, ConsumerSink, Queue, QueueEntry, Unacked
 from ciphermq.server.broker.timers import TimerWheel
 
@@ -86,13 +87,22 @@ class Deliveries:
         sink: ConsumerSink,
         *,
         instance: str = "",
-        v1: bool = False,
+        kind: MessageKind | None = None,
     ) -> Consumer:
         """Add a consumer with a new number and no credit."""
         self._last_consumer += 1
         consumer = Consumer(
-            self._last_consumer, queue, client, name, sink, instance=instance, v1=v1
+            self._last_consumer,
+            queue,
+            client,
+            name,
+            sink,
+            instance=instance,
+            foreign=kind is not None,
         )
+        if kind is not None:
+            consumer.untimed = not kind.has_ack_timeout
+            consumer.free_redeliveries = not kind.redelivery_takes_credit
         self.consumers[consumer.number] = consumer
         self._connection(sink.owner).consumers[consumer.number] = consumer
         queue.consumers.add(consumer)

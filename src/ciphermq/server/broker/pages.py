@@ -191,7 +191,7 @@ class Pager:
             and entry.pos == batch.seq
             and batch.facts >= PLACED
             and entry.queue.sealed.pageable
-            and not batch.v1
+            and not batch.foreign
             and not (self._payloads and self._payloads.announces(batch.sender, batch.id))
         )
 

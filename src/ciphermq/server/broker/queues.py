@@ -1,7 +1,7 @@
 """Queues, and the objects that refer to each other in them: batches, entries, pages, consumers.
 
-Sealed batches and messages of CipherMQ 1.x have a `ReadyQueue` each, since some consumers take only
-1.x messages. For all other consumers, the older of both heads is next.
+Sealed batches and foreign messages (see `message_kinds`) have a `ReadyQueue` each, since some
+consumers take only foreign ones. All other consumers get the older of both heads next.
 """
 
 from __future__ import annotations
@@ -41,8 +41,8 @@ class Queue:
         """Whether it is a ``dead.<queue>``: no message in it expires or is dead-lettered again."""
         self.messages = 0
         """All live messages: ready, parked, unacked or not yet durable."""
-        self.v1_messages = 0
-        """How many of `messages` are of CipherMQ 1.x."""
+        self.foreign_messages = 0
+        """How many of `messages` are foreign."""
         self.unacked = 0
         """Messages that were delivered and not settled."""
         self.batches = 0
@@ -67,7 +67,7 @@ class Queue:
         """How many of the parked messages were sent with a delay and are not due yet."""
         self.sealed: ReadyQueue[QueueEntry, QueuePage] = ReadyQueue()
         """The sealed batches that are ready. Only they can be in pages."""
-        self._v1: ReadyQueue[QueueEntry, QueuePage] = ReadyQueue()
+        self._foreign: ReadyQueue[QueueEntry, QueuePage] = ReadyQueue()
 
     @property
     def info(self) -> QueueInfo:
@@ -79,7 +79,7 @@ class Queue:
             batches=self.batches,
             bytes=self.bytes,
             consumers=len(self.consumers),
-            messages_onex=self.v1_messages,
+            messages_onex=self.foreign_messages,
             oldest_ms=self._oldest_ms(),
             received=self.received,
             given=self.given,
@@ -91,7 +91,7 @@ class Queue:
         """Return when the first ready entry came into the queue; 0 if there is none."""
         if self.messages == self.unacked:
             return 0
-        found = [since for line in (self.sealed, self._v1) if (since := line.oldest_ms())]
+        found = [since for line in (self.sealed, self._foreign) if (since := line.oldest_ms())]
         return min(found, default=0)
 
     def check_room(self, messages: int, size: int) -> None:
@@ -132,7 +132,7 @@ class Queue:
 
     def append(self, entry: QueueEntry) -> None:
         """Add a new entry at the end."""
-        ready = self._v1 if entry.batch.v1 else self.sealed
+        ready = self._foreign if entry.batch.foreign else self.sealed
         ready.newest.append(entry)
         self.count_in(entry)
 
@@ -140,8 +140,8 @@ class Queue:
         """Count a new entry, without making it ready."""
         messages = entry.live.bit_count()
         self.messages += messages
-        if entry.batch.v1:
-            self.v1_messages += messages
+        if entry.batch.foreign:
+            self.foreign_messages += messages
         seq = entry.batch.seq
         if entry.pos != seq and self.holds(entry.batch, besides=entry):
             self.siblings[seq] = self.siblings.get(seq, 0) + 1
@@ -175,8 +175,8 @@ class Queue:
         entry.held &= ~bits
         messages = bits.bit_count()
         self.messages -= messages
-        if entry.batch.v1:
-            self.v1_messages -= messages
+        if entry.batch.foreign:
+            self.foreign_messages -= messages
         if entry.live:
             return False
         if self.siblings and (further := self.siblings.pop(entry.batch.seq, 0)):
@@ -199,7 +199,7 @@ class Queue:
         self._ready_queue(entry).note_stale()
 
     def _ready_queue(self, entry: QueueEntry) -> ReadyQueue[QueueEntry, QueuePage]:
-        return self._v1 if entry.batch.v1 else self.sealed
+        return self._foreign if entry.batch.foreign else self.sealed
 
     def put_back(self, entry: QueueEntry, bits: Bitmap) -> None:
         """Make these messages ready again, in their old place."""
@@ -252,13 +252,13 @@ class Queue:
 
     # --- in order -----------------------------------------------------------------------------
 
-    def head(self, durable: int, *, v1: bool = False) -> QueueEntry | None:
+    def head(self, durable: int, *, only_foreign: bool = False) -> QueueEntry | None:
         """Return the oldest durable entry with ready messages, without removing it.
 
-        With `v1`, only entries of CipherMQ 1.x count.
+        With `only_foreign`, sealed batches are ignored.
         """
-        first = self._v1.head()
-        if not v1:
+        first = self._foreign.head()
+        if not only_foreign:
             sealed = self.sealed.head()
             if first is None or (sealed is not None and sealed.pos < first.pos):
                 first = sealed
@@ -273,8 +273,8 @@ class Queue:
     def ready_entries(self) -> Iterator[QueueEntry]:
         """Iterate over entries with ready messages: oldest first, then the redelivered ones."""
         seen = set()
-        fresh = heapq.merge(self.sealed.fresh, self._v1.fresh, key=lambda entry: entry.pos)
-        for entry in chain(fresh, self.sealed.returned, self._v1.returned):
+        fresh = heapq.merge(self.sealed.fresh, self._foreign.fresh, key=lambda entry: entry.pos)
+        for entry in chain(fresh, self.sealed.returned, self._foreign.returned):
             if entry.ready and entry.pos not in seen:
                 seen.add(entry.pos)
                 yield entry
@@ -288,7 +288,9 @@ class Queue:
 
     def _oldest_in_memory(self, most: int) -> list[QueueEntry]:
         found: dict[QueueEntry, None] = {}
-        for entry in heapq.merge(self.sealed.fresh, self._v1.fresh, key=lambda entry: entry.pos):
+        for entry in heapq.merge(
+            self.sealed.fresh, self._foreign.fresh, key=lambda entry: entry.pos
+        ):
             if len(found) >= most:
                 break
             if entry.live:
@@ -298,13 +300,13 @@ class Queue:
 
     def entries(self) -> list[QueueEntry]:
         """Return all entries that are in memory, in no particular order."""
-        everywhere = chain(self.sealed.fresh, self._v1.fresh, self._not_fresh())
+        everywhere = chain(self.sealed.fresh, self._foreign.fresh, self._not_fresh())
         return list(dict.fromkeys(entry for entry in everywhere if entry.live))
 
     def _not_fresh(self) -> Iterator[QueueEntry]:
         return chain(
             self.sealed.returned,
-            self._v1.returned,
+            self._foreign.returned,
             self.parked,
             (held.entry for held in self.held.values()),
         )
@@ -315,8 +317,8 @@ class Queue:
 
     def restore(self, entries: list[QueueEntry]) -> None:
         """Set the ready entries, after a replay."""
-        self.sealed.restore([entry for entry in entries if not entry.batch.v1])
-        self._v1.restore([entry for entry in entries if entry.batch.v1])
+        self.sealed.restore([entry for entry in entries if not entry.batch.foreign])
+        self._foreign.restore([entry for entry in entries if entry.batch.foreign])
 
 
 PageRef = tuple[int, int, int, int]
@@ -445,10 +447,10 @@ SIZE: Final = (1 << _SIZE_BITS) - 1
 PLACE_SHIFT: Final = SIZE_SHIFT + _SIZE_BITS
 PLACED: Final = 1 << PLACE_SHIFT
 """The lowest `StoredBatch.facts` with a place."""
-_VERSION_SHIFT: Final = 76
+VERSION_SHIFT: Final = 76
 """The position of the version in a UUID (RFC 9562 section 4.2)."""
-_V1_VERSION: Final = 8
-"""The UUID version of `ciphermq.protocol.v1_format.internal_id`; a batch id has version 7."""
+FOREIGN_VERSION: Final = 8
+"""The UUID version of a foreign message's id; a sealed batch's id has version 7."""
 
 
 class StoredBatch(msgspec.Struct, gc=False, eq=False, weakref=False):
@@ -472,9 +474,9 @@ class StoredBatch(msgspec.Struct, gc=False, eq=False, weakref=False):
         return self.id.to_bytes(16, "big")
 
     @property
-    def v1(self) -> bool:
-        """Whether it is a message of CipherMQ 1.x; its id tells, see `ciphermq.v1.message`."""
-        return self.id >> _VERSION_SHIFT & 0xF == _V1_VERSION
+    def foreign(self) -> bool:
+        """Whether it is no sealed batch, but a message of an extension's kind."""
+        return self.id >> VERSION_SHIFT & 0xF == FOREIGN_VERSION
 
     @property
     def published_ms(self) -> int:
@@ -663,6 +665,8 @@ class Consumer:
         "ack_timeout_ms",
         "client",
         "credit",
+        "foreign",
+        "free_redeliveries",
         "heard_ms",
         "held",
         "instance",
@@ -674,7 +678,7 @@ class Consumer:
         "shares",
         "sink",
         "stalled_tag",
-        "v1",
+        "untimed",
         "waiting",
         "watched",
     )
@@ -688,7 +692,7 @@ class Consumer:
         sink: ConsumerSink,
         *,
         instance: str = "",
-        v1: bool = False,
+        foreign: bool = False,
     ) -> None:
         self.number = number
         self.queue = queue
@@ -697,9 +701,12 @@ class Consumer:
         self.instance = instance
         """Identifies a receiver: the same on all of its connections. Empty if unknown."""
         self.sink = sink
-        self.v1 = v1
-        """Whether the consumer speaks 1.x. It takes only 1.x messages and has no ack time-out.
-        Redeliveries cost it no credit, since a 1.x client doesn't ack what it has seen before."""
+        self.foreign = foreign
+        """Whether it takes only foreign messages."""
+        self.untimed = False
+        """Whether its deliveries have no ack timeout."""
+        self.free_redeliveries = False
+        """Whether redeliveries cost it no credit."""
         self.ack_timeout_ms = queue.spec.ack_timeout_ms
         """The longest that the queue has had since the consumer began; 0: none. Its client was
         told the first one, and renews its deliveries too seldom for a shorter one."""

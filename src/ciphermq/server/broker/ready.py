@@ -57,7 +57,7 @@ P = TypeVar("P", bound=OrderedPage)
 
 
 class ReadyQueue(Generic[E, P]):
-    """A queue's ready entries, either the sealed ones or those of 1.x."""
+    """A queue's ready entries, either the sealed ones or the foreign ones."""
 
     def __init__(self) -> None:
         self._fresh: deque[E] = deque()

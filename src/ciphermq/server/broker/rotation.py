@@ -3,7 +3,7 @@
 A consumer that has no credit or whose connection is full leaves the rotation until it can take
 more, so a thousand idle consumers don't slow down a busy one.
 
-Consumers that take only messages of CipherMQ 1.x have a rotation of their own, so that the search
+Consumers that take only foreign messages have a rotation of their own, so that the search
 for a consumer of a sealed batch need not skip them.
 """
 
@@ -18,7 +18,7 @@ class RotationMember(Protocol):
     """What the rotation needs of a `Consumer`."""
 
     number: int
-    v1: bool
+    foreign: bool
     waiting: bool
 
     @property
@@ -34,9 +34,9 @@ class ConsumerRotation(Generic[C]):
     def __init__(self) -> None:
         self._consumers: dict[int, C] = {}
         self.round: deque[C] = deque()
-        self.v1_round: deque[C] = deque()
-        self._v1 = 0
-        self._v1_next = False
+        self.foreign_round: deque[C] = deque()
+        self._foreign = 0
+        self._foreign_next = False
 
     def __len__(self) -> int:
         return len(self._consumers)
@@ -47,23 +47,23 @@ class ConsumerRotation(Generic[C]):
     @property
     def waits(self) -> bool:
         """Whether any consumer may be able to take something."""
-        return bool(self.round or self.v1_round)
+        return bool(self.round or self.foreign_round)
 
     @property
-    def only_v1(self) -> bool:
+    def only_foreign(self) -> bool:
         """Whether there are consumers, but none that takes sealed batches."""
-        return 0 < self._v1 == len(self._consumers)
+        return 0 < self._foreign == len(self._consumers)
 
     def add(self, consumer: C) -> None:
         """Add a consumer, as the last in the rotation."""
         self._consumers[consumer.number] = consumer
-        self._v1 += consumer.v1
+        self._foreign += consumer.foreign
         self.ready(consumer)
 
     def remove(self, consumer: C) -> None:
         """Remove a consumer."""
         if self._consumers.pop(consumer.number, None) is not None:
-            self._v1 -= consumer.v1
+            self._foreign -= consumer.foreign
         if consumer.waiting:
             consumer.waiting = False
             self._round_of(consumer).remove(consumer)
@@ -75,26 +75,26 @@ class ConsumerRotation(Generic[C]):
             self._round_of(consumer).append(consumer)
 
     def _round_of(self, consumer: C) -> deque[C]:
-        return self.v1_round if consumer.v1 else self.round
+        return self.foreign_round if consumer.foreign else self.round
 
     @property
     def sharing(self) -> int:
         """How many consumers share the sealed batches."""
-        return len(self._consumers) - self._v1
+        return len(self._consumers) - self._foreign
 
-    def next(self, *, v1: bool, eligible: Callable[[C], bool] | None = None) -> C | None:
+    def next(self, *, foreign: bool, eligible: Callable[[C], bool] | None = None) -> C | None:
         """Return the next consumer that can take a message; None if there is none now.
 
-        `v1`: the message is of 1.x. All consumers take those, so both rotations take turns.
+        `foreign`: the message is foreign. All consumers take those, so both rotations alternate.
         `eligible`: whether a consumer may have the message at all.
         """
-        if not v1:
+        if not foreign:
             return _next(self.round, eligible)
-        rounds = (self.round, self.v1_round)
-        first, second = reversed(rounds) if self._v1_next else rounds
+        rounds = (self.round, self.foreign_round)
+        first, second = reversed(rounds) if self._foreign_next else rounds
         consumer = _next(first, eligible) or _next(second, eligible)
         if consumer is not None:
-            self._v1_next = not consumer.v1
+            self._foreign_next = not consumer.foreign
         return consumer
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import sys
 from collections import deque
 from collections.abc import Iterable, Sequence
+from functools import cached_property
 from typing import Final, Protocol
 
 import msgspec
@@ -21,13 +22,13 @@ from ciphermq.protocol.topology import DeadInfo
 from ciphermq.server.broker.dedup import Dedup
 from ciphermq.server.broker.deliveries import Deliveries
 from ciphermq.server.broker.exchanges import Exchange
+from ciphermq.server.broker.message_kinds import MessageIndex, MessageKind, foreign_kind
 from ciphermq.server.broker.pages import Pager, PageStore, PagingOptions, Witness
 from ciphermq.server.broker.payloads import Payloads, UnfinishedPayload
 from ciphermq.server.broker.queues import UNTIL_DUE, DeliveryHistory, Queue, QueueEntry, StoredBatch
 from ciphermq.server.broker.records import RecordKind, encode
 from ciphermq.server.broker.timers import TimerWheel
 from ciphermq.server.broker.times import Times
-from ciphermq.v1.message_index import V1MessageIndex
 
 MAX_TARGETS: Final = 1024
 """Queues that one publish may go to. Its journal record names all of them."""
@@ -87,7 +88,6 @@ class BrokerState:
         self.exchanges: dict[str, Exchange] = {}
         self.batches: dict[int, StoredBatch] = {}
         """By seq. The dict is in the order of the log, except for batches whose copying failed."""
-        self.v1 = V1MessageIndex()
         self.dedup = Dedup(bounds.dedup_window_ms, bounds.max_dedup_entries)
         self.payloads = Payloads(bounds.max_payload, bounds.payload_idle_ms)
         self.deliveries = Deliveries(self.wake)
@@ -111,6 +111,16 @@ class BrokerState:
         self.witness: Witness | None = None
         """Collects the state for a checkpoint; None: nobody does."""
         self._routes: dict[tuple[str, str], tuple[Queue, ...]] = {}
+
+    @cached_property
+    def foreign_kind(self) -> MessageKind:
+        """The kind of foreign messages. Its extension is loaded with the first of them."""
+        return foreign_kind()
+
+    @cached_property
+    def foreign_index(self) -> MessageIndex:
+        """The foreign messages in all queues, by id."""
+        return self.foreign_kind.new_index()
 
     def use_pages(self, store: PageStore, options: PagingOptions) -> None:
         """Let waiting batches go into pages. Call this while there is no queue yet."""
@@ -175,13 +185,16 @@ class BrokerState:
         expires_ms: int,
         facts: int,
     ) -> StoredBatch:
-        """Add a batch that is in no queue yet. Names are interned, since they repeat."""
+        """Add a batch that is in no queue yet. Its names are interned: many batches share them.
+
+        Raises `NotInstalled` for a foreign message whose extension is missing, and adds nothing.
+        """
         batch = StoredBatch(
             seq, batch_id, sys.intern(sender), sys.intern(routing_key), count, expires_ms, facts
         )
+        if batch.foreign:
+            self.foreign_index.add(batch)
         self.batches[seq] = batch
-        if batch.v1:
-            self.v1.add(batch)
         return batch
 
     def size_of(self, batch: StoredBatch) -> int:
@@ -191,8 +204,8 @@ class BrokerState:
     def forget(self, batch: StoredBatch) -> None:
         """Forget a batch that is in no queue any more."""
         del self.batches[batch.seq]
-        if batch.v1:
-            self.v1.drop(batch)
+        if batch.foreign:
+            self.foreign_index.drop(batch)
         if self.payloads.found:
             self.payloads.finished(batch)
         self.port.finished(batch)
@@ -302,7 +315,7 @@ class BrokerState:
 
     def wake(self, queue: Queue) -> None:
         """Mark the queue as busy if any of its consumers may take messages."""
-        if queue.consumers.round or queue.consumers.v1_round:  # spares each batch a call
+        if queue.consumers.round or queue.consumers.foreign_round:  # spares each batch a call
             self.busy[queue] = None
 
     def append(self, kind: RecordKind, body: object) -> int:

@@ -18,6 +18,7 @@ from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import PayloadDamaged, Superseded, Unavailable
 from ciphermq.server.broker import Broker
 from ciphermq.server.broker.merging import first_reason
+from ciphermq.server.broker.message_kinds import MessageKind
 from ciphermq.server.broker.queues import Consumer, StoredBatch, Unacked
 from ciphermq.server.engine.clock import BrokerClock
 from ciphermq.server.engine.interface import Delivery, EngineSink, Sealed
@@ -178,7 +179,7 @@ class Dispatch:
         sink: EngineSink,
         instance: str,
         shares: bool,
-        v1: bool,
+        kind: MessageKind | None,
     ) -> int:
         """Start a consumer and cancel those that it supersedes; return its number."""
         outgoing = DeliveryQueue(
@@ -197,7 +198,7 @@ class Dispatch:
             now=self._clock(),
             instance=instance,
             shares=shares,
-            v1=v1,
+            kind=kind,
         )
         for ghost in ghosts:
             reason = f"a newer consumer named {name!r} of {client!r} has replaced this one"
@@ -231,12 +232,14 @@ class Dispatch:
 
     # --- deliveries ---------------------------------------------------------------------------
 
-    async def fetch(self, queue: str, *, owner: object, messages: int, v1: bool) -> list[Delivery]:
+    async def fetch(
+        self, queue: str, *, owner: object, messages: int, kind: MessageKind | None
+    ) -> list[Delivery]:
         """Return the oldest batches, with their bytes, until they hold `messages`."""
         found: list[Delivery] = []
         while messages > 0:
             given = self._broker.assignment.fetch(
-                queue, owner=owner, messages=messages, now=self._clock(), v1=v1
+                queue, owner=owner, messages=messages, now=self._clock(), kind=kind
             )
             self.wake()
             loading = [self._payloads.load(held.entry.batch) for held in given]

@@ -17,6 +17,7 @@ from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.protocol.envelope import Header
 from ciphermq.protocol.topology import Binding, DeadInfo, ExchangeSpec, QueueInfo, QueueSpec
 from ciphermq.server.broker.dead_letters import DeadLetterGuard, RedriveCheck
+from ciphermq.server.broker.message_kinds import MessageKind
 from ciphermq.server.engine.clock import BrokerClock
 
 Sealed = bytes | bytearray | memoryview
@@ -222,7 +223,7 @@ class Engine(Protocol):
         sink: EngineSink,
         instance: str = "",
         shares: bool = False,
-        v1: bool = False,
+        kind: MessageKind | None = None,
     ) -> int:
         """Start a consumer; return its number.
 
@@ -233,8 +234,7 @@ class Engine(Protocol):
           receiver whose connection was lost is alive.
         `shares`: the consumer leaves part of a batch to later consumers, even while it is the only
           one.
-        `v1`: the client speaks 1.x. It gets only 1.x messages, without an ack time-out, and
-          messages that may have been delivered before cost it no credit.
+        `kind`: the consumer takes only foreign messages, as this kind prescribes.
         """
 
     def add_credit(self, consumer: int, messages: int) -> None: ...
@@ -246,9 +246,15 @@ class Engine(Protocol):
         """
 
     async def fetch(
-        self, queue: str, *, client: str, owner: object, messages: int, v1: bool = False
+        self,
+        queue: str,
+        *,
+        client: str,
+        owner: object,
+        messages: int,
+        kind: MessageKind | None = None,
     ) -> list[Delivery]:
-        """Deliver the oldest batches until they hold `messages`; `v1` as for `consume`."""
+        """Deliver the oldest batches until they hold `messages`; `kind` as for `consume`."""
 
     async def read(self, owner: object, tag: int, piece: int) -> Sealed:
         """Return a piece, by its number from 1, of the payload that an unacked message announces.
@@ -258,7 +264,7 @@ class Engine(Protocol):
         """
 
     async def requeue(self, batch_id: bytes, *, client: str) -> bool:
-        """Deliver the client's unacked 1.x message again.
+        """Deliver the client's unacked foreign message again.
 
         Returns false if another server may have the message, and is asked to deliver it. Raises
         `NotFound` if no queue holds it, `AccessRefused` if it belongs only to other clients.

@@ -9,6 +9,7 @@ from ciphermq._common.telemetry import get_logger
 from ciphermq.protocol.envelope import Header, read_header
 from ciphermq.protocol.payload import parse_queue
 from ciphermq.protocol.topology import QueueInfo, QueueSpec
+from ciphermq.server.broker.message_kinds import foreign_kind
 from ciphermq.server.broker.payloads import UnfinishedPayload
 from ciphermq.server.broker.queues import Queue, QueueEntry
 from ciphermq.server.broker.times import Times
@@ -106,8 +107,8 @@ def _why_waiting(queue: Queue) -> str:
         return "" if unconsumed else "no consumers"
     if not queue.info.oldest_ms:
         return "all messages are delayed, wait for another try, or are damaged"
-    if queue.consumers.only_v1 and queue.messages > queue.v1_messages:
-        return "the consumers speak CipherMQ 1.x and can't take these messages"
+    if queue.consumers.only_foreign and queue.messages > queue.foreign_messages:
+        return f"the consumers speak {foreign_kind().protocol} and can't take these messages"
     if any(each.can_take and not each.watched for each in consumers):
         return ""
     if any(each.watched for each in consumers):
@@ -126,8 +127,8 @@ def peeked(entry: QueueEntry, sealed: Sealed | None) -> Peeked:
     batch = entry.batch
     return Peeked(
         batch_id=batch.batch_id,
-        # A 1.x message has no header of its own; the server makes one from data known here too.
-        header=_known(entry) if sealed is None or batch.v1 else read_header(sealed),
+        # A foreign message has no header of its own; the server makes one from data known here too.
+        header=_known(entry) if sealed is None or batch.foreign else read_header(sealed),
         live=entry.live,
         size=batch.size,
         published_ms=batch.published_ms,
@@ -145,7 +146,7 @@ def _known(entry: QueueEntry) -> Header:
         sender=batch.sender,
         certificate_sha256=b"",
         batch_id=batch.batch_id,
-        created_ms=batch.published_ms if batch.v1 else batch.id >> _BATCH_ID_TIME,
+        created_ms=batch.published_ms if batch.foreign else batch.id >> _BATCH_ID_TIME,
         expires_ms=batch.expires_ms,
         exchange="",
         routing_key=batch.routing_key,

@@ -24,6 +24,7 @@ from ciphermq.server.engine.interface import Delivery
 from ciphermq.v1 import message as v1
 from ciphermq.v1.connection import V1Connection
 from ciphermq.v1.protocol.messages import FixedReply, MessageReply
+from ciphermq.v1.server.message_kind import V1_MESSAGES
 from ciphermq.v1.server.skipped import V1SkippedMessages
 
 _log = get_logger("server")
@@ -165,7 +166,12 @@ class V1ConsumerHandler:
                 f"this connection has {limits.MAX_CONSUMERS_PER_CONNECTION} consumers already"
             )
         number = await context.engine.consume(
-            queue, client=self._client, name="", credit=limits.V1_WINDOW, sink=self, v1=True
+            queue,
+            client=self._client,
+            name="",
+            credit=limits.V1_WINDOW,
+            sink=self,
+            kind=V1_MESSAGES,
         )
         self.consumers[number] = ListedConsumer(queue, "")
         await self.end_forbidden()  # the rules may have changed meanwhile
@@ -193,7 +199,7 @@ class V1ConsumerHandler:
                 f"this connection has {limits.MAX_UNACKED_BATCHES} messages without an ack"
             )
         while deliveries := await context.engine.fetch(
-            queue, client=self._client, owner=self, messages=1, v1=True
+            queue, client=self._client, owner=self, messages=1, kind=V1_MESSAGES
         ):
             for delivery in deliveries:
                 message = self._message(delivery)

@@ -227,7 +227,7 @@ class DeliveredBatches:
         if origin is None:
             return
         self._settled.append(origin)
-        if batch.count == 1 and batch.v1:
+        if batch.count == 1 and batch.foreign:
             self.v1_acks.add(origin.reader)
         elif batch.count == 1 and may_be_manifest(batch.id):
             self.on_announcement(batch, origin)

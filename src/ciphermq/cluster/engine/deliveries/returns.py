@@ -213,7 +213,7 @@ class Returns:
         for entry in ready_entries(reader.queue):
             if reader.channel is not channel:  # the tags of kept batches are the new one's
                 break
-            if sealed and entry.batch.v1:
+            if sealed and entry.batch.foreign:
                 continue
             origin = self._store.origin(entry.batch)
             if origin is None:

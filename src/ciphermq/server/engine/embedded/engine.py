@@ -35,6 +35,7 @@ from ciphermq.protocol.payload import number_of, parse_queue
 from ciphermq.protocol.topology import Binding, ExchangeSpec, QueueInfo, QueueSpec
 from ciphermq.server.broker import Broker, BrokerLimits
 from ciphermq.server.broker.dead_letters import DeadLetterGuard, RedriveCheck
+from ciphermq.server.broker.message_kinds import MessageKind
 from ciphermq.server.broker.pages import PagingOptions
 from ciphermq.server.engine.arrivals import Arrivals
 from ciphermq.server.engine.clock import BrokerClock
@@ -128,7 +129,8 @@ class EmbeddedEngine:
     async def start(self) -> None:
         """Read the journal, then serve.
 
-        Raises `JournalInUse`, `JournalDamaged` or `JournalFailed`.
+        Raises `JournalInUse`, `JournalDamaged` or `JournalFailed`; `NotInstalled` if the journal
+        has messages of a missing extension.
         """
         loop = self._loop = asyncio.get_running_loop()
         broker, store = self._broker, self._store
@@ -383,7 +385,7 @@ class EmbeddedEngine:
         sink: EngineSink,
         instance: str = "",
         shares: bool = False,
-        v1: bool = False,
+        kind: MessageKind | None = None,
     ) -> int:
         """Start a consumer, which replaces an older one of the same client and name on this queue.
 
@@ -397,7 +399,7 @@ class EmbeddedEngine:
             sink=sink,
             instance=instance,
             shares=shares,
-            v1=v1,
+            kind=kind,
         )
 
     def add_credit(self, consumer: int, messages: int) -> None:
@@ -424,10 +426,16 @@ class EmbeddedEngine:
         self._dispatch.wake()
 
     async def fetch(
-        self, queue: str, *, client: str, owner: object, messages: int, v1: bool = False
+        self,
+        queue: str,
+        *,
+        client: str,
+        owner: object,
+        messages: int,
+        kind: MessageKind | None = None,
     ) -> list[Delivery]:
         """Deliver the oldest batches until they hold `messages` or none is left."""
-        return await self._dispatch.fetch(queue, owner=owner, messages=messages, v1=v1)
+        return await self._dispatch.fetch(queue, owner=owner, messages=messages, kind=kind)
 
     async def check_route(self, header: Header, size: int) -> None:
         """Raise `Unroutable`, say, if a batch with this header has nowhere to go."""
@@ -442,7 +450,7 @@ class EmbeddedEngine:
             raise NotFound(f"piece {piece} of the payload is damaged on the disk") from error
 
     async def requeue(self, batch_id: bytes, *, client: str) -> bool:
-        """Deliver an unacked 1.x message again."""
+        """Deliver an unacked foreign message again."""
         self._broker.requeue(client, batch_id, self._clock())
         self._dispatch.wake()
         return True

@@ -29,6 +29,7 @@ from ciphermq.server.engine.embedded.checkpoints import Checkpoint, CheckpointFi
 from ciphermq.server.engine.embedded.compaction import Segments
 from ciphermq.server.engine.embedded.disk_space_log import DiskSpaceLog
 from ciphermq.server.engine.embedded.durability import DurabilityWaiters
+from ciphermq.server.engine.embedded.extension_check import check_extensions
 from ciphermq.server.engine.embedded.page_files import PageFiles
 from ciphermq.server.engine.embedded.payload_cache import (
     PayloadCache,
@@ -44,7 +45,7 @@ from ciphermq.server.journal.marks import CACHE, Mark, beginnings, misfit
 ACK_WAIT: Final = 0.01  # limit
 """How long the broker keeps an ack to write it together with a new batch: longer than large batches
 take to follow each other. A sync for each ack would delay the batches. Acks that a receiver waits
-for are written at once: when it is closed, and those of CipherMQ 1.x."""
+for are written at once: when it is closed, or if `MessageKind.acks_linger` is false."""
 
 PAGE_FILE: Final = 64 * limits.MIB  # limit
 """A file with pages, about a thousand. It can be deleted when none of them is needed any more."""
@@ -151,10 +152,12 @@ class JournalStore:
         found = self.checkpoint.load()
         if isinstance(found, Checkpoint):
             found = misfit(self._files, self._directory, found.mark) or found
-        if isinstance(found, Checkpoint):
-            self.pages.open(found.refs())
-            self._restore(found)
-            return found.mark
+        usable = found if isinstance(found, Checkpoint) else None
+        check_extensions(self._files, self._directory, usable)
+        if usable is not None:
+            self.pages.open(usable.refs())
+            self._restore(usable)
+            return usable.mark
         if found is not None:
             _log.warning(
                 "the checkpoint can't be used, so the whole journal is read",
@@ -380,7 +383,7 @@ class JournalStore:
         """Count messages that were acked or dead-lettered, and emit the event."""
         if event == "acked":
             self.acked += messages
-            if batch.v1:  # receivers of CipherMQ 1.x wait for the answer to each ack
+            if batch.foreign and not self._broker.state.foreign_kind.acks_linger:
                 self.write_acks()
         else:
             self.dead += messages

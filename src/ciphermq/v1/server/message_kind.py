@@ -1,11 +1,11 @@
-"""Finds messages of CipherMQ 1.x by their ids, because senders may request another delivery.
-
-Sealed batches need no such index.
-"""
+"""How the broker treats messages of CipherMQ 1.x, and the consumers that take nothing else."""
 
 from __future__ import annotations
 
+from typing import Final
+
 from ciphermq.errors import AccessRefused, NotFound
+from ciphermq.server.broker.message_kinds import MessageKind
 from ciphermq.server.broker.queues import StoredBatch
 
 
@@ -47,3 +47,15 @@ class V1MessageIndex:
     def _all(self, batch_id: int) -> list[StoredBatch]:
         known = self._batches.get(batch_id, [])
         return known if isinstance(known, list) else [known]
+
+
+V1_MESSAGES: Final[MessageKind] = MessageKind(
+    protocol="CipherMQ 1.x",
+    # A 1.x client never acks a message that it has seen before. So a timeout would redeliver it
+    # for ever, and redeliveries would in time use up all the client's credit.
+    has_ack_timeout=False,
+    redelivery_takes_credit=False,
+    # A 1.x receiver waits for the answer to each ack.
+    acks_linger=False,
+    new_index=V1MessageIndex,
+)

@@ -1,0 +1,66 @@
+"""The seam at which an extension adds a kind of message besides sealed batches.
+
+The broker calls such messages *foreign*. It stores, routes and dead-letters each like a batch of
+one, and tells it from a sealed batch by its id: a UUID of version 8 instead of 7. A consumer takes
+either all messages, or only those of the foreign kind.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final, Protocol
+
+import msgspec
+
+from ciphermq._common.extensions import Seam
+from ciphermq.server.broker.queues import FOREIGN_VERSION, VERSION_SHIFT, StoredBatch
+
+_KEY: Final = f"uuid{FOREIGN_VERSION}"
+_EXTENSION: Final = "v1"
+"""The extension whose messages have such ids. A journal doesn't name it, so the core must."""
+
+
+class MessageIndex(Protocol):
+    """Finds the foreign messages in all queues by their ids."""
+
+    def add(self, batch: StoredBatch) -> None:
+        """Add a message that the broker has stored."""
+
+    def drop(self, batch: StoredBatch) -> None:
+        """Remove a message that is in no queue any more."""
+
+    def find(self, sender: str, batch_id: int) -> StoredBatch:
+        """Return the message that `sender` wants redelivered; raise `Refused` if there is none."""
+
+
+class MessageKind(msgspec.Struct, frozen=True, kw_only=True):
+    """A foreign kind of message, and how to serve the consumers that take nothing else."""
+
+    protocol: str
+    """What these consumers speak, as operators are told."""
+    has_ack_timeout: bool
+    """Whether the queue's ack timeout applies to these consumers."""
+    redelivery_takes_credit: bool
+    """Whether a redelivery uses up their credit, as a first delivery does."""
+    acks_linger: bool
+    """Whether the journal may defer an ack of such a message, to sync it with the next record."""
+    new_index: Callable[[], MessageIndex]
+
+
+MESSAGE_KINDS: Final = Seam[MessageKind]("message_kinds")
+"""The foreign kind, under the version of its ids."""
+
+
+def is_foreign(batch_id: bytes) -> bool:
+    """Whether `batch_id` is that of a foreign message."""
+    return int.from_bytes(batch_id, "big") >> VERSION_SHIFT & 0xF == FOREIGN_VERSION
+
+
+def has_foreign_kind() -> bool:
+    """Whether the extension for foreign messages is installed."""
+    return _KEY in MESSAGE_KINDS
+
+
+def foreign_kind(needed_by: str = "a stored message") -> MessageKind:
+    """Return the kind of foreign messages; raise `NotInstalled` if its extension is missing."""
+    return MESSAGE_KINDS.get(_KEY, needed_by=needed_by, extension=_EXTENSION)
