@@ -29,9 +29,9 @@ from ciphermq.errors import (
 )
 from ciphermq.protocol.cmq2.frames import CrlGet, Hello, Ping
 from ciphermq.server.assembly import assemble, check_dates
+from ciphermq.server.crl_cache import CRL_CACHE
 from ciphermq.server.server import Server
 from ciphermq.server.settings import load_server_settings
-from ciphermq.server.tls_reload import KEPT_LISTS
 from ciphermq.testing.processes import free_port
 from ciphermq.transport.dialler import dial
 from support.deployment import Deployment, make_deployment
@@ -62,7 +62,7 @@ class Member:
             '[tls]\nreload_seconds = 0.05\n[http]\naddress = ""\n'
             f'[storage]\nreserve_mb = 1.0\nat_rest_key_path = "at-rest.key"\n{database}'
         )
-        self.kept = directory / "data" / KEPT_LISTS
+        self.kept = directory / "data" / CRL_CACHE
         self.server: Server | None = None
         self.clients: list[Client] = []
 

@@ -6,11 +6,12 @@ A server that only shares CRLs works without that package.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from ciphermq._common.installed import needing
 from ciphermq._common.telemetry import get_logger
-from ciphermq.cluster.catalog.revocations import PostgresRevocations
+from ciphermq.cluster.crl_sharing import ListSharing
 from ciphermq.cluster.move.contents import count_messages, is_empty
 from ciphermq.crypto.pki.tls import client_context
 from ciphermq.errors import ClusterError, ConfigError, JournalError
@@ -30,7 +31,7 @@ from ciphermq.server.storage.move_note import MoveFile, MoveNote
 if TYPE_CHECKING:
     from ciphermq.cluster.catalog.topology import PostgresTopology
     from ciphermq.cluster.engine import ClusterOptions, RabbitEngine
-    from ciphermq.server.server import EngineMove
+    from ciphermq.server.cluster_parts import EngineMove, MakeCrlSharing
 
 _log = get_logger("server")
 
@@ -64,9 +65,9 @@ class ClusterAssembly:
         move = pending and _move_to_cluster(settings, pending, catalog, embedded, engine)
         return EngineParts(engine, monitor, move)
 
-    def crl_sharing(self, catalog: PostgresCatalog) -> PostgresRevocations:
+    def crl_sharing(self, catalog: PostgresCatalog) -> MakeCrlSharing:
         """Return what shares CRLs with the other servers of this catalog."""
-        return catalog.revocations
+        return partial(ListSharing, catalog.revocations)
 
     async def check_config(self, section: EngineSection) -> PolicyCheck:
         """Check RabbitMQ's policies; raise `ConfigError` if a server couldn't use `section`."""

@@ -68,7 +68,7 @@ class ListSharing:
     async def compare(self) -> None:
         """Take the database's newer lists, and give it ours. Failures are only logged."""
         try:
-            await self._tls.keep_lists()  # also while the database is down
+            await self._tls.cache_crls()  # also while the database is down
             await self._read()
             newer = [row.crl for row in self._rows.values() if row.crl and self._current(row.crl)]
             if await self._tls.adopt(newer):

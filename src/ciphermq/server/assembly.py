@@ -8,7 +8,7 @@ from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
 from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import ConfigError
-from ciphermq.server import tls_reload, tls_state
+from ciphermq.server import crl_cache, tls_state
 from ciphermq.server.broker import BrokerLimits
 from ciphermq.server.catalog import Catalog, PostgresCatalog
 from ciphermq.server.catalog.configured import configured_catalog
@@ -19,6 +19,7 @@ from ciphermq.server.cluster_extension import (
     cluster_extension,
     has_cluster_extension,
 )
+from ciphermq.server.cluster_parts import ClusterParts
 from ciphermq.server.engine.embedded import EmbeddedEngine, EmbeddedOptions, StoreOptions
 from ciphermq.server.engine.embedded.journal_store import SpaceLender
 from ciphermq.server.logs import Logging
@@ -58,10 +59,8 @@ def assemble(settings: ServerSettings, logs: Logging | None, config: Path | None
         log_stats=None if logs is None else logs.stats,
         message_log=None if logs is None else logs.message_log,
         config=config,
-        move=parts.move,
         takes_crls=True,
-        cluster=parts.monitor,
-        revocations=sharing,
+        cluster=ClusterParts(monitor=parts.monitor, crl_sharing=sharing, move=parts.move),
     )
 
 
@@ -71,8 +70,8 @@ def check_dates(settings: ServerSettings, *, lists: bool = True) -> None:
     `lists`: whether an expired CRL is refused, too.
     """
     state = tls_state.load(settings.tls)
-    if lists and (kept := tls_reload.kept_lists(settings, shared=_shares_crls(settings))):
-        tls_reload.use_kept(state.verifier, kept)
+    if lists and (kept := crl_cache.crl_cache_path(settings, shared=_shares_crls(settings))):
+        crl_cache.use_cached_crls(state.verifier, kept)
     state.check_dates(settings.tls.cert_path, now_ms(), lists=lists)
 
 

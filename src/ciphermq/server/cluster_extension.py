@@ -10,13 +10,11 @@ from ciphermq._common.installed import missing_extension
 from ciphermq.server.storage.move_note import MoveFile
 
 if TYPE_CHECKING:
-    from ciphermq.cluster.catalog.revocations import PostgresRevocations
     from ciphermq.server.broker import BrokerLimits
     from ciphermq.server.catalog import Catalog, PostgresCatalog
-    from ciphermq.server.cluster_monitor import ClusterMonitor
+    from ciphermq.server.cluster_parts import ClusterMonitor, EngineMove, MakeCrlSharing
     from ciphermq.server.engine.embedded import EmbeddedEngine
     from ciphermq.server.engine.interface import Engine
-    from ciphermq.server.server import EngineMove
     from ciphermq.server.settings import EngineSection, ServerSettings
     from ciphermq.server.storage.move_note import MoveNote
 
@@ -56,7 +54,7 @@ class ClusterExtension(Protocol):
         `embedded` is the engine of this server's journal. Nothing is started.
         """
 
-    def crl_sharing(self, catalog: PostgresCatalog) -> PostgresRevocations:
+    def crl_sharing(self, catalog: PostgresCatalog) -> MakeCrlSharing:
         """Return what shares CRLs with the other servers of this catalog."""
 
     async def check_config(self, section: EngineSection) -> PolicyCheck:

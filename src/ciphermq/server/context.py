@@ -5,13 +5,15 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Any, Final, Protocol
 
 from ciphermq._common import limits
 from ciphermq._common.audit.trail import AuditTrail, NoTrail
+from ciphermq._common.extensions import Seam
 from ciphermq._common.telemetry import Counters, Refusals
 from ciphermq._common.telemetry.message_log import MessageLog
 from ciphermq.errors import AccessRefused, Refused
+from ciphermq.protocol.cmq2.frames import Sealed
 from ciphermq.protocol.envelope import Header
 from ciphermq.protocol.ids import DEAD_PREFIX
 from ciphermq.protocol.payload import parse_queue
@@ -31,6 +33,7 @@ from ciphermq.server.crl_intake import CrlIntake
 from ciphermq.server.engine.interface import Engine
 from ciphermq.server.key_directory import KeyDirectory
 from ciphermq.server.reply_queues import ReplyQueues
+from ciphermq.transport.tls_connection import TlsConnection
 
 RECHECK_SLICE: Final = 64  # limit
 """Connections that are checked against new certificate files before the event loop goes on. Each
@@ -39,6 +42,33 @@ takes 2 µs, or 0.4 ms when the authority was replaced."""
 MAX_PENDING_BYTES: Final = 64 * limits.MIB
 """Published bytes that are not yet on disk, of all connections. Above it the broker doesn't read
 from publishers. This is eight groups, and a fast disk needs about 10 ms for each."""
+
+
+class ProtocolExtension(Protocol):
+    """Another protocol on the server's listener, with its own kind of message."""
+
+    def start_session(self, context: ServerContext, connection: TlsConnection, client: str) -> None:
+        """Serve a client that has completed its TLS handshake."""
+
+    def header(self, context: ServerContext, client: str, message: Sealed) -> Header:
+        """Return the header for a message in a ``cmq/2`` PUBLISH, or raise `BadRequest`."""
+
+    def note_stored(
+        self,
+        context: ServerContext,
+        client: str,
+        header: Header,
+        message: Sealed,
+        *,
+        duplicate: bool,
+    ) -> None:
+        """Record such a message in the log and the catalog, once the engine has stored it."""
+
+    async def trace(self, context: ServerContext, message_id: str) -> dict[str, Any] | None:
+        """Return the catalog's row about such a message, or None if it is unknown."""
+
+
+PROTOCOLS: Final = Seam[ProtocolExtension]("server_protocols")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -59,8 +89,8 @@ class ServerContext:
     max_publish_window: int
     max_payload: int = 0
     """The largest payload that clients may send in pieces, in bytes."""
-    one_x: bool = False
-    """Whether messages of CipherMQ 1.x are accepted."""
+    v1: ProtocolExtension | None = None
+    """None unless the settings enable CipherMQ 1.x."""
     counters: Counters = field(
         default_factory=lambda: Counters(
             "publishes", "publishes_confirmed", "publishes_returned", "deliveries", "acks", "nacks"

@@ -25,7 +25,7 @@ from ciphermq.protocol.ids import DEAD_PREFIX
 from ciphermq.protocol.payload import parse_queue
 from ciphermq.protocol.topology import QueueInfo
 from ciphermq.server.client_certificates import MonitoredClient, first_expiry_ms
-from ciphermq.server.cluster_monitor import ClusterMonitor
+from ciphermq.server.cluster_parts import ClusterMonitor
 from ciphermq.server.context import ServerContext
 from ciphermq.server.engine.interface import Disk
 from ciphermq.transport.acceptor import ConnectionAcceptor

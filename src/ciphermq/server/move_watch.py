@@ -12,7 +12,7 @@ from typing import Final
 from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import CipherMQError, ConfigError
 from ciphermq.server.cluster_extension import cluster_extension, has_cluster_extension
-from ciphermq.server.server import EngineMove
+from ciphermq.server.cluster_parts import EngineMove
 from ciphermq.server.settings import ServerSettings, load_server_settings
 from ciphermq.server.storage.move_note import MoveFile, MoveStep
 

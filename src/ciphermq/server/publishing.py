@@ -13,7 +13,7 @@ from functools import partial
 from typing import Final
 
 from ciphermq._common import limits
-from ciphermq._common.telemetry.message_log import BatchPublished, MessagePublished
+from ciphermq._common.telemetry.message_log import BatchPublished
 from ciphermq.errors import (
     AccessRefused,
     AfterRefusal,
@@ -27,13 +27,12 @@ from ciphermq.protocol import v1_format
 from ciphermq.protocol.cmq2.frames import ConfirmKind, PublishFrame, Return, Sealed
 from ciphermq.protocol.envelope import Header, read_header
 from ciphermq.protocol.payload import parse_queue
-from ciphermq.server.catalog.interface import Publication, V1Publication
+from ciphermq.server.catalog.interface import Publication
 from ciphermq.server.confirms import ConfirmBatcher, failure, when_done
 from ciphermq.server.context import ReadPause, ServerContext
 from ciphermq.server.engine.interface import Published, PublishRequest
 from ciphermq.server.recording import record_refusal
 from ciphermq.transport.frame_connection import FrameConnection
-from ciphermq.v1 import message as v1
 
 _SKEW_MS: Final = limits.CLOCK_SKEW * 1000
 _MAX_AGE_MS: Final = limits.CA_LIFETIME * 1000
@@ -101,8 +100,13 @@ class PublishHandler:
             )
         if self.stopping:
             raise Unavailable("the broker is stopping")
+        context = self._context
         if sealed[:1] == v1_format.START:
-            header = self._v1_header(sealed)
+            if context.v1 is None:
+                raise BadRequest(
+                    "this broker accepts no messages of CipherMQ 1.x ([one_x] enabled)"
+                )
+            header = context.v1.header(context, self._client, sealed)
         else:
             try:
                 header = read_header(sealed)
@@ -112,31 +116,9 @@ class PublishHandler:
                 raise AccessRefused(
                     f"{self._client!r} may not publish a batch whose sender is {header.sender!r}"
                 )
-            context = self._context
             _check_times(header, context.now_ms(), context.engine.clock.unconfirmed_ms)
-        self._context.require_publish(self._client, header)
+        context.require_publish(self._client, header)
         return header
-
-    def _v1_header(self, sealed: Sealed) -> Header:
-        """Build the header of a 1.x message, which names its exchange and routing key itself.
-
-        Without them it goes to the queue that has its receiver's name.
-        """
-        context = self._context
-        if not context.one_x:
-            raise BadRequest("this broker accepts no messages of CipherMQ 1.x ([one_x] enabled)")
-        try:
-            message = v1.parse(sealed)
-        except BatchError as error:
-            raise BadRequest(f"this is no message of CipherMQ 1.x: {error}") from error
-        key = message.routing_key
-        return v1.header(
-            message,
-            client=self._client,
-            exchange=message.exchange or "",
-            routing_key=key or message.receiver if not message.exchange else key or "",
-            now_ms=context.now_ms(),
-        )
 
     def _check_due(self, due_ms: int, header: Header) -> None:
         if 0 < header.expires_ms <= due_ms:
@@ -167,9 +149,8 @@ class PublishHandler:
     def _note_stored(self, header: Header, sealed: Sealed, *, duplicate: bool) -> None:
         """Note a stored batch in the log, if that has each message, and in the catalog."""
         context, client = self._context, self._client
-        if sealed[:1] == v1_format.START:
-            message_id, _ = v1.stored_id(sealed)
-            note_message(context, client, header, message_id, duplicate=duplicate)
+        if context.v1 is not None and sealed[:1] == v1_format.START:
+            context.v1.note_stored(context, client, header, sealed, duplicate=duplicate)
             return
         if duplicate:
             return
@@ -219,22 +200,3 @@ def _check_times(header: Header, now_ms: int, unconfirmed_ms: int) -> None:
             f"this batch expired {(now_ms - header.expires_ms) / 1000:.0f} s ago by the "
             "broker's clock, before it was published"
         )
-
-
-def note_message(
-    context: ServerContext, client: str, header: Header, message_id: str, *, duplicate: bool
-) -> None:
-    """Note a stored message of 1.x in the log and the catalog.
-
-    The catalog also gets each `duplicate`, since a broker that was killed may have stored the
-    message without noting it.
-    """
-    if not duplicate:
-        context.message_log.note(
-            MessagePublished, message_id, client, header.exchange, header.routing_key
-        )
-    context.catalog.note_message(
-        V1Publication(
-            message_id, client, header.exchange, header.routing_key, context.now_ms(), duplicate
-        )
-    )

@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from ciphermq._common import limits
-from ciphermq.errors import AccessRefused, BadRequest, NotFound, UsageError
+from ciphermq.errors import AccessRefused, BadRequest, NotFound, NotInstalled, UsageError
 from ciphermq.protocol import bitmap, v1_format
 from ciphermq.protocol.cmq2.frames import (
     AuditHead,
@@ -51,7 +51,7 @@ from ciphermq.server.access.policy import (
     format_rule,
 )
 from ciphermq.server.broker.merging import split_reasons
-from ciphermq.server.context import ServerContext, exchange_resource
+from ciphermq.server.context import PROTOCOLS, ServerContext, exchange_resource
 from ciphermq.server.engine.interface import Peeked
 from ciphermq.server.settings.access_rules import ObjectPattern, parse_question
 
@@ -388,7 +388,12 @@ async def trace(context: ServerContext, client: str, frame: Trace) -> Row | None
     """
     row: Row | None
     if frame.message_id and v1_format.is_message_id(frame.message_id):
-        row = await context.catalog.trace_message(frame.message_id)
+        try:
+            # Not `context.v1`: traces outlast the setting that enables 1.x.
+            v1 = PROTOCOLS.get("v1", needed_by="tracing a 1.x message", extension="v1")
+        except NotInstalled as error:
+            raise BadRequest(str(error)) from error
+        row = await v1.trace(context, frame.message_id)
     elif is_batch_id(frame.batch_id):
         row = await context.catalog.trace(frame.batch_id)
     else:

@@ -4,18 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import os
-import resource
 from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 from ciphermq._common import clock, limits
 from ciphermq._common.audit.trail import AuditTrail, NoTrail, Trail
 from ciphermq._common.telemetry import Refusals, get_logger
 from ciphermq._common.telemetry.message_log import MessageLog
 from ciphermq._common.threads import in_thread
-from ciphermq.cluster.catalog.revocations import PostgresRevocations
-from ciphermq.cluster.crl_sharing import ListSharing
 from ciphermq.crypto import fips
 from ciphermq.errors import AccessRefused, CertificateError, InternalError, Unavailable
 from ciphermq.server.access.dead_letters import DeadLetterPolicy
@@ -23,33 +21,29 @@ from ciphermq.server.access.policy import Access
 from ciphermq.server.access.reload import AccessReloader, describe
 from ciphermq.server.catalog.interface import Catalog
 from ciphermq.server.client_session import ClientSession
-from ciphermq.server.cluster_monitor import ClusterMonitor, store_warnings
-from ciphermq.server.context import RECHECK_SLICE, Backpressure, ServerContext
+from ciphermq.server.cluster_parts import ClusterParts
+from ciphermq.server.context import PROTOCOLS, RECHECK_SLICE, Backpressure, ServerContext
+from ciphermq.server.crl_cache import CRL_CACHE, crl_cache_path
 from ciphermq.server.crl_intake import CrlIntake
 from ciphermq.server.engine.interface import Engine
 from ciphermq.server.key_directory import KeyDirectory
+from ciphermq.server.open_files import allow_all_open_files, connections_possible
 from ciphermq.server.reply_queues import ReplyQueues
 from ciphermq.server.session import Session
 from ciphermq.server.settings import ServerSettings
 from ciphermq.server.settings.connections import rabbitmq_warnings
 from ciphermq.server.settings.ineffective import ineffective_settings
-from ciphermq.server.tls_reload import KEPT_LISTS, TlsReloader, kept_lists
+from ciphermq.server.tls_reload import TlsReloader
+from ciphermq.server.warnings import store_warnings
 from ciphermq.server.web import Web
 from ciphermq.transport import address, tls
 from ciphermq.transport.address import HostPort
+from ciphermq.transport.extensions import TRANSPORTS, TransportListener
 from ciphermq.transport.frame_connection import FrameConnection
 from ciphermq.transport.listener import ConnectionAcceptor, StartSession, TcpListener
 from ciphermq.transport.options import LinkOptions
 from ciphermq.transport.tls_connection import TlsConnection
-from ciphermq.v1.connection import V1Connection
-from ciphermq.v1.server.session import V1Session
 from ciphermq.version import __version__
-from ciphermq.zmq.sockets.listener import ZmqListener
-
-DESCRIPTOR_RESERVE: Final = 160  # limit
-"""Open files that are not for connections: 64 segments that are being read, those that are being
-written, the catalog, logs, listening sockets, and connections that are being refused."""
-
 
 _STOPPING: Final = "the broker is stopping"
 _DRAIN_STEP: Final = 0.02
@@ -69,28 +63,6 @@ def _audit_trail(settings: ServerSettings) -> AuditTrail:
     )
 
 
-class EngineMove(Protocol):
-    """Brings messages from another engine to the server's, while it serves clients."""
-
-    async def copy_catalog(self) -> None:
-        """Copy what the server's catalog lacks; called when that is started."""
-
-    async def start(self, on_failure: Callable[[Exception], None]) -> None:
-        """Begin; called when the engine is started, before clients can connect.
-
-        `on_failure` is called if the move can't go on before the next start.
-        """
-
-    async def finish_queues(self) -> None:
-        """Finish the queues that are partly moved, so that the move can be turned round in order.
-
-        Called while clients go on; `stop` follows.
-        """
-
-    async def stop(self) -> None:
-        """Stop, before the engine does, also after a failed start. The next start goes on."""
-
-
 class Server:
     """A broker that clients can connect to.
 
@@ -108,28 +80,29 @@ class Server:
         log_stats: Callable[[], Mapping[str, int]] | None = None,
         message_log: MessageLog | None = None,
         config: Path | None = None,
-        move: EngineMove | None = None,
-        revocations: PostgresRevocations | None = None,
         takes_crls: bool = False,
-        cluster: ClusterMonitor | None = None,
+        cluster: ClusterParts | None = None,
     ) -> None:
         """Read the certificates; raise `IdentityError` or `ConfigError` that names what is wrong.
 
         `log_stats`: the logs' counters, for the status.
         `message_log`: logs each message.
         `config`: the file of `settings`, from which changed access rules are reloaded.
-        `move`: brings the messages of another engine.
-        `revocations`: where the server shares revocation lists with others.
         `takes_crls`: whether clients may hand it a newer CRL.
-        `cluster`: watches the cluster that has the engine's queues.
+        `cluster`: the parts that the cluster extension adds.
+
+        Raises `NotInstalled` if a setting needs an extension that is missing.
         """
+        v1 = None
         if settings.one_x.enabled:
             fips.refuse("CipherMQ 1.x ([one_x] enabled)")
+            v1 = PROTOCOLS.get("v1", needed_by="[one_x] enabled", extension="v1")
+        cluster = cluster or ClusterParts()
         self._settings = settings
         self._engine = engine
         self._catalog = catalog
-        self._cluster = cluster
-        self.move = move
+        self._cluster = cluster.monitor
+        self.move = cluster.move
         self._now_ms = now_ms
         self._log_stats = log_stats or dict
         self._started_ms = engine.clock.steady()
@@ -139,14 +112,14 @@ class Server:
             tls_1_2=settings.one_x.enabled and settings.one_x.tls_1_2,
             now_ms=now_ms,
             audit=self.audit,
-            kept=kept_lists(settings, shared=revocations is not None),
+            kept=crl_cache_path(settings, shared=cluster.crl_sharing is not None),
         )
         self._sharing = (
-            ListSharing(revocations, self._tls, now_ms, self._recheck_sessions)
-            if revocations is not None
+            cluster.crl_sharing(self._tls, now_ms, self._recheck_sessions)
+            if cluster.crl_sharing is not None
             else None
         )
-        crl_store = settings.storage.directory / KEPT_LISTS
+        crl_store = settings.storage.directory / CRL_CACHE
         crls = CrlIntake(self._tls, crl_store, now_ms, self._recheck_sessions)
         refusals = Refusals(now_ms)
         access = Access(settings.access)
@@ -162,7 +135,7 @@ class Server:
             page_login=self._page_login,
             max_publish_window=settings.limits.max_publish_window,
             max_payload=int(settings.limits.max_payload_mb * limits.MIB),
-            one_x=settings.one_x.enabled,
+            v1=v1,
             message_log=message_log or MessageLog(),
             refusals=refusals,
             audit=self.audit,
@@ -186,19 +159,14 @@ class Server:
             log_stats=self._log_stats,
             broker=lambda: self.where,
             not_serving=self._not_serving,
-            cluster=cluster,
+            cluster=cluster.monitor,
         )
         self.where: HostPort = settings.server.address
         """The bound address; before the server listens, the configured one."""
-        context, address_zmq = self._tls.context, settings.server.zmq_address
         self.listener = TcpListener(
-            settings.server.address, context, self.acceptor, options=options
+            settings.server.address, self._tls.context, self.acceptor, options=options
         )
-        self.zmq_listener = (
-            ZmqListener(address_zmq, context, self.acceptor, options=options)
-            if address_zmq is not None
-            else None
-        )
+        self.zmq_listener = self._make_zmq_listener(options)
         self.zmq_where: HostPort | None = None
         """The bound address for ZeroMQ; None if the server doesn't listen there, or not yet."""
         self._failure: asyncio.Future[None] | None = None
@@ -282,7 +250,7 @@ class Server:
                 await self._sharing.compare()
                 self._tls.current.check_dates(self._settings.tls.cert_path, self._now_ms())
             else:
-                await self._tls.keep_lists()  # those that it had from other servers, if any
+                await self._tls.cache_crls()  # those that it had from other servers, if any
             await engine.start()
             if move is not None:
                 await move.start(self._failed)
@@ -336,6 +304,13 @@ class Server:
             one_x=settings.one_x.enabled,
             **self._tls.current.describe(),
         )
+
+    def _make_zmq_listener(self, options: LinkOptions | None) -> TransportListener | None:
+        where = self._settings.server.zmq_address
+        if where is None:
+            return None
+        zmq = TRANSPORTS.get(address.ZMQ_SCHEME, needed_by="server.zmq_address", extension="zmq")
+        return zmq.listener(where, self._tls.context, self.acceptor, options=options)
 
     def _start_zmq(self) -> None:
         if self.zmq_listener is not None:
@@ -463,13 +438,9 @@ class Server:
     def _protocols(self) -> dict[str | None, StartSession]:
         """Return the handlers of the protocols by their ALPN name in TLS; 1.x has none."""
         found: dict[str | None, StartSession] = {tls.ALPN: self._start_session}
-        if self._settings.one_x.enabled:
-            found[None] = self._start_v1_session
+        if (v1 := self.context.v1) is not None:
+            found[None] = partial(v1.start_session, self.context)
         return found
-
-    def _start_v1_session(self, connection: TlsConnection, client: str) -> None:
-        self._engine.clock.hear(0)
-        V1Session(self.context, V1Connection(connection), client)
 
     def _start_session(self, connection: TlsConnection, client: str) -> None:
         Session(self.context, FrameConnection(connection), client)
@@ -524,54 +495,3 @@ class Server:
             "ends": {**tls_state.ends()},
             **({"warnings": warnings} if warnings else {}),
         }
-
-
-_MOST_OPEN_FILES: Final = 1 << 20
-"""Linux's default for the highest limit that a process can have."""
-
-# If the journal gets no descriptor for its next segment, the broker stops. So connections are
-# refused before the last descriptors are used up.
-
-
-def connections_possible(wanted: int) -> int:
-    """Raise the limit of open files for `wanted` connections; return how many are possible.
-
-    Logs a warning if that is fewer than `wanted`.
-    """
-    reserve = DESCRIPTOR_RESERVE + limits.HTTP_CONNECTIONS
-    needed = wanted + reserve
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if soft != resource.RLIM_INFINITY and soft < needed:
-        most = needed if hard == resource.RLIM_INFINITY else min(needed, hard)
-        soft = _raise_open_files(soft, most, hard)
-    if soft == resource.RLIM_INFINITY or soft >= needed:
-        return wanted
-    possible = max(1, soft - reserve, soft // 4)
-    _log.warning(
-        f"{possible} connections are possible, not server.max_connections = {wanted}: this process "
-        f"may have {soft} open files; raise that limit (ulimit -Hn, or LimitNOFILE of systemd)"
-    )
-    return min(possible, wanted)
-
-
-def allow_all_open_files() -> None:
-    """Raise the limit of open files as far as allowed. libzmq accepts connections by itself, so
-    nothing counts or refuses those that stay silent."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if soft != resource.RLIM_INFINITY:
-        _raise_open_files(soft, _MOST_OPEN_FILES if hard == resource.RLIM_INFINITY else hard, hard)
-
-
-def _raise_open_files(soft: int, wanted: int, hard: int) -> int:
-    """Raise the soft limit of open files towards `wanted`; return the new limit.
-
-    macOS reports no hard limit, and yet refuses values above one of its own.
-    """
-    while wanted > soft:
-        try:
-            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
-        except (ValueError, OSError):
-            wanted //= 2
-        else:
-            return wanted
-    return soft

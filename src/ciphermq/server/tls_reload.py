@@ -19,7 +19,6 @@ them, and a revoked client is refused just after its handshake.
 from __future__ import annotations
 
 import asyncio
-import os
 import ssl
 from collections.abc import Callable, Iterable
 from pathlib import Path
@@ -35,8 +34,9 @@ from ciphermq.errors import (
     IdentityError,
     ReceiverFault,
 )
+from ciphermq.server.crl_cache import use_cached_crls
 from ciphermq.server.reloader import Reloader, Stamp, stamp
-from ciphermq.server.settings import ServerSettings, TlsSection
+from ciphermq.server.settings import TlsSection
 from ciphermq.server.tls_state import (
     TlsState,
     load,
@@ -44,9 +44,6 @@ from ciphermq.server.tls_state import (
 )
 
 _Stamps = tuple[Stamp | None, ...]
-
-KEPT_LISTS: Final = "revocation-lists.pem"
-"""In the data directory: the CRLs in use, if they are shared or came from a client."""
 
 _SETTLE: Final = 0.2
 """Seconds to wait for a person or program that replaces several files."""
@@ -69,7 +66,7 @@ class TlsReloader(Reloader):
         """Read the files; raise as `load` does.
 
         `audit`: the audit trail that records changes. `kept`: the file for the CRLs in use; see
-        `kept_lists`.
+        `crl_cache_path`.
         """
         super().__init__("the certificate files")
         self._audit = audit or NoTrail()
@@ -87,7 +84,7 @@ class TlsReloader(Reloader):
         self._changing = asyncio.Lock()
         if kept is not None:
             state = state._replace(verifier=state.verifier.copy())
-            use_kept(state.verifier, kept)
+            use_cached_crls(state.verifier, kept)
         self.current = self.previous = state
         self.counters = Counters("tls_reloads", "tls_reloads_failed", "clients_shut_out")
 
@@ -134,10 +131,10 @@ class TlsReloader(Reloader):
         else:
             _log.info("a newer revocation list of another server is in use", number=number)
             self._audit.note("new revocation list", revocation_list=number)
-        await self.keep_lists()
+        await self.cache_crls()
         return True
 
-    async def keep_lists(self) -> None:
+    async def cache_crls(self) -> None:
         """Put the CRLs in use on the disk and into the context, unless they are there."""
         async with self._changing:
             state = self.current
@@ -285,23 +282,3 @@ class TlsReloader(Reloader):
         files = self._files
         paths = (files.cert_path, files.key_path, files.ca_cert_path, files.crl_path)
         return tuple(stamp(path) for path in paths)
-
-
-def kept_lists(settings: ServerSettings, *, shared: bool) -> Path | None:
-    """Return the file for the CRLs in use, if they are `shared` with other servers, or once were.
-
-    A server that has left a cluster, or has taken a client's CRL, may have newer CRLs there than in
-    its `crl_path`.
-    """
-    path = settings.storage.directory / KEPT_LISTS
-    needed = settings.tls.crl_path is not None and (shared or os.path.exists(path))  # noqa: PTH110
-    return path if needed else None
-
-
-def use_kept(verifier: ChainVerifier, kept: Path) -> None:
-    """Use the CRLs of the last run if they are newer, also expired ones: older CRLs would accept
-    clients again that were revoked since."""
-    try:
-        verifier.use_newer(crl_file.read(kept, verifier.authorities))
-    except IdentityError as error:
-        _log.error("the revocation lists of the last run are lost", reason=str(error))

@@ -24,7 +24,7 @@ from ciphermq.errors import ListenFailed, NotFound
 from ciphermq.server import metrics
 from ciphermq.server.access.policy import BROKER, Action
 from ciphermq.server.client_certificates import ClientCertificates
-from ciphermq.server.cluster_monitor import ClusterMonitor
+from ciphermq.server.cluster_parts import ClusterMonitor
 from ciphermq.server.context import ServerContext
 from ciphermq.server.engine.interface import Disk
 from ciphermq.server.page.page import BrokerPage

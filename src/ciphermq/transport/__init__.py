@@ -1,7 +1,9 @@
-"""Sockets: TLS 1.3 with certificates on both sides, over TCP or ZeroMQ.
+"""Connections between clients and servers: TLS 1.3 with certificates on both sides.
 
-`dial` makes a connection and `TcpListener` accepts them. A `TcpTlsConnection` carries TLS, and a
-`FrameConnection` sends and receives the frames of ``cmq/2`` through it, and notices when the peer
-is gone. A listener chooses the handler by the protocol's name in TLS (ALPN), so another protocol is
-one more entry in its table.
+`dialler` makes a connection. `listener`, `handshakes` and `acceptor` take one from the listening
+socket to an authenticated client, and choose its protocol by the name in TLS (ALPN). A
+`TlsConnection` carries bytes; a `FrameConnection` on top of it carries the frames of ``cmq/2``, and
+detects a dead peer with heartbeats.
+
+TCP is built in. Other transports, such as ZeroMQ, register in `extensions`.
 """

@@ -12,7 +12,6 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-from ciphermq._common.installed import needing
 from ciphermq._common.threads import in_thread
 from ciphermq.errors import (
     CipherMQError,
@@ -27,11 +26,10 @@ from ciphermq.protocol.cmq2.frames import Close, Frame, Hello
 from ciphermq.protocol.cmq2.rules import Role
 from ciphermq.transport import tls_errors
 from ciphermq.transport.address import SCHEME, HostPort, format_address, parse_address, split_url
+from ciphermq.transport.extensions import TRANSPORTS, Transport
 from ciphermq.transport.forking import keep_from_children
 from ciphermq.transport.frame_connection import FrameConnection, OnFrame, OnLost
-from ciphermq.transport.keepalive_thread import (
-    keep_alive,
-)
+from ciphermq.transport.keepalive_thread import keep_alive
 from ciphermq.transport.options import LinkOptions
 from ciphermq.transport.tls import ALPN
 from ciphermq.transport.tls_connection import TcpTlsConnection, TlsConnection
@@ -58,25 +56,27 @@ async def dial(
     limit every wait. Frames right after the server's HELLO may reach `on_frame` before this
     returns. `on_lost` is called only for a connection that was returned.
 
-    Raises `ConnectFailed`, `TlsFailed`, `ProtocolNotOffered`, `WaitTimeout`, `ConnectionLost`, or
-    the server's own refusal.
+    Raises `ConnectFailed`, `TlsFailed`, `ProtocolNotOffered`, `WaitTimeout`, `ConnectionLost`,
+    `NotInstalled`, or the server's own refusal.
     """
     servers = [(each, parse_address(each)) for each in split_url(url)]
     options = options or LinkOptions()
     random.shuffle(servers)
     while True:
         server, (scheme, where) = servers.pop()
+        transport = None
         if scheme != SCHEME:
-            with needing(f"{scheme}://"):
-                import ciphermq.zmq.sockets.connection  # noqa: F401  (slow to import, and not needed for TCP)
+            transport = TRANSPORTS.get(scheme, needed_by=f"{scheme}://", extension="zmq")
         greeting = _Greeting(hello, on_frame, on_lost, on_writable)
         name = server_name or where[0]
         try:
             sock = await connect_tcp(where, options.connect_timeout)
-            if scheme == SCHEME:
+            if transport is None:
                 connection = await _over_tcp(sock, where, context, greeting, name, options)
             else:
-                connection = await _over_zmq(sock, context, greeting, name, options)
+                connection = await _over_extension(
+                    transport, sock, context, greeting, name, options
+                )
         except (TransportError, Unavailable):
             if not servers:
                 raise
@@ -107,7 +107,8 @@ async def _over_tcp(
         raise
 
 
-async def _over_zmq(
+async def _over_extension(
+    transport: Transport,
     probe: socket.socket,
     context: ssl.SSLContext,
     greeting: _Greeting,
@@ -116,11 +117,9 @@ async def _over_zmq(
 ) -> FrameConnection:
     """If nothing listens, ZeroMQ retries for ever without an error. So the caller first makes a TCP
     connection, the `probe`, which fails with a reason, and finds the address that answers."""
-    from ciphermq.zmq.sockets.connection import open_connection
-
     where: HostPort = probe.getpeername()[:2]
     probe.close()
-    tls = open_connection(
+    tls = transport.connect(
         where, context, greeting.send_hello, greeting.refused, server_name=name, options=options
     )
     try:

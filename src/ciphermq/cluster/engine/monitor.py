@@ -28,7 +28,7 @@ _log = get_logger("engine")
 
 
 class RabbitMonitor:
-    """Implements `ciphermq.server.cluster_monitor.ClusterMonitor`."""
+    """Implements `ciphermq.server.cluster_parts.ClusterMonitor`."""
 
     def __init__(
         self, backlog: Backlog, api: ManagementApi | None, catalog_identity: Callable[[], str]

@@ -37,7 +37,6 @@ from ciphermq.server.access.policy import Action, Resource, ResourceKind
 from ciphermq.server.confirms import failure, to_refusal, when_done
 from ciphermq.server.context import ReadPause, ServerContext
 from ciphermq.server.engine.interface import Published, PublishRequest
-from ciphermq.server.publishing import note_message
 from ciphermq.server.recording import (
     already_there,
     record_connection,
@@ -52,6 +51,7 @@ from ciphermq.v1.limits import MAX_V1_COMMANDS
 from ciphermq.v1.protocol import messages as protocol
 from ciphermq.v1.protocol.messages import Command, ErrorReply, FixedReply, InvalidCommand, Reply
 from ciphermq.v1.server.consuming import V1ConsumerHandler
+from ciphermq.v1.server.publishing import note_message
 
 _SOFTWARE = "CipherMQ 1.x"
 _COMMANDS = "its commands"

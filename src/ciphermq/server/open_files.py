@@ -1,0 +1,66 @@
+"""Fits the number of connections to the process's limit of open files.
+
+If the journal gets no descriptor for its next segment, the broker stops. So connections are
+refused before the last descriptors are used up.
+"""
+
+from __future__ import annotations
+
+import resource
+from typing import Final
+
+from ciphermq._common import limits
+from ciphermq._common.telemetry import get_logger
+
+DESCRIPTOR_RESERVE: Final = 160  # limit
+"""Open files that are not for connections: 64 segments that are being read, those that are being
+written, the catalog, logs, listening sockets, and connections that are being refused."""
+
+_MOST_OPEN_FILES: Final = 1 << 20
+"""Linux's default for the highest limit that a process can have."""
+
+_log = get_logger("server")
+
+
+def connections_possible(wanted: int) -> int:
+    """Raise the limit of open files for `wanted` connections; return how many are possible.
+
+    Logs a warning if that is fewer than `wanted`.
+    """
+    reserve = DESCRIPTOR_RESERVE + limits.HTTP_CONNECTIONS
+    needed = wanted + reserve
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if soft != resource.RLIM_INFINITY and soft < needed:
+        most = needed if hard == resource.RLIM_INFINITY else min(needed, hard)
+        soft = _raise_open_files(soft, most, hard)
+    if soft == resource.RLIM_INFINITY or soft >= needed:
+        return wanted
+    possible = max(1, soft - reserve, soft // 4)
+    _log.warning(
+        f"{possible} connections are possible, not server.max_connections = {wanted}: this process "
+        f"may have {soft} open files; raise that limit (ulimit -Hn, or LimitNOFILE of systemd)"
+    )
+    return min(possible, wanted)
+
+
+def allow_all_open_files() -> None:
+    """Raise the limit of open files as far as allowed. libzmq accepts connections by itself, so
+    nothing counts or refuses those that stay silent."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if soft != resource.RLIM_INFINITY:
+        _raise_open_files(soft, _MOST_OPEN_FILES if hard == resource.RLIM_INFINITY else hard, hard)
+
+
+def _raise_open_files(soft: int, wanted: int, hard: int) -> int:
+    """Raise the soft limit of open files towards `wanted`; return the new limit.
+
+    macOS reports no hard limit, and yet refuses values above one of its own.
+    """
+    while wanted > soft:
+        try:
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+        except (ValueError, OSError):
+            wanted //= 2
+        else:
+            return wanted
+    return soft

@@ -1,0 +1,59 @@
+"""What a server with ``[one_x] enabled`` gets from this extension."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from ciphermq.errors import BadRequest, BatchError
+from ciphermq.protocol.cmq2.frames import Sealed
+from ciphermq.protocol.envelope import Header
+from ciphermq.server.context import ProtocolExtension, ServerContext
+from ciphermq.transport.tls_connection import TlsConnection
+from ciphermq.v1 import message as v1
+from ciphermq.v1.connection import V1Connection
+from ciphermq.v1.server.publishing import note_message
+from ciphermq.v1.server.session import V1Session
+
+
+class V1Protocol:
+    """Serves 1.x clients, and accepts 1.x messages from ``cmq/2`` clients."""
+
+    def start_session(self, context: ServerContext, connection: TlsConnection, client: str) -> None:
+        context.engine.clock.hear(0)  # a 1.x client doesn't report its time
+        V1Session(context, V1Connection(connection), client)
+
+    def header(self, context: ServerContext, client: str, message: Sealed) -> Header:
+        """Build the header from the exchange and routing key that the message itself names.
+
+        A message that names neither goes to the queue that has its receiver's name.
+        """
+        try:
+            parsed = v1.parse(message)
+        except BatchError as error:
+            raise BadRequest(f"this is no message of CipherMQ 1.x: {error}") from error
+        default_key = "" if parsed.exchange else parsed.receiver
+        return v1.header(
+            parsed,
+            client=client,
+            exchange=parsed.exchange or "",
+            routing_key=parsed.routing_key or default_key,
+            now_ms=context.now_ms(),
+        )
+
+    def note_stored(
+        self,
+        context: ServerContext,
+        client: str,
+        header: Header,
+        message: Sealed,
+        *,
+        duplicate: bool,
+    ) -> None:
+        message_id, _ = v1.stored_id(message)
+        note_message(context, client, header, message_id, duplicate=duplicate)
+
+    async def trace(self, context: ServerContext, message_id: str) -> dict[str, Any] | None:
+        return await context.catalog.trace_message(message_id)
+
+
+PROTOCOL: Final[ProtocolExtension] = V1Protocol()

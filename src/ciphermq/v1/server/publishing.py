@@ -1,0 +1,27 @@
+"""Records stored 1.x messages, whichever protocol they were published with."""
+
+from __future__ import annotations
+
+from ciphermq._common.telemetry.message_log import MessagePublished
+from ciphermq.protocol.envelope import Header
+from ciphermq.server.catalog.interface import V1Publication
+from ciphermq.server.context import ServerContext
+
+
+def note_message(
+    context: ServerContext, client: str, header: Header, message_id: str, *, duplicate: bool
+) -> None:
+    """Note a stored message of 1.x in the log and the catalog.
+
+    The catalog also gets each `duplicate`, since a broker that was killed may have stored the
+    message without noting it.
+    """
+    if not duplicate:
+        context.message_log.note(
+            MessagePublished, message_id, client, header.exchange, header.routing_key
+        )
+    context.catalog.note_message(
+        V1Publication(
+            message_id, client, header.exchange, header.routing_key, context.now_ms(), duplicate
+        )
+    )
