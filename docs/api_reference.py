@@ -26,13 +26,13 @@ MODULES = {
     "ciphermq": (
         "ciphermq.client.sending.relay.Relay",
         "ciphermq.client.groups.Groups",
-        "ciphermq.v1.client.peers.V1Peers",
+        "ciphermq.client.v1_peers.V1Peers",
         "ciphermq.client.sending.outbox.FailedMessages",
         "ciphermq.client.receiving.pending.Rejected",
     ),
     "ciphermq.sync": (
         "ciphermq.client.sync.groups.Groups",
-        "ciphermq.v1.client.sync_peers.V1Peers",
+        "ciphermq.client.sync.v1_peers.V1Peers",
     ),
     "ciphermq.testing": (),
     "ciphermq.testing.pytest": (),

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import ciphermq
-from ciphermq.v1.client.peers import V1Peers
+from ciphermq.client.v1_peers import V1Peers
 from support.background import background_broker
 from support.deployment import Deployment
 from support.pages import DOCS, blocks, section

@@ -36,6 +36,7 @@ from ciphermq.protocol import grouprecord, ids
 from ciphermq.protocol.message import REPLY_HEADER, REQUEST_HEADER
 from ciphermq.protocol.suites import TAG_SIZE, Suite
 from ciphermq.protocol.topology import Binding, ExchangeSpec, ExchangeType
+from ciphermq.testing.processes import free_port
 from support.broker import Broker
 from support.deployment import Deployment
 from support.engines import client_only
@@ -96,7 +97,7 @@ async def test_two_members_share_a_queue_and_one_is_killed(
         held = await first.next()
         assert held is not None
         assert (held.sender, held.verified) == ("shop", True)
-        doomed._context.connection.url = "cmq://127.0.0.1:1"  # it never comes back
+        doomed._context.connection.url = f"cmq://127.0.0.1:{free_port()}"  # it never comes back
         for session in list(broker.server.context.sessions):
             if session.client == "carol":
                 session.connection.abort()

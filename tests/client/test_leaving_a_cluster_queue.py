@@ -7,9 +7,12 @@ import asyncio
 import pytest
 
 from ciphermq.client import Client
-from support.cluster_broker import ClusterBroker
+from support.broker import Broker
 
-pytestmark = pytest.mark.parametrize("engine", ["cluster"], indirect=True)
+pytestmark = [
+    pytest.mark.needs("cluster"),
+    pytest.mark.parametrize("engine", ["cluster"], indirect=True),
+]
 
 
 @pytest.fixture(autouse=True)
@@ -17,7 +20,7 @@ def only_the_test_leaves(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("ciphermq.cluster.engine.reader._LINGER", 3600.0)
 
 
-async def test_a_batch_in_back_off_is_returned_once(broker: ClusterBroker, bob: Client) -> None:
+async def test_a_batch_in_back_off_is_returned_once(broker: Broker, bob: Client) -> None:
     await bob.sender("bob").send(b"x")
     (message,) = await bob.fetch()
     message.nack(3600)

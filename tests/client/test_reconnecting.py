@@ -315,10 +315,12 @@ async def test_a_draining_broker_is_left_with_everything_settled(
         message.ack()
 
 
-async def test_an_expired_certificate_is_told_before_the_broker_is_asked(tmp_path: Path) -> None:
+async def test_an_expired_certificate_is_refused_before_connecting(
+    tmp_path: Path, free_port: int
+) -> None:
     old = make_deployment(tmp_path, ["late"], at_ms=now_ms() - 400 * 86_400_000)
     with pytest.raises(CertificateError, match="renew"):
-        await connect("cmq://127.0.0.1:1", identity=old.load("late"))
+        await connect(f"cmq://127.0.0.1:{free_port}", identity=old.load("late"))
 
 
 async def test_an_interrupted_program_does_not_wait_for_confirmations(

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
-import ssl
 from pathlib import Path
 
 import pytest
@@ -17,10 +15,7 @@ from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.pki.authority import CERTIFICATE, REVOCATION_LIST
 from ciphermq.errors import CertificateError, RevocationListStale
 from ciphermq.protocol import keyrecord
-from ciphermq.v1.client_settings import ReceiverFile, load_client_file
-from ciphermq.v1.programs.peer import V1Peer
 from support.broker import Broker, running_broker
-from support.classic import ClassicDeployment
 from support.deployment import Deployment, make_deployment, now_ms
 
 
@@ -149,13 +144,15 @@ async def test_a_renewed_certificate_is_shown_at_the_next_connection(
     assert alice.identity.certificate == made
 
 
-@pytest.mark.parametrize("zmq", [False, True], ids=["tcp", "zmq"])
+@pytest.mark.parametrize(
+    "zmq", [False, pytest.param(True, marks=pytest.mark.needs("zmq"))], ids=["tcp", "zmq"]
+)
 async def test_who_is_renewed_before_the_old_one_is_revoked_goes_on(
     deployment: Deployment, zmq: bool
 ) -> None:
     """Nobody is restarted; but what the old one has signed is not believed any more."""
     tls = {"reload_seconds": 0.05}
-    async with running_broker(deployment, zmq=True, tls=tls) as broker:
+    async with running_broker(deployment, zmq=zmq, tls=tls) as broker:
         url = broker.zmq_url if zmq else broker.url
         async with (
             connect(url, identity=deployment.load("alice"), close_timeout=5.0) as alice,
@@ -216,49 +213,3 @@ async def test_a_disk_that_fails_once_does_not_end_the_hourly_look(
         lock.rmdir()
         while alice.identity.verifier.crl_number != 2:
             await asyncio.sleep(0.01)
-
-
-# --- the programs of 1.x --------------------------------------------------------------------------
-
-
-async def test_a_1x_program_shows_the_certificate_that_is_there_now(tmp_path: Path) -> None:
-    classic = ClassicDeployment(tmp_path)
-    certs, seen = classic.certificates, []
-
-    async def greet(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        seen.append(writer.get_extra_info("ssl_object").getpeercert(True))
-        writer.close()
-
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.verify_mode = ssl.CERT_REQUIRED
-    context.load_verify_locations(certs / "ca.crt")
-    context.load_cert_chain(certs / "server.crt", certs / "server.key")
-    server = await asyncio.start_server(greet, "127.0.0.1", classic.port, ssl=context)
-    values = classic.values("1.4", "receiver")
-    values |= {"server_address": "127.0.0.1", "server_port": classic.port}
-    paths = {name: tmp_path / f"{name}.pem" for name in ("client_cert_path", "client_key_path")}
-    values["tls"] |= {name: str(path) for name, path in paths.items()}
-    values["tls"]["certificate_path"] = str(certs / "ca.crt")
-    (tmp_path / "config.json").write_text(json.dumps(values))
-
-    def put(client: str) -> bytes:
-        for path, suffix in zip(paths.values(), ("crt", "key"), strict=True):
-            path.write_bytes((certs / "clients" / client / f"client.{suffix}").read_bytes())
-        return der(x509.load_pem_x509_certificate(paths["client_cert_path"].read_bytes()))
-
-    async def shown(peer: V1Peer) -> bytes:
-        line = await peer.connect(20)
-        async with asyncio.timeout(20):
-            while not seen:
-                await asyncio.sleep(0.01)
-        line.abort()
-        return seen.pop()
-
-    first = put("receiver_1")
-    peer = V1Peer.of(load_client_file(tmp_path / "config.json", ReceiverFile)[0])
-    assert await shown(peer) == first
-    second = put("sender_1")
-    assert await shown(peer) == second
-    paths["client_key_path"].unlink()  # being replaced: what it had at the start may still do
-    assert await shown(peer) == first
-    server.close()

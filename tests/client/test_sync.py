@@ -15,15 +15,14 @@ import pytest
 import ciphermq
 from ciphermq import sync
 from ciphermq.client import client as connection
+from ciphermq.client import v1_peers
 from ciphermq.client.receiving import receiver
 from ciphermq.client.sending import relay, sender
+from ciphermq.client.sync import v1_peers as sync_v1_peers
 from ciphermq.errors import ConnectFailed, InboxError, UnknownReceiver, UsageError, WaitTimeout
-from ciphermq.v1.client import peers
-from ciphermq.v1.client import sync_peers as sync_v1peers
-from ciphermq.v1.keys import V1Key, fingerprint
 from support.background import background_broker
 from support.broker import Broker
-from support.deployment import Deployment, make_deployment
+from support.deployment import Deployment
 
 Join = Callable[[str], sync.Client]
 
@@ -128,9 +127,9 @@ def test_errors_are_the_same(alice: sync.Client, bob: sync.Client) -> None:
         bob.receiver(limit=0)
 
 
-def test_nobody_listens(deployment: Deployment, broker: Broker) -> None:
+def test_nobody_listens(deployment: Deployment, free_port: int) -> None:
     with pytest.raises(ConnectFailed):
-        sync.connect("cmq://127.0.0.1:1", identity=deployment.load("alice"))
+        sync.connect(f"cmq://127.0.0.1:{free_port}", identity=deployment.load("alice"))
     assert not [t for t in threading.enumerate() if t.name == "ciphermq client"]
 
 
@@ -238,27 +237,6 @@ def test_queues_and_exchanges(bob: sync.Client) -> None:
     assert bob.connected
 
 
-def test_clients_of_1x(tmp_path: Path) -> None:
-    deployment = make_deployment(tmp_path, ["alice"])
-    with (deployment.identity("alice") / "identity.toml").open("a") as file:
-        file.write('\n[one_x]\nenabled = true\ndialect = "ciphermq-1.4"\n')
-    key = V1Key.create(deployment.identity("alice") / "one_x")
-    sections = {"one_x": {"enabled": True}, "access": {"allow_all": True}}
-    with background_broker(deployment, **sections) as broker:
-        identity = deployment.load("alice")
-        identity.trust.trust_v1("alice", bytes.fromhex(fingerprint(key.public_key)))
-        with sync.connect(broker.url, identity=identity) as alice:
-            alice.register_key()
-            alice.v1.register_key()
-            assert alice.v1.public_key("alice") == key.public_key
-            posted = alice.v1.post("alice", "first")
-            sent = [alice.v1.send("alice", "second")]
-            sent.insert(0, posted.result(10))
-            with alice.receiver(limit=2, timeout=10) as messages:
-                found = [(each.headers["message_id"], each.text) for each in messages]
-            assert found == list(zip(sent, ["first", "second"], strict=True))
-
-
 @pytest.mark.parametrize(
     ("face", "original"),
     [
@@ -266,7 +244,7 @@ def test_clients_of_1x(tmp_path: Path) -> None:
         (sync.Sender, sender.Sender),
         (sync.Receiver, receiver.Receiver),
         (sync.Relay, relay.Relay),
-        (sync_v1peers.V1Peers, peers.V1Peers),
+        (sync_v1_peers.V1Peers, v1_peers.V1Peers),
     ],
 )
 def test_every_name_is_there(face: type, original: type) -> None:

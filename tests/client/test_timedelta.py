@@ -11,7 +11,6 @@ import ciphermq
 from ciphermq.client import Client, Outbox
 from ciphermq.client.sending.batching import due_ms, expiry_ms
 from ciphermq.errors import UsageError, WaitTimeout
-from ciphermq.zmq import Timeouts
 
 HOUR = timedelta(hours=1)
 MOMENT = timedelta(milliseconds=1)
@@ -25,7 +24,10 @@ def test_times_of_a_message() -> None:
         due_ms(5, -HOUR, None)
 
 
+@pytest.mark.needs("zmq")
 def test_timeouts_of_zeromq() -> None:
+    from ciphermq.zmq import Timeouts
+
     assert Timeouts(idle=HOUR, handshake=MOMENT) == Timeouts(idle=3600, handshake=0.001)
 
 

@@ -8,11 +8,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import socket
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import pytest
 
@@ -29,9 +30,13 @@ from ciphermq.errors import (
 from ciphermq.transport.options import LinkOptions
 from support.broker import Broker, running_broker
 from support.deployment import Deployment, make_deployment
-from support.devices import Device
 
-TRANSPORTS = ("tcp", "zmq", "devices")
+if TYPE_CHECKING:
+    from support.devices import Device
+
+needs_zmq = pytest.mark.needs("zmq")
+
+TRANSPORTS = ("tcp", pytest.param("zmq", marks=needs_zmq), pytest.param("devices", marks=needs_zmq))
 MESSAGES = 150
 FAULTS = 5
 KILLS = 6
@@ -59,6 +64,8 @@ class Site:
 
     def through(self, **fault: Any) -> Device:
         """One more device on the way."""
+        from support.devices import Device
+
         server = self.broker.zmq_url.replace("zmq+tls:", "tcp:")
         self.devices.append(Device(self.devices[-1].address if self.devices else server, **fault))
         return self.devices[-1].start()
@@ -157,22 +164,19 @@ async def test_a_broker_that_begins_again(site: Site, tmp_path: Path) -> None:
     assert await receive(bob, 2, inbox=Inbox(tmp_path / "inbox")) == [b"before", b"after"]
 
 
+@pytest.mark.parametrize("kind", TRANSPORTS)
 async def test_connections_are_replaced_before_their_keys_are_used_up(
-    take: Callable[..., Awaitable[Site]], tmp_path: Path
+    take: Callable[..., Awaitable[Site]], tmp_path: Path, kind: str
 ) -> None:
-    for kind in TRANSPORTS:
-        options = LinkOptions(tls_records=30)
-        site = await take(kind, options)
-        alice, bob = await site.join("alice"), await site.join("bob")
-        await bob.register_key()
-        sender = alice.sender("bob")
-        for number in range(120):
-            await sender.send(b"%d" % number)
-        found = await receive(bob, 120, inbox=Inbox(tmp_path / f"inbox-{kind}"))
-        assert found == [b"%d" % number for number in range(120)]
-        assert alice._context.connection.connections_made > 2
-        await site.close()
-        await site.broker.stop()
+    site = await take(kind, LinkOptions(tls_records=30))
+    alice, bob = await site.join("alice"), await site.join("bob")
+    await bob.register_key()
+    sender = alice.sender("bob")
+    for number in range(120):
+        await sender.send(b"%d" % number)
+    found = await receive(bob, 120, inbox=Inbox(tmp_path / "inbox"))
+    assert found == [b"%d" % number for number in range(120)]
+    assert alice._context.connection.connections_made > 2
 
 
 async def test_who_is_refused_is_told_why(site: Site, tmp_path: Path) -> None:
@@ -187,16 +191,24 @@ async def test_who_is_refused_is_told_why(site: Site, tmp_path: Path) -> None:
     assert alice.connected
 
 
-async def test_nobody_is_there(deployment: Deployment) -> None:
-    from ciphermq.testing.processes import free_port
+@pytest.mark.parametrize("scheme", ["cmq", pytest.param("zmq+tls", marks=needs_zmq)])
+async def test_a_closed_port_differs_from_an_unknown_host(
+    deployment: Deployment, free_port: int, monkeypatch: pytest.MonkeyPatch, scheme: str
+) -> None:
+    url, bob = f"{scheme}://127.0.0.1:{free_port}", deployment.load("bob")
+    with pytest.raises(ConnectFailed, match=str(free_port)) as raised:
+        await connect(url, identity=bob)
+    assert not isinstance(raised.value, HostUnknown)
 
-    for scheme in ("cmq", "zmq+tls"):
-        with pytest.raises(ConnectFailed, match="nothing listens"):
-            await connect(f"{scheme}://127.0.0.1:{free_port()}", identity=deployment.load("bob"))
-        with pytest.raises(HostUnknown):
-            await connect(f"{scheme}://no-such-host.invalid", identity=deployment.load("bob"))
+    def no_such_name(*_: object, **__: object) -> None:
+        raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+
+    monkeypatch.setattr(socket, "getaddrinfo", no_such_name)
+    with pytest.raises(HostUnknown):
+        await connect(f"{scheme}://localhost:{free_port}", identity=bob)
 
 
+@needs_zmq
 async def test_something_else_is_there(
     take: Callable[..., Awaitable[Site]], deployment: Deployment
 ) -> None:
@@ -274,6 +286,7 @@ class Stream:
         return found
 
 
+@needs_zmq
 @pytest.mark.parametrize("fault", ["lose", "repeat", "reorder"])
 async def test_hostile_devices(
     take: Callable[..., Awaitable[Site]], tmp_path: Path, fault: str
@@ -286,6 +299,7 @@ async def test_hostile_devices(
     assert hostile.faults >= FAULTS
 
 
+@needs_zmq
 @pytest.mark.long
 @pytest.mark.crash
 async def test_devices_that_die(take: Callable[..., Awaitable[Site]], tmp_path: Path) -> None:

@@ -14,6 +14,7 @@ import ciphermq.kombu  # noqa: F401 - a test may import too little of Kombu
 from ciphermq import sync
 from ciphermq.errors import ConnectFailed, IdentityNotFound, Unroutable, UsageError
 from ciphermq.kombu.connection import ConnectionSettings, read_settings
+from ciphermq.testing.processes import free_port
 from kombu import Connection, Consumer, Exchange, Producer, Queue
 from support.background import background_broker
 from support.broker import Broker
@@ -319,16 +320,18 @@ def test_a_mistake_in_a_check_is_refused(query: str, options: dict[str, Any], na
 
 @client_only
 def test_failover_urls_are_refused_with_the_url_to_use(connect: Connect) -> None:
-    with pytest.raises(UsageError, match=r"one URL, not 2.*cmq://one,two"):
-        Connection("cmq://one;cmq://two").transport.establish_connection()
+    one, two = (f"127.0.0.1:{free_port()}" for _ in range(2))
+    with pytest.raises(UsageError, match=f"cmq://{one},{two}"):
+        Connection(f"cmq://{one};cmq://{two}").transport.establish_connection()
     url = connect().hostname
     with Connection(f"{url};{url}") as connection:
         assert connection.connect()
 
 
 def test_an_identity_is_missing() -> None:
-    with pytest.raises(IdentityNotFound, match="no identity 'nobody'"):
-        Connection("cmq://one?identity=nobody").transport.establish_connection()
+    url = f"cmq://127.0.0.1:{free_port()}?identity=nobody"
+    with pytest.raises(IdentityNotFound, match="'nobody'"):
+        Connection(url).transport.establish_connection()
 
 
 def test_nobody_listens(deployment: Deployment) -> None:

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 from nacl import bindings
 
+from ciphermq import sync
 from ciphermq.client import Client, Identity, Inbox
 from ciphermq.client.identity.files import IdentitySettings
 from ciphermq.errors import (
@@ -25,7 +26,9 @@ from ciphermq.errors import (
 )
 from ciphermq.v1.client.reader import V1Reader
 from ciphermq.v1.keys import V1Key
+from support.background import background_broker
 from support.broker import Broker, running_broker
+from support.clients import alice, bob, deployment, join, template
 from support.deployment import Deployment
 from support.v1_clients import (
     Binding,
@@ -37,6 +40,8 @@ from support.v1_clients import (
     encode,
     make_message,
 )
+
+__all__ = ["alice", "bob", "deployment", "join", "template"]
 
 BINDING = Binding("bob", "shop", "orders")
 """What is published there goes to bob's inbox."""
@@ -303,6 +308,24 @@ async def test_a_key_is_given_out_to_1x_senders(
 async def test_none_is_given_out_where_it_is_not_enabled(broker: Broker, alice: Client) -> None:
     with pytest.raises(ConfigError, match="enable"):
         await alice.v1.register_key()
+
+
+def test_the_blocking_client_exchanges_keys_and_messages(deployment: Deployment) -> None:
+    key = enable(deployment, "alice")
+    sections = {"one_x": {"enabled": True}, "access": {"allow_all": True}}
+    with background_broker(deployment, **sections) as broker:
+        identity = deployment.load("alice")
+        identity.trust.trust_v1("alice", hashlib.sha256(key.public_key).digest())
+        with sync.connect(broker.url, identity=identity) as alice:
+            alice.register_key()
+            alice.v1.register_key()
+            assert alice.v1.public_key("alice") == key.public_key
+            posted = alice.v1.post("alice", "first")
+            sent = [alice.v1.send("alice", "second")]
+            sent.insert(0, posted.result(10))
+            with alice.receiver(limit=2, timeout=10) as messages:
+                found = [(each.headers["message_id"], each.text) for each in messages]
+            assert found == list(zip(sent, ["first", "second"], strict=True))
 
 
 # --- the key and the settings ---------------------------------------------------------------------

@@ -17,12 +17,11 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import AsyncExitStack, suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self, TypeVar
+from typing import Any, Self, TypeVar
 from weakref import WeakSet, WeakValueDictionary, proxy
 
 from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
-from ciphermq._common.installed import needing
 from ciphermq._common.quantities import Seconds, to_seconds
 from ciphermq._common.threads import in_thread
 from ciphermq.client.administration import Administration
@@ -48,12 +47,10 @@ from ciphermq.client.sending.publisher import OrderedPublisher
 from ciphermq.client.sending.relay import Relay
 from ciphermq.client.sending.sealing import Route, Sealer
 from ciphermq.client.sending.sender import Sender, close_all
+from ciphermq.client.v1_peers import V1_PEERS, V1Peers
 from ciphermq.crypto.key_records import VerifiedRecord
 from ciphermq.errors import UsageError
 from ciphermq.protocol.message import Payload
-
-if TYPE_CHECKING:
-    from ciphermq.v1.client.peers import V1Peers
 
 T = TypeVar("T")
 
@@ -203,10 +200,8 @@ class Client(Administration):
     def v1(self) -> V1Peers:
         """This client's `V1Peers`, which exchanges keys and messages with 1.x clients."""
         if self._v1 is None:
-            with needing("CipherMQ 1.x"):
-                from ciphermq.v1.client.peers import V1Peers
-
-            self._v1 = self._made(V1Peers(self._context, self._publisher))
+            make = V1_PEERS.get("v1", needed_by="Client.v1", extension="v1")
+            self._v1 = self._made(make(self._context, self._publisher))
         return self._v1
 
     onex = v1

@@ -30,6 +30,7 @@ from nacl.exceptions import CryptoError
 
 from ciphermq._common import disk, limits, textfile
 from ciphermq._common.telemetry import get_logger
+from ciphermq.client.identity import files
 from ciphermq.crypto import fips
 from ciphermq.errors import IdentityError, KeyRecordMalformed, WrapRefused
 from ciphermq.protocol.suites import SESSION_KEY_SIZE
@@ -37,8 +38,8 @@ from ciphermq.protocol.v1_format import SessionSeal
 
 KEY_SIZE: Final = 32
 SEALED_SIZE: Final = KEY_SIZE + 16 + SESSION_KEY_SIZE
-PRIVATE_FILE: Final = "receiver_private.key"
-PUBLIC_FILE: Final = "receiver_public.key"
+PRIVATE_FILE: Final = files.V1_PRIVATE_KEY
+PUBLIC_FILE: Final = files.V1_PUBLIC_KEY
 
 _NONCE_SIZE: Final = 24
 _OTHERS: Final = stat.S_IRWXG | stat.S_IRWXO

@@ -27,7 +27,6 @@ from ciphermq.crypto.keystore import formats, passphrase
 from ciphermq.crypto.keystore.armour import armour, label_of, strip_armour
 from ciphermq.errors import IdentityError, PassphraseError
 from ciphermq.protocol import ids
-from ciphermq.v1.keys import PRIVATE_FILE, PUBLIC_FILE
 
 MAX_IDENTITY_FILE: Final = 32 * limits.MIB
 """An exported identity with keys, revocation list and trust file in base64. It is read before its
@@ -60,8 +59,8 @@ _SECRET_PARTS: Final = {
     layout.TRUST: limits.MAX_TRUST_FILE,
     f"{layout.SEALING}/{sealing_keys.STATE}": limits.MAX_KEY_FILE,
     f"{layout.SEALING}/{sealing_keys.RECORD}": limits.MAX_KEY_FILE,
-    f"{layout.V1}/{PRIVATE_FILE}": limits.MAX_KEY_FILE,
-    f"{layout.V1}/{PUBLIC_FILE}": limits.MAX_KEY_FILE,
+    f"{layout.V1}/{layout.V1_PRIVATE_KEY}": limits.MAX_KEY_FILE,
+    f"{layout.V1}/{layout.V1_PUBLIC_KEY}": limits.MAX_KEY_FILE,
 }
 _SEALING_KEY: Final = re.compile(rf"{layout.SEALING}/[0-9a-f]{{32}}\{sealing_keys.KEY_SUFFIX}")
 _GROUP: Final = re.compile(rf"{layout.GROUPS}/[A-Za-z0-9._-]{{1,64}}\{GROUP_SUFFIX}")

@@ -49,7 +49,6 @@ from ciphermq.errors import (
 from ciphermq.protocol import ids
 from ciphermq.protocol.suites import DEFAULT_SUITE, Suite
 from ciphermq.protocol.v1_format import PayloadCipher, SessionSeal
-from ciphermq.v1.message import Dialect
 
 SETTINGS: Final = "identity.toml"
 CERTIFICATE: Final = "cert.pem"
@@ -63,6 +62,8 @@ REVOCATION_LIST: Final = "crl.pem"
 SEALING: Final = "sealing"
 GROUPS: Final = "groups"
 V1: Final = "one_x"
+V1_PRIVATE_KEY: Final = "receiver_private.key"
+V1_PUBLIC_KEY: Final = "receiver_public.key"
 TRUST: Final = "trust.json"
 AUDIT_HEADS: Final = "audit-heads.json"
 REQUEST: Final = "request.pem"
@@ -96,10 +97,6 @@ class V1IdentitySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True
     """Whether messages sealed here have their tag in a member of its own, as 1.4.0 expects."""
     keys: str = V1
     """The key's directory, relative to the identity's; only the default one is exported."""
-
-    def to_dialect(self) -> Dialect:
-        """The dialect of the peers."""
-        return Dialect(SessionSeal(self.dialect), PayloadCipher(self.cipher), self.separate_tag)
 
 
 class TokenSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -22,6 +22,7 @@ from ciphermq.client.identity.files import IdentitySettings
 from ciphermq.client.identity.group_files import GroupFiles
 from ciphermq.client.identity.sealing_keys import SealingKeys
 from ciphermq.client.identity.trust import TrustFile
+from ciphermq.client.identity.v1_reader import load_v1_reader
 from ciphermq.crypto import fips
 from ciphermq.crypto.group_records import VerifiedGroup
 from ciphermq.crypto.key_records import VerifiedRecord
@@ -42,7 +43,6 @@ from ciphermq.errors import (
 from ciphermq.protocol import ids
 from ciphermq.protocol.suites import Suite
 from ciphermq.transport import tls
-from ciphermq.v1.client.reader import V1Reader
 
 if TYPE_CHECKING:
     from ciphermq.crypto.keystore.pkcs11.pin import Pin
@@ -99,7 +99,7 @@ class Identity:
         self.trust = TrustFile(path / files.TRUST)
         self.groups = GroupFiles(path / files.GROUPS, self.name)
         """The records of the groups that it owns."""
-        self.v1 = V1Reader.load(path, self.settings.one_x, self.keyring)
+        self.v1 = load_v1_reader(path, self.settings.one_x, self.keyring)
         """Opens messages of CipherMQ 1.x; None: the identity accepts none."""
         self.told = False
         """Whether the user has seen `warnings` already."""

@@ -11,6 +11,7 @@ The broker gets only the code of a refusal. Its text may quote what is sealed, a
 from __future__ import annotations
 
 import asyncio
+import hashlib
 from typing import Final
 
 import msgspec
@@ -36,6 +37,7 @@ from ciphermq.errors import (
     CipherMQError,
     ClockWrong,
     KeyMissing,
+    OnexNotEnabled,
     PreconditionFailed,
     RevocationListStale,
     RouteNotAllowed,
@@ -45,7 +47,6 @@ from ciphermq.errors import (
 from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.protocol.topology import DeadInfo
 from ciphermq.protocol.v1_format import is_v1
-from ciphermq.v1.client.reader import open_v1
 
 TOKEN_SESSION_KEYS: Final = 64  # limit
 """Session keys that a client with a token keeps in memory for redeliveries. Each one more is a
@@ -138,15 +139,18 @@ class Unsealer:
         if acceptance.routes is not None:
             raise RouteNotAllowed("a message of CipherMQ 1.x has no signed route")
         frame, identity = delivery.frame, self._context.identity
-        messages, batch_id, digest = open_v1(
-            identity.v1, frame.sealed, receiver=identity.name, published_ms=frame.published_ms
-        )
+        if identity.v1 is None:
+            raise OnexNotEnabled(
+                "a message of CipherMQ 1.x, whose sender can't be verified, and "
+                f"{identity.name!r} accepts none: [one_x] in its identity.toml would allow it"
+            )
+        messages, batch_id = identity.v1.open(frame.sealed, identity.name, frame.published_ms)
         origin = DeliveryInfo(
             queue=queue,
             sender=None,
             batch_id=batch_id,
             count=1,
-            digest=digest,
+            digest=hashlib.sha256(frame.sealed).digest(),
             created_ms=messages.sent_ms(0),
             redeliveries=frame.redeliveries,
             redelivered=frame.redelivered,

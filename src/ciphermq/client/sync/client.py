@@ -23,10 +23,10 @@ from ciphermq.client.sync.groups import Groups
 from ciphermq.client.sync.loop import Loop, called, result_of, running_loop
 from ciphermq.client.sync.receiver import Receiver, elsewhere
 from ciphermq.client.sync.sender import Relay, Sender
+from ciphermq.client.sync.v1_peers import V1Peers
 from ciphermq.crypto.key_records import VerifiedRecord
 from ciphermq.errors import UsageError
 from ciphermq.protocol.message import Payload
-from ciphermq.v1.client.sync_peers import V1Peers
 
 
 class Client(BlockingAdministration):

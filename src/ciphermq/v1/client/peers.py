@@ -20,6 +20,7 @@ from ciphermq.client.connection.reconnect import Backoff
 from ciphermq.client.context import ClientContext
 from ciphermq.client.sending.batching import outgoing_message
 from ciphermq.client.sending.publisher import OrderedPublisher, PublishStream
+from ciphermq.client.v1_peers import V1PeersFactory
 from ciphermq.errors import (
     ConfigError,
     ConnectFailed,
@@ -33,40 +34,28 @@ from ciphermq.protocol.message import Payload
 from ciphermq.transport.address import SCHEME, parse_address, split_url
 from ciphermq.v1.client.connection import V1ClientConnection
 from ciphermq.v1.client.key_cache import V1KeyCache
+from ciphermq.v1.client.reader import dialect_of
 from ciphermq.v1.keys import read_public_key, write_public_key
 from ciphermq.v1.message import Dialect
 from ciphermq.v1.protocol import messages
 from ciphermq.v1.protocol.messages import Command, Reply
 from ciphermq.v1.seal import seal_message
 
-_LOST: Final = 3
+_LOST_CONNECTIONS: Final = 3
 """Number of connections that may end without an answer before the request fails."""
 
 
-class V1Peers:
-    """Exchanges keys and messages with clients of CipherMQ 1.x.
-
-    `Client.v1` is this object. The broker must have `[one_x]` enabled, and keys need its `cmq://`
-    URL. A 1.x key is not signed, so it is used only after a person has pinned its fingerprint.
-    """
+class V1PeerExchange:
+    """The implementation of `V1Peers`."""
 
     def __init__(self, context: ClientContext, publisher: OrderedPublisher) -> None:
         self._context = context
         self._publisher = publisher
         self._stream = PublishStream(limits.SEND_WINDOW)
-        self._keys = V1KeyCache(context.identity.trust, self._given_key)
+        self._keys = V1KeyCache(context.identity.trust, self._fetch_key)
 
     async def register_key(self) -> None:
-        """Register this identity's 1.x key with the broker, so that 1.x senders can seal to it.
-
-        Raises:
-            ConfigError: The identity's `identity.toml` doesn't enable `[one_x]`.
-            Refused: The broker refused the key.
-            TransportError: The broker is unreachable, or doesn't serve 1.x clients.
-
-        Cancellation:
-            The broker may still carry out the request.
-        """
+        """See `V1Peers.register_key`."""
         reader = self._context.identity.v1
         if reader is None:
             raise ConfigError(
@@ -79,85 +68,19 @@ class V1Peers:
             raise _refused("the 1.x key was not registered", reply)
 
     async def public_key(self, client: str) -> bytes:
-        """Fetch a client's 1.x key, bypassing the cache, and check it against its pin.
-
-        Args:
-            client: The client id.
-
-        Returns:
-            The public key.
-
-        Raises:
-            UnknownReceiver: The client has registered no 1.x key.
-            KeyNotPinned: Nobody has pinned a fingerprint for the client.
-            PinnedKeyChanged: The broker's key is not the pinned one.
-            KeyRecordMalformed: The broker's answer is not a key.
-            TransportError: The broker is unreachable, or doesn't serve 1.x clients.
-
-        Cancellation:
-            Has no effect on the broker.
-        """
+        """See `V1Peers.public_key`."""
         return await self._keys.newest(client)
 
     async def send(
         self, to: str, payload: Payload, *, exchange: str = "", routing_key: str | None = None
     ) -> str:
-        """Seal a message for a 1.x client, and wait until the broker has it on disk.
-
-        The receiver can't verify who sent it. Keys are cached for five minutes.
-
-        Args:
-            to: The 1.x client that can open the message.
-            payload: Bytes, another buffer, or text, which is sent as UTF-8.
-            exchange: The exchange to send through; empty for the default exchange.
-            routing_key: The routing key. The default is `to`.
-
-        Returns:
-            The message's 1.x id.
-
-        Raises:
-            ConfigError: The identity's `identity.toml` doesn't set `one_x.dialect`.
-            UnknownReceiver: The client has registered no 1.x key.
-            KeyNotPinned: Nobody has pinned a fingerprint for the client.
-            PinnedKeyChanged: The broker's key is not the pinned one.
-            KeyRecordMalformed: The broker's answer is not a key.
-            Refused: The broker did not store the message.
-            TransportError: The key can't be fetched, or no confirmation came. In the latter case
-                the message may have been stored.
-
-        Cancellation:
-            A message that was already sent may still be stored.
-        """
+        """See `V1Peers.send`."""
         return await (await self.post(to, payload, exchange=exchange, routing_key=routing_key))
 
     async def post(
         self, to: str, payload: Payload, *, exchange: str = "", routing_key: str | None = None
     ) -> asyncio.Future[str]:
-        """Seal and queue a message for a 1.x client, and wait only while the send window is full.
-
-        Messages that are posted one after the other keep their order.
-
-        Args:
-            to: The 1.x client that can open the message.
-            payload: Bytes, another buffer, or text, which is sent as UTF-8.
-            exchange: The exchange to send through; empty for the default exchange.
-            routing_key: The routing key. The default is `to`.
-
-        Returns:
-            A future of the message's 1.x id. It fails with the broker's refusal, `WaitTimeout` or
-            `ConnectionLost`.
-
-        Raises:
-            ConfigError: The identity's `identity.toml` doesn't set `one_x.dialect`.
-            UnknownReceiver: The client has registered no 1.x key.
-            KeyNotPinned: Nobody has pinned a fingerprint for the client.
-            PinnedKeyChanged: The broker's key is not the pinned one.
-            KeyRecordMalformed: The broker's answer is not a key.
-            TransportError: The key can't be fetched, or the window stayed full for `send_timeout`.
-
-        Cancellation:
-            Nothing is sent.
-        """
+        """See `V1Peers.post`."""
         dialect = self._dialect()
         message = outgoing_message(payload)
         message_id = f"{self._context.name}-{secrets.token_hex(16)}-{to}"
@@ -180,7 +103,7 @@ class V1Peers:
                 return self._send(sealed, message_id, limit)
         except TimeoutError:
             raise self._publisher.timeout_error(
-                f"no room for another message within {limit:g} s", self._stream
+                f"no capacity for another message within {limit:g} s", self._stream
             ) from None
 
     def _send(self, sealed: bytes, message_id: str, timeout: float) -> asyncio.Future[str]:
@@ -209,11 +132,11 @@ class V1Peers:
                 "the dialect of 1.x is not set: set one_x.dialect in "
                 f"{self._context.identity.path / 'identity.toml'}"
             )
-        return settings.to_dialect()
+        return dialect_of(settings)
 
     # --- requests ---------------------------------------------------------------------------
 
-    async def _given_key(self, client: str) -> bytes:
+    async def _fetch_key(self, client: str) -> bytes:
         """The key of `client` according to the broker."""
         reply = await self._ask(messages.GetKey(client))
         if reply is messages.FixedReply.KEY_NOT_FOUND:
@@ -235,7 +158,7 @@ class V1Peers:
                 pause = backoff.next()
                 lost += isinstance(error, ConnectionLost)
                 # A broker that refuses 1.x clients looks like one that is stopping.
-                if lost == _LOST or loop.time() + pause >= deadline:
+                if lost == _LOST_CONNECTIONS or loop.time() + pause >= deadline:
                     raise
             await asyncio.sleep(pause)
 
@@ -255,6 +178,9 @@ class V1Peers:
             return await connection.ask(command, limit)
         finally:
             connection.abort()
+
+
+make_peers: V1PeersFactory = V1PeerExchange
 
 
 def _refused(what: str, reply: Reply) -> Refused | RemoteProtocolError:

@@ -7,24 +7,22 @@ only. They are delivered as unverified, without a sender.
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Iterable
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING
 
-from ciphermq._common.installed import needing
 from ciphermq.client.identity.files import V1IdentitySettings
+from ciphermq.client.identity.v1_reader import V1ReaderLoader
 from ciphermq.crypto.keystore.interface import Opener
-from ciphermq.errors import IdentityError, OnexNotEnabled
-from ciphermq.protocol import body, v1_format
+from ciphermq.errors import IdentityError
+from ciphermq.protocol import body
 from ciphermq.protocol.body import Body, Messages
 from ciphermq.protocol.envelope import MAX_TIME_MS, Buffer
 from ciphermq.protocol.message import OutgoingMessage
-from ciphermq.v1 import message as v1
-
-if TYPE_CHECKING:
-    from ciphermq.v1.keys import V1Key
+from ciphermq.protocol.v1_format import PayloadCipher, SessionSeal, internal_id
+from ciphermq.v1.keys import PRIVATE_FILE, V1Key
+from ciphermq.v1.message import Dialect, parse
+from ciphermq.v1.seal import open_message
 
 MESSAGE_ID = "message_id"
 """The header with a 1.x message's id."""
@@ -35,22 +33,16 @@ class V1Reader:
 
     def __init__(self, key: V1Key, settings: V1IdentitySettings) -> None:
         self.key = key
-        self._dialect = settings.to_dialect()
+        self._dialect = dialect_of(settings)
 
     @classmethod
     def load(
-        cls, directory: Path, settings: V1IdentitySettings | None, others: Iterable[Opener]
-    ) -> V1Reader | None:
-        """The reader of the identity in `directory`; None if 1.x is not enabled.
+        cls, directory: Path, settings: V1IdentitySettings, others: Iterable[Opener]
+    ) -> V1Reader:
+        """Return the reader of the identity in `directory`, whose other keys are `others`.
 
-        `others` are the identity's other keys. Raises `IdentityError` when there is no key for 1.x,
-        or when it is one of those.
+        Raises `IdentityError` when there is no key for 1.x, or when it is one of the others.
         """
-        if settings is None or not settings.enabled:
-            return None
-        with needing("an identity that takes messages of CipherMQ 1.x"):
-            from ciphermq.v1.keys import PRIVATE_FILE, V1Key
-
         path = directory / settings.keys / PRIVATE_FILE
         if not path.exists():
             raise IdentityError(
@@ -67,40 +59,29 @@ class V1Reader:
             )
         return cls(key, settings)
 
-    def open(self, sealed: Buffer, receiver: str, published_ms: int) -> Messages:
-        """The one message in `sealed`, for client `receiver`; a kind of `BatchError` when it is
-        faulty. A header has its id. `published_ms` is used if it has no time."""
-        from ciphermq.v1.seal import open_message
-
-        message = v1.parse(sealed)
+    def open(self, sealed: Buffer, receiver: str, published_ms: int) -> tuple[Messages, bytes]:
+        """See `V1Opener.open`. The message's own id is in a header."""
+        message = parse(sealed)
         text = open_message(message, receiver=receiver, key=self.key, dialect=self._dialect)
         sent_ms = _sent_ms(message.sent_time, published_ms)
         opened = OutgoingMessage(text, {MESSAGE_ID: message.message_id}, None, sent_ms)
-        return body.decode(Body.of([opened]).data)
+        return body.decode(Body.of([opened]).data), internal_id(message.message_id)
 
 
-def open_v1(
-    reader: V1Reader | None, sealed: Buffer, *, receiver: str, published_ms: int
-) -> tuple[Messages, bytes, bytes]:
-    """The message, its internal id, and a digest of the sealed bytes.
-
-    Raises `OnexNotEnabled` without a `reader`, else as `V1Reader.open`.
-    """
-    if reader is None:
-        raise OnexNotEnabled(
-            f"a message of CipherMQ 1.x, whose sender can't be verified, and {receiver!r} accepts "
-            "none: [one_x] in its identity.toml would allow it"
-        )
-    messages = reader.open(sealed, receiver, published_ms)
-    message_id = messages.properties(0).headers[MESSAGE_ID]
-    return messages, v1_format.internal_id(message_id), hashlib.sha256(sealed).digest()
+load_reader: V1ReaderLoader = V1Reader.load
 
 
-def _sent_ms(said: str | None, otherwise: int) -> int:
-    """The sender's time in milliseconds, if `said` is a valid one; else `otherwise`."""
+def dialect_of(settings: V1IdentitySettings) -> Dialect:
+    """Return the dialect of an identity's 1.x peers."""
+    seal, cipher = SessionSeal(settings.dialect), PayloadCipher(settings.cipher)
+    return Dialect(seal, cipher, settings.separate_tag)
+
+
+def _sent_ms(sent_time: str | None, default: int) -> int:
+    """Return the sender's time in milliseconds, or `default` if it is invalid."""
     try:
-        when = datetime.fromisoformat(said or "")
+        when = datetime.fromisoformat(sent_time or "")
     except ValueError:
-        return otherwise
+        return default
     ms = int((when if when.tzinfo else when.replace(tzinfo=UTC)).timestamp() * 1000)
-    return ms if 0 <= ms <= MAX_TIME_MS else otherwise
+    return ms if 0 <= ms <= MAX_TIME_MS else default

@@ -1,29 +1,25 @@
-"""`V1Peers` without ``async``."""
+"""The type of `Client.v1`, and the seam at which the extension ``ciphermq.v1`` implements it."""
 
 from __future__ import annotations
 
-import concurrent.futures
-from typing import TYPE_CHECKING
+import asyncio
+from collections.abc import Callable
+from typing import Final, Protocol
 
-from ciphermq.client.sync.loop import Loop, result_of
+from ciphermq._common.extensions import Seam
+from ciphermq.client.context import ClientContext
+from ciphermq.client.sending.publisher import OrderedPublisher
 from ciphermq.protocol.message import Payload
 
-if TYPE_CHECKING:
-    from ciphermq.v1.client import peers as v1peers
 
-
-class V1Peers:
+class V1Peers(Protocol):
     """Exchanges keys and messages with clients of CipherMQ 1.x.
 
     `Client.v1` is this object. The broker must have `[one_x]` enabled, and keys need its `cmq://`
     URL. A 1.x key is not signed, so it is used only after a person has pinned its fingerprint.
     """
 
-    def __init__(self, loop: Loop, peers: v1peers.V1Peers) -> None:
-        self._loop = loop
-        self._peers = peers
-
-    def register_key(self) -> None:
+    async def register_key(self) -> None:
         """Register this identity's 1.x key with the broker, so that 1.x senders can seal to it.
 
         Raises:
@@ -34,9 +30,8 @@ class V1Peers:
         Cancellation:
             The broker may still carry out the request.
         """
-        self._loop.run(self._peers.register_key())
 
-    def public_key(self, client: str) -> bytes:
+    async def public_key(self, client: str) -> bytes:
         """Fetch a client's 1.x key, bypassing the cache, and check it against its pin.
 
         Args:
@@ -55,9 +50,8 @@ class V1Peers:
         Cancellation:
             Has no effect on the broker.
         """
-        return self._loop.run(self._peers.public_key(client))
 
-    def send(
+    async def send(
         self, to: str, payload: Payload, *, exchange: str = "", routing_key: str | None = None
     ) -> str:
         """Seal a message for a 1.x client, and wait until the broker has it on disk.
@@ -86,13 +80,10 @@ class V1Peers:
         Cancellation:
             A message that was already sent may still be stored.
         """
-        return self._loop.run(
-            self._peers.send(to, payload, exchange=exchange, routing_key=routing_key)
-        )
 
-    def post(
+    async def post(
         self, to: str, payload: Payload, *, exchange: str = "", routing_key: str | None = None
-    ) -> concurrent.futures.Future[str]:
+    ) -> asyncio.Future[str]:
         """Seal and queue a message for a 1.x client, and wait only while the send window is full.
 
         Messages that are posted one after the other keep their order.
@@ -116,9 +107,11 @@ class V1Peers:
             TransportError: The key can't be fetched, or the window stayed full for `send_timeout`.
 
         Cancellation:
-            The message may have been queued.
+            Nothing is sent.
         """
-        answer = self._loop.run(
-            self._peers.post(to, payload, exchange=exchange, routing_key=routing_key)
-        )
-        return self._loop.start(result_of(answer))
+
+
+V1PeersFactory = Callable[[ClientContext, OrderedPublisher], V1Peers]
+
+V1_PEERS: Final = Seam[V1PeersFactory]("client_peers")
+"""Makes a client's `V1Peers`."""
