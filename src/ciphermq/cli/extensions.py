@@ -13,7 +13,8 @@ from ciphermq._common.installed import missing_extension
 Command = Callable[..., None] | typer.Typer
 
 COMMANDS: Final = Seam[Command]("commands")
-"""A command or a group of commands, under its name. Its module must be quick to import."""
+"""A command or a group of commands, under the words that run it, such as ``keys make``. Its
+module must be quick to import."""
 
 
 def command_of(extension: str, name: str) -> Command:
@@ -29,9 +30,17 @@ def command_of(extension: str, name: str) -> Command:
     # A nameless `Typer` gives its commands to its parent.
     substitute = typer.Typer()
     substitute.command(
-        name,
+        name.rsplit(maxsplit=1)[-1],
         hidden=True,
         add_help_option=False,
         context_settings={"allow_extra_args": True, "ignore_unknown_options": True},
     )(refuse)
     return substitute
+
+
+def add_command(group: typer.Typer, command: Command, *, panel: str | None = None) -> None:
+    """Add a command or a group of commands to `group`, under the heading `panel` of its help."""
+    if isinstance(command, typer.Typer):
+        group.add_typer(command, rich_help_panel=panel)
+    else:
+        group.command(rich_help_panel=panel)(command)

@@ -7,17 +7,15 @@ import sys
 from collections.abc import Iterable, Sequence
 from enum import StrEnum
 from pathlib import Path
-from typing import Annotated, Final
+from typing import Annotated, Final, Protocol
 
 import typer
 
+from ciphermq._common.extensions import Seam
+from ciphermq.cli.broker import systemd
 from ciphermq.errors import UsageError
 
 _UNITS: Final = Path("/etc/systemd/system")
-_HOMES: Final = (Path("/home"), Path("/root"), Path("/run/user"))
-"""The directories that ``ProtectHome`` hides."""
-_SHARED_TEMPORARY: Final = (Path("/tmp"), Path("/var/tmp"))  # noqa: S108  (nothing is written there)
-_METRICS_PORT: Final = 9419
 
 
 class Program(StrEnum):
@@ -26,6 +24,15 @@ class Program(StrEnum):
     BROKER = "broker"
     PROXY = "proxy"
 
+
+class UnitMaker(Protocol):
+    """Makes the unit of an extension's program."""
+
+    def __call__(self, *, name: str, user: str, config: Path | None) -> str:
+        """Return the text of the unit `name`. `config` is the value of ``--config``."""
+
+
+SERVICE_UNITS: Final = Seam[UnitMaker]("service_units")
 
 _BROKER: Final = """\
 [Unit]
@@ -52,33 +59,6 @@ LimitNOFILE=65536
 UMask=0077
 {protection}
 ReadWritePaths={writable}
-
-[Install]
-WantedBy=multi-user.target
-"""
-
-_PROXY: Final = """\
-[Unit]
-Description=CipherMQ AMQP proxy
-After=network-online.target
-Wants=network-online.target
-
-[Service]
-Type=notify
-# A restart without an interruption (SIGUSR2) makes another process the main one.
-NotifyAccess=all
-User={user}
-ExecStart={command}
-ExecReload=/bin/kill -HUP $MAINPID
-Restart=on-failure
-# Makes /run/{name} for the control socket and /var/lib/{name} for the configuration.
-RuntimeDirectory={name}
-StateDirectory={name}
-# A session has two descriptors. This limit decides how many sessions the proxy accepts.
-LimitNOFILE=200000
-# The proxy tells its clients to go, and waits for them for 30 s (timeouts.drain).
-TimeoutStopSec=60
-{protection}
 
 [Install]
 WantedBy=multi-user.target
@@ -132,7 +112,9 @@ def install(
     if program is Program.BROKER:
         text, places = _broker_unit(_broker_config(config), user)
     else:
-        text, places = _proxy_unit(config, user, name), []
+        needed_by = f"ciphermq service install {program}"
+        make_unit = SERVICE_UNITS.get(program, needed_by=needed_by, extension=program)
+        text, places = make_unit(name=name, user=user, config=config), []
     if show:
         print(text, end="")
         return
@@ -168,94 +150,23 @@ def _broker_unit(config: Path, user: str) -> tuple[str, list[Path]]:
     writable = [config.parent, settings.storage.directory]
     if settings.logging.directory is not None:
         writable.append(settings.logging.directory)
-    words = [*_program("ciphermq"), "server", "--config", str(config)]
+    words = [*systemd.executable("ciphermq", "ciphermq"), "server", "--config", str(config)]
     outermost = _outermost(writable)
     unit = _BROKER.format(
         user=user,
-        command=_command(words),
-        protection=_protection([Path(words[0]), *writable]),
-        writable=" ".join(_quoted(str(path)) for path in outermost),
+        command=systemd.command_line(words),
+        protection=systemd.hardening([Path(words[0]), *writable]),
+        writable=" ".join(systemd.quoted(str(path)) for path in outermost),
     )
     # A directory for logs that exists may be everybody's, such as /var/log.
     broker = {config.parent, settings.storage.directory}
     return unit, [path for path in outermost if path in broker or not path.exists()]
 
 
-def _proxy_unit(config: Path | None, user: str, name: str) -> str:
-    path = Path(f"/var/lib/{name}/proxy.toml") if config is None else config.absolute()
-    words = [
-        *_program("ciphermq-proxy"),
-        *("--config", str(path), "--metrics", str(_METRICS_PORT)),
-    ]
-    return _PROXY.format(
-        user=user,
-        name=name,
-        command=_command(words),
-        protection=_protection([Path(words[0]), path]),
-    )
-
-
-def _program(name: str) -> list[str]:
-    """The command of this installation, by its full path: systemd searches no PATH of a user."""
-    command = Path(sys.executable).with_name(name)
-    module = "ciphermq" if name == "ciphermq" else "ciphermq.proxy.main"
-    return [str(command)] if command.exists() else [sys.executable, "-m", module]
-
-
 def _outermost(paths: Iterable[Path]) -> list[Path]:
     """`paths` without those that are inside another one."""
     every = set(paths)
     return sorted(path for path in every if every.isdisjoint(path.parents))
-
-
-def _protection(paths: Sequence[Path]) -> str:
-    """The settings that hide the rest of the machine, as far as `paths` allow it."""
-    needed = [*paths, Path(sys.base_prefix)]  # a virtual environment uses another Python's files
-
-    def inside(places: Iterable[Path]) -> bool:
-        return any(path.is_relative_to(place) for path in needed for place in places)
-
-    # Devices stay visible, since a key may be on a token.
-    lines = [
-        "NoNewPrivileges=yes",
-        "CapabilityBoundingSet=",
-        "ProtectSystem=strict",
-        "ProtectControlGroups=yes",
-        "ProtectHostname=yes",
-        "ProtectKernelLogs=yes",
-        "ProtectKernelModules=yes",
-        "ProtectKernelTunables=yes",
-        "RestrictAddressFamilies=AF_INET AF_INET6 AF_NETLINK AF_UNIX",
-        "RestrictNamespaces=yes",
-        "RestrictRealtime=yes",
-        "RestrictSUIDSGID=yes",
-        "LockPersonality=yes",
-        "SystemCallArchitectures=native",
-        *([] if inside(_HOMES) else ["ProtectHome=yes"]),
-        *([] if inside(_SHARED_TEMPORARY) else ["PrivateTmp=yes"]),
-    ]
-    return "\n".join(lines)
-
-
-def _command(words: Iterable[str]) -> str:
-    """A command line for ExecStart, where systemd also replaces $VARIABLES."""
-    return " ".join(_quoted(word).replace("$", "$$") for word in words)
-
-
-def _quoted(word: str) -> str:
-    """One word for systemd: it reads quotes, backslashes and %-specifiers."""
-    word = word.replace("%", "%%")
-    if word.isprintable() and not set(word) & set(" \t'\"\\;"):
-        return word
-    return f'"{"".join(map(_escaped, word))}"'
-
-
-def _escaped(letter: str) -> str:
-    if letter in '"\\':
-        return f"\\{letter}"
-    if letter.isprintable():
-        return letter
-    return "".join(f"\\x{byte:02x}" for byte in letter.encode())
 
 
 def _write(path: Path, text: str) -> None:

@@ -4,35 +4,43 @@ There are four processes, as in production: a broker, a sender with an Outbox, a
 Inbox, and this one. It kills the others with SIGKILL, starts them again, and at the end compares
 the received lines with the sent ones. The other processes run as usual: this one only watches their
 files and their output.
-
-With ``--cluster`` there are three RabbitMQ nodes, a PostgreSQL and two servers. Sender and receiver
-are clients in this process.
 """
 
 from __future__ import annotations
 
-import json
 import signal
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Annotated, Final, Protocol
 
 import typer
 
+from ciphermq._common.extensions import Seam
 from ciphermq.cli.common.options import JsonOption
 from ciphermq.cli.common.values import DurationParser
+from ciphermq.cli.demo.report import DemoReport, print_report
 from ciphermq.errors import UsageError
 
 if TYPE_CHECKING:
     from rich.console import Console
 
-    from ciphermq.cli.demo.run import DemoResult
-    from ciphermq.cluster.demo.run import ClusterResult
-
 _MESSAGES: Final = 100_000
 _SECONDS: Final = 45
+
+
+class ClusterDemo(Protocol):
+    """The demo that ``--cluster`` runs."""
+
+    def __call__(
+        self, directory: Path, *, seconds: int, keep: Path | None, console: Console
+    ) -> DemoReport:
+        """Run in `directory`, with kills for `seconds`. `keep` is the value of ``--keep``."""
+
+
+CLUSTER_DEMOS: Final = Seam[ClusterDemo]("demos")
 
 
 def demo(
@@ -85,28 +93,22 @@ def demo(
     `--cluster` needs RabbitMQ and PostgreSQL on this machine, and takes about a minute. It starts
     both in temporary directories, on free ports of the loopback.
     """
-    _check_options(context, cluster=cluster)
-    if cluster:
-        _demo_of_a_cluster(keep, seconds, as_json=as_json)
-        return
     from rich.console import Console
 
-    from ciphermq.cli.demo.run import DemoRun
-
-    with _interrupted_by_signals(), _directory(keep) as directory:
-        rehearsal = DemoRun(
-            directory,
-            messages,
-            kill=kill,
-            console=Console(stderr=True, quiet=as_json),
-            softhsm=softhsm,
+    _check_options(context, cluster=cluster)
+    if cluster:
+        found = CLUSTER_DEMOS.get(
+            "cluster", needed_by="ciphermq demo --cluster", extension="cluster"
         )
-        outcome = rehearsal.run()
-    if as_json:
-        print(json.dumps(outcome.as_dict()))
+        run_demo = partial(found, seconds=seconds)
     else:
-        _show(outcome, keep, Console())
-    if not outcome.perfect:
+        from ciphermq.cli.demo.run import run_broker_demo
+
+        run_demo = partial(run_broker_demo, messages=messages, kill=kill, softhsm=softhsm)
+    with _interrupted_by_signals(), _directory(keep) as directory:
+        report = run_demo(directory, keep=keep, console=Console(stderr=True, quiet=as_json))
+    print_report(report, as_json=as_json)
+    if not report.perfect:
         raise typer.Exit(1)
 
 
@@ -121,22 +123,6 @@ def _check_options(context: typer.Context, *, cluster: bool) -> None:
             raise UsageError(
                 f"{option} is for the demo {'without' if cluster else 'with'} --cluster"
             )
-
-
-def _demo_of_a_cluster(keep: Path | None, seconds: int, *, as_json: bool) -> None:
-    from rich.console import Console
-
-    from ciphermq.cluster.demo.run import ClusterRun
-
-    with _interrupted_by_signals(), _directory(keep) as directory:
-        console = Console(stderr=True, quiet=as_json)
-        result = ClusterRun(directory, seconds=seconds, console=console).run()
-    if as_json:
-        print(json.dumps(result.as_dict()))
-    else:
-        _show_cluster(result, keep, Console())
-    if not result.perfect:
-        raise typer.Exit(1)
 
 
 @contextmanager
@@ -170,63 +156,3 @@ def _interrupted_by_signals() -> Iterator[None]:
         if not interrupted:
             for number, handler in before.items():
                 signal.signal(number, handler)
-
-
-def _show(outcome: DemoResult, keep: Path | None, console: Console) -> None:
-    from rich.table import Table
-
-    table = Table(show_header=False, title="Result", title_justify="left")
-    table.add_column()
-    table.add_column(justify="right")
-    good = "green" if outcome.perfect else "red"
-    for name, value in (
-        ("sent", f"{outcome.sent:,}"),
-        ("confirmed, on the broker's disk", f"{outcome.confirmed:,}"),
-        ("received", f"{outcome.received:,}"),
-        ("SIGKILLs", f"{outcome.kills}"),
-        ("duplicates dropped", f"{outcome.duplicates_dropped:,}"),
-        ("shown twice", f"[{good}]{outcome.shown_twice:,}"),
-        ("lost", f"[{good}]{outcome.lost:,}"),
-        ("checksums", f"[{good}]{'equal' if outcome.checksum_equal else 'DIFFERENT'}"),
-        ("messages a second, with restarts", f"{outcome.messages_per_second:,}"),
-    ):
-        table.add_row(name, value)
-    console.print(table)
-    console.print(_where_next(keep), highlight=False, soft_wrap=True)
-
-
-def _show_cluster(result: ClusterResult, keep: Path | None, console: Console) -> None:
-    from rich.table import Table
-
-    table = Table(show_header=False, title="Result", title_justify="left")
-    table.add_column()
-    table.add_column(justify="right")
-    good = "green" if result.perfect else "red"
-    for name, value in (
-        ("confirmed", f"{result.confirmed:,}"),
-        ("received", f"{result.received:,}"),
-        ("SIGKILLs", f"{result.kills}"),
-        ("duplicates dropped", f"{result.duplicates_dropped:,}"),
-        ("shown twice", f"[{good}]{result.shown_twice:,}"),
-        ("lost", f"[{good}]{result.lost:,}"),
-        ("longest time without a message", f"{result.longest_pause_seconds} s"),
-    ):
-        table.add_row(name, value)
-    console.print(table)
-    where = "docs/guides/cluster.md says how to set up such a cluster"
-    if keep is not None:
-        where += f"; the logs of this one are in {keep}"
-    console.print(where, highlight=False, soft_wrap=True)
-
-
-def _where_next(keep: Path | None) -> str:
-    if keep is None:
-        return """Where to look next:
-  docs/guides/getting-started.md        makes a queue of your own in ten minutes
-  docs/guides/python.md                 says why nothing was lost
-  ciphermq demo --keep DIR              keeps all files of the demo"""
-    home = keep / "run" / "deployment"
-    return f"""Everything is in {keep}. Try:
-  ciphermq server --home {home} &
-  ciphermq status --home {home} -i admin
-  ciphermq journal stats {home / "server" / "data"}"""

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
+from ciphermq.cli.demo.report import DemoReport, ReportRow
 from ciphermq.errors import Unfinished
 from ciphermq.testing.processes import CommandProcess, TemporaryDeployment, free_port
 
@@ -55,6 +56,44 @@ class DemoResult(msgspec.Struct, frozen=True):
 
     def as_dict(self) -> dict[str, Any]:
         return msgspec.structs.asdict(self)
+
+
+def run_broker_demo(
+    directory: Path,
+    *,
+    messages: int,
+    kill: bool,
+    softhsm: bool,
+    keep: Path | None,
+    console: Console,
+) -> DemoReport:
+    """Run the demo in `directory`. `keep` is the value of ``--keep``."""
+    result = DemoRun(directory, messages, kill=kill, console=console, softhsm=softhsm).run()
+    rows = (
+        ReportRow("sent", f"{result.sent:,}"),
+        ReportRow("confirmed, on the broker's disk", f"{result.confirmed:,}"),
+        ReportRow("received", f"{result.received:,}"),
+        ReportRow("SIGKILLs", f"{result.kills}"),
+        ReportRow("duplicates dropped", f"{result.duplicates_dropped:,}"),
+        ReportRow("shown twice", f"{result.shown_twice:,}", decisive=True),
+        ReportRow("lost", f"{result.lost:,}", decisive=True),
+        ReportRow("checksums", "equal" if result.checksum_equal else "DIFFERENT", decisive=True),
+        ReportRow("messages a second, with restarts", f"{result.messages_per_second:,}"),
+    )
+    return DemoReport(result.perfect, result.as_dict(), rows, _where_next(keep))
+
+
+def _where_next(keep: Path | None) -> str:
+    if keep is None:
+        return """Where to look next:
+  docs/guides/getting-started.md        makes a queue of your own in ten minutes
+  docs/guides/python.md                 says why nothing was lost
+  ciphermq demo --keep DIR              keeps all files of the demo"""
+    home = keep / "run" / "deployment"
+    return f"""Everything is in {keep}. Try:
+  ciphermq server --home {home} &
+  ciphermq status --home {home} -i admin
+  ciphermq journal stats {home / "server" / "data"}"""
 
 
 class DemoRun:

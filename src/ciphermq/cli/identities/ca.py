@@ -21,6 +21,7 @@ from ciphermq.cli.common.identities import (
 )
 from ciphermq.cli.common.options import HomeOption, JsonOption, home_directory
 from ciphermq.cli.common.output import print_fields, print_json
+from ciphermq.cli.extensions import add_command, command_of
 from ciphermq.cli.identities import revocation
 from ciphermq.cli.identities.revocation import handing_out
 from ciphermq.errors import AuthorityError, CertificateError, UsageError
@@ -259,46 +260,6 @@ def status(home: HomeOption = None, as_json: JsonOption = False) -> None:
         print(f"warning: {sentence}", file=sys.stderr)
 
 
-def make(
-    out: Annotated[Path, typer.Option("--out", help="A new directory.", show_default=False)],
-    clients: Annotated[
-        list[str] | None,
-        typer.Argument(metavar="[NAME]...", help="Clients.", show_default=False),
-    ] = None,
-    host: Annotated[
-        list[str] | None,
-        typer.Option(
-            help="Host names and addresses of the server; repeat it for more.  "
-            "[default: localhost, 127.0.0.1, ::1]",
-            show_default=False,
-        ),
-    ] = None,
-    as_json: JsonOption = False,
-) -> None:
-    """Make the certificates of a CipherMQ 1.x deployment: authority, server, clients.
-
-    Only for deployments that keep 1.x clients. What `ciphermq init` makes is safer in every
-    respect.
-    """
-    from ciphermq.deployment import DEFAULT_HOSTS
-    from ciphermq.v1 import certificates
-
-    names = clients or []
-    certificates.make(out, names, hosts=host or DEFAULT_HOSTS, now_ms=now_ms())
-    files = [out / "ca.crt", out / "server.crt"]
-    files += [out / certificates.CLIENTS / name / "client.crt" for name in names]
-    if as_json:
-        print_json({"directory": str(out), "certificates": [str(file) for file in files]})
-        return
-    print("Made, each with its key beside it (.key):")
-    for file in files:
-        print(f"  {file}")
-    print(
-        f"{out / 'ca.key'} is not encrypted, and anybody who has it can act as any client: move "
-        "it to another machine."
-    )
-
-
 def adopt(
     certificate: Annotated[
         Path,
@@ -387,5 +348,5 @@ group.command()(revocation.crl)
 group.command()(server)
 group.command()(usage)
 group.command()(status)
-group.command()(make)
+add_command(group, command_of("v1", "ca make"))
 group.command()(adopt)

@@ -5,11 +5,12 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterable
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Final, Protocol
 
 import typer
 
 from ciphermq._common.clock import now_ms
+from ciphermq._common.extensions import Seam
 from ciphermq._common.limits import DAY
 from ciphermq.cli.common.connecting import ConnectionOptions, connected, load_identity, with_access
 from ciphermq.cli.common.errors import exit_status
@@ -23,6 +24,7 @@ from ciphermq.cli.common.output import (
     report,
 )
 from ciphermq.cli.common.values import DurationParser
+from ciphermq.cli.extensions import add_command, command_of
 from ciphermq.errors import (
     CertificateKeyChanged,
     CipherMQError,
@@ -35,6 +37,17 @@ if TYPE_CHECKING:
     from ciphermq.client.identity.identity import Identity
     from ciphermq.client.identity.trust import KnownClient
     from ciphermq.crypto.key_records import VerifiedRecord
+
+
+class RecordExport(Protocol):
+    """Publishes an identity's records for programs that don't get them from a broker."""
+
+    def __call__(self, identity: Identity, folder: Path) -> list[Path]:
+        """Write the records into `folder`, and return the written files."""
+
+
+# `keys export` is no command of the extension, whose package is slow to import.
+RECORD_EXPORTS: Final = Seam[RecordExport]("record_exports")
 
 _ClientArgument = Annotated[
     str | None,
@@ -294,8 +307,7 @@ def export(
 
     The folder also gets the records of your groups, and your revocation lists. None of it is
     secret."""
-    from ciphermq.amqp.records import export_records
-
+    export_records = RECORD_EXPORTS.get("amqp", needed_by="ciphermq keys export", extension="amqp")
     written = export_records(load_identity(access), folder)
     names = ", ".join(str(path) for path in written)
     report(f"Wrote {names}.", {"files": [str(path) for path in written]}, as_json=as_json)
@@ -327,50 +339,6 @@ def prune(
     gone = identity.keys.prune(now_ms() - round(older_than * DAY * 1000), keep)
     said = f"Deleted {counted(len(gone), 'former sealing key')}."
     report(said, {"deleted": [key_id.hex() for key_id in gone]}, as_json=as_json)
-
-
-def make(
-    out: Annotated[
-        Path,
-        typer.Option(
-            "--out", help="The directory. It is made if it is missing.", show_default=False
-        ),
-    ],
-    as_json: JsonOption = False,
-) -> None:
-    """Make a pair of X25519 keys as receivers of CipherMQ 1.x have them, in two files."""
-    from ciphermq.v1 import keys as v1
-
-    key = v1.V1Key.create(out)
-    private, public = out / v1.PRIVATE_FILE, out / v1.PUBLIC_FILE
-    digest = v1.fingerprint(key.public_key)
-    if as_json:
-        print_json({"private": str(private), "public": str(public), "fingerprint": digest})
-        return
-    print(f"Made {private} (secret) and {public}.")
-    print(f"Its fingerprint, for senders to compare:\n  {digest}")
-
-
-def offer(access: ConnectionOptions, as_json: JsonOption = False) -> None:
-    """Register your key for messages of CipherMQ 1.x, so that its senders can seal to it.
-
-    For an identity whose identity.toml enables [one_x], at a broker that does too.
-    """
-    from ciphermq.v1 import keys as v1
-
-    identity = load_identity(access)
-
-    async def work() -> None:
-        async with connected(access, identity) as client:
-            await client.v1.register_key()
-
-    run(work())
-    reader = identity.v1
-    digest = v1.fingerprint(reader.key.public_key) if reader is not None else None
-    if as_json:
-        print_json({"client": identity.name, "fingerprint": digest})
-        return
-    print(f"Registered the 1.x key of {identity.name}. Its fingerprint:\n  {digest}")
 
 
 # --- helpers --------------------------------------------------------------------------------------
@@ -480,5 +448,5 @@ group.command()(with_access(forget))
 group.command()(with_access(renew))
 group.command()(with_access(export))
 group.command()(with_access(prune))
-group.command()(make)
-group.command()(with_access(offer))
+add_command(group, command_of("v1", "keys make"))
+add_command(group, command_of("v1", "keys offer"))

@@ -16,11 +16,6 @@ if TYPE_CHECKING:
     from ciphermq.cli.messages.receive_run import ReceivePlan
 
 
-def register(app: typer.Typer) -> None:
-    """Add the command."""
-    app.command()(receive)
-
-
 @with_access
 def receive(
     access: ConnectionOptions,

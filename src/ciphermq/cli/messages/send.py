@@ -17,18 +17,12 @@ from ciphermq.cli.common.values import DurationParser, TimeParser
 from ciphermq.errors import UsageError
 
 if TYPE_CHECKING:
-    from ciphermq.cli.messages.send_run import SendPlan, SendRun
+    from ciphermq.cli.messages.send_run import DirectRun, SendPlan
     from ciphermq.client import Identity
-    from ciphermq.v1.cli.sending import V1SendRun
 
 
 _STANDARD_INPUT: Final = "-"
 _CONFIRM_TIMEOUT: Final = 60.0
-
-
-def register(app: typer.Typer) -> None:
-    """Add the command."""
-    app.command()(send)
 
 
 @with_access
@@ -149,24 +143,23 @@ async def _send(
     from ciphermq.cli.common.connecting import connected
     from ciphermq.cli.common.output import bar, counted
     from ciphermq.cli.messages.input import Input
-    from ciphermq.cli.messages.send_run import SendRun
+    from ciphermq.cli.messages.send_run import SendRun, v1_run_type
     from ciphermq.client import Outbox
-    from ciphermq.v1.cli.sending import V1SendRun, goes_as_v1
 
-    kind = V1SendRun if goes_as_v1(identity, plan) else SendRun
+    run_type = v1_run_type(identity, plan) or SendRun
     with ExitStack() as stack:
         source = Input(plan.file)
         stack.callback(source.close)
         outbox = stack.enter_context(Outbox(plan.outbox)) if plan.outbox is not None else None
         shown = not as_json and source.regular
-        run = kind(plan, source, stack.enter_context(bar("sending", shown=shown)))
+        run = run_type(plan, source, stack.enter_context(bar("sending", shown=shown)))
         begun = time.monotonic()
         try:
             async with connected(access, identity, wait=plan.broker_wait) as client:
                 if outbox is not None and isinstance(run, SendRun):
-                    await run.through(outbox, client)
+                    await run.send_through(outbox, client)
                 else:
-                    await run.at_once(client)
+                    await run.send_directly(client)
         except BaseException:
             if run.confirmed and not as_json:
                 print(f"ciphermq: {counted(run.confirmed, 'message')} confirmed", file=sys.stderr)
@@ -174,7 +167,7 @@ async def _send(
     _show(run, time.monotonic() - begun, as_json=as_json)
 
 
-def _show(run: SendRun | V1SendRun, seconds: float, *, as_json: bool) -> None:
+def _show(run: DirectRun, seconds: float, *, as_json: bool) -> None:
     from ciphermq.cli.common.output import counted, report
 
     rate = run.confirmed / seconds if seconds else 0.0

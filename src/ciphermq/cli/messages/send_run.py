@@ -14,9 +14,10 @@ from dataclasses import dataclass
 from datetime import datetime
 from itertools import chain
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from ciphermq._common import limits
+from ciphermq._common.extensions import Seam
 from ciphermq.cli.messages.input import STANDARD_INPUT, InputLines, read_whole
 from ciphermq.cli.messages.input_position import InputPosition
 from ciphermq.errors import WaitTimeout
@@ -24,7 +25,7 @@ from ciphermq.protocol.message import OutgoingMessage
 
 if TYPE_CHECKING:
     from ciphermq.cli.messages.input import Input
-    from ciphermq.client import Client, Outbox, Sender
+    from ciphermq.client import Client, Identity, Outbox, Sender
     from ciphermq.client.sending.bulk import Chunk
     from ciphermq.client.sending.relay import Relay
 
@@ -40,6 +41,45 @@ _WITHOUT_OUTBOX: Final = (
 Advance = Callable[[int, int | None], None]
 
 
+class DirectRun(Protocol):
+    """One run without an Outbox, with the counters of a `SendRun`."""
+
+    confirmed: int
+    total: int
+
+    async def send_directly(self, client: Client) -> None:
+        """Send all of the input, and wait until it is confirmed."""
+
+
+class SendRunType(Protocol):
+    """A class of runs for receivers that can't open this version's batches."""
+
+    def check(self, plan: SendPlan, receivers: Sequence[str]) -> None:
+        """Raise `UsageError` if the plan has an option that these `receivers` don't support."""
+
+    def __call__(self, plan: SendPlan, source: Input, advance: Advance | None) -> DirectRun:
+        """Make a run."""
+
+
+SEND_RUNS: Final = Seam[SendRunType]("send_runs")
+
+
+def v1_run_type(identity: Identity, plan: SendPlan) -> SendRunType | None:
+    """Return the class of runs for a receiver of CipherMQ 1.x, or None if the plan has none.
+
+    Only the trust file decides that a receiver is a 1.x client: a person pinned its 1.x key, and it
+    never had a key record. A malicious broker could otherwise choose the weaker of two keys.
+    """
+    pins, known = identity.trust.v1_pins(), identity.trust.clients()
+    receivers = [name for name in plan.to if name in pins and name not in known]
+    if not receivers:
+        return None
+    needed_by = f"sending to {receivers[0]}, a client of CipherMQ 1.x,"
+    run_type = SEND_RUNS.get("v1", needed_by=needed_by, extension="v1")
+    run_type.check(plan, receivers)
+    return run_type
+
+
 class SendRun:
     """One run. `confirmed` and `total` count messages and are correct whenever it ends."""
 
@@ -53,7 +93,7 @@ class SendRun:
         self._advance = advance
         self._patience: asyncio.Timeout | None = None
 
-    async def at_once(self, client: Client) -> None:
+    async def send_directly(self, client: Client) -> None:
         """Send everything without an Outbox and wait for the confirmations; raises the error that
         prevents one."""
         plan = self._plan
@@ -108,7 +148,7 @@ class SendRun:
         while found := await self._source.reading(lambda: self._next(lines)):
             yield list(self._dressed(found)) if self._plan.dressed else list(found)
 
-    async def through(self, outbox: Outbox, client: Client) -> None:
+    async def send_through(self, outbox: Outbox, client: Client) -> None:
         """Add the new part of the input to `outbox`, and send everything in it.
 
         `StoreError` when it is not the input that an earlier run began. `WaitTimeout`, or the

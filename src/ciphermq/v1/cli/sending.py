@@ -1,56 +1,19 @@
-"""How ``ciphermq send`` sends to a client of CipherMQ 1.x, whose key a person has pinned.
-
-Only the trust file decides that a receiver is a 1.x client: its key was pinned, and it never had a
-key record. A malicious broker could otherwise choose the weaker of a client's two keys.
-"""
+"""How ``ciphermq send`` sends to a client of CipherMQ 1.x, whose key a person has pinned."""
 
 from __future__ import annotations
 
 import asyncio
 import codecs
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Final
 
 from ciphermq.cli.messages.input import InputLines, read_whole
 from ciphermq.errors import Unroutable, UsageError
 
 if TYPE_CHECKING:
     from ciphermq.cli.messages.input import Input
-    from ciphermq.cli.messages.send_run import Advance, SendPlan
-    from ciphermq.client import Client, Identity
-
-
-def goes_as_v1(identity: Identity, plan: SendPlan) -> bool:
-    """Whether to seal as 1.x does: for a receiver whose 1.x key was pinned, and that never had a
-    key of `cmq/2`.
-
-    `UsageError` for options that 1.x lacks, or for several receivers.
-    """
-    pins, known = identity.trust.v1_pins(), identity.trust.clients()
-    old = [name for name in plan.to if name in pins and name not in known]
-    if not old:
-        return False
-    if len(plan.to) > 1:
-        raise UsageError(
-            f"{', '.join(old)}: a message for a client of CipherMQ 1.x has one receiver; send to "
-            "each separately"
-        )
-    if plan.queue is not None and (plan.exchange or plan.key):
-        raise UsageError("messages go to a queue, or to an exchange with a key, not to both")
-    wanted = {
-        "--header": plan.headers,
-        "--content-type": plan.content_type,
-        "--ttl": plan.ttl,
-        "--delay": plan.delay,
-        "--at": plan.at,
-        "--outbox": plan.outbox,
-    }
-    for option, value in wanted.items():
-        if value:
-            raise UsageError(
-                f"{option}: {old[0]} is a client of CipherMQ 1.x (its pinned key says so), and "
-                "messages of 1.x don't have that"
-            )
-    return True
+    from ciphermq.cli.messages.send_run import Advance, SendPlan, SendRunType
+    from ciphermq.client import Client
 
 
 class V1SendRun:
@@ -65,7 +28,32 @@ class V1SendRun:
         self._key = plan.queue or plan.key or ("" if plan.exchange else None)
         """The routing key; None until `_find_queue` has found it."""
 
-    async def at_once(self, client: Client) -> None:
+    @staticmethod
+    def check(plan: SendPlan, receivers: Sequence[str]) -> None:
+        """Raise `UsageError` if the plan has several receivers, or an option that 1.x lacks."""
+        if len(plan.to) > 1:
+            raise UsageError(
+                f"{', '.join(receivers)}: a message for a client of CipherMQ 1.x has one receiver; "
+                "send to each separately"
+            )
+        if plan.queue is not None and (plan.exchange or plan.key):
+            raise UsageError("messages go to a queue, or to an exchange with a key, not to both")
+        wanted = {
+            "--header": plan.headers,
+            "--content-type": plan.content_type,
+            "--ttl": plan.ttl,
+            "--delay": plan.delay,
+            "--at": plan.at,
+            "--outbox": plan.outbox,
+        }
+        for option, value in wanted.items():
+            if value:
+                raise UsageError(
+                    f"{option}: {receivers[0]} is a client of CipherMQ 1.x (its pinned key says "
+                    "so), and messages of 1.x don't have that"
+                )
+
+    async def send_directly(self, client: Client) -> None:
         """Send all messages, and wait until each is confirmed; raises the first error."""
         if self._plan.whole:
             whole = await self._source.reading(lambda: read_whole(self._source))
@@ -133,6 +121,9 @@ class V1SendRun:
         if not answer.cancelled() and answer.exception() is None:
             self.confirmed += 1
             self.total = self.confirmed
+
+
+RUN_TYPE: Final[SendRunType] = V1SendRun
 
 
 def _why_no_text(payload: bytes) -> str | None:

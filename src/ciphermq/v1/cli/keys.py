@@ -1,0 +1,57 @@
+"""``ciphermq keys make`` and ``keys offer``: a receiver's key for messages of CipherMQ 1.x."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from ciphermq.cli.common.connecting import ConnectionOptions, connected, load_identity, with_access
+from ciphermq.cli.common.options import JsonOption, run
+from ciphermq.cli.common.output import print_json
+
+
+def make(
+    out: Annotated[
+        Path,
+        typer.Option(
+            "--out", help="The directory. It is made if it is missing.", show_default=False
+        ),
+    ],
+    as_json: JsonOption = False,
+) -> None:
+    """Make a pair of X25519 keys as receivers of CipherMQ 1.x have them, in two files."""
+    from ciphermq.v1 import keys as v1
+
+    key = v1.V1Key.create(out)
+    private, public = out / v1.PRIVATE_FILE, out / v1.PUBLIC_FILE
+    digest = v1.fingerprint(key.public_key)
+    if as_json:
+        print_json({"private": str(private), "public": str(public), "fingerprint": digest})
+        return
+    print(f"Made {private} (secret) and {public}.")
+    print(f"Its fingerprint, for senders to compare:\n  {digest}")
+
+
+@with_access
+def offer(access: ConnectionOptions, as_json: JsonOption = False) -> None:
+    """Register your key for messages of CipherMQ 1.x, so that its senders can seal to it.
+
+    For an identity whose identity.toml enables [one_x], at a broker that does too.
+    """
+    from ciphermq.v1 import keys as v1
+
+    identity = load_identity(access)
+
+    async def work() -> None:
+        async with connected(access, identity) as client:
+            await client.v1.register_key()
+
+    run(work())
+    reader = identity.v1
+    digest = v1.fingerprint(reader.key.public_key) if reader is not None else None
+    if as_json:
+        print_json({"client": identity.name, "fingerprint": digest})
+        return
+    print(f"Registered the 1.x key of {identity.name}. Its fingerprint:\n  {digest}")
