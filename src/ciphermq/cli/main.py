@@ -7,7 +7,8 @@ completion answer at once.
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import cache
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -29,7 +30,7 @@ from ciphermq.cli.broker import (
 )
 from ciphermq.cli.common.errors import ending
 from ciphermq.cli.demo import demo
-from ciphermq.cli.extensions import Command, command_of
+from ciphermq.cli.extensions import Command, add_command, command_of
 from ciphermq.cli.identities import ca, groups, hsm, identity, init, keys
 from ciphermq.cli.messages import receive, send
 from ciphermq.version import __version__
@@ -73,15 +74,6 @@ COMMANDS: Final[Mapping[str, tuple[Command, ...]]] = {
 }
 """The commands and groups of commands under each heading of the help, in its order."""
 
-app = typer.Typer(
-    name="ciphermq",
-    help="A message queue whose broker can't read, forge or swap messages.",
-    no_args_is_help=True,
-    pretty_exceptions_enable=False,
-    rich_markup_mode="markdown",
-    context_settings={"help_option_names": ["-h", "--help"]},
-)
-
 
 def _print_version(wanted: bool) -> None:
     if wanted:
@@ -89,7 +81,6 @@ def _print_version(wanted: bool) -> None:
         raise typer.Exit
 
 
-@app.callback()
 def root(
     _version: Annotated[
         bool,
@@ -101,18 +92,46 @@ def root(
     """Options of the command itself; each subcommand has its own."""
 
 
-for panel, commands in COMMANDS.items():
-    for command in commands:
-        if isinstance(command, typer.Typer):
-            app.add_typer(command, rich_help_panel=panel)
-        else:
-            app.command(rich_help_panel=panel)(command)
+def _make_app(only: Command | None = None) -> typer.Typer:
+    made = typer.Typer(
+        name="ciphermq",
+        help="A message queue whose broker can't read, forge or swap messages.",
+        no_args_is_help=True,
+        pretty_exceptions_enable=False,
+        rich_markup_mode="markdown",
+        context_settings={"help_option_names": ["-h", "--help"]},
+    )
+    made.callback()(root)
+    for panel, commands in COMMANDS.items():
+        for command in commands:
+            if only in (None, command):
+                add_command(made, command, panel=panel)
+    return made
+
+
+def _name_of(command: Command) -> str | None:
+    name = command.info.name if isinstance(command, typer.Typer) else command.__name__
+    return name if isinstance(name, str) else None
+
+
+app = _make_app()
+
+_BY_NAME: Final = {
+    _name_of(command): command for commands in COMMANDS.values() for command in commands
+}
+
+
+@cache
+def _parser(only: Command | None) -> Callable[..., object]:
+    """Build the parser of one command, or of all. Building all takes 0.2 s."""
+    return typer.main.get_command(_make_app(only))
 
 
 def run(arguments: Sequence[str]) -> int:
     """Run one command line and return its exit status. Every error is printed as one line."""
     with ending("--json" in arguments) as end:
-        status = typer.main.get_command(app)(
+        command = _BY_NAME.get(arguments[0]) if arguments else None
+        status = _parser(command)(
             args=[_with_home(word) for word in arguments],
             prog_name="ciphermq",
             standalone_mode=False,
