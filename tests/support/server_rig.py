@@ -31,6 +31,7 @@ from ciphermq.protocol.cmq2.frames import (
 from ciphermq.protocol.envelope import Header, ReceiverRef
 from ciphermq.protocol.ids import new_batch_id
 from ciphermq.protocol.suites import Suite
+from ciphermq.server.access.policy import Access, Action, Resource
 from ciphermq.testing.processes import free_port
 from ciphermq.transport.dialler import dial
 from ciphermq.transport.frame_connection import FrameConnection
@@ -172,6 +173,18 @@ class Client:
     async def leave(self) -> None:
         self.link.close()
         await self.ended()
+
+
+class Refuses:
+    """Makes `Access` refuse everything, and records what it was asked."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.asked: list[tuple[str, Action, Resource]] = []
+        monkeypatch.setattr(Access, "decide", self.decide)
+
+    def decide(self, client: str, verb: Action, thing: Resource) -> bool:
+        self.asked.append((client, verb, thing))
+        return False
 
 
 @pytest.fixture(scope="session")

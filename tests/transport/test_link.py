@@ -36,6 +36,7 @@ from ciphermq.protocol.cmq2.frames import (
 )
 from ciphermq.protocol.cmq2.rules import MAX_FRAME
 from ciphermq.transport.options import LinkOptions
+from ciphermq.transport.tls_pump import TlsPump
 from support.certificates import Certificates
 
 QUICK = LinkOptions(frame_timeout=0.4, heartbeat=0.4, write_stall_timeout=0.4, linger=0.2)
@@ -395,3 +396,28 @@ async def test_a_refusal_before_the_greeting(start: Callable[..., Any]) -> None:
     with pytest.raises(Refused, match="alice has 1 connections already"):
         await server.dial("alice")
     await server.dial("bob")
+
+
+async def test_a_write_after_a_bad_record_does_not_hide_the_reason(
+    server: Any, certificates: Certificates
+) -> None:
+    bad_record = b"\x17\x03\x03\x00\x30" + bytes(48)
+    faults: list[Any] = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, what: faults.append(what))
+    pump = TlsPump(certificates.client("alice"), server_name="localhost")
+    reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
+    async with asyncio.timeout(30):
+        while not pump.handshake():
+            writer.write(pump.outgoing())
+            pump.receive(await reader.read(65_536))
+        for part in encode(Hello()):
+            pump.write(part)
+        writer.write(pump.outgoing() + bad_record)  # the HELLO will be answered
+        end = await server.next()
+        pump.receive(await reader.read(-1))
+        with pytest.raises(OSError, match="BAD_RECORD_MAC"):
+            pump.fill(memoryview(bytearray(65_536)))
+        writer.close()
+    assert "damaged" in str(await end.end())
+    assert [type(frame) for frame in end.frames] == [Hello]
+    assert faults == []

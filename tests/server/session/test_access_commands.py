@@ -1,13 +1,12 @@
-"""Every command of both protocols asks the one place that decides.
+"""Every command of cmq/2 asks the access policy.
 
-Where that place says no to everything, no command does anything. A command that isn't here fails
-the first test: whoever adds one adds what it is refused with.
+If the policy refuses everything, no command has an effect. The first test fails for a command that
+is not listed here.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any, get_args
+from typing import Any
 
 import pytest
 
@@ -16,12 +15,10 @@ from ciphermq.protocol.cmq2 import frames
 from ciphermq.protocol.cmq2.frames import FrameType
 from ciphermq.protocol.cmq2.rules import RULES
 from ciphermq.protocol.ids import new_batch_id
-from ciphermq.server.access.policy import Access, Action, Resource
-from ciphermq.v1.protocol import messages
-from support.server_rig import Rig, batch, now_ms
-from support.v1_clients import Place, connect
+from ciphermq.server.access.policy import Action
+from support.server_rig import Refuses, Rig, batch, now_ms
 
-OF_THE_CONNECTION = {
+CONNECTION_ONLY = {
     FrameType.HELLO,
     FrameType.OK,
     FrameType.PING,
@@ -32,7 +29,7 @@ OF_THE_CONNECTION = {
     FrameType.CREDIT,
     FrameType.CANCEL,
 }
-"""What concerns nothing but the connection that it comes on."""
+"""Frames that concern only their own connection."""
 
 REQUESTS: dict[FrameType, dict[str, Any]] = {
     FrameType.DECLARE: {"queue": {"name": "new"}},
@@ -61,42 +58,11 @@ SHOWS_NOTHING: dict[FrameType, dict[str, Any]] = {
 }
 """Lists and traces leave out what the client may not see."""
 
-LINES: dict[type, str] = {
-    messages.V1DeclareQueue: "declare_queue new",
-    messages.V1DeclareExchange: "declare_exchange new",
-    messages.V1Bind: "bind jobs news k",
-    messages.V1Publish: 'publish news k {"message_id": "m", "receiver_client_id": "alice", '
-    '"enc_session_key": "AAAA", "nonce": "BBBB", "ciphertext": "CCCC"}',
-    messages.V1PublishBatch: 'publish_batch news k [{"message_id": "n", '
-    '"receiver_client_id": "alice", '
-    '"enc_session_key": "AAAA", "nonce": "BBBB", "ciphertext": "CCCC"}]',
-    messages.V1Consume: "consume jobs",
-    messages.V1Fetch: "fetch jobs",
-    messages.V1Resend: "resend m",
-    messages.RegisterKey: "register_public_key AAAA",
-    messages.GetKey: "get_public_key alice",
-}
-OF_THE_CONNECTION_1X = {messages.V1Ack}
-"""It names what this connection was given."""
-
-
-class Refuses:
-    """An `Access` that says no, and remembers to what."""
-
-    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.asked: list[tuple[str, Action, Resource]] = []
-        monkeypatch.setattr(Access, "decide", self.decide)
-
-    def decide(self, client: str, verb: Action, thing: Resource) -> bool:
-        self.asked.append((client, verb, thing))
-        return False
-
 
 def test_every_command_is_here() -> None:
     sent = {kind for kind, rule in RULES.items() if rule.client}
-    listed = {FrameType.PUBLISH, *OF_THE_CONNECTION, *REQUESTS, *SHOWS_NOTHING}
+    listed = {FrameType.PUBLISH, *CONNECTION_ONLY, *REQUESTS, *SHOWS_NOTHING}
     assert listed == sent
-    assert {*LINES, *OF_THE_CONNECTION_1X} == set(get_args(messages.Command))
 
 
 async def test_no_command_of_cmq2_gets_past(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -125,24 +91,3 @@ async def test_no_command_of_cmq2_gets_past(rig: Rig, monkeypatch: pytest.Monkey
         assert not await alice.ask(RULES[kind].frame, **members, **more)
         assert refuses.asked, kind
     assert rig.broker.queue("jobs") == (1, 0)
-
-
-async def test_no_command_of_1x_gets_past(
-    start: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    rig: Rig = await start(one_x={"enabled": True})
-    home = rig.deployment.identity("alice")
-    files = (home / "ca.crt", home / "cert.pem", home / "key.pem")
-    alice = await connect(Place(rig.broker.port, *files))
-    try:
-        for line in ("declare_queue jobs", "declare_exchange news", "bind jobs news k"):
-            assert not (await alice.ask(line)).startswith("Error")
-        refuses = Refuses(monkeypatch)
-        for kind, line in LINES.items():
-            refuses.asked.clear()
-            said = await alice.ask(line)
-            assert said.startswith("Error: 'alice' may not "), (line, said)
-            assert refuses.asked, kind
-        assert rig.broker.queue("jobs") == (0, 0)
-    finally:
-        await alice.close()

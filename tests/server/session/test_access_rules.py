@@ -27,7 +27,6 @@ from ciphermq.server.settings import AccessRule, load_server_settings
 from support.broker import running_broker
 from support.deployment import Deployment, make_deployment
 from support.server_rig import Client, Rig, batch
-from support.v1_clients import Place, connect
 
 RULES = """
 [access.groups]
@@ -123,22 +122,6 @@ async def test_a_closed_default_exchange(start: Callable[..., Any]) -> None:
             await carol.ask(Declare, queue={"name": "hers", "dead_letter_exchange": "", **key})
     queue = {"name": "hers", "dead_letter_exchange": "", "dead_letter_key": "bob"}
     await carol.ask(Declare, queue=queue)
-
-
-async def test_a_1x_client_consumes_by_a_rule(start: Callable[..., Any]) -> None:
-    rules = (rule("bob", "consume", objects=("queue:jobs", "queue:new")),)
-    rig: Rig = await start(one_x={"enabled": True}, access={"rules": rules})
-    await (await rig.client("alice")).ask(Declare, queue={"name": "jobs"})
-    home = rig.deployment.identity("bob")
-    bob = await connect(
-        Place(rig.broker.port, home / "ca.crt", home / "cert.pem", home / "key.pem")
-    )
-    try:
-        assert await bob.ask("consume jobs") == "Subscribed to queue"
-        # In 1.x this makes a queue that isn't there, which takes more.
-        assert 'actions = ["configure"]' in await bob.ask("consume new")
-    finally:
-        await bob.close()
 
 
 # --- replaced under a running broker --------------------------------------------------------------

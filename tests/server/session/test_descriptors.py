@@ -46,6 +46,7 @@ def test_the_journal_goes_on_when_connections_use_up_the_descriptors(tmp_path: P
             each.close()
 
 
+@pytest.mark.needs("zmq")
 @pytest.mark.skipif(sys.platform != "linux", reason="prlimit is Linux's")
 def test_silent_peers_at_the_zeromq_port_take_no_clients_descriptors(tmp_path: Path) -> None:
     deployment, port = make_deployment(tmp_path, ["alice"], port=free_port()), free_port()

@@ -24,10 +24,12 @@ from ciphermq.protocol.cmq2.frames import Close, Consume, Declare, Frame, Ping, 
 from support.deployment import Deployment, make_deployment
 from support.odd_certificates import DAY_MS
 from support.server_rig import Client, Rig, batch, now_ms
-from support.v1_clients import TLS_1_2, TLS_1_3, Place, connect
 
 SOON = {"reload_seconds": 0.05}
 Start = Callable[..., Any]
+over_each_transport = pytest.mark.parametrize(
+    "zmq", [False, pytest.param(True, marks=pytest.mark.needs("zmq"))], ids=["tcp", "zmq"]
+)
 
 
 @pytest.fixture
@@ -64,11 +66,11 @@ async def served(rig: Rig, *, zmq: bool = False) -> int:
 # --- revoked --------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("zmq", [False, True], ids=["tcp", "zmq"])
+@over_each_transport
 async def test_a_client_that_is_revoked_is_told_and_ended_and_no_other(
     start: Start, deployment: Deployment, zmq: bool
 ) -> None:
-    rig = await start(tls=SOON, zmq=True)
+    rig = await start(tls=SOON, zmq=zmq)
     alice, again = await rig.client("alice", zmq=zmq), await rig.client("alice", zmq=zmq)
     bob = await rig.client("bob", zmq=zmq)
     admin = await rig.client("admin")
@@ -113,41 +115,6 @@ async def test_who_is_shut_out_is_not_heard_any_more(start: Start, deployment: D
     await until(lambda: rig.broker.server.acceptor.connections == 1)
     assert await bob.ask(Ping) is None
     assert rig.broker.queue("bob") == (1, 0)
-
-
-@pytest.mark.parametrize("tls", [TLS_1_2, TLS_1_3], ids=["TLS 1.2", "TLS 1.3"])
-async def test_a_client_of_1x_is_told_in_a_line(
-    start: Start, deployment: Deployment, tls: ssl.TLSVersion
-) -> None:
-    one_x = {"enabled": True, "tls_1_2": True}
-    rig = await start(tls=SOON, one_x=one_x, access={"allow_all": True})
-
-    def place(name: str) -> Place:
-        home = deployment.identity(name)
-        files = (home / "ca.crt", home / "cert.pem", home / "key.pem")
-        return Place(rig.broker.port, *files, tls=tls)
-
-    alice, bob = await connect(place("alice")), await connect(place("bob"))
-    try:
-        alice.write("declare_queue q")
-        assert await alice.hear() == "Queue declared"
-        deployment.revoke("alice")
-        async with asyncio.timeout(20):
-            said = await alice.hear()
-            assert said.startswith("Error: 'alice' is no longer accepted: the certificate (serial ")
-            with pytest.raises(ConnectionError):
-                await alice.hear()
-        with pytest.raises(OSError, match=r"(?i)certificate.revoked"):
-            again = await connect(place("alice"))
-            try:  # in TLS 1.3 a client has finished its handshake before the server judges it
-                await again.ask("declare_queue q")
-            finally:
-                await again.close()
-        bob.write("declare_queue q")
-        assert await bob.hear() == "Queue declared"
-    finally:
-        await alice.close()
-        await bob.close()
 
 
 async def test_a_handshake_that_began_before_the_revocation(
@@ -211,11 +178,11 @@ async def test_who_is_of_an_authority_that_is_gone(
 # --- renewed --------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("zmq", [False, True], ids=["tcp", "zmq"])
+@over_each_transport
 async def test_a_renewed_certificate_is_shown_to_the_next(
     start: Start, deployment: Deployment, zmq: bool
 ) -> None:
-    rig = await start(tls=SOON, zmq=True)
+    rig = await start(tls=SOON, zmq=zmq)
     alice = await rig.client("alice", zmq=zmq)
     first = await served(rig, zmq=zmq)
     second = renew_server(deployment)

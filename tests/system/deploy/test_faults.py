@@ -11,7 +11,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-import aiormq
 import pytest
 
 from ciphermq import sync
@@ -26,7 +25,6 @@ from support.browser import Browser, browser
 from support.deployment import Deployment, make_deployment, now_ms
 from support.pages import DOCS, section
 from support.prometheus import prometheus
-from support.proxy import Proxy
 from support.rabbitmq import RabbitMQ
 from support.small_disk import small_disk
 
@@ -78,6 +76,8 @@ def stop_receiver_and_fill_disk(broker: Broker, deployment: Deployment) -> None:
 
 
 async def connect(url: str) -> None:
+    import aiormq
+
     connection = await aiormq.connect(url)
     await connection.close()
 
@@ -92,7 +92,12 @@ def look(window: Browser, url: str, *texts: str, picture: str = "") -> None:
 
 
 @pytest.mark.long
+@pytest.mark.needs("proxy")
 def test_page_metrics_and_alerts_say_each_fault(tmp_path: Path, rabbitmq_shared: RabbitMQ) -> None:
+    import aiormq
+
+    from support.proxy import Proxy
+
     deployment = ends_soon(tmp_path / "deployment")
     page, metrics = free_port(), free_port()
     node = rabbitmq_shared.start("rabbit1")

@@ -12,7 +12,6 @@ import pytest
 
 from ciphermq import sync
 from ciphermq._common.http.metrics import full_name, render
-from ciphermq.proxy.stats import metrics as proxy
 from ciphermq.server import metrics as broker
 from ciphermq.server.settings.values import Address
 from ciphermq.testing.processes import free_port
@@ -31,7 +30,10 @@ def dashboard() -> list[str]:
     return [query.replace("$instance", ".*").replace("$__rate_interval", "1m") for query in queries]
 
 
+@pytest.mark.needs("proxy")
 def test_every_metric_exists() -> None:
+    from ciphermq.proxy.stats import metrics as proxy
+
     families = [
         *((broker.PREFIX, family) for family in (*broker.FAMILIES, *broker.QUEUE_FAMILIES)),
         *((proxy.PREFIX, family) for family in proxy.FAMILIES),
@@ -53,7 +55,10 @@ def lint(page: bytes) -> set[str]:
     return found
 
 
+@pytest.mark.needs("proxy")
 def test_the_proxys_metrics_have_conventional_names() -> None:
+    from ciphermq.proxy.stats import metrics as proxy
+
     values = {each.name: [(("x",) * len(each.labels), 1)] for each in proxy.FAMILIES}
     assert lint(render(proxy.PREFIX, proxy.FAMILIES, values)) == set()
 

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import re
 import ssl
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -18,98 +17,10 @@ from ciphermq.server.settings.access_rules import AccessSection
 from ciphermq.transport.options import LinkOptions
 from ciphermq.v1.protocol.codec import MAX_LINE
 from support.server_rig import Rig, batch
-from support.v1_clients import TLS_1_2, TLS_1_3, Lines, Place, connect, encode
+from support.v1_clients import TLS_1_2, TLS_1_3, encode
+from support.v1_rig import V1Rig, message
 
-ONE_X: dict[str, Any] = {
-    "one_x": {"enabled": True, "tls_1_2": True},
-    "access": {"allow_all": True},
-}
 PUBLIC = encode(bindings.crypto_scalarmult_base(bytes(range(32))))
-
-
-class Peer:
-    """A 1.x client that says what a test has it say."""
-
-    def __init__(self, lines: Lines) -> None:
-        self.lines = lines
-
-    def say(self, *lines: str) -> None:
-        self.lines.write(*lines)
-
-    async def hear(self) -> str:
-        async with asyncio.timeout(20):
-            return await self.lines.hear()
-
-    async def ask(self, line: str) -> str:
-        self.say(line)
-        return await self.hear()
-
-    async def set_up(self, queue: str = "q") -> None:
-        for line in (f"declare_queue {queue}", "declare_exchange x", f"bind {queue} x k"):
-            await self.ask(line)
-
-    async def publish(self, message_id: str, **others: Any) -> str:
-        return await self.ask(f"publish x k {message(message_id, **others)}")
-
-    async def message(self) -> str:
-        """The id of the message that comes next."""
-        line = await self.hear()
-        assert line.startswith("Message: "), line
-        _, message_id, text = line.split(" ", 2)
-        assert json.loads(text)["message_id"] == message_id
-        return message_id
-
-    async def silent(self) -> bool:
-        """Whether nothing comes before the reply to something new."""
-        return await self.ask("ping") == "Unknown command"
-
-
-def message(message_id: str, **others: Any) -> str:
-    members = {
-        "message_id": message_id,
-        "receiver_client_id": "bob",
-        "enc_session_key": "AAAA",
-        "nonce": "BBBB",
-        "ciphertext": "CCCC",
-    }
-    return json.dumps(members | others)
-
-
-class V1Rig:
-    def __init__(self, rig: Rig) -> None:
-        self.rig = rig
-        self.broker = rig.broker
-        self.open: list[Lines] = []
-
-    def place(self, name: str, tls: ssl.TLSVersion = TLS_1_3) -> Place:
-        home = self.rig.deployment.identity(name)
-        files = (home / "ca.crt", home / "cert.pem", home / "key.pem")
-        return Place(self.broker.port, *files, tls=tls)
-
-    async def peer(self, name: str = "alice", tls: ssl.TLSVersion = TLS_1_3) -> Peer:
-        lines = await connect(self.place(name, tls))
-        self.open.append(lines)
-        return Peer(lines)
-
-
-@pytest.fixture
-async def begin(start: Callable[..., Any]) -> AsyncIterator[Callable[..., Any]]:
-    rigs: list[V1Rig] = []
-
-    async def begun(options: LinkOptions | None = None, **sections: Any) -> V1Rig:
-        rigs.append(V1Rig(await start(options, **(ONE_X | sections))))
-        return rigs[-1]
-
-    yield begun
-    for each in rigs:
-        for lines in each.open:
-            await lines.close()
-
-
-@pytest.fixture
-async def v1_rig(begin: Callable[..., Any]) -> V1Rig:
-    rig: V1Rig = await begin()
-    return rig
 
 
 # --- commands -----------------------------------------------------------------------------------

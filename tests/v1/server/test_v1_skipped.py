@@ -6,11 +6,9 @@ import asyncio
 from collections import Counter
 
 import pytest
-from test_v1_session import Peer, V1Rig, begin, v1_rig
 
 from ciphermq.v1.server import skipped
-
-__all__ = ["begin", "v1_rig"]
+from support.v1_rig import Peer, V1Rig
 
 IDS = [f"m-{number}" for number in range(20)]
 

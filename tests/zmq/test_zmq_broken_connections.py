@@ -1,5 +1,4 @@
-"""A queue's connection over ZeroMQ, and over TCP, where it ends badly: the reason that is told is
-the right one, and whatever one connection does, the others go on."""
+"""A queue's connection over ZeroMQ that fails reports the right reason, and affects no other."""
 
 from __future__ import annotations
 
@@ -13,7 +12,6 @@ import pytest
 
 import zmq
 from ciphermq.errors import CipherMQError, ConnectionLost, WaitTimeout
-from ciphermq.protocol.cmq2.codec import encode
 from ciphermq.protocol.cmq2.frames import Hello, Ping
 from ciphermq.protocol.cmq2.rules import Role
 from ciphermq.transport.dialler import dial
@@ -148,30 +146,6 @@ async def test_a_bad_record_that_opens_the_window_ends_its_own_connection_alone(
     pair.server.tick()
     assert DAMAGED in str(await pair.talkers[Role.SERVER].end())
     await pair.close()
-
-
-async def test_an_answer_behind_a_bad_record_over_tcp(
-    server: Any, certificates: Certificates
-) -> None:
-    faults: list[Any] = []
-    asyncio.get_running_loop().set_exception_handler(lambda _, what: faults.append(what))
-    pump = TlsPump(certificates.client("alice"), server_name="localhost")
-    reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
-    async with asyncio.timeout(SOON):
-        while not pump.handshake():
-            writer.write(pump.outgoing())
-            pump.receive(await reader.read(65_536))
-        for piece in encode(Hello()):
-            pump.write(piece)
-        writer.write(pump.outgoing() + BAD_RECORD)  # the HELLO will be answered
-        end = await server.next()
-        pump.receive(await reader.read(-1))
-        with pytest.raises(OSError, match="BAD_RECORD_MAC"):
-            pump.fill(memoryview(bytearray(65_536)))
-        writer.close()
-    assert DAMAGED in str(await end.end())
-    assert [type(frame) for frame in end.frames] == [Hello]
-    assert faults == []
 
 
 # --- the end of time ------------------------------------------------------------------------------

@@ -1,0 +1,39 @@
+"""Brokers with 1.x enabled."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable
+from typing import Any
+
+import pytest
+
+from ciphermq.transport.options import LinkOptions
+from support.server_rig import deployment, pytest_asyncio_loop_factories, rig, start
+from support.v1_rig import V1Rig
+
+__all__ = ["deployment", "pytest_asyncio_loop_factories", "rig", "start"]
+
+ONE_X: dict[str, Any] = {
+    "one_x": {"enabled": True, "tls_1_2": True},
+    "access": {"allow_all": True},
+}
+
+
+@pytest.fixture
+async def begin(start: Callable[..., Any]) -> AsyncIterator[Callable[..., Any]]:
+    rigs: list[V1Rig] = []
+
+    async def begun(options: LinkOptions | None = None, **sections: Any) -> V1Rig:
+        rigs.append(V1Rig(await start(options, **(ONE_X | sections))))
+        return rigs[-1]
+
+    yield begun
+    for each in rigs:
+        for lines in each.open:
+            await lines.close()
+
+
+@pytest.fixture
+async def v1_rig(begin: Callable[..., Any]) -> V1Rig:
+    rig: V1Rig = await begin()
+    return rig
