@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
-from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
@@ -13,10 +11,7 @@ from ciphermq import amqp
 from ciphermq._common import limits
 from ciphermq.amqp.directory import Directory
 from ciphermq.amqp.records import FolderRecords, export_records
-from ciphermq.client.identity import files
-from ciphermq.crypto.pki import pem
 from ciphermq.errors import (
-    CipherMQError,
     ConnectFailed,
     KeyRecordRevoked,
     NotForThisReceiver,
@@ -26,7 +21,6 @@ from ciphermq.errors import (
 )
 from support.background import background_broker
 from support.sealed_amqp import Company
-from support.sealed_session import Session, body_of, deliver, publish, reason, refusal
 
 
 class Source(FolderRecords):
@@ -45,13 +39,6 @@ def company(tmp_path: Path) -> Company:
     return Company(tmp_path)
 
 
-def revoke(company: Company, name: str) -> Sequence[bytes]:
-    """Revoke a client, publish the CRL among the keys, and return it."""
-    company.deployment.revoke(name)
-    shutil.copy(company.deployment.ca_dir / "crl.pem", company.keys)
-    return pem.blocks("X509 CRL", (company.keys / "crl.pem").read_bytes())
-
-
 @pytest.mark.parametrize("cache_lifetime", [0, 300])
 @pytest.mark.parametrize("available", [False, True])
 def test_nothing_is_sealed_to_a_cached_key_that_is_revoked(
@@ -65,7 +52,7 @@ def test_nothing_is_sealed_to_a_cached_key_that_is_revoked(
     )
     to_billing.seal(b"before")
     to_eve.seal(b"before")
-    revoke(company, "billing")
+    company.revoke("billing")
     directory.refresh()
     source.available = available
     monkeypatch.setattr(limits, "KEY_CACHE_LIFETIME", cache_lifetime)
@@ -80,47 +67,15 @@ def test_a_crl_counts_that_another_user_of_the_identity_has_installed(company: C
     opener = amqp.AmqpOpener(identity, rules="orders", senders="billing", keys=company.keys)
     reply = company.sealer("billing", "shop").seal(b"1").body
     sealer.seal(opener.open(reply).body)
-    identity.install_crl(*revoke(company, "billing"))
+    identity.install_crl(*company.revoke("billing"))
     with pytest.raises(KeyRecordRevoked):
         sealer.seal(b"2")
     with pytest.raises(SenderRevoked):
         opener.open(reply)
 
 
-def test_a_revocation_while_a_body_is_under_way(company: Company) -> None:
-    shop = Session(company, "shop")
-    assert body_of(shop.client(publish() * 3))
-    message = publish()
-    shop.client(message[:-3])
-    revoke(company, "billing")
-    shop.directory.refresh()
-    assert not body_of(shop.client(message[-3:]))
-    assert reason(shop.to_client()).startswith("406 ")
-
-
-def test_a_running_consumer_refuses_a_sender_that_is_revoked(company: Company) -> None:
-    billing, sealer = Session(company, "billing"), company.sealer()
-    billing.consume("billing")
-    message = deliver(sealer.seal(b"1", exchange="orders", routing_key="eu").body)
-    assert body_of(billing.broker(message * 4)) == b"1111"
-    revoke(company, "shop")
-    billing.directory.refresh()
-    assert billing.broker(message) == b""
-    assert refusal(billing) == SenderRevoked.code
-
-
-def test_a_damaged_certificate_delays_no_revocation(company: Company) -> None:
-    shop = Session(company, "shop")
-    assert body_of(shop.client(publish()))
-    revoke(company, "billing")
-    (shop.directory.identity.path / files.CERTIFICATE).write_text("half a copy")
-    with pytest.raises(CipherMQError):
-        shop.directory.refresh()
-    assert not body_of(shop.client(publish()))
-
-
 def test_a_crl_file_is_read_whole_or_reported(company: Company) -> None:
-    crls, path = revoke(company, "billing"), company.keys / "crl.pem"
+    crls, path = company.revoke("billing"), company.keys / "crl.pem"
     path.write_bytes(b"# comment\n" * (limits.MAX_GROUP_FILE // 5) + path.read_bytes())
     assert FolderRecords(company.keys).revocation_lists() == crls
     path.write_bytes(crls[0])  # DER
@@ -143,7 +98,7 @@ def make_group(company: Company, owner: str, *members: str) -> str:
 def test_nothing_is_sealed_to_a_group_key_that_a_revoked_member_has(company: Company) -> None:
     group = make_group(company, "billing", "eve")
     before = company.sealer(to=group).seal(b"before").body
-    revoke(company, "eve")
+    company.revoke("eve")
     with pytest.raises(KeyRecordRevoked):
         company.sealer(to=group).seal(b"after")
     assert company.opener().open(before).body == b"before"
@@ -154,7 +109,7 @@ def test_only_a_members_missing_record_stops_a_consumer(company: Company) -> Non
     group = make_group(company, "eve", "shop")
     body = company.sealer(to=group).seal(b"1").body
     assert company.opener("shop").open(body).body == b"1"
-    revoke(company, "eve")
+    company.revoke("eve")
     with pytest.raises(NotForThisReceiver):
         company.opener("billing").open(body)
     with pytest.raises(KeyRecordRevoked):

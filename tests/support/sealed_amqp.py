@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import shutil
+from collections.abc import Sequence
 from pathlib import Path
 
 from ciphermq import amqp
 from ciphermq.amqp.records import export_records
+from ciphermq.crypto.pki import pem
 from support.deployment import Deployment, make_deployment
 
 
@@ -25,3 +28,9 @@ class Company:
     def opener(self, name: str = "billing", **options) -> amqp.AmqpOpener:
         options = {"rules": "orders", "senders": "shop"} | options
         return amqp.AmqpOpener(self.deployment.identity(name), keys=self.keys, **options)
+
+    def revoke(self, name: str) -> Sequence[bytes]:
+        """Revoke a client, publish the CRL among the keys, and return it."""
+        self.deployment.revoke(name)
+        shutil.copy(self.deployment.ca_dir / "crl.pem", self.keys)
+        return pem.blocks("X509 CRL", (self.keys / "crl.pem").read_bytes())

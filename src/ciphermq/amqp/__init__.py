@@ -11,7 +11,32 @@
 Other programs, in any language, get the same from `ciphermq-proxy` beside them.
 """
 
-from ciphermq.amqp.opener import AmqpOpener, ReceivedAmqp
-from ciphermq.amqp.sealer import AmqpSealer, SealedMessage
+from __future__ import annotations
+
+from importlib import import_module
+from typing import TYPE_CHECKING, Any, Final
+
+if TYPE_CHECKING:
+    from ciphermq.amqp.opener import AmqpOpener, ReceivedAmqp
+    from ciphermq.amqp.sealer import AmqpSealer, SealedMessage
 
 __all__ = ["AmqpOpener", "AmqpSealer", "ReceivedAmqp", "SealedMessage"]
+
+_MODULES: Final = {
+    "AmqpOpener": "opener",
+    "AmqpSealer": "sealer",
+    "ReceivedAmqp": "opener",
+    "SealedMessage": "sealer",
+}
+
+
+def __getattr__(name: str) -> Any:
+    # Every proxy imports `field_table` and `limits`. Only one with sealing rules may load the rest.
+    if name not in _MODULES:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    value = globals()[name] = getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)
+    return value
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})

@@ -13,9 +13,9 @@ from functools import lru_cache
 from itertools import accumulate
 from typing import Any, Final, NamedTuple
 
+from ciphermq.amqp.field_table import FIXED_FIELDS, LONG_FIELDS, Field, fields
 from ciphermq.amqp.property_values import MOST_DEPTH, flag_of, from_encoded, to_encoded
 from ciphermq.errors import AmqpFault, BodyRefused, UsageError
-from ciphermq.proxy.amqp.properties import FIXED_FIELDS, LONG_FIELDS, Field, fields
 
 CONTENT_TYPE: Final = "application/vnd.ciphermq.amqp"
 """Of a sealed message, outside the seal."""

@@ -16,8 +16,8 @@ from typing import Any, Final
 from pamqp import decode as decode_value
 from pamqp import encode as encode_value
 
+from ciphermq.amqp.field_table import FIXED_FIELDS
 from ciphermq.errors import UsageError
-from ciphermq.proxy.amqp.properties import FIXED_FIELDS
 
 MOST_DEPTH: Final = 32
 """Tables and arrays within each other. Client libraries decode them by recursion."""

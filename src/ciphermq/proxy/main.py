@@ -12,24 +12,20 @@ import os
 import sys
 import tempfile
 from collections.abc import Sequence
+from importlib.util import find_spec
 from pathlib import Path
-from typing import Final, NoReturn
+from typing import TYPE_CHECKING, Final, NoReturn
 
-from ciphermq._common.installed import needing
+from ciphermq._common.installed import missing_extension, needing
 from ciphermq._common.quantities import parse_duration
 from ciphermq.crypto import fips
 from ciphermq.errors import CipherMQError, ConfigError, NotInstalled, UsageError
 from ciphermq.proxy import compiled, limits
-from ciphermq.proxy.changes import (
-    AddBackend,
-    AddFarm,
-    Change,
-    SetDefault,
-    SetMetrics,
-    StartListening,
-)
-from ciphermq.proxy.model import Backend, Destination, Farm, Listener, Target
 from ciphermq.version import __version__
+
+if TYPE_CHECKING:
+    from ciphermq.proxy.changes import Change
+    from ciphermq.proxy.model import Destination, Listener
 
 DESCRIPTION = """An AMQP 0.9.1 proxy: routes each virtual host to its broker or farm.
 
@@ -40,15 +36,19 @@ SIGTERM stops it gracefully, SIGHUP reloads the file, SIGUSR2 replaces it by a n
 without an interruption."""
 
 _AMQPPROX_CONTROL = Path("/tmp") / "amqpprox"  # noqa: S108  (its scripts look for it there)
+_BUILDS_ON: Final = ("amqp", "tables")
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Entry point of ``ciphermq-proxy``."""
     words = sys.argv[1:] if arguments is None else list(arguments)
     if words[:1] == ["demo"]:
+        # Celery loads `ciphermq.kombu` through its entry point, and fails without it.
+        _require("ciphermq-proxy demo", *_BUILDS_ON, "kombu")
         # The demo runs as a separate program, so that the proxy needn't import the whole package.
         command = [sys.executable, "-m", "ciphermq.proxy.sealing.demo", *words[1:]]
         os.execv(sys.executable, command)  # noqa: S606 - our own command
+    _require("ciphermq-proxy", *_BUILDS_ON)
     flags = parser()
     _run(flags, flags.parse_args(arguments), default_control())
 
@@ -56,6 +56,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
 def amqpprox(arguments: Sequence[str] | None = None) -> None:
     """Entry point of ``amqpprox``, with that program's flags, first and last output line, and exit
     statuses."""
+    _require("amqpprox", *_BUILDS_ON)
     flags = _Amqpprox("amqpprox", description=DESCRIPTION, add_help=False)
     _add_flags(flags, log_directory=Path("logs"))
     flags.add_argument("--help", action="store_true", help="this help")
@@ -69,6 +70,14 @@ def amqpprox(arguments: Sequence[str] | None = None) -> None:
     print(f"Starting amqpprox, {place}", flush=True)
     _run(flags, options, _AMQPPROX_CONTROL, as_amqpprox=True)
     print(f"Stopping amqpprox, instance: '{control}'", flush=True)
+
+
+def _require(program: str, *extensions: str) -> None:
+    """Exit with one line if an extension is missing. This module imports nothing that needs one
+    before this check."""
+    for extension in extensions:
+        if find_spec(f"ciphermq.{extension}") is None:
+            sys.exit(str(missing_extension(program, extension)))
 
 
 class _Amqpprox(argparse.ArgumentParser):
@@ -259,6 +268,8 @@ def _duration(text: str, unit: str, *, forever: bool = False) -> float:
 
 
 def _destination(text: str) -> Destination:
+    from ciphermq.proxy.model import Destination  # see `_require`
+
     host, colon, port = text.rpartition(":")
     if not (port.isdecimal() and int(port) <= 0xFFFF):
         raise argparse.ArgumentTypeError(f"HOST:PORT or PORT, not {text!r}")
@@ -287,6 +298,9 @@ def _refuse(sentence: str, code: int = 2) -> NoReturn:
 
 
 def _changes(options: argparse.Namespace) -> tuple[Change, ...]:
+    from ciphermq.proxy.changes import AddBackend, AddFarm, SetDefault, SetMetrics, StartListening
+    from ciphermq.proxy.model import Backend, Farm, Listener, Target  # see `_require`
+
     changes: list[Change] = []
     if options.metrics is not None:
         changes.append(SetMetrics(options.metrics))

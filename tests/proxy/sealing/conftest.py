@@ -14,6 +14,7 @@ from ciphermq.amqp.records import export_records
 from support.deployment import make_deployment
 from support.proxy import Proxy
 from support.rabbitmq import Node, Vhost
+from support.sealed_amqp import Company
 
 
 class Shop:
@@ -59,14 +60,13 @@ class Shop:
 
 @pytest.fixture(scope="module")
 def proxies(tmp_path_factory: pytest.TempPathFactory, rabbitmq) -> Iterator[Shop]:
-    with rabbitmq.shared():
-        shop = Shop(tmp_path_factory.mktemp("shop"), rabbitmq.start("blue"))
-        try:
-            shop.start("shop")
-            shop.start("billing")
-            yield shop
-        finally:
-            shop.stop()
+    shop = Shop(tmp_path_factory.mktemp("shop"), rabbitmq.start("blue"))
+    try:
+        shop.start("shop")
+        shop.start("billing")
+        yield shop
+    finally:
+        shop.stop()
 
 
 @pytest.fixture
@@ -78,3 +78,8 @@ def shop(proxies: Shop, blue: Node) -> Shop:
 def vhost(blue: Node) -> Iterator[Vhost]:
     with blue.vhost() as made:
         yield made
+
+
+@pytest.fixture(scope="module")
+def company(tmp_path_factory: pytest.TempPathFactory) -> Company:
+    return Company(tmp_path_factory.mktemp("company"))

@@ -8,12 +8,11 @@ changes nothing else.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Mapping
 from struct import Struct
 from typing import Final, NamedTuple
 
-import msgspec
-
+from ciphermq.amqp.field_table import LONG_FIELDS, Field, fields, read_long, read_short
 from ciphermq.errors import AmqpFault
 from ciphermq.proxy import compiled
 from ciphermq.proxy.amqp.fast_scan import HEAD, METHOD
@@ -21,25 +20,6 @@ from ciphermq.proxy.amqp.methods import SYNTAX_ERROR
 
 _START_OK: Final = b"\x00\x0a\x00\x0b"
 _SIZE: Final = Struct(">I")
-FIXED_FIELDS: Final = {
-    **dict.fromkeys(map(ord, "tbB"), 1),
-    **dict.fromkeys(map(ord, "sUu"), 2),
-    **dict.fromkeys(map(ord, "Iif"), 4),
-    **dict.fromkeys(map(ord, "lLdT"), 8),
-    ord("D"): 5,
-    ord("V"): 0,
-}
-"""Sizes of the fixed-size field types (RabbitMQ's letters,
-https://www.rabbitmq.com/amqp-0-9-1-errata)."""
-LONG_FIELDS: Final = frozenset(map(ord, "SxFA"))
-
-
-class Field(msgspec.Struct, frozen=True):
-    """A field of a table. `value` holds its bytes without the type and length prefix."""
-
-    name: bytes
-    type: str
-    value: bytes
 
 
 class StartOk(NamedTuple):
@@ -70,10 +50,10 @@ def read_start_ok(payload: bytes) -> StartOk:
             properties, mechanism, response, locale, known = parts
             name = mechanism.decode("ascii", "replace")
             return StartOk(properties, name, response, locale, known)
-    properties, at = _long(payload, 4)
-    mechanism, at = _short(payload, at)
-    response, at = _long(payload, at)
-    locale, at = _short(payload, at)
+    properties, at = read_long(payload, 4)
+    mechanism, at = read_short(payload, at)
+    response, at = read_long(payload, at)
+    locale, at = read_short(payload, at)
     if at != len(payload):
         raise AmqpFault(SYNTAX_ERROR, "SYNTAX_ERROR - StartOk has bytes behind its end")
     found: dict[bytes, Field] = {}
@@ -89,7 +69,7 @@ def read_start_ok(payload: bytes) -> StartOk:
 
 def read_start_fields(payload: bytes) -> Mapping[bytes, Field]:
     """A broker's properties, by name, from its Start. Raises `AmqpFault` (502)."""
-    table, _ = _long(payload, 6)
+    table, _ = read_long(payload, 6)
     return {field.name: field for field in fields(table)}
 
 
@@ -106,25 +86,6 @@ def write_start_ok(start_ok: StartOk, added: Mapping[str, str]) -> bytes:
         *(_SIZE.pack(len(response)), response, len(locale), locale),
     )
     return HEAD.pack(METHOD, 0, len(payload)) + payload + b"\xce"
-
-
-def fields(table: bytes) -> Iterator[Field]:
-    """Yield a table's fields in order, without parsing nested tables. Raises `AmqpFault` (502)."""
-    at, size = 0, len(table)
-    while at < size:
-        name, at = _short(table, at)
-        if at >= size:
-            raise _cut()
-        kind, at = table[at], at + 1
-        if kind in LONG_FIELDS:
-            value, at = _long(table, at)
-        elif (length := FIXED_FIELDS.get(kind)) is not None:
-            value, at = table[at : at + length], at + length
-        else:
-            raise AmqpFault(SYNTAX_ERROR, f"SYNTAX_ERROR - {chr(kind)!r} is no field type")
-        if at > size:
-            raise _cut()
-        yield Field(name, chr(kind), value)
 
 
 def without(table: bytes, names: Collection[bytes]) -> bytes:
@@ -170,7 +131,7 @@ def capability(found: Mapping[bytes, Field], name: bytes) -> bool:
 
 def read_open(payload: bytes) -> str:
     """The virtual host that an Open asks for. Raises `AmqpFault` (502)."""
-    vhost, _ = _short(payload, 4)
+    vhost, _ = read_short(payload, 4)
     try:
         return vhost.decode("utf-8")
     except UnicodeDecodeError:
@@ -181,25 +142,5 @@ def read_open(payload: bytes) -> str:
 
 def read_close(payload: bytes) -> tuple[int, str]:
     """Reply code and text of a Close. Raises `AmqpFault` (502)."""
-    text, _ = _short(payload, 6)
+    text, _ = read_short(payload, 6)
     return int.from_bytes(payload[4:6], "big"), text.decode("utf-8", "replace")
-
-
-def _short(data: bytes, at: int) -> tuple[bytes, int]:
-    if at >= len(data):
-        raise _cut()
-    end = at + 1 + data[at]
-    if end > len(data):
-        raise _cut()
-    return data[at + 1 : end], end
-
-
-def _long(data: bytes, at: int) -> tuple[bytes, int]:
-    end = at + 4 + int.from_bytes(data[at : at + 4], "big")
-    if at + 4 > len(data) or end > len(data):
-        raise _cut()
-    return data[at + 4 : end], end
-
-
-def _cut() -> AmqpFault:
-    return AmqpFault(SYNTAX_ERROR, "SYNTAX_ERROR - a field is longer than what holds it")

@@ -39,9 +39,9 @@ async def set_identity(proxy: ControlledProxy, call: ParsedCommand) -> None:
 
 def _check(directory: str, keys: str) -> None:
     # Imported here, because a proxy without rules doesn't need the sealing code.
-    from ciphermq.amqp.directory import open_directory
+    from ciphermq.proxy.sealing.service import check_identity
 
-    open_directory(directory, keys)
+    check_identity(directory, keys)
 
 
 def _absolute(place: str) -> str:

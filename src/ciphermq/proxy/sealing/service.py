@@ -143,6 +143,11 @@ class SealingService:
         }
 
 
+def check_identity(directory: str, keys: str) -> None:
+    """Raise `CipherMQError` unless this identity and these key records can be loaded."""
+    open_directory(directory, keys)
+
+
 def _is_local(client: Endpoint) -> bool:
     try:
         peer = ipaddress.ip_address(client.sock.getpeername()[0])

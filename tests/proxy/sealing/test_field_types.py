@@ -12,9 +12,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ciphermq.amqp import property_list
+from ciphermq.amqp.field_table import FIXED_FIELDS
 from ciphermq.amqp.property_values import MOST_DEPTH
 from ciphermq.errors import BodyRefused, RuleNotTaken, UsageError
-from ciphermq.proxy.amqp.properties import FIXED_FIELDS
 from support.sealed_amqp import Company
 from support.sealed_session import Session, body_of, deliver, properties_of, publish, reason, text
 
