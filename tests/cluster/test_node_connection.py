@@ -37,7 +37,7 @@ def test_messages_of_any_size_go_to_rabbitmq_and_come_back(
     vhost: Vhost, loop: Callable[[], asyncio.AbstractEventLoop], encrypted: bool
 ) -> None:
     node = vhost.node
-    context = ssl.create_default_context(cafile=node.authority) if encrypted else None
+    context = ssl.create_default_context(cafile=node.ca_file) if encrypted else None
     port = node.tls_port if encrypted else node.port
     where = options(vhost, nodes=(("localhost", port),), tls=context)
     with asyncio.Runner(loop_factory=loop) as runner:

@@ -13,7 +13,7 @@ from ciphermq.cluster.engine import ClusterOptions, RabbitEngine, connections
 from ciphermq.protocol.topology import QueueSpec
 from ciphermq.testing.rabbitmq import USER, RabbitNode
 from support.engine_kit import batch, consume, publish, until
-from support.rabbitmq import be_patient, require_rabbitmq
+from support.rabbitmq import disable_republishing, require_rabbitmq
 from support.rabbitmq_kit import postgres, topology
 
 pytestmark = [pytest.mark.long, pytest.mark.crash, pytest.mark.timeout(240)]
@@ -44,7 +44,7 @@ async def engine(
     where = tuple(("127.0.0.1", node.port) for node in nodes)
     found = RabbitEngine(ClusterOptions(where, user=USER, password=nodes[0].password), topology)
     monkeypatch.setattr(connections.random, "randrange", lambda _: 0)
-    be_patient(monkeypatch)
+    disable_republishing(monkeypatch)
     await found.start()
     for connection in found._pool._users:
         connection._next = 1

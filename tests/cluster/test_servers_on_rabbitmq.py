@@ -45,7 +45,7 @@ class Servers:
             "CIPHERMQ_ENGINE__KIND": "rabbitmq",
             "CIPHERMQ_ENGINE__ADDRESSES": f"127.0.0.1:{node.tls_port}",
             "CIPHERMQ_ENGINE__TLS": "true",
-            "CIPHERMQ_ENGINE__CA_CERT_PATH": node.authority,
+            "CIPHERMQ_ENGINE__CA_CERT_PATH": node.ca_file,
             "CIPHERMQ_ENGINE__VHOST": vhost.name,
             "CIPHERMQ_ENGINE__USER": node.user,
             "CIPHERMQ_ENGINE__PASSWORD": node.password,

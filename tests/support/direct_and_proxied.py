@@ -25,20 +25,20 @@ class Endpoint:
     vhost: str
     user: str
     password: str
-    authority: str = ""
+    ca_file: str = ""
     """With TLS: the file with the certificate to trust."""
 
     @property
     def url(self) -> str:
         """As clients know it."""
-        scheme = "amqps" if self.authority else "amqp"
+        scheme = "amqps" if self.ca_file else "amqp"
         login = f"{self.user}:{quote(self.password, safe='')}"
         return f"{scheme}://{login}@localhost:{self.port}/{quote(self.vhost, safe='')}"
 
     @property
     def tls(self) -> ssl.SSLContext | None:
         """What checks the other end, with TLS."""
-        return ssl.create_default_context(cafile=self.authority) if self.authority else None
+        return ssl.create_default_context(cafile=self.ca_file) if self.ca_file else None
 
     def otherwise(self, **changes: str) -> Endpoint:
         """The same, but for these."""
@@ -75,7 +75,7 @@ class ProxiedNode:
         export_records(Identity.load(app), keys)
         proxy("SEAL", "IDENTITY", str(app), str(keys))
         self._node = node
-        proxy("TLS", "EGRESS", "CA_CERT_FILE", node.authority)
+        proxy("TLS", "EGRESS", "CA_CERT_FILE", node.ca_file)
         proxy("TLS", "EGRESS", "VERIFY_MODE", "PEER")
         proxy.farm("plain", node)
         proxy("BACKEND", "ADD", "secure", "dc", "localhost", str(node.tls_port), "TLS")
@@ -91,9 +91,9 @@ class ProxiedNode:
             self._proxy("SEAL", "CONSUME", vhost, "*", vhost, "app", "REQUIRED")
             kind = "plain"
         self._proxy("MAP", "FARM", vhost, kind)
-        authority = node.authority if kind == "tls" else ""
+        ca_file = node.ca_file if kind == "tls" else ""
         straight = node.tls_port if kind == "tls" else node.port
         return Endpoints(
-            Endpoint("direct", straight, vhost, node.user, node.password, authority),
-            Endpoint("proxied", self._ports[kind], vhost, node.user, node.password, authority),
+            Endpoint("direct", straight, vhost, node.user, node.password, ca_file),
+            Endpoint("proxied", self._ports[kind], vhost, node.user, node.password, ca_file),
         )

@@ -7,9 +7,9 @@
             connection = await aiormq.connect(blue.url(vhost.name))
 
 A node is started when a test first asks for it, once for a whole run, however many workers there
-are; `support.rabbitmq_keeper` has it. Each test works in virtual hosts of its own. A test that
-does something to a node that others would notice (kill it, raise its alarms) takes the nodes for
-itself: `rabbitmq_alone`.
+are; `support.rabbitmq_supervisor` runs it. Each test works in virtual hosts of its own. A test that
+does something to a node that others would notice (kill it, raise its alarms) uses `rabbitmq_alone`.
+Its nodes are separate ones, so that such tests wait only for each other.
 """
 
 from __future__ import annotations
@@ -35,14 +35,14 @@ from urllib.parse import quote
 import httpx
 import pytest
 
-from support import rabbitmq_keeper
+from support import parts, rabbitmq_supervisor
 
 __all__ = [
     "Node",
     "RabbitMQ",
     "Vhost",
-    "be_patient",
     "blue",
+    "disable_republishing",
     "green",
     "newer",
     "rabbitmq",
@@ -59,7 +59,7 @@ _names = itertools.count(1)
 
 @dataclass(frozen=True)
 class Node:
-    """A node that runs, or did: where it is, and how to be let in."""
+    """A node's addresses and credentials."""
 
     name: str
     port: int
@@ -70,15 +70,15 @@ class Node:
     cookie: str
     user: str
     password: str
-    authority: str
-    """The file with the certificate that signed the node's."""
+    ca_file: str
+    """The certificate of the CA that signed the node's."""
     certificate: str
     key: str
     directory: str
 
     @property
     def management_url(self) -> str:
-        """Of the API, without its path."""
+        """The address of the management API, without its path."""
         return f"http://127.0.0.1:{self.management}"
 
     def url(self, vhost: str = "/", *, port: int | None = None) -> str:
@@ -115,9 +115,9 @@ class Node:
             self.api("DELETE", f"vhosts/{vhost.quoted}")
 
     def evaluate(self, expression: str) -> str:
-        """What an Erlang expression is in the node, as Erlang writes it."""
+        """Evaluate an Erlang expression in the node, and return its value as Erlang prints it."""
         node = ["-address", f"127.0.0.1:{self.distribution}", "-c", self.cookie]
-        # A node of its own name each: of two callers of one name the second is turned away.
+        # Each caller needs a name of its own: the node refuses a second one of the same name.
         node += ["-h", f"call-{os.getpid()}-{next(_names)}"]
         made = subprocess.run(
             ["/usr/lib/erlang/bin/erl_call", *node, "-e"],
@@ -133,8 +133,7 @@ class Node:
 
     @contextmanager
     def memory_alarm(self) -> Iterator[None]:
-        """The node has no memory left, as far as it knows: it blocks whoever publishes. For a
-        test that has the nodes for itself."""
+        """Raise the memory alarm, which blocks publishers. Use it with `rabbitmq_alone`."""
         before = self.evaluate("vm_memory_monitor:get_vm_memory_high_watermark()")
         self.evaluate("vm_memory_monitor:set_vm_memory_high_watermark(0.00001)")
         try:
@@ -162,9 +161,11 @@ class Vhost:
         return quote(self.name, safe="")
 
     def counts(self) -> dict[str, int]:
-        """Messages a queue that are ready: exact, unlike the API's statistics. What a consumer had
-        comes back to its queue a moment after the consumer's end. A queue that goes while it is
-        asked is left out."""
+        """Count the ready messages of each queue exactly, unlike the API's statistics.
+
+        A consumer's unacked messages are requeued a moment after it ends. A queue that is deleted
+        meanwhile is left out.
+        """
         text = self.node.evaluate(
             "lists:flatten([begin {resource, _, _, Name} = amqqueue:get_name(Q),"
             ' io_lib:format("~s/~p ", [base64:encode(Name), Count]) end'
@@ -204,7 +205,7 @@ class Vhost:
 
 
 def wait_until(holds: Any, *, seconds: float = 60.0) -> None:
-    """Return as soon as `holds()` is true; what never is, fails."""
+    """Return as soon as `holds()` is true. Raises `TimeoutError`."""
     deadline = time.monotonic() + seconds
     while not holds():
         if time.monotonic() > deadline:
@@ -213,29 +214,39 @@ def wait_until(holds: Any, *, seconds: float = 60.0) -> None:
 
 
 class RabbitMQ:
-    """All nodes of this run, and who may do what to them now."""
+    """The nodes of this run."""
 
-    def __init__(self, shared: Path, run: int) -> None:
-        self._shared = shared
-        with self._locked("rabbitmq.start", fcntl.LOCK_EX):
-            card = shared / "rabbitmq.card"
-            if not card.exists():
-                card.write_text(str(_start_keeper(run)))
-            self._keeper = Path(card.read_text()) / "keeper"
+    def __init__(self, socket_path: Path, prefix: str = "") -> None:
+        self._socket_path = socket_path
+        self._prefix = prefix
+        self._running: dict[str, Node] = {}
+
+    @classmethod
+    def of_run(cls, shared: Path, pid: int) -> RabbitMQ:
+        """Find the run's supervisor through the folder `shared`. The first worker starts it."""
+        with _locked(shared / "rabbitmq.start"):
+            address = shared / "rabbitmq.address"
+            if not address.exists():
+                address.write_text(str(_start_supervisor(pid)))
+            return cls(Path(address.read_text()))
 
     def start(self, name: str) -> Node:
-        """The node of this name, which serves now."""
-        return self._ask("start", name)
+        """Return the node of this name, and start it if it doesn't run."""
+        # The supervisor answers nobody while it starts a node, so it is asked only when necessary.
+        if name not in self._running or not _listens(self._running[name].management):
+            self._running[name] = self._ask("start", name)
+        return self._running[name]
 
     def kill(self, name: str) -> None:
-        """SIGKILL to the node."""
+        """Send SIGKILL to the node."""
+        self._running.pop(name, None)
         self._ask("kill", name)
 
     def _ask(self, do: str, name: str) -> Node:
         with socket.socket(socket.AF_UNIX) as connection:
             connection.settimeout(_ANSWER_TIMEOUT)
-            connection.connect(str(self._keeper))
-            connection.sendall(json.dumps({"do": do, "name": name}).encode() + b"\n")
+            connection.connect(str(self._socket_path))
+            connection.sendall(json.dumps({"do": do, "name": self._prefix + name}).encode() + b"\n")
             with connection.makefile() as stream:
                 answer = json.loads(stream.read())
         if "error" in answer:
@@ -243,36 +254,31 @@ class RabbitMQ:
         return Node(**answer)
 
     @contextmanager
-    def _locked(self, name: str, how: int) -> Iterator[None]:
-        with (self._shared / name).open("a") as file:
-            fcntl.flock(file, how)
-            yield
-
-    @contextmanager
-    def shared(self) -> Iterator[None]:
-        """Work beside other tests. Who waits to be alone goes first: no test starves."""
-        with (self._shared / "rabbitmq.use").open("a") as file:
-            with self._locked("rabbitmq.turn", fcntl.LOCK_EX):
-                fcntl.flock(file, fcntl.LOCK_SH)
-            yield
-
-    @contextmanager
-    def alone(self) -> Iterator[None]:
-        """Work when no other test does."""
-        with (
-            self._locked("rabbitmq.turn", fcntl.LOCK_EX),
-            self._locked("rabbitmq.use", fcntl.LOCK_EX),
-        ):
-            yield
+    def alone(self) -> Iterator[RabbitMQ]:
+        """Yield the nodes that are reserved for one test at a time."""
+        with _locked(self._socket_path.with_name("alone.lock")):
+            yield RabbitMQ(self._socket_path, "alone-")
 
 
-def _start_keeper(run: int) -> Path:
-    """A keeper's directory, once it listens there."""
+@contextmanager
+def _locked(path: Path) -> Iterator[None]:
+    with path.open("a") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        yield
+
+
+def _listens(port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
+def _start_supervisor(run: int) -> Path:
+    """Start the supervisor, and return the path of its socket once it listens."""
     directory = Path(tempfile.mkdtemp(prefix="ciphermq-rabbitmq-"))
-    output = directory / "keeper.log"
+    output = directory / "supervisor.log"
     with output.open("wb") as stream:
-        keeper = subprocess.Popen(
-            [sys.executable, "-m", rabbitmq_keeper.__name__, str(directory), str(run)],
+        supervisor = subprocess.Popen(
+            [sys.executable, "-m", rabbitmq_supervisor.__name__, str(directory), str(run)],
             stdin=subprocess.DEVNULL,
             stdout=stream,
             stderr=subprocess.STDOUT,
@@ -281,19 +287,19 @@ def _start_keeper(run: int) -> Path:
         )
 
     def listens() -> bool:
-        if keeper.poll() is not None:
-            pytest.fail(f"The keeper of the nodes ended: {output.read_text()}")
+        if supervisor.poll() is not None:
+            pytest.fail(f"The supervisor of the nodes ended: {output.read_text()}")
         try:
             with socket.socket(socket.AF_UNIX) as probe:
-                probe.connect(str(directory / "keeper"))
+                probe.connect(str(directory / "supervisor"))
                 probe.sendall(b'{"do": "kill", "name": "nobody"}\n')
                 return bool(probe.recv(1))
         except OSError:
             return False
 
     wait_until(listens)
-    keeper.returncode = 0  # its life is the run's, and not this object's to complain about
-    return directory
+    supervisor.returncode = 0  # it ends with the run, so Popen must not warn that it still runs
+    return directory / "supervisor"
 
 
 # --- fixtures -----------------------------------------------------------------------------------
@@ -301,22 +307,26 @@ def _start_keeper(run: int) -> Path:
 
 def require_rabbitmq() -> None:
     """Without RabbitMQ the test is skipped, or fails where none may be."""
-    if not rabbitmq_keeper.SERVER.exists() or shutil.which("epmd") is None:
+    if not rabbitmq_supervisor.SERVER.exists() or shutil.which("epmd") is None:
         why = "RabbitMQ is not installed (on Debian: apt install rabbitmq-server)"
         if os.environ.get("CI") == "true":
             pytest.fail(why)
         pytest.skip(why)
 
 
-def be_patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Keep a stalled machine from repeating batches, in this process and in servers that it starts.
+def disable_republishing(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep a stalled machine from causing duplicates, here and in servers that the test starts.
 
-    A publisher that gets no confirm for 2 seconds publishes again at another node. A test of that
-    sets ``publisher._SILENCE`` itself. The fixtures of all nodes call this.
+    The cluster engine publishes again at another node if it gets no confirm for 2 seconds. A test
+    of that sets ``publisher._SILENCE`` itself. The fixtures of all nodes call this.
     """
+    if not parts.is_installed("cluster"):
+        return
     monkeypatch.setattr("ciphermq.cluster.engine.publisher._SILENCE", _SILENCE)
     monkeypatch.setenv("PUBLISHER_SILENCE", str(_SILENCE))
-    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).with_name("patient")), prepend=os.pathsep)
+    monkeypatch.setenv(
+        "PYTHONPATH", str(Path(__file__).with_name("no_republishing")), prepend=os.pathsep
+    )
 
 
 @pytest.fixture(scope="session")
@@ -325,24 +335,26 @@ def rabbitmq(tmp_path_factory: pytest.TempPathFactory) -> RabbitMQ:
     require_rabbitmq()
     folder = tmp_path_factory.getbasetemp()
     if "PYTEST_XDIST_WORKER" in os.environ:
-        return RabbitMQ(folder.parent, os.getppid())
-    return RabbitMQ(folder, os.getpid())
+        return RabbitMQ.of_run(folder.parent, os.getppid())
+    return RabbitMQ.of_run(folder, os.getpid())
 
 
 @pytest.fixture
 def rabbitmq_alone(rabbitmq: RabbitMQ, monkeypatch: pytest.MonkeyPatch) -> Iterator[RabbitMQ]:
-    """The nodes, for this test only. It asks for them itself: ``rabbitmq_alone.start("blue")``."""
-    be_patient(monkeypatch)
-    with rabbitmq.alone():
-        yield rabbitmq
+    """Nodes that no other test uses meanwhile: ``rabbitmq_alone.start("blue")``.
+
+    They are not those of the fixtures `blue` and `green`.
+    """
+    disable_republishing(monkeypatch)
+    with rabbitmq.alone() as nodes:
+        yield nodes
 
 
 @pytest.fixture
-def rabbitmq_shared(rabbitmq: RabbitMQ, monkeypatch: pytest.MonkeyPatch) -> Iterator[RabbitMQ]:
-    """The nodes, beside other tests."""
-    be_patient(monkeypatch)
-    with rabbitmq.shared():
-        yield rabbitmq
+def rabbitmq_shared(rabbitmq: RabbitMQ, monkeypatch: pytest.MonkeyPatch) -> RabbitMQ:
+    """The nodes that tests use at the same time."""
+    disable_republishing(monkeypatch)
+    return rabbitmq
 
 
 @pytest.fixture
@@ -362,4 +374,4 @@ def newer(rabbitmq_shared: RabbitMQ) -> Node:
     """A node of RabbitMQ 4, where there is one: `support.newer_rabbitmq` says how to get it."""
     if "NEWER_RABBITMQ" not in os.environ:
         pytest.skip("No newer RabbitMQ was installed (support/newer_rabbitmq.py says how)")
-    return rabbitmq_shared.start(rabbitmq_keeper.NEWER)
+    return rabbitmq_shared.start(rabbitmq_supervisor.NEWER)

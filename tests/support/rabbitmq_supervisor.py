@@ -1,19 +1,19 @@
 """The process that starts RabbitMQ nodes for a whole test run, and ends them with everything of it.
 
-One keeper serves all the workers of a run, so that a node is started once (four seconds of one
+One supervisor serves all the workers of a run, so that a node is started once (four seconds of one
 core), not once a worker::
 
-    python -m support.rabbitmq_keeper DIRECTORY PID
+    python -m support.rabbitmq_supervisor DIRECTORY PID
 
-It listens on ``DIRECTORY/keeper``, one JSON object a line and connection: ``{"do": "start",
+It listens on ``DIRECTORY/supervisor``, one JSON object a line and connection: ``{"do": "start",
 "name": "blue"}`` is answered with the node's addresses, ``{"do": "kill", "name": "blue"}`` with
 nothing more than that it is done, whatever fails with ``{"error": …}``. A node that was killed
 starts again where it was: same ports, same data.
 
 Nothing outlives the process PID, however that ends: a pidfd says so, even after SIGKILL. And
-nothing outlives the keeper: nodes and their port mappers have asked the kernel for a SIGKILL when
-their parent goes, and what they started themselves (Erlang's helpers for ports and for names) is
-the keeper's to reap, being its descendant.
+nothing outlives the supervisor: nodes and their port mappers have asked the kernel for a SIGKILL
+when their parent goes, and what they started themselves (Erlang's helpers for ports and for names)
+is the supervisor's to reap, being its descendant.
 """
 
 from __future__ import annotations
@@ -38,12 +38,12 @@ from ciphermq.testing.processes import descendants, free_port
 from support.certificates import Certificates
 
 SERVER: Final = Path("/usr/lib/rabbitmq/bin/rabbitmq-server")
-USER: Final = "keeper"
+USER: Final = "tester"
 NEWER: Final = "newer"
 """The name of the node that runs another RabbitMQ (`support.newer_rabbitmq`)."""
 
 _START_TIMEOUT = 100.0
-_TRIES = 3
+_ATTEMPTS = 3
 
 # prctl(PR_SET_PDEATHSIG, SIGKILL), then become the command.
 _LAUNCH = """\
@@ -65,7 +65,7 @@ _VM = "+S 1:1 +SDcpu 1:1 +SDio 2 -kernel inet_dist_use_interface {127,0,0,1}"
 
 
 class Stopped(Exception):
-    """The run that the keeper works for is over."""
+    """The run that the supervisor works for is over."""
 
 
 class Watch:
@@ -75,7 +75,7 @@ class Watch:
         self.descriptor = os.pidfd_open(pid)
 
     def wait(self, seconds: float) -> None:
-        """Sleep, unless there is nobody left to work for."""
+        """Sleep. Raises `Stopped` when the run ends."""
         if select.select([self.descriptor], [], [], seconds)[0]:
             raise Stopped
 
@@ -109,7 +109,7 @@ class Node:
             "cookie": self._cookie,
             "user": USER,
             "password": self._password,
-            "authority": str(self._certificates.authority.path / "ca.crt"),
+            "ca_file": str(self._certificates.authority.path / "ca.crt"),
             "certificate": str(self._certificates.path("server", "crt")),
             "key": str(self._certificates.path("server", "key")),
             "directory": str(self.directory),
@@ -185,18 +185,18 @@ class Node:
     # --- life -----------------------------------------------------------------------------------
 
     def start(self, watch: Watch) -> None:
-        """Run, and return when it serves. A node that has never run may have to choose anew,
-        when somebody took one of its ports meanwhile."""
+        """Run, and return when it serves. A node that has never run chooses other ports if
+        another process has taken one of them meanwhile."""
         if self._server is not None and self._server.poll() is None:
             return
         fresh = self._server is None
-        for tries_left in reversed(range(_TRIES)):
+        for attempts_left in reversed(range(_ATTEMPTS)):
             try:
                 self._start(watch)
                 break
             except RuntimeError:
                 self.kill()
-                if not (fresh and tries_left):
+                if not (fresh and attempts_left):
                     raise
                 shutil.rmtree(self.directory)
                 self._choose_ports()
@@ -211,7 +211,7 @@ class Node:
             if self._server.poll() is not None or time.monotonic() > deadline:
                 ended = self._server.returncode
                 raise RuntimeError(
-                    f"RabbitMQ does not serve (exit code {ended}):\n{self._last_words()}"
+                    f"RabbitMQ does not serve (exit code {ended}):\n{self._log_tails()}"
                 )
             watch.wait(0.1)
 
@@ -248,7 +248,7 @@ class Node:
             connection.close()
         return True
 
-    def _last_words(self) -> str:
+    def _log_tails(self) -> str:
         logs = [self.directory / "output", *(self.directory / "log").glob("*.log")]
         return "\n".join(
             f"{log.name}: …{log.read_text(errors='replace')[-2000:]}"
@@ -274,7 +274,7 @@ class Node:
             self._mapper.wait()
 
 
-class Keeper:
+class Supervisor:
     """The nodes of a run, by name."""
 
     def __init__(self, directory: Path, watch: Watch) -> None:
@@ -298,7 +298,7 @@ class Keeper:
     def serve(self) -> None:
         """Answer until nobody is left."""
         with socket.socket(socket.AF_UNIX) as listener:
-            listener.bind(str(self._directory / "keeper"))
+            listener.bind(str(self._directory / "supervisor"))
             listener.listen(16)
             sources: list[Any] = [listener, self._watch.descriptor]
             while True:
@@ -325,12 +325,12 @@ def main(directory: Path, pid: int) -> None:
     ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1)
     try:
         watch = Watch(pid)
-        keeper = Keeper(directory, watch)
+        supervisor = Supervisor(directory, watch)
         try:
             with contextlib.suppress(Stopped):
-                keeper.serve()
+                supervisor.serve()
         finally:
-            keeper.stop()
+            supervisor.stop()
     finally:
         shutil.rmtree(directory, ignore_errors=True)
 

@@ -22,7 +22,7 @@ def installed() -> None:
 
 def command(endpoint: Endpoint, name: str, *words: str) -> list[str]:
     """How one of the tools is called."""
-    tls = ["--ssl", "--cacert", endpoint.authority] if endpoint.authority else []
+    tls = ["--ssl", "--cacert", endpoint.ca_file] if endpoint.ca_file else []
     return [f"amqp-{name}", "--url", endpoint.url, *tls, *words]
 
 

@@ -17,7 +17,7 @@ HERE = Path(__file__).parent / "node"
 def run(modules: Path, scenario: str, endpoint: Endpoint) -> Any:
     """What the client has seen."""
     words = ["node", str(HERE / "client.mjs"), scenario, endpoint.url]
-    words += [endpoint.authority] if endpoint.authority else []
+    words += [endpoint.ca_file] if endpoint.ca_file else []
     ended = subprocess.run(
         words, cwd=modules, capture_output=True, text=True, timeout=60, check=False
     )

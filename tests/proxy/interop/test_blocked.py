@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import subprocess
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -16,11 +17,23 @@ from test_kombu import connection_to
 from test_pika import connected
 
 from support.direct_and_proxied import Endpoint, ProxiedNode
+from support.proxy import Proxy
 from support.rabbitmq import RabbitMQ, Vhost, wait_until
 
 pytestmark = pytest.mark.long
 
 __all__ = ["installed"]
+
+
+@pytest.fixture(scope="module")
+def proxied_node(
+    rabbitmq: RabbitMQ, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[ProxiedNode]:
+    """A proxy in front of the node whose alarm these tests raise."""
+    with rabbitmq.alone() as nodes:
+        node = nodes.start("blue")
+    with Proxy() as proxy:
+        yield ProxiedNode(proxy, node, tmp_path_factory.mktemp("app"))
 
 
 def pika_blocked(endpoint: Endpoint, alarm: Any) -> list[str]:

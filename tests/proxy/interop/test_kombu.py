@@ -14,7 +14,7 @@ LARGE = "x" * 20_000_000
 
 
 def connection_to(endpoint: Endpoint, **options: Any) -> kombu.Connection:
-    tls = {"ca_certs": endpoint.authority} if endpoint.authority else False
+    tls = {"ca_certs": endpoint.ca_file} if endpoint.ca_file else False
     return kombu.Connection(
         hostname="localhost",
         port=endpoint.port,

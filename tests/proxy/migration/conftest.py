@@ -11,16 +11,29 @@ from support.moving import Site
 from support.proxy import Proxy
 from support.rabbitmq import Node, RabbitMQ, newer
 
-__all__ = ["crossing", "newer", "site"]
+__all__ = ["crossing", "crossing_alone", "newer", "site"]
+
+
+def _between(nodes: RabbitMQ, proxy: Proxy) -> tuple[Proxy, int]:
+    for name in ("blue", "green"):
+        proxy.farm(name, nodes.start(name))
+    return proxy, proxy.listen()
 
 
 @pytest.fixture(scope="session")
 def crossing(rabbitmq: RabbitMQ) -> Iterator[tuple[Proxy, int]]:
     """One proxy for all moves, which knows both farms; and the port it listens on."""
     with Proxy() as proxy:
-        for name in ("blue", "green"):
-            proxy.farm(name, rabbitmq.start(name))
-        yield proxy, proxy.listen()
+        yield _between(rabbitmq, proxy)
+
+
+@pytest.fixture(scope="session")
+def crossing_alone(rabbitmq: RabbitMQ) -> Iterator[tuple[Proxy, int]]:
+    """Like `crossing`, in front of the nodes of `rabbitmq_alone`."""
+    with Proxy() as proxy:
+        with rabbitmq.alone() as nodes:
+            found = _between(nodes, proxy)
+        yield found
 
 
 @pytest.fixture

@@ -24,11 +24,15 @@ BACKLOG = 8000
     ("killed", "kind"), [("blue", "classic"), ("green", "classic"), ("green", "quorum")]
 )
 async def test_a_node_that_is_killed_amid_messages(
-    rabbitmq_alone: RabbitMQ, crossing: tuple[Proxy, int], killed: str, kind: str, tmp_path: Path
+    rabbitmq_alone: RabbitMQ,
+    crossing_alone: tuple[Proxy, int],
+    killed: str,
+    kind: str,
+    tmp_path: Path,
 ) -> None:
     """A quorum queue was made for the move, and RabbitMQ forgets those that are too young."""
     blue, green = rabbitmq_alone.start("blue"), rabbitmq_alone.start("green")
-    proxy, port = crossing
+    proxy, port = crossing_alone
     with blue.vhost() as vhost:
         site = Site(proxy, port, vhost, green, tmp_path)
         site.queue("kept", arguments={"x-queue-type": kind})
@@ -60,11 +64,11 @@ async def test_a_node_that_is_killed_amid_messages(
 
 
 async def test_back_from_a_target_that_is_gone_for_good(
-    rabbitmq_alone: RabbitMQ, crossing: tuple[Proxy, int], tmp_path: Path
+    rabbitmq_alone: RabbitMQ, crossing_alone: tuple[Proxy, int], tmp_path: Path
 ) -> None:
     """What it had is lost with it, and the rest is there, in order."""
     blue, green = rabbitmq_alone.start("blue"), rabbitmq_alone.start("green")
-    proxy, port = crossing
+    proxy, port = crossing_alone
     with blue.vhost() as vhost:
         site = Site(proxy, port, vhost, green, tmp_path)
         site.queue("kept", arguments={"x-queue-type": "quorum"})

@@ -38,7 +38,7 @@ async def test_a_password_is_in_no_text(blue: Node) -> None:
 
 
 async def test_tls_is_checked(blue: Node) -> None:
-    trusting = ssl.create_default_context(cafile=blue.authority)
+    trusting = ssl.create_default_context(cafile=blue.ca_file)
     with blue.vhost() as vhost:
         secure = address(blue, host="localhost", port=blue.tls_port, tls=trusting)
         link = await AmqpClient.open(secure, vhost.name)

@@ -24,10 +24,12 @@ COUNT = 300
 
 
 @pytest.fixture
-def site(rabbitmq_alone: RabbitMQ, crossing: tuple[Proxy, int], tmp_path: Path) -> Iterator[Site]:
+def site(
+    rabbitmq_alone: RabbitMQ, crossing_alone: tuple[Proxy, int], tmp_path: Path
+) -> Iterator[Site]:
     blue, green = rabbitmq_alone.start("blue"), rabbitmq_alone.start("green")
     with blue.vhost() as vhost:
-        made = Site(*crossing, vhost, green, tmp_path)
+        made = Site(*crossing_alone, vhost, green, tmp_path)
         try:
             yield made
         finally:

@@ -1,4 +1,4 @@
-"""Makes a server's process as patient as `support.rabbitmq.be_patient` makes an engine."""
+"""Applies `support.rabbitmq.disable_republishing` in a server's process."""
 
 import os
 import sys

@@ -39,5 +39,6 @@ class InterruptingCounter:
 
 MoveProgress.moved = InterruptingCounter(*os.environ["INTERRUPT_MOVE"].split())
 
-# This module takes the place of the one that `support.rabbitmq.be_patient` puts on the PYTHONPATH.
+# This module takes the place of the one that `support.rabbitmq.disable_republishing` puts on the
+# PYTHONPATH.
 publisher._SILENCE = float(os.environ.get("PUBLISHER_SILENCE", publisher._SILENCE))
