@@ -21,7 +21,7 @@ from ciphermq import errors
 from ciphermq._common.http.metrics import Family, full_name
 from ciphermq.cli.common import errors as endings
 from ciphermq.cli.main import app
-from ciphermq.proxy import config, ctl, model, statistics
+from ciphermq.proxy import config, ctl, model
 from ciphermq.proxy import main as proxy_main
 from ciphermq.proxy.amqp.handshake import TABLE as HANDSHAKE
 from ciphermq.proxy.amqp.handshake import ConnectionMethod, HandshakeState
@@ -29,6 +29,7 @@ from ciphermq.proxy.control import parser
 from ciphermq.proxy.control.commands import RULES
 from ciphermq.proxy.control.parser import KINDS
 from ciphermq.proxy.model import ProxyTimeouts
+from ciphermq.proxy.stats import counts as statistics
 from ciphermq.proxy.stats import metrics
 from ciphermq.server import metrics as broker_metrics
 from ciphermq.server.metrics import HTTP_METRIC_QUEUES

@@ -9,7 +9,7 @@ from pathlib import Path
 from ciphermq._common.audit.trail import AuditTrail, NoTrail
 from ciphermq.proxy.changes import Change
 from ciphermq.proxy.model import Configuration, SessionAct, VhostAct
-from ciphermq.proxy.statistics import Snapshot, StatTotals
+from ciphermq.proxy.stats.counts import Snapshot, StatTotals
 from ciphermq.proxy.stats.moves import MoveReports
 
 

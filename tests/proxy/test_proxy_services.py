@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 from proxy_running import command, connected_to_both, route, said, until
 
-from ciphermq.proxy.statistics import MEMBERS
+from ciphermq.proxy.stats.counts import MEMBERS
 from ciphermq.testing.processes import free_port
 from support.amqp import Broker, Closed, body, connect
 from support.auth_service import decode_request, encode_answer

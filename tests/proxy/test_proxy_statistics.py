@@ -17,7 +17,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from ciphermq.proxy import limits as proxy_limits
 from ciphermq.proxy.messages import Report
 from ciphermq.proxy.model import Destination
-from ciphermq.proxy.statistics import (
+from ciphermq.proxy.stats.counts import (
     FIELDS,
     GAUGES,
     MEMBERS,

@@ -26,7 +26,7 @@ from ciphermq.proxy.session.endpoint import prepare
 from ciphermq.proxy.session.greeting import Greeting
 from ciphermq.proxy.session.session import ProxySession, SessionContext
 from ciphermq.proxy.session.tls import TlsContexts
-from ciphermq.proxy.statistics import Ending
+from ciphermq.proxy.stats.counts import Ending
 
 PATIENCE = 30.0
 """No wait of a test is longer: whatever is waited for has failed by then."""

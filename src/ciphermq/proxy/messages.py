@@ -15,7 +15,7 @@ import msgspec
 from ciphermq.proxy.admission.rates import LimitDecision
 from ciphermq.proxy.changes import Change
 from ciphermq.proxy.model import Configuration, Listener, SessionAct, VhostAct
-from ciphermq.proxy.statistics import ProcessUsage, StatTotals
+from ciphermq.proxy.stats.counts import ProcessUsage, StatTotals
 
 
 class _Message(msgspec.Struct, frozen=True, tag=True):

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from ciphermq._common import limits
 from ciphermq.proxy.ipc import MessagePipe
 from ciphermq.proxy.messages import Recorded, SessionEvent
-from ciphermq.proxy.statistics import Ending
+from ciphermq.proxy.stats.counts import Ending
 
 if TYPE_CHECKING:
     from ciphermq._common.audit.trail import AuditTrail

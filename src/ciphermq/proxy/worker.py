@@ -49,7 +49,7 @@ from ciphermq.proxy.session.greeting import Greeting
 from ciphermq.proxy.session.liveness import watch_peer
 from ciphermq.proxy.session.session import ProxySession, SessionContext
 from ciphermq.proxy.session.tls import TlsContexts
-from ciphermq.proxy.statistics import Ending
+from ciphermq.proxy.stats.counts import Ending
 from ciphermq.proxy.stats.sessions import SessionTotals
 from ciphermq.proxy.supervisor.logs import LogLines
 from ciphermq.proxy.supervisor.numbering import SessionNumbers

@@ -20,7 +20,7 @@ from ciphermq.errors import ProxyError
 from ciphermq.proxy.changes import Change
 from ciphermq.proxy.control.parser import CommandSyntax, ParsedCommand
 from ciphermq.proxy.model import Backend, Configuration, SessionAct, VhostAct
-from ciphermq.proxy.statistics import Snapshot
+from ciphermq.proxy.stats.counts import Snapshot
 from ciphermq.proxy.stats.moves import MoveReports
 
 if TYPE_CHECKING:

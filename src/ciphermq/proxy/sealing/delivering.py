@@ -23,8 +23,8 @@ from ciphermq.proxy.sealing.channels import (
     ConsumeRequest,
     SealedChannel,
 )
+from ciphermq.proxy.sealing.fast_path import DeliveryFastPath
 from ciphermq.proxy.sealing.refused import RefusedMessages
-from ciphermq.proxy.sealing.repeats import RepeatedDelivery
 from ciphermq.proxy.sealing.rules import SERVER_NAMED, QueueRule
 from ciphermq.proxy.sealing.stream import FrameStream, MessageFrames
 
@@ -236,7 +236,7 @@ class BrokerStream(FrameStream):
         head = message.body[: known.head_size]
         self.note_message(
             (number, payload[: at - 9], message.route, message.properties, known),
-            lambda: RepeatedDelivery(
+            lambda: DeliveryFastPath(
                 self._channels, number, payload, at, consumer, rule, known, head,
                 message.properties, self._frame_max,
             ),

@@ -17,7 +17,7 @@ from ciphermq.proxy.sealing.channels import (
     ConsumeRequest,
     SealedChannel,
 )
-from ciphermq.proxy.sealing.repeats import RepeatedPublish
+from ciphermq.proxy.sealing.fast_path import PublishFastPath
 from ciphermq.proxy.sealing.rules import SERVER_NAMED, QueueRule
 from ciphermq.proxy.sealing.stream import FrameStream, MessageFrames, Wait
 
@@ -127,7 +127,7 @@ class ClientStream(FrameStream):
             channel.acks.published()
         elif sealer is not None:
             self.note_message(
-                (number, payload), lambda: RepeatedPublish(channels, number, payload, sealer)
+                (number, payload), lambda: PublishFastPath(channels, number, payload, sealer)
             )
 
     def on_bad_frame(self, number: int, reason: str) -> None:

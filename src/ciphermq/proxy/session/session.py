@@ -42,7 +42,7 @@ from ciphermq.proxy.session.greeting import Greeting
 from ciphermq.proxy.session.proxy_header import ClientAddress
 from ciphermq.proxy.session.tls import TlsContexts
 from ciphermq.proxy.session.tunnel import PumpCounts, Tunnel
-from ciphermq.proxy.statistics import Ending
+from ciphermq.proxy.stats.counts import Ending
 
 _log = get_logger("proxy.session")
 

@@ -35,7 +35,7 @@ from ciphermq.proxy.session.endpoint import (
     Endpoint,
     discard,
 )
-from ciphermq.proxy.statistics import Ending
+from ciphermq.proxy.stats.counts import Ending
 
 _log = get_logger("proxy.session")
 

@@ -6,7 +6,7 @@ import json
 from collections.abc import Callable, Iterable, Mapping
 
 from ciphermq._common.limits import KIB
-from ciphermq.proxy.statistics import NO_COUNTS, Counts, Snapshot, StatTotals
+from ciphermq.proxy.stats.counts import NO_COUNTS, Counts, Snapshot, StatTotals
 
 Show = Callable[[Snapshot], str]
 

@@ -17,7 +17,7 @@ from ciphermq._common.http.server import HttpServer, Request, Response, text
 from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import CipherMQError, ListenFailed
 from ciphermq.proxy.model import Destination
-from ciphermq.proxy.statistics import FIELDS, Counts
+from ciphermq.proxy.stats.counts import FIELDS, Counts
 from ciphermq.proxy.stats.page import ProxyPage
 from ciphermq.proxy.stats.sampling import ProxyStatus
 from ciphermq.version import __version__

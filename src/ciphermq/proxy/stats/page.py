@@ -15,7 +15,7 @@ from ciphermq._common.http.site import History, Site
 from ciphermq._common.http.views import Column, Figure, PageView, Table
 from ciphermq.proxy.control.rules import ControlledProxy
 from ciphermq.proxy.model import Farm, Target
-from ciphermq.proxy.statistics import Counts
+from ciphermq.proxy.stats.counts import Counts
 from ciphermq.proxy.stats.sampling import ProxyStatus
 from ciphermq.version import __version__
 

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import ProxyError
 from ciphermq.proxy.messages import Report
-from ciphermq.proxy.statistics import ProcessUsage, Snapshot, StatTotals
+from ciphermq.proxy.stats.counts import ProcessUsage, Snapshot, StatTotals
 
 _log = get_logger("proxy.statistics")
 

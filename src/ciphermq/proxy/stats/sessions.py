@@ -10,7 +10,7 @@ from ciphermq.proxy.model import (
     Configuration,
 )
 from ciphermq.proxy.session.session import ProxySession
-from ciphermq.proxy.statistics import Counts, Ending, StatKeys, StatTotals
+from ciphermq.proxy.stats.counts import Counts, Ending, StatKeys, StatTotals
 
 
 class SessionTotals:

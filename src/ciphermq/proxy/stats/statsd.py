@@ -14,7 +14,7 @@ from typing import Any, Final
 from ciphermq._common.telemetry import get_logger
 from ciphermq.proxy import limits
 from ciphermq.proxy.model import Destination
-from ciphermq.proxy.statistics import Counts, Snapshot
+from ciphermq.proxy.stats.counts import Counts, Snapshot
 
 _GAUGES: Final = frozenset(
     {

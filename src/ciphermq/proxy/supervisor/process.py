@@ -16,7 +16,7 @@ from typing import Any, Final
 from ciphermq._common.limits import KIB
 from ciphermq.errors import ListenFailed
 from ciphermq.proxy import limits
-from ciphermq.proxy.statistics import ProcessUsage
+from ciphermq.proxy.stats.counts import ProcessUsage
 
 PROXY_OPEN_FILES: Final = 1 << 20
 """The limit on open files that a process requests: enough for half a million sessions."""

@@ -35,7 +35,7 @@ from ciphermq.proxy.model import (
 )
 from ciphermq.proxy.recording import record, trail_in
 from ciphermq.proxy.session import tls
-from ciphermq.proxy.statistics import Snapshot
+from ciphermq.proxy.stats.counts import Snapshot
 from ciphermq.proxy.stats.metrics import MetricsPage
 from ciphermq.proxy.stats.moves import MoveReports
 from ciphermq.proxy.stats.page import ProxyPage

@@ -40,7 +40,7 @@ _NUMBER: Final = 16
 """Hexadecimal digits of a message's number, at the end of its id."""
 
 
-class RepeatedPublish:
+class PublishFastPath:
     """Seals messages that are published to the same place."""
 
     def __init__(self, channels: Channels, number: int, payload: bytes, sealer: AmqpSealer) -> None:
@@ -100,7 +100,7 @@ class RepeatedPublish:
         return True
 
 
-class RepeatedDelivery:
+class DeliveryFastPath:
     """Opens messages for one consumer under one data key, with the same exchange, routing key and
     outer properties."""
 

@@ -10,7 +10,7 @@ from ciphermq._common.clock import now_ms
 from ciphermq.amqp import format as amqp_format
 from ciphermq.amqp import property_list
 from ciphermq.proxy.sealing import frames
-from ciphermq.proxy.sealing.repeats import RepeatedDelivery, RepeatedPublish
+from ciphermq.proxy.sealing.fast_path import DeliveryFastPath, PublishFastPath
 from support.sealed_amqp import Company
 from support.sealed_session import Session, content, text
 
@@ -26,7 +26,7 @@ PROPERTIES = [
 def short_ways(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """The bytes handled at each use of the short way."""
     used: list[int] = []
-    for way in (RepeatedDelivery, RepeatedPublish):
+    for way in (DeliveryFastPath, PublishFastPath):
 
         def run(self, data, at, size, out, run=way.run) -> int:
             end = run(self, data, at, size, out)
