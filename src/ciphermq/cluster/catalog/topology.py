@@ -16,8 +16,8 @@ import msgspec
 from ciphermq.cluster.catalog import payloads
 from ciphermq.cluster.catalog.payloads import PostgresPayloads
 from ciphermq.cluster.catalog.topology_locks import TopologyLocks
-from ciphermq.cluster.v1 import published as v1_published
-from ciphermq.cluster.v1.published import PostgresV1Published
+from ciphermq.cluster.catalog import v1_published
+from ciphermq.cluster.catalog.v1_published import PostgresV1Published
 from ciphermq.errors import CatalogError, NotFound
 from ciphermq.protocol.topology import Binding, ExchangeSpec, QueueSpec
 from ciphermq.server.catalog import postgres_schema as schema

@@ -15,7 +15,7 @@ from typing import Final
 from ciphermq._common.telemetry import get_logger
 from ciphermq.cluster.engine.publisher import ConfirmedPublisher
 from ciphermq.cluster.payloads.turns import PublishTurns, done
-from ciphermq.cluster.v1.published import PostgresV1Published, V1Key, V1Mark
+from ciphermq.cluster.catalog.v1_published import PostgresV1Published, V1Key, V1Mark
 from ciphermq.errors import CatalogError, ConflictingDuplicate
 from ciphermq.server.engine.interface import Published, PublishRequest, Sealed
 
