@@ -3,9 +3,10 @@
     .venv/bin/python tests/system/promises/make_stored.py COMMIT
 
 Makes `stored-COMMIT.tar.xz` here: a broker's directory with a journal and a catalog, an Inbox and
-an Outbox half done, identities, one of them exported, and a proxy's configuration. The old code
-runs from a copy of that commit, on the packages installed here. Names and keys in it are for tests
-alone.
+an Outbox half done, identities, one of them exported, and a proxy's configuration. From 2.0.0b1
+on it also has a group with a former key, delayed messages, a large payload, an audit trail and a
+sealed AMQP message. The old code runs from a copy of that commit, on the packages installed here.
+Names and keys in it are for tests alone.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ import sys
 import tarfile
 import tempfile
 import time
+from collections.abc import Callable
 from pathlib import Path
 
 from ciphermq.testing.processes import free_port
@@ -38,6 +40,38 @@ VHOST PAUSE "with a space"
 TIMEOUT SET connect 20
 CONFIG SAVE
 """
+SMALL_CHUNKS = """
+from ciphermq import limits
+from ciphermq.cli.main import main
+from ciphermq.client.sending import sender
+limits.PAYLOAD_PIECE = sender._SURELY_LARGE = 4096
+main()
+"""
+"""The released command, for which 4 KiB are large: ciphertext of a real size doesn't compress."""
+SEAL_AMQP = """
+from ciphermq.amqp import AmqpSealer
+sealed = AmqpSealer("orders", "alice", "bob", keys="keys").seal(
+    "2 chairs", {"type": "order"}, routing_key="orders"
+)
+with open("sealed.amqp", "w") as file:
+    file.write(repr((bytes(sealed.body), dict(sealed.properties))))
+"""
+
+
+def store_later_formats(where: Path, run: Callable[..., None]) -> None:
+    """Leave what 2.0.0a1 didn't have; the broker is running."""
+    run("identity", "add", "dave", "erin", "--no-passphrase")
+    for name in ("alice", "dave", "erin"):
+        run("keys", "renew", "-i", name)
+    run("groups", "create", "alice/work", "bob", "dave", "-i", "alice")
+    run("send", "alice/work", "first.txt", "-i", "erin")
+    run("groups", "remove", "alice/work", "dave", "-i", "alice")
+    run("send", "dave", "second.txt", "--delay", "3600", "-i", "alice")
+    (where / "large.txt").write_text("".join(f"large {n:04}\n" for n in range(1000)))
+    run("send", "erin", "large.txt", "--whole", "-i", "alice", program=SMALL_CHUNKS)
+    for name in ("alice", "bob"):
+        run("keys", "export", "keys", "-i", name)
+    run("", program=SEAL_AMQP)
 
 
 def configure_proxy(where: Path, environment: dict[str, str]) -> None:
@@ -62,6 +96,11 @@ def configure_proxy(where: Path, environment: dict[str, str]) -> None:
         left.unlink()
 
 
+def _without_reserve(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
+    """The journal's reserve is 128 MB of zeros, which a broker makes again."""
+    return None if member.name.endswith("journal/reserve") else member
+
+
 def main(commit: str) -> None:
     """Make the archive."""
     with tempfile.TemporaryDirectory() as scratch:
@@ -78,12 +117,16 @@ def main(commit: str) -> None:
             "CIPHERMQ_HOME": "home",
             "CIPHERMQ_SERVER__ADDRESS": f"127.0.0.1:{port}",
         }
+        if (old / "src/ciphermq/http").exists():
+            environment["CIPHERMQ_HTTP__ADDRESS"] = ""
 
-        def run(*words: str, fails: bool = False) -> None:
-            client = words[0] in {"send", "receive", "queues", "exchanges", "bind"}
+        def run(*words: str, fails: bool = False, program: str = "") -> None:
+            client = words[0] in {"send", "receive", "queues", "exchanges", "bind", "groups"}
+            client |= words[:2] == ("keys", "renew")
             url = ["--url", f"cmq://localhost:{port}"] if client else []
+            start = ("-c", program) if program else ("-m", "ciphermq")
             ended = subprocess.run(
-                [sys.executable, "-m", "ciphermq", *words, *url],
+                [sys.executable, *start, *words, *url],
                 cwd=where, env=environment, capture_output=True, text=True, timeout=60,
             )  # fmt: skip
             if bool(ended.returncode) != fails:
@@ -108,15 +151,24 @@ def main(commit: str) -> None:
             run("exchanges", "declare", "orders", "--type", "topic", "-i", "bob")
             run("bind", "orders", "jobs", "--key", "eu.#", "-i", "bob")
             run("send", "bob", "second.txt", "--exchange", "orders", "-k", "eu.de", "-i", "bob")
+            if (old / "src/ciphermq/amqp").exists():
+                store_later_formats(where, run)
         finally:
             broker.send_signal(signal.SIGKILL)
             broker.wait()
-        away = ("--outbox", "alice.outbox", "--wait-for-broker", "1", "--confirm-timeout", "2")
-        run("send", "bob", "second.txt", "-i", "alice", *away, fails=True)
+        options = (
+            "--outbox",
+            "alice.outbox",
+            "--wait-for-broker",
+            "1",
+            "--confirm-timeout",
+            "2",
+        )
+        run("send", "bob", "second.txt", "-i", "alice", *options, fails=True)
         run("identity", "export", "carol", "carol.identity")
         configure_proxy(where, environment)
         with tarfile.open(HERE / f"stored-{commit}.tar.xz", "w:xz", preset=9) as archive:
-            archive.add(where, arcname=".")
+            archive.add(where, arcname=".", filter=_without_reserve)
 
 
 if __name__ == "__main__":

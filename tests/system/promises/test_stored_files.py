@@ -1,7 +1,7 @@
 """What users of released versions have stored opens, whole.
 
 The archives are what `make_stored.py` wrote with the released code. They are opened under a clock
-of their day, since certificates end.
+of their day, since certificates expire.
 """
 
 from __future__ import annotations
@@ -14,11 +14,13 @@ import subprocess
 import sys
 import tarfile
 from collections.abc import Iterator
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
 
 from ciphermq.testing.processes import free_port
+from ciphermq.version import __version__
 
 HERE = Path(__file__).parent
 ARCHIVES = sorted(HERE.glob("stored-*.tar.xz"))
@@ -37,7 +39,7 @@ class Deployment:
             tar.extractall(folder, filter="data")
         self.port = free_port()
         self.folder = folder
-        self.start = ["faketime", "-f", f"@{_text(day + 60)}", sys.executable, "-m"]
+        self.now = day + 60
         self.environment = {
             **os.environ,
             "TZ": "UTC",
@@ -45,19 +47,27 @@ class Deployment:
             "CIPHERMQ_PASSPHRASE": "x",
             "CIPHERMQ_HOME": "home",
             "CIPHERMQ_SERVER__ADDRESS": f"127.0.0.1:{self.port}",
+            "CIPHERMQ_HTTP__ADDRESS": "",
         }
         self.broker: subprocess.Popen[bytes] | None = None
 
+    @property
+    def python(self) -> list[str]:
+        return ["faketime", "-f", f"@{_text(self.now)}", sys.executable]
+
     def run(self, *words: str, broker: bool = True) -> str:
-        """One of today's commands; what it prints."""
+        """Run one of today's commands, and return what it prints."""
         url = ["--url", f"cmq://localhost:{self.port}"] if broker else []
+        return self.run_python("-m", "ciphermq", *words, *url)
+
+    def run_python(self, *words: str) -> str:
         ended = subprocess.run(
-            [*self.start, "ciphermq", *words, *url],
+            [*self.python, *words],
             cwd=self.folder,
             env=self.environment,
             capture_output=True,
             text=True,
-            timeout=60,
+            timeout=120,
         )
         assert ended.returncode == 0, ended.stderr
         return ended.stdout
@@ -65,7 +75,7 @@ class Deployment:
     def serve(self) -> None:
         """Start today's broker on the stored directory."""
         self.broker = subprocess.Popen(
-            [*self.start, "ciphermq", "server", "--config", "home/server/config.toml"],
+            [*self.python, "-m", "ciphermq", "server", "--config", "home/server/config.toml"],
             cwd=self.folder,
             env=self.environment,
             stdout=subprocess.PIPE,
@@ -75,10 +85,14 @@ class Deployment:
         assert self.broker.stdout is not None
         assert self.broker.stdout.readline(), (self.folder / "broker.log").read_text()
 
+    def stop(self) -> None:
+        if self.broker is not None:
+            os.killpg(self.broker.pid, signal.SIGTERM)  # faketime passes no signal on
+            self.broker.communicate(timeout=60)  # until the broker itself has ended
+            self.broker = None
+
 
 def _text(seconds: float) -> str:
-    from datetime import UTC, datetime
-
     return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%d %H:%M:%S")
 
 
@@ -86,9 +100,12 @@ def _text(seconds: float) -> str:
 def stored(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Deployment]:
     deployment = Deployment(tmp_path, request.param)
     yield deployment
-    if deployment.broker is not None:
-        os.killpg(deployment.broker.pid, signal.SIGTERM)  # faketime passes no signal on
-        deployment.broker.communicate(timeout=30)  # until the broker itself has ended
+    deployment.stop()
+
+
+since_b1 = pytest.mark.parametrize(
+    "stored", [HERE / "stored-79108110.tar.xz"], ids=["stored-79108110"], indirect=True
+)
 
 
 def test_all_that_waits_comes_once_and_in_order(stored: Deployment) -> None:
@@ -105,12 +122,43 @@ def test_all_that_waits_comes_once_and_in_order(stored: Deployment) -> None:
     assert {"exchange": "orders", "queue": "jobs", "routing_key": "eu.#"} in bindings
 
 
+@since_b1
+def test_groups_delays_large_payloads_and_the_audit_trail(stored: Deployment) -> None:
+    stored.now += 3600  # the delay
+    stored.serve()
+    assert stored.run("receive", "alice/work", "-i", "bob", "--raw", "-n", "40") == FIRST
+    assert stored.run("receive", "-i", "dave", "--raw", "-n", "40") == SECOND
+    stored.run("receive", "-i", "erin", "--raw", "--to", "got", "-n", "1")
+    assert (stored.folder / "got").read_bytes() == (stored.folder / "large.txt").read_bytes()
+    stored.stop()
+    stored.run("audit", "verify", broker=False)
+    shown = stored.run("audit", "show", "--json", broker=False)
+    assert "2.0.0.dev0" in shown  # the released broker's start
+    assert __version__ in shown
+
+
+_OPEN_AMQP = """
+import ast, pathlib
+from ciphermq.amqp import AmqpOpener
+opener = AmqpOpener("bob", rules="orders", senders="alice", keys="keys", required=True)
+body, properties = ast.literal_eval(pathlib.Path("sealed.amqp").read_text())
+print(opener.open(body, properties, exchange="", routing_key="orders").body.decode())
+"""
+
+
+@since_b1
+@pytest.mark.needs("amqp")
+def test_a_sealed_amqp_message_opens(stored: Deployment) -> None:
+    assert stored.run_python("-c", _OPEN_AMQP) == "2 chairs\n"
+
+
 def test_an_exported_identity_is_taken(stored: Deployment) -> None:
     stored.run("identity", "import", "carol.identity", "--to", "carol", broker=False)
     shown = stored.run("identity", "show", "carol", "--json", broker=False)
     assert "carol" in shown
 
 
+@pytest.mark.needs("proxy")
 def test_a_proxy_starts_with_its_saved_configuration(stored: Deployment) -> None:
     proxy = subprocess.Popen(
         [sys.executable, "-m", "ciphermq.proxy.main", "--control=c", "--config=proxy.toml"],

@@ -1,7 +1,7 @@
 """What programs and scripts can use of this package, as JSON on standard output.
 
-    cd tests/system/promises
-    PYTHONPATH=RELEASED/src ../../../.venv/bin/python -m surface > surface.json
+    cd tests/project
+    PYTHONPATH=RELEASED/src ../../.venv/bin/python -m surface > surface.json
 
 Seen are the public modules with their classes, functions and arguments, the commands with their
 options, the proxy's control words, and the keys of the broker's configuration.
