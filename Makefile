@@ -17,7 +17,7 @@ LOCK   := $(VENV)/lock/bin/pip-compile --quiet --strip-extras --generate-hashes 
 SHELL       := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-versions test-pythons test-lowest test-fips faults services lint format bench docs lock clean
+.PHONY: help demo test test-without test-versions test-pythons test-lowest test-fips faults services lint format bench docs lock clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -27,6 +27,9 @@ demo: $(VENV)/.run ## 100,000 messages through a broker that is killed on the wa
 
 test: $(VENV)/.dev services ## the whole suite, kills and all (PART=core, or ARGS='-k journal', for less)
 	@$(BIN)/python -m pytest --numprocesses auto --dist worksteal $(if $(PART),--part $(PART)) $(ARGS)
+
+test-without: $(VENV)/.dev services ## what remains of the suite when extensions are deleted (WITHOUT=v1,zmq; else all)
+	@$(BIN)/python tests/without.py $(or $(WITHOUT),all) --numprocesses auto --dist worksteal $(ARGS)
 
 test-versions: $(VENV)/.dev ## a short selection: another Python, and the lowest versions allowed
 	@$(BIN)/python tests/versions.py short
