@@ -100,6 +100,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         items[:] = kept
     if config.option.shuffle:
         items[:] = shuffled(items, config.option.shuffle)
+    # These wait for each other. At the front they all go to one worker, and no other one idles.
+    items.sort(key=lambda item: "rabbitmq_alone" not in getattr(item, "fixturenames", ()))
 
 
 # A full garbage collection would look at the million objects of all imported modules and collected
