@@ -22,6 +22,7 @@ async def test_the_port_is_taken(server, certificates: Certificates) -> None:
     other.stop()
 
 
+@pytest.mark.usefixtures("no_name_server")
 @pytest.mark.parametrize("host", ["192.0.2.1", "nowhere.invalid"])
 async def test_an_address_that_is_not_ours(certificates: Certificates, host: str) -> None:
     with pytest.raises(ConfigError, match=f"{host}:0: this machine has no such address"):

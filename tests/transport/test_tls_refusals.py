@@ -310,6 +310,7 @@ async def test_nothing_listens_there(server, free_port: int, url: str) -> None:
         await server.dial(url=url.format(free_port))
 
 
+@pytest.mark.usefixtures("no_name_server")
 async def test_one_of_several_servers_is_enough(server, free_port: int) -> None:
     for scheme in ["", " cmq://"] * 6:  # in a random order
         urls = f"cmq://127.0.0.1:{free_port},{scheme}127.0.0.1:{server.port}, nowhere.invalid"
@@ -318,6 +319,7 @@ async def test_one_of_several_servers_is_enough(server, free_port: int) -> None:
         await server.dial(url=f"cmq://127.0.0.1:{server.port},,")
 
 
+@pytest.mark.usefixtures("no_name_server")
 async def test_a_name_without_an_address(server) -> None:
     with pytest.raises(ConnectFailed, match=r"no address is known for 'nowhere.invalid'"):
         await server.dial(url="cmq://nowhere.invalid:7443")

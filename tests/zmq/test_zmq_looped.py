@@ -13,6 +13,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from zmq_kit import nobody
 
 import zmq
 from ciphermq._common import limits
@@ -56,7 +57,7 @@ def listening(router: looped.TlsRouter) -> str:
 def to_nobody(dealer: looped.TlsDealer) -> None:
     """What it sends will never go."""
     dealer.socket.linger = 0
-    dealer.connect("tcp://127.0.0.1:9")
+    dealer.connect(nobody())
 
 
 async def until(done: Any) -> None:

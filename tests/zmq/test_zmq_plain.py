@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from zmq_kit import SOON, client, server
+from zmq_kit import SOON, client, nobody, server
 
 import zmq
 from ciphermq._common import limits
@@ -21,8 +21,6 @@ from ciphermq.zmq import Timeouts, TlsDealer, TlsReq, TlsRouter, client_context
 from ciphermq.zmq.protocol import limits as zmq_limits
 from ciphermq.zmq.protocol.session import ZMQ_WINDOW
 from support.certificates import Certificates
-
-NOBODY = "tcp://127.0.0.1:1"
 
 
 def until(done: Callable[[], Any], what: str) -> None:
@@ -155,7 +153,7 @@ def test_who_only_sends_tries_a_lost_handshake_again(
 
 def test_a_req_that_has_nothing_to_ask_begins_no_session(dealer) -> None:
     """It would fail like the one before, and be told to whoever asks next."""
-    req = dealer(NOBODY, kind=TlsReq, times=Timeouts(handshake=0.2))
+    req = dealer(nobody(), kind=TlsReq, times=Timeouts(handshake=0.2))
     req.send(b"question")
     with pytest.raises(WaitTimeout, match="did not finish the handshake"):
         req.recv(timeout=SOON)
@@ -269,7 +267,7 @@ def test_the_end_of_a_with_hides_no_other_error(certificates: Certificates, rout
 
 
 def test_a_close_logs_what_was_not_sent(dealer, caplog) -> None:
-    alice = dealer(NOBODY)
+    alice = dealer(nobody())
     for _ in range(3):
         alice.send(b"x")
     alice.close(timeout=0)
@@ -294,7 +292,7 @@ def test_a_close_ends_the_wait_of_another_thread(certificates: Certificates, dea
         sock = TlsRouter(server(certificates))
         bound(sock)
     else:
-        sock = dealer(NOBODY, kind=of)
+        sock = dealer(nobody(), kind=of)
         sock.send(b"question")
     waiting = Caller(sock.recv)
     until(lambda: sock._lock.locked(), "it does not wait")
@@ -306,7 +304,7 @@ def test_a_close_ends_the_wait_of_another_thread(certificates: Certificates, dea
 
 def test_a_close_ends_a_send_that_waits(dealer, monkeypatch) -> None:
     monkeypatch.setattr(zmq_limits, "MAX_ZMQ_WAITING", 50_000)
-    alice = dealer(NOBODY)
+    alice = dealer(nobody())
     alice.send(bytes(100_000))
     waiting = Caller(alice.send, b"x")
     until(lambda: alice._lock.locked(), "it does not wait")
@@ -351,7 +349,7 @@ def test_each_call_says_that_the_socket_is_closed(router, dealer) -> None:
             lambda sock=sock: sock.recv(timeout=SOON),
             sock.flush,
             lambda sock=sock: sock.bind("tcp://127.0.0.1:*"),
-            lambda sock=sock: sock.connect(NOBODY),
+            lambda sock=sock: sock.connect(nobody()),
         ]
     for call in calls:
         with pytest.raises(UsageError, match="this socket is closed"):
@@ -364,7 +362,7 @@ def test_a_socket_nobody_closed_is_collected_with_a_warning(
 ) -> None:
     alice = TlsDealer(client(certificates), server_name="localhost")
     alice.socket.linger = 0
-    alice.connect(NOBODY)
+    alice.connect(nobody())
     if used:
         alice.send(b"what waits for ever")
         assert alice._thread is not None
@@ -418,7 +416,7 @@ def test_who_waits_in_vain_hears_whether_there_ever_was_a_session(
     certificates: Certificates,
 ) -> None:
     with TlsDealer(client(certificates), server_name="localhost") as alice:
-        alice.connect(NOBODY)
+        alice.connect(nobody())
         with pytest.raises(WaitTimeout, match="in time, nor a TLS handshake: is a TlsRouter there"):
             alice.recv(timeout=0.05)
 

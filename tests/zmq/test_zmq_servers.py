@@ -6,19 +6,13 @@ import asyncio
 import threading
 
 import pytest
-from zmq_kit import SOON, anonymous, client, server
+from zmq_kit import SOON, anonymous, client, nobody, server
 
 import zmq
 from ciphermq.errors import ConnectionLost, UsageError, WaitTimeout
-from ciphermq.testing.processes import free_port
 from ciphermq.zmq import Timeouts, TlsDealer, TlsReq, TlsRouter
 from ciphermq.zmq import asyncio as looped
 from support.certificates import Certificates
-
-
-def nobody() -> str:
-    return f"tcp://127.0.0.1:{free_port()}"
-
 
 # --- several servers ------------------------------------------------------------------------------
 

@@ -8,7 +8,7 @@ import time
 from typing import Any
 
 import pytest
-from zmq_kit import SOON, client, handshake, has_come, here, met, server
+from zmq_kit import SOON, client, handshake, has_come, here, met, nobody, server
 
 from ciphermq._common.limits import KIB, MIB
 from ciphermq.errors import CipherMQError, UsageError, WaitTimeout
@@ -303,8 +303,9 @@ def test_a_context_for_the_other_end(certificates: Certificates) -> None:
     ],
 )
 def test_buffers_are_small_on_the_loopback_alone(
-    certificates, address: str, set_before: int, expected: int
+    certificates, monkeypatch, address: str, set_before: int, expected: int
 ) -> None:
+    monkeypatch.setattr("zmq.Socket.connect", lambda *_: None)  # these addresses are not ours
     with TlsDealer(client(certificates), server_name="localhost") as alice:
         alice.socket.sndbuf = set_before
         alice.connect(address)
@@ -313,7 +314,7 @@ def test_buffers_are_small_on_the_loopback_alone(
 
 def test_a_closed_socket_says_so(certificates, dealer) -> None:
     router = TlsRouter(server(certificates))
-    alice = dealer("tcp://127.0.0.1:1")
+    alice = dealer(nobody())
     for sock in (router, alice):
         sock.close(timeout=0)
         with pytest.raises(UsageError, match="this socket is closed"):

@@ -40,6 +40,11 @@ def server(certificates: Certificates, **more: Any) -> ssl.SSLContext:
     return server_context(**files(certificates, "server"), **more)
 
 
+def nobody() -> str:
+    """Return an address that this process has reserved, and at which nothing listens."""
+    return f"tcp://127.0.0.1:{free_port()}"
+
+
 def bind(sock: TlsDealer | TlsRouter, address: str) -> None:
     """Bind it, as soon as whoever had that port before has let go of it."""
     deadline = time.monotonic() + SOON
