@@ -269,7 +269,7 @@ class _Broker(Store):
         self._saved = [
             SavedSlice(piece.lsn, piece.oldest_ms, piece.newest_ms, ref)
             for piece in self._dedup.closed()
-            if (ref := self._dedup.put_away(piece)) is not None
+            if (ref := self._dedup.store_slice(piece)) is not None
         ]
         os.fdatasync(self._file.fileno())
 

@@ -89,7 +89,7 @@ class Session:
     def __init__(self) -> None:
         self.renewed: list[int] = []
         self.acked: list[tuple[int, bytes]] = []
-        self.given_back: list[int] = []
+        self.requeued: list[int] = []
 
     def ack(self, tag: int, bitmap: bytes, *, patience: float = 0.0) -> None:
         if bitmap == b"\0":
@@ -98,7 +98,7 @@ class Session:
             self.acked.append((tag, bitmap))
 
     def put_off(self, tag: int, bitmap: bytes, *, delay_ms: int | None, tried: bool) -> None:
-        self.given_back.append(tag)
+        self.requeued.append(tag)
 
 
 def batch_of(sender: str, batch_id: bytes) -> bytes:
@@ -120,7 +120,7 @@ def test_an_ack_that_crosses_a_time_out_is_said_again() -> None:
     shown[0].ack(0b011)
     consumer.deliver(DeliverFrame(1, 2, 1, True, 0, b"", b"", alices))
     assert session.acked == [(1, b"\3"), (2, b"\3")]
-    assert session.given_back == [1]  # the work on the third goes on, for the new delivery
+    assert session.requeued == [1]  # the work on the third goes on, for the new delivery
     shown[0].ack(0b100)
     consumer.deliver(DeliverFrame(1, 3, 2, True, 0, b"\4", b"", alices))
     assert session.acked[2:] == [(2, b""), (3, b"")]

@@ -9,7 +9,8 @@ import pytest
 from ciphermq.cluster.catalog.topology import PostgresTopology
 from ciphermq.cluster.engine import RabbitEngine
 from ciphermq.protocol.topology import QueueSpec
-from ciphermq.server.broker.queues import Queue, QueueEntry, StoredBatch, pack
+from ciphermq.server.broker.packing import pack
+from ciphermq.server.broker.queues import Queue, QueueEntry, StoredBatch
 from support.clock_jumps import HOUR, YEAR, Jumps, Start, starter, timers_have_run
 from support.engine_kit import (
     SetClocks,

@@ -15,8 +15,9 @@ from ciphermq.protocol.topology import QueueInfo, QueueSpec
 from ciphermq.server.broker import Broker, BrokerLimits
 from ciphermq.server.broker.checkpoint import Collector, SavedState, restore, unpack_batches
 from ciphermq.server.broker.message_kinds import foreign_kind
-from ciphermq.server.broker.pages import PagingOptions, unpack_rows
-from ciphermq.server.broker.queues import PageRef, StoredBatch, Unacked
+from ciphermq.server.broker.page_format import PageRef, unpack_rows
+from ciphermq.server.broker.pages import PagingOptions
+from ciphermq.server.broker.queues import StoredBatch, Unacked
 from ciphermq.server.broker.records import RecordKind, decode_copy
 
 Record = tuple[int, int, bytes, bytes | None]
@@ -175,7 +176,7 @@ class Rig:
         assert state.pager is not None
         state.pager.gather(2)
         collector = Collector(state, self.broker.topology, state.pager, self.log.last_lsn)
-        state.watch(collector)
+        state.observe(collector)
         self.collecting = (collector, collector.steps())
 
     def collect(self) -> bool:
@@ -188,7 +189,7 @@ class Rig:
             if next(steps, "over") != "over":
                 return True
         self.collecting = None
-        self.broker.state.watch(None)
+        self.broker.state.observe(None)
         if not collector.failed:
             self.saved.append((collector.lsn, msgspec.msgpack.encode(collector.saved())))
         return False
@@ -209,10 +210,10 @@ class Rig:
             return 0
         lsn, data = self.saved[-1]
         saved = msgspec.msgpack.decode(data, type=SavedState)
-        self.pages.live.update(facts.ref for _, pages in saved.pages for facts in pages)
-        self.pages.live.update(piece.ref for piece in saved.seen)
-        for piece in saved.seen:
-            self.broker.state.dedup.restore(piece, self.pages.read(piece.ref))
+        self.pages.live.update(page.ref for _, pages in saved.pages for page in pages)
+        self.pages.live.update(slice_.ref for slice_ in saved.seen)
+        for slice_ in saved.seen:
+            self.broker.state.dedup.restore(slice_, self.pages.read(slice_.ref))
         restore(saved, unpack_batches(saved), self.broker.state, self.broker.recovery)
         return lsn
 

@@ -87,7 +87,7 @@ class Jumps:
         await timers_have_run(engine, clocks)
         assert [each.batch_id for each in await fetch(engine)] == [first.header.batch_id]
         assert (await publish(engine, first))[0].duplicate
-        assert await payload.pieces(engine) == 2
+        assert await payload.chunks(engine) == 2
         assert len(holder.got) == 1
         assert engine.dead_by_reason() == {}
 

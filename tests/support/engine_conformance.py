@@ -464,7 +464,7 @@ class EngineConformance:
         for name in "p", "q":
             await engine.bind(Binding("e", name))
         parts = await payload.store(engine, 3)
-        assert await payload.pieces(engine) == 3
+        assert await payload.chunks(engine) == 3
         (sent,) = await publish(engine, payload.part(0, exchange="e"))
         assert (sent.queues, sent.duplicate) == (2, False)
         for name in "p", "q":
@@ -477,7 +477,7 @@ class EngineConformance:
                     await engine.read(owner, got.tag, number)
             with pytest.raises(AccessRefused):
                 await engine.read(object(), got.tag, 1)
-            assert await payload.pieces(engine) == 3
+            assert await payload.chunks(engine) == 3
             await engine.ack(owner, got.tag, None)
             with pytest.raises(PreconditionFailed, match="settled"):
                 await engine.read(owner, got.tag, 1)
@@ -626,11 +626,11 @@ class EngineConformance:
         told: list[int] = []
         waiting = [engine.publish(batch(size=100_000)) for _ in range(20)]
         pending = engine.pending_bytes
-        engine.on_relief(lambda: told.append(engine.pending_bytes))
+        engine.on_low_water(lambda: told.append(engine.pending_bytes))
         await asyncio.gather(*waiting)
         await until(lambda: bool(told), "relief")
         assert told[0] <= pending // 2
-        engine.on_relief(lambda: told.append(-1))
+        engine.on_low_water(lambda: told.append(-1))
         await until(lambda: told[-1] == -1, "relief at once")
         assert engine.pending_bytes == 0
 
@@ -667,7 +667,7 @@ class EngineConformance:
         again = make()
         await again.start()
         try:
-            assert await payload.pieces(again) == 2
+            assert await payload.chunks(again) == 2
             await publish(again, payload.part(3), payload.part(0, "q"))
             owner = object()
             (got,) = await again.fetch("q", client="r", owner=owner, messages=1)

@@ -197,7 +197,7 @@ class Payload:
         await publish(engine, *parts)
         return parts
 
-    async def pieces(self, engine: Engine) -> int | None:
+    async def chunks(self, engine: Engine) -> int | None:
         """How many pieces there are, as a sender asks; None: the payload is gone."""
         found = [*engine.queues(), *await engine.payloads(self.queue)]
         return next((each.messages_ready for each in found if each.spec.name == self.queue), None)
@@ -205,7 +205,7 @@ class Payload:
     async def gone(self, engine: Engine) -> None:
         """Wait until it is gone."""
         async with asyncio.timeout(WAIT):
-            while await self.pieces(engine) is not None:
+            while await self.chunks(engine) is not None:
                 await asyncio.sleep(0.002)
 
 

@@ -223,7 +223,7 @@ class Backpressure:
         if self._engine.pending_bytes <= self._most or read_pause in self._held:
             return
         if not self._held:
-            self._engine.on_relief(self._relieve)
+            self._engine.on_low_water(self._relieve)
         self._held.add(read_pause)
         self.stops += 1
         read_pause.hold(self._REASON)

@@ -174,7 +174,7 @@ async def test_large_payloads_and_delayed_messages_follow(moves: Moves) -> None:
         await until(lambda: moves.note.left == 1, "the message that is delayed")
         assert moves.note.delayed == 1
         await publish_at_last(engine, unfinished.part(3))
-        assert await unfinished.pieces(engine) == 3
+        assert await unfinished.chunks(engine) == 3
         for name in "p", "q":
             owner = object()
             (got,) = await engine.fetch(name, client="r", owner=owner, messages=1)

@@ -149,7 +149,7 @@ async def test_large_payloads_move_back(
     async with moves.embedded() as engine:
         await publish_at_last(engine, unfinished.part(3))
         await moves.done()
-        assert await unfinished.pieces(engine) == 3
+        assert await unfinished.chunks(engine) == 3
         assert await topology.payloads.begun() == []
         (got,) = await engine.fetch("p", client="r", owner=owner, messages=1)
         await engine.ack(owner, got.tag, None)

@@ -73,7 +73,7 @@ class BrokerMachine(RuleBasedStateMachine):
         self.credit: dict[int, tuple[str, int, Connection, bool]] = {}
         """Of each consumer: its queue, what it may have, and whether it speaks 1.x."""
         self.watched: dict[int, int] = {}
-        """Deliveries of suspects, and until when nothing goes out beside them."""
+        """Deliveries of candidates, and until when nothing goes out beside them."""
         self.words: dict[int, Words] = {}
         """What each consumer has said."""
         self.v1: set[int] = set()
@@ -377,9 +377,9 @@ class BrokerMachine(RuleBasedStateMachine):
         group = self.model.next_out(name, self.rig.now, v1=v1)
         assert group is not None
         self.model.merge(name, group)
-        bits, suspects = self.model.together(group)
-        assert held.suspects == suspects
-        if suspects:
+        bits, candidates = self.model.together(group)
+        assert held.candidates == candidates
+        if candidates:
             assert not self.watching(held.owner)
             self.watched[held.tag] = self.rig.now + 10_000
         elif shared:  # the first of them, however many
@@ -483,7 +483,7 @@ class BrokerMachine(RuleBasedStateMachine):
     def end_of(self, connection: Connection, *, lost: bool) -> None:
         now = self.rig.now
         mine = {
-            tag: (held.suspects and held.bits.bit_count() == 1)
+            tag: (held.candidates and held.bits.bit_count() == 1)
             for tag, held in sorted(self.hands.items())
             if held.owner is connection and held.bits
         }

@@ -126,8 +126,8 @@ def test_a_copy_replaces_what_was_said_before_and_is_replaced_by_what_is_said_la
         assert rig.waiting() == [(1, 0b10010)]
         assert rig.dead() == [(1, 0b00100, "rejected")]
         (entry,) = rig.broker.peek("q", 1)
-        assert entry.times_given(0b00010) == 1
-        assert entry.times_given(0b10000) == 0
+        assert entry.delivery_count(0b00010) == 1
+        assert entry.delivery_count(0b10000) == 0
 
 
 def test_the_place_is_that_of_the_last_copy_and_the_others_are_released() -> None:
@@ -201,10 +201,10 @@ def test_records_that_name_what_is_gone_say_nothing() -> None:
     from ciphermq.protocol.topology import DeadInfo
     from ciphermq.server.broker.records import (
         AckRecord,
+        AttemptRecord,
         DeadRecord,
         PurgeRecord,
         RedriveRecord,
-        TryRecord,
     )
 
     rig = Rig()
@@ -213,7 +213,7 @@ def test_records_that_name_what_is_gone_say_nothing() -> None:
     for kind, body in (
         (RecordKind.ACK, AckRecord(99, 1, b"")),
         (RecordKind.ACK, AckRecord(2, 99, b"")),
-        (RecordKind.TRY, TryRecord(99, 1, b"")),
+        (RecordKind.ATTEMPT, AttemptRecord(99, 1, b"")),
         (RecordKind.DEAD, DeadRecord(99, 1, b"", [98], DeadInfo("x", "y"))),
         (RecordKind.REDRIVE, RedriveRecord(99, 1, b"", 98, 5)),
         (RecordKind.PURGE, PurgeRecord(99, [])),

@@ -102,7 +102,7 @@ def test_stored_slices_leave_memory_and_are_read_for_duplicates_only() -> None:
         assert dedup.find(client, number) is None
         dedup.add(client, number, number + 1, number, now=0)
         if number == 4500:  # a checkpoint
-            assert None not in [dedup.put_away(piece) for piece in dedup.closed()]
+            assert None not in [dedup.store_slice(each) for each in dedup.closed()]
     assert len(slices.there) == 5
     assert slices.reads < 50
     assert sum(len(piece.rows) for piece in dedup._slices) < 500 * 40

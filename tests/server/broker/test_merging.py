@@ -9,7 +9,7 @@ import pytest
 
 from ciphermq.protocol import bitmap
 from ciphermq.server.broker.pages import PagingOptions
-from ciphermq.server.engine.dispatch import delivery_of
+from ciphermq.server.engine.delivery_queue import delivery_of
 from support.broker_rig import Connection, Rig
 
 COUNT = 50

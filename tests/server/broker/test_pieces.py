@@ -74,15 +74,15 @@ def test_pieces_are_there_until_nobody_has_the_message(rig: PayloadRig, restarte
         connection = Connection()
         (held,) = rig.fetch(connection, queue)
         for number, seq in enumerate(seqs, 1):
-            assert rig.broker.piece(connection, held.tag, number, rig.now).seq == seq
+            assert rig.broker.chunk(connection, held.tag, number, rig.now).seq == seq
         for number in (0, 4):
             with pytest.raises(NotFound, match="3 pieces here"):
-                rig.broker.piece(connection, held.tag, number, rig.now)
+                rig.broker.chunk(connection, held.tag, number, rig.now)
         rig.sweep()
         assert rig.broker.topology.queue(PIECES) is not None
         rig.broker.ack(connection, held.tag, None, rig.now)
         with pytest.raises(PreconditionFailed, match="settled"):
-            rig.broker.piece(connection, held.tag, 1, rig.now)
+            rig.broker.chunk(connection, held.tag, 1, rig.now)
     if restarted:  # the ack is on the disk, and the queue's end is not
         rig.restart()
     rig.sweep()

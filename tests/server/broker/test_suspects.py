@@ -18,7 +18,7 @@ class Lost(NamedTuple):
 
     number: int
     bits: int
-    suspects: bool
+    candidates: bool
 
 
 def live(rig: Rig, poison: int, *, credit: int = 1000, seconds: float = 2) -> tuple[int, bool]:
@@ -52,7 +52,7 @@ def die(rig: Rig, times: int = 1) -> list[Lost]:
     for _ in range(times):
         _, connection = rig.consume()
         found = [
-            Lost(number(held.entry.batch.batch_id), held.bits, held.suspects)
+            Lost(number(held.entry.batch.batch_id), held.bits, held.candidates)
             for held in rig.deliveries()
         ]
         assert found
@@ -115,7 +115,7 @@ def test_what_is_behind_goes_on_while_a_suspect_is_looked_at() -> None:
     rig.consume()
     rig.consume()
     first, *others = rig.deliveries()
-    assert (numbers([first]), first.suspects) == ([1], True)
+    assert (numbers([first]), first.candidates) == ([1], True)
     assert numbers(others) == [2, 3, 4]
 
 
@@ -232,7 +232,7 @@ def test_compaction_keeps_what_is_known() -> None:
     rig.restart()
     rig.consume()
     (held,) = rig.deliveries()
-    assert held.suspects
+    assert held.candidates
 
 
 @pytest.mark.parametrize("workers", [1, 4])
@@ -284,19 +284,19 @@ def test_however_many_work_only_the_guilty_are_dead(workers: int, credit: int, l
 
 
 def test_a_receiver_that_comes_back_was_not_killed() -> None:
-    """A network that breaks all the time makes no suspects, and keeps the order."""
+    """A network that breaks all the time makes no candidates, and keeps the order."""
     rig = Rig()
     rig.queue(max_tries=1)
     for _ in range(3):
         rig.publish(count=3)
     for _ in range(50):
         _, connection = rig.consume(instance="one", credit=5)
-        assert [(held.bits, held.suspects) for held in rig.deliveries()] == [(0b111, False)] * 2
+        assert [(held.bits, held.candidates) for held in rig.deliveries()] == [(0b111, False)] * 2
         rig.broker.release(connection, rig.now, lost=True)
     rig.restart()  # it is said in the journal as well
     die(rig)
     rig.consume()
-    assert not rig.deliveries()[0].suspects
+    assert not rig.deliveries()[0].candidates
 
 
 def test_those_killed_at_random_keep_the_order() -> None:
@@ -360,7 +360,7 @@ def test_of_much_in_hand_only_the_oldest_are_blamed() -> None:
         rig.publish()
     before = rig.log.last_lsn
     assert len(die(rig)) == 100
-    assert rig.kinds(since=before) == [RecordKind.TRY] * 32
+    assert rig.kinds(since=before) == [RecordKind.ATTEMPT] * 32
 
 
 def test_where_nothing_dies_the_next_has_its_turn_all_the_same() -> None:
@@ -465,7 +465,7 @@ def test_only_what_was_worked_on_counts_a_try_when_a_consumer_hangs() -> None:
     for _ in range(3):
         rig.publish()
     rig.consume()
-    for records in ([RecordKind.TRY], [RecordKind.DECLARE_QUEUE, RecordKind.DEAD]):
+    for records in ([RecordKind.ATTEMPT], [RecordKind.DECLARE_QUEUE, RecordKind.DEAD]):
         assert len(rig.deliveries()) == 3
         before = rig.log.last_lsn
         rig.advance(300.1)

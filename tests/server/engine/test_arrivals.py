@@ -63,7 +63,7 @@ async def test_publishes_wait_in_order_for_what_is_older() -> None:
 
 
 async def test_a_refused_publish_is_not_overtaken(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(arrivals, "_PATIENCE", 0.01)
+    monkeypatch.setattr(arrivals, "_WAIT_TIMEOUT", 0.01)
     found = Publishes()
     found.arrivals.expect("deep", 5)
     first, second = found.publish("a1", "ann", "deep"), found.publish("a2", "ann", "deep")

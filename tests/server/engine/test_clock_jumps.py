@@ -72,7 +72,7 @@ class TestEmbedded(Jumps):
         await timers_have_run(engine, clocks)
         assert len(await fetch(engine, messages=1000)) == len(lives)
         assert engine.queue("q").messages_delayed == 1
-        assert await payload.pieces(engine) == 2
+        assert await payload.chunks(engine) == 2
 
     async def test_stored_times_are_those_of_the_corrected_clock(self, start: Start) -> None:
         engine = await start(clocks := SetClocks(-YEAR))

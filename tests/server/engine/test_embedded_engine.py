@@ -16,7 +16,7 @@ from ciphermq._common.limits import KIB
 from ciphermq.errors import JournalInUse, NoSpace, QueueFull, ResourceLimit, Unavailable
 from ciphermq.protocol.topology import QueueSpec
 from ciphermq.server.broker import BrokerLimits
-from ciphermq.server.engine.dispatch import READ_AHEAD
+from ciphermq.server.engine.delivery_queue import READ_AHEAD
 from ciphermq.server.engine.embedded import EmbeddedEngine, EmbeddedOptions, disk_space_log
 from ciphermq.server.engine.embedded.journal_store import StoreOptions
 from support.engine_disk import MoodyFiles, flip

@@ -8,7 +8,7 @@ import pytest
 
 from ciphermq.errors import Unavailable
 from ciphermq.protocol.topology import QueueSpec
-from ciphermq.server.broker.queues import PageRef
+from ciphermq.server.broker.page_format import PageRef
 from ciphermq.server.engine.embedded import EmbeddedEngine, EmbeddedOptions, StoreOptions
 from support.engine_kit import batch, publish, until
 

@@ -16,8 +16,8 @@ import pytest
 from ciphermq._common.limits import KIB
 from ciphermq.errors import JournalDamaged, NoSpace, Unavailable
 from ciphermq.protocol.topology import QueueSpec
+from ciphermq.server.broker.page_format import PageRef
 from ciphermq.server.broker.pages import PagingOptions
-from ciphermq.server.broker.queues import PageRef
 from ciphermq.server.engine.embedded import EmbeddedEngine, EmbeddedOptions, StoreOptions
 from ciphermq.server.engine.embedded.checkpoints import Checkpoint
 from ciphermq.server.engine.interface import PublishRequest

@@ -16,7 +16,7 @@ from ciphermq._common.limits import KIB
 from ciphermq.errors import JournalError, JournalFailed, UsageError
 from ciphermq.server.journal import Journal, OsFiles
 from ciphermq.server.journal.disk import IOV_MAX, write_all
-from ciphermq.server.journal.reserve import Reserve, room_for_a_start
+from ciphermq.server.journal.reserve import Reserve, free_space_for_start
 from ciphermq.server.journal.segments import list_segments
 from support.journal_faults import SimDisk
 from support.journal_harness import DIRECTORY, Owner, Threaded, found_on
@@ -372,7 +372,7 @@ def test_refused_starts_give_back_what_they_took_of_the_reserve() -> None:
     Owner(disk, reserve=1024 * KIB).journal.close()
     for _ in range(10):
         disk.capacity -= disk.free(DIRECTORY)  # another program takes all that is free
-        with contextlib.suppress(JournalError), room_for_a_start(disk, DIRECTORY):
+        with contextlib.suppress(JournalError), free_space_for_start(disk, DIRECTORY):
             assert disk.free(DIRECTORY) > 0
             raise JournalError("refused")
     assert len(disk.contents()[DIRECTORY / "reserve"]) == 1024 * KIB

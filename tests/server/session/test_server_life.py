@@ -203,7 +203,7 @@ class SlowDisk:
         self.pending_bytes = 0
         self.relief: list[Callable[[], None]] = []
 
-    def on_relief(self, callback: Callable[[], None]) -> None:
+    def on_low_water(self, callback: Callable[[], None]) -> None:
         self.relief.append(callback)
 
 

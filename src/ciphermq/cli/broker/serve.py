@@ -17,7 +17,7 @@ from ciphermq.cli.common.options import run
 from ciphermq.cli.common.output import print_json
 from ciphermq.server.assembly import assemble
 from ciphermq.server.journal import OsFiles
-from ciphermq.server.journal.reserve import room_for_a_start
+from ciphermq.server.journal.reserve import free_space_for_start
 from ciphermq.server.logs import Logging
 from ciphermq.server.move_watch import abandon_move, warn_of_the_other_engine, watch_for_move
 from ciphermq.server.settings import (
@@ -56,7 +56,7 @@ def serve(
                 serving = _serve(
                     settings, logs, config, as_json=as_json, attended=attended, ready=former.clear
                 )
-                with room_for_a_start(OsFiles(), settings.storage.journal_directory):
+                with free_space_for_start(OsFiles(), settings.storage.journal_directory):
                     if not run(serving):
                         return
                 former.append(settings)

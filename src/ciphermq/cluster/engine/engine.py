@@ -857,9 +857,9 @@ class RabbitEngine:
         """Bytes that RabbitMQ has not confirmed yet."""
         return self._publisher.pending_bytes
 
-    def on_relief(self, callback: Callable[[], None]) -> None:
+    def on_low_water(self, callback: Callable[[], None]) -> None:
         """Call `callback` once, soon after `pending_bytes` has halved."""
-        self._publisher.on_relief(callback)
+        self._publisher.on_low_water(callback)
 
     def on_failure(self, callback: Callable[[Exception], None]) -> None:
         """Do nothing: a lost cluster is waited for."""

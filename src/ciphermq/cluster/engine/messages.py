@@ -20,7 +20,9 @@ from ciphermq.protocol import bitmap
 from ciphermq.protocol.bitmap import Levels
 from ciphermq.protocol.envelope import MAX_TIME_MS
 from ciphermq.protocol.topology import DeadInfo
-from ciphermq.server.broker.queues import UNTIL_DUE, DeliveryHistory, QueueEntry, pack
+from ciphermq.server.broker.history import DeliveryHistory
+from ciphermq.server.broker.packing import pack
+from ciphermq.server.broker.queues import UNTIL_DUE, QueueEntry
 from ciphermq.server.engine.interface import PublishRequest
 
 HEADER: Final = "ciphermq"
@@ -97,8 +99,8 @@ def state_of(entry: QueueEntry, offset_ms: int = 0) -> BatchState:
         expires_ms=batch.expires_ms,
         live=bitmap.encode(entry.live, batch.count),
         placed_ms=history.placed_ms if history else 0,
-        tries=_levels(history.tries if history else {}, entry),
-        losses=_levels(entry.losses, entry),
+        tries=_levels(history.attempts if history else {}, entry),
+        losses=_levels(entry.crashes, entry),
         dead=entry.dead,
         due_ms=until_ms if all_parked else 0,
     )

@@ -256,7 +256,7 @@ class ConfirmedPublisher:
 
     # --- backpressure -------------------------------------------------------------------------
 
-    def on_relief(self, callback: Callable[[], None]) -> None:
+    def on_low_water(self, callback: Callable[[], None]) -> None:
         """Call `callback` once, soon after `pending_bytes` has halved."""
         if self.pending_bytes:
             self._relief.append((self.pending_bytes // 2, callback))

@@ -20,7 +20,8 @@ from ciphermq.errors import PayloadDamaged, PreconditionFailed
 from ciphermq.protocol import payload as naming
 from ciphermq.protocol.envelope import read_header
 from ciphermq.protocol.topology import QueueSpec
-from ciphermq.server.broker.queues import QueueEntry, pack
+from ciphermq.server.broker.packing import pack
+from ciphermq.server.broker.queues import QueueEntry
 from ciphermq.server.engine.embedded import EmbeddedEngine
 from ciphermq.server.engine.embedded.intake import MovedBatch
 from ciphermq.server.engine.embedded.outgoing import OutgoingQueues
@@ -57,7 +58,7 @@ class PayloadsToCluster:
             if each.state == PayloadState.MOVING and each.name not in here:
                 await self._announced(each.name)
         for name in here:
-            if self._source.is_announced(name):
+            if self._source.has_manifest(name):
                 # After a move back was turned round, RabbitMQ may have the message in other queues.
                 # Their last ack must not delete the pieces before the messages here have moved.
                 await available(self._target.hold(name, self._clock()))
@@ -65,20 +66,20 @@ class PayloadsToCluster:
 
     async def move_unfinished(self) -> None:
         """Move the payloads that no message has announced, the smallest first."""
-        for name in sorted(self._source.unfinished_payloads(), key=self._source.pieces):
+        for name in sorted(self._source.unfinished_payloads(), key=self._source.chunks):
             await self._copy(name)
             await available(self._target.opened(name, self._clock()))
             self._source.remove_payload(name)
 
     async def before(self, entry: QueueEntry, placed_ms: int) -> None:
         """Copy the payload that a batch announces, if it does: the batch is about to move."""
-        if (name := self._source.payload_behind(entry)) is not None:
+        if (name := self._source.payload_queue(entry)) is not None:
             await self._copy(name)
             await available(self._target.moves_in(name, entry.queue.spec.name, placed_ms))
 
     async def after(self, name: str) -> None:
         """Remove a payload if all batches that announce it have moved."""
-        if not self._source.is_announced(name):
+        if not self._source.has_manifest(name):
             await self._announced(name)
             self._source.remove_payload(name)
             self._turns.pop(name, None)
@@ -91,9 +92,9 @@ class PayloadsToCluster:
             found = await available(self._target.find(name))
             if found is None or found.state != PayloadState.MOVING:
                 return
-            for number in range(found.pieces + 1, self._source.pieces(name) + 1):
+            for number in range(found.pieces + 1, self._source.chunks(name) + 1):
                 try:
-                    sealed = await self._source.load_piece(name, number)
+                    sealed = await self._source.load_chunk(name, number)
                 except PayloadDamaged as error:
                     _log.error("a piece of a payload can't move", queue=name, reason=str(error))
                     return
@@ -160,7 +161,7 @@ class PayloadsToJournal:
         left = []
         try:
             for batch in batches:
-                batch_id, sender, _, count, *_ = batch.facts
+                batch_id, sender, _, count, *_ = batch.fields
                 if count == 1 and naming.may_be_manifest(batch_id):
                     name = naming.queue_of(sender, naming.payload_of_manifest(batch_id))
                     found = await available(self._source.find(name))
@@ -201,7 +202,7 @@ class PayloadsToJournal:
             found = await available(self._source.find(name))
             if found is None or not self._target.incoming.has(name):
                 return
-            for number in range(self._target.outgoing.pieces(name) + 1, found.pieces + 1):
+            for number in range(self._target.outgoing.chunks(name) + 1, found.pieces + 1):
                 sealed = await available(self._source.read(name, number))
                 if sealed is None or not self._target.incoming.has(name):
                     return

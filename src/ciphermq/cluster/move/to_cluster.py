@@ -218,7 +218,7 @@ class MoveToCluster:
         for entry, _ in left:
             placed_ms = entry.history.placed_ms if entry.history else 0
             await self._until_done(partial(self._payloads.before, entry, placed_ms))
-        behind = {self._outgoing.payload_behind(entry) for entry, _ in left}
+        behind = {self._outgoing.payload_queue(entry) for entry, _ in left}
         while left and not self._stopping:
             putting = [self._target.incoming.put(*each) for each in left]
             outcomes = await asyncio.gather(*putting, return_exceptions=True)

@@ -70,7 +70,7 @@ class AnnouncedPayloads:
             with suppress(Refused):
                 self._broker.ack(owner, tag, None, self._clock.steady())
             raise Unavailable("the message was acknowledged before, and does not come again")
-        raise rules.no_such_piece(found.pieces, number)
+        raise rules.no_such_chunk(found.pieces, number)
 
     def is_repeat(self, entry: QueueEntry) -> bool:
         """Whether a message has come that the same client has already.

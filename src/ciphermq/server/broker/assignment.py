@@ -25,28 +25,23 @@ from ciphermq._common import limits
 from ciphermq.protocol import bitmap
 from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.server.broker.dead_letters import DeadLetters
+from ciphermq.server.broker.history import CRASHES_BEFORE_ISOLATION
 from ciphermq.server.broker.merging import first_reason, merge_siblings
 from ciphermq.server.broker.message_kinds import MessageKind
-from ciphermq.server.broker.queues import (
-    CRASHES_BEFORE_ISOLATION,
-    Consumer,
-    Queue,
-    QueueEntry,
-    Unacked,
-)
+from ciphermq.server.broker.queues import Consumer, Queue, QueueEntry, Unacked
 from ciphermq.server.broker.state import BrokerState
 
 SHARED_BYTES: Final = 1 * limits.MIB  # limit
 """When consumers with little credit share a batch, each delivery has the whole batch. All of these
 deliveries together have at most this many bytes; otherwise the parts are larger."""
 
-SUSPECTS_TOGETHER: Final = 32  # limit
+CANDIDATE_GROUP_SIZE: Final = 32  # limit
 """Messages that are then delivered together first, and afterwards one by one. So a batch of 1024
 with one bad message is delivered some 64 times, not 1024 times."""
 
 
-_SOME: Final = 16
-_MANY: Final = 4096
+_EXPIRED_PER_DELIVERY: Final = 16
+_EXPIRED_PER_FETCH: Final = 4096
 """How many expired entries one call skips, so that a million of them don't block the rest."""
 
 
@@ -73,13 +68,13 @@ class Assignment:
         queues had their turn.
         """
         state = self._state
-        entry = self._oldest(queue, now, _SOME)
+        entry = self._oldest(queue, now, _EXPIRED_PER_DELIVERY)
         consumer = None if entry is None else self._next_consumer(entry)
         only_foreign = entry is not None and consumer is None and not entry.batch.foreign
         if only_foreign:
             # No consumer takes the oldest message, which is sealed. Try the oldest foreign one.
             entry = (
-                self._oldest(queue, now, _SOME, only_foreign=True)
+                self._oldest(queue, now, _EXPIRED_PER_DELIVERY, only_foreign=True)
                 if queue.consumers.waits
                 else None
             )
@@ -89,7 +84,7 @@ class Assignment:
             if entry is not None or nothing_left or not queue.consumers.waits:
                 state.busy.pop(queue, None)
             return None
-        held = self._give(entry, consumer.sink.owner, consumer, now, untimed=consumer.untimed)
+        held = self._assign(entry, consumer.sink.owner, consumer, now, untimed=consumer.untimed)
         if not (consumer.free_redeliveries and held.redelivered):
             consumer.credit -= held.bits.bit_count()
         if queue.messages == queue.unacked + queue.parked_messages:
@@ -102,12 +97,12 @@ class Assignment:
         `only_foreign`: older sealed messages are waiting. Only consumers that can't take those may
         have the entry, so that it doesn't overtake them for the others.
         """
-        suspects, deliveries = bool(_suspects(entry)), self._state.deliveries
+        candidates, deliveries = bool(_next_candidates(entry)), self._state.deliveries
 
         def eligible(consumer: Consumer) -> bool:
-            if consumer.watched or (only_foreign and not consumer.foreign):
+            if consumer.isolated or (only_foreign and not consumer.foreign):
                 return False
-            return not (suspects and deliveries.watching(consumer.sink.owner))
+            return not (candidates and deliveries.is_isolating(consumer.sink.owner))
 
         return entry.queue.consumers.next(foreign=entry.batch.foreign, eligible=eligible)
 
@@ -123,15 +118,15 @@ class Assignment:
         untimed = kind is not None and not kind.has_ack_timeout
         found: list[Unacked] = []
         while messages > 0:
-            entry = self._oldest(queue, now, _MANY, only_foreign=only_foreign)
-            if entry is None or (_suspects(entry) and deliveries.watching(owner)):
+            entry = self._oldest(queue, now, _EXPIRED_PER_FETCH, only_foreign=only_foreign)
+            if entry is None or (_next_candidates(entry) and deliveries.is_isolating(owner)):
                 break
-            held = self._give(entry, owner, None, now, untimed=untimed)
+            held = self._assign(entry, owner, None, now, untimed=untimed)
             messages -= held.bits.bit_count()
             found.append(held)
         return found
 
-    def _give(
+    def _assign(
         self,
         entry: QueueEntry,
         owner: object,
@@ -143,13 +138,13 @@ class Assignment:
         """Deliver as many of the entry's messages as belong in one delivery."""
         if entry.batch.seq in entry.queue.siblings:
             merge_siblings(self._state, entry)
-        bits = suspects = _suspects(entry)
+        bits = candidates = _next_candidates(entry)
         if not bits:
             bits = entry.ready
             if (
                 entry.history is not None
                 and not entry.queue.is_dead
-                and (later := entry.suspects & bits)
+                and (later := entry.candidates & bits)
             ):
                 bits &= (later & -later) - 1
             if consumer is not None:
@@ -157,7 +152,7 @@ class Assignment:
         if entry.history is not None and (dead := entry.history.dead) and dead.parts:
             _, bits = first_reason(dead, bits)  # a delivery states one reason
         entry.queue.take(entry, bits)
-        return self._state.deliveries.give(
+        return self._state.deliveries.add(
             entry,
             bits,
             owner,
@@ -165,7 +160,7 @@ class Assignment:
             recovered=self._state.recovered,
             now=now,
             untimed=untimed,
-            suspects=suspects != 0,
+            candidates=candidates != 0,
         )
 
     def _oldest(
@@ -185,20 +180,20 @@ class Assignment:
         return None
 
 
-def _suspects(entry: QueueEntry) -> Bitmap:
+def _next_candidates(entry: QueueEntry) -> Bitmap:
     """Return the suspects to deliver next; 0 if the next message is no suspect."""
-    if entry.history is None or entry.history.losses is None or entry.queue.is_dead:
+    if entry.history is None or entry.history.crashes is None or entry.queue.is_dead:
         return 0
     ready = entry.ready
     first = ready & -ready
-    if not first & entry.suspects:
+    if not first & entry.candidates:
         return 0
-    few = ready & entry.losses.get(CRASHES_BEFORE_ISOLATION, 0)
+    few = ready & entry.crashes.get(CRASHES_BEFORE_ISOLATION, 0)
     if not first & few:
         return first
     if others := ready & ~few:
         few &= (others & -others) - 1
-    return bitmap.lowest(few, SUSPECTS_TOGETHER)
+    return bitmap.lowest(few, CANDIDATE_GROUP_SIZE)
 
 
 def _part(entry: QueueEntry, ready: int, consumer: Consumer) -> int:

@@ -25,18 +25,18 @@ from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.protocol.envelope import Header
 from ciphermq.server.broker.assignment import Assignment
 from ciphermq.server.broker.dead_letters import DeadLetters
+from ciphermq.server.broker.history import DeliveryHistory
 from ciphermq.server.broker.merging import merge_siblings
 from ciphermq.server.broker.message_kinds import MessageKind
+from ciphermq.server.broker.packing import pack
 from ciphermq.server.broker.queues import (
     FULL,
     Consumer,
     ConsumerSink,
-    DeliveryHistory,
     Queue,
     QueueEntry,
     StoredBatch,
     Unacked,
-    pack,
 )
 from ciphermq.server.broker.records import (
     AckRecord,
@@ -46,7 +46,7 @@ from ciphermq.server.broker.records import (
     RecordKind,
     encode,
 )
-from ciphermq.server.broker.recovery import Recovery, copy_of, delayed_until, losses_of
+from ciphermq.server.broker.recovery import Recovery, copy_of, crash_records, delayed_until
 from ciphermq.server.broker.retries import Retries
 from ciphermq.server.broker.state import BrokerLimits, BrokerState, JournalPort, Sealed
 from ciphermq.server.broker.times import Times
@@ -54,8 +54,8 @@ from ciphermq.server.broker.topology import Topology
 
 _SWEEP: Final = 256
 """How many timers of each sort one sweep handles, so that a million don't block the rest."""
-_PIECES: Final = 2048
-"""How many pieces of payloads one sweep removes: that takes 5 ms."""
+_SWEEP_CHUNKS: Final = 2048
+"""How many chunks of payloads one sweep removes: that takes 5 ms."""
 
 
 class Accepted(NamedTuple):
@@ -112,18 +112,18 @@ class Broker:
         batch_id = int.from_bytes(header.batch_id, "big")
         mark = int.from_bytes(fingerprint, "big")
         if state.payloads.found and (
-            before := self._piece_before(client, header, batch_id, len(sealed))
+            before := self._stored_chunk(client, header, batch_id, len(sealed))
         ):
             return Accepted(before, before, 0, duplicate=True)
         # Look for a duplicate first: it is confirmed even if its queue is full or deleted by now.
         known = state.dedup.find(client, batch_id)
         if known is not None:
-            return self._repeat(client, batch_id, known == mark)
+            return self._duplicate(client, batch_id, known == mark)
         queues = self.targets(header)
         count, size = header.count, len(sealed)
-        behind = state.payloads.size_behind(client, batch_id) if state.payloads.found else 0
+        behind = state.payloads.payload_size(client, batch_id) if state.payloads.found else 0
         for queue in queues:
-            queue.check_room(count, size)
+            queue.check_capacity(count, size)
             if behind:
                 queue.check_bytes(queue.bytes, size + behind)
         times = state.times
@@ -131,7 +131,7 @@ class Broker:
         if not times.trusted_offset == times.day_offset == times.agreed_offset:
             published_ms = times.of_publish(now, header.created_ms)
         # One record names all queues, so that after a crash the batch is in all of them or none.
-        facts = (
+        fields = (
             client,
             header.batch_id,
             fingerprint,
@@ -142,7 +142,7 @@ class Broker:
             [queue.id for queue in queues],
         )
         delayed = due_ms > published_ms
-        record = DelayedBatchRecord(*facts, due_ms) if delayed else BatchRecord(*facts)
+        record = DelayedBatchRecord(*fields, due_ms) if delayed else BatchRecord(*fields)
         lsn = state.port.append(RecordKind.BATCH, encode(record), sealed)
         batch = state.add_batch(
             lsn,
@@ -163,7 +163,7 @@ class Broker:
         self._publishing[client, batch_id] = lsn
         return Accepted(lsn, lsn, len(queues), duplicate=False)
 
-    def _repeat(self, client: str, batch_id: int, same: bool) -> Accepted:
+    def _duplicate(self, client: str, batch_id: int, same: bool) -> Accepted:
         if not same:
             raise ConflictingDuplicate(
                 f"client {client!r} published batch {batch_id:032x} before, with other bytes; "
@@ -172,7 +172,7 @@ class Broker:
         seq = self._publishing.get((client, batch_id), 0)
         return Accepted(seq, seq, 0, duplicate=True)
 
-    def _piece_before(self, client: str, header: Header, batch_id: int, size: int) -> int:
+    def _stored_chunk(self, client: str, header: Header, batch_id: int, size: int) -> int:
         """Return the seq of the same part of a payload that was stored before; 0: there is none."""
         key = "" if header.exchange else header.routing_key
         before = self.state.payloads.stored_before(client, batch_id, key, size)
@@ -241,7 +241,7 @@ class Broker:
                 crowded[queue] = None
         if state.pager is not None:
             for queue in crowded:
-                state.pager.relieve(queue, lsn)
+                state.pager.page_out(queue, lsn)
 
     def undo(self, lsn: int) -> None:
         """Remove the batch of record `lsn` from all its queues: the disk had no room for it."""
@@ -278,25 +278,25 @@ class Broker:
         It supersedes those of the same client and name on this queue; their unacked messages become
         ready before it gets any. A consumer without a name supersedes none.
 
-        `instance`: the same on all connections of one receiver, see `Retries.back`.
+        `instance`: the same on all connections of one receiver, see `Retries.reconnected`.
         `kind`: the consumer takes only foreign messages, as this kind prescribes.
         """
         queue = self.state.queue(name)
-        ghosts = [
+        superseded = [
             each
             for each in queue.consumers
             if consumer_name and each.client == client and each.name == consumer_name
         ]
-        for ghost in ghosts:
-            self._end(ghost, now)
+        for old in superseded:
+            self._end(old, now)
         consumer = self.state.deliveries.add_consumer(
             queue, client, consumer_name, sink, instance=instance, kind=kind
         )
-        self._retries.back(consumer)
+        self._retries.reconnected(consumer)
         consumer.shares = shares
         consumer.add_credit(credit)
         self.state.wake(queue)
-        return consumer, ghosts
+        return consumer, superseded
 
     def add_credit(self, number: int, messages: int) -> None:
         """Give the consumer credit for more messages; do nothing if it has ended."""
@@ -344,7 +344,7 @@ class Broker:
         deliveries = self.state.deliveries
         if lost:
             for held in deliveries.blamed(owner):
-                self._retries.lost(held, now)
+                self._retries.crashed(held, now)
         for consumer in deliveries.consumers_of(owner):
             deliveries.remove_consumer(consumer)
         for held in deliveries.held_by(owner):
@@ -354,7 +354,7 @@ class Broker:
     def return_undelivered(self, held: Unacked, now: int) -> None:
         """Make a delivery's messages ready as they were: it never reached its consumer."""
         if held.bits:
-            self._retries.returned(held, now, given=False)
+            self._retries.returned(held, now, delivered=False)
 
     def requeue(self, client: str, batch_id: bytes, now: int) -> None:
         """Deliver the client's unacked foreign message again.
@@ -367,16 +367,16 @@ class Broker:
             for held in [each for each in entry.queue.held.values() if each.entry is entry]:
                 self._retries.returned(held, now)
 
-    def piece(self, owner: object, tag: int, number: int, now: int) -> StoredBatch:
-        """Return a piece of the payload that an unacked message announces.
+    def chunk(self, owner: object, tag: int, number: int, now: int) -> StoredBatch:
+        """Return a chunk of the payload that an unacked message announces.
 
         Restarts the ack time-out of that delivery. Raises `PreconditionFailed` if it is not unacked
-        any more, `NotFound` if there is no such piece.
+        any more, `NotFound` if there is no such chunk.
         """
-        return self.state.payloads.piece(self.reading(owner, tag, now).batch, number)
+        return self.state.payloads.chunk(self.reading(owner, tag, now).batch, number)
 
     def reading(self, owner: object, tag: int, now: int) -> QueueEntry:
-        """Return an unacked delivery's entry, whose payload is read; see `piece`."""
+        """Return an unacked delivery's entry, whose payload is read; see `chunk`."""
         held = self.state.deliveries.find(owner, tag)
         if held is None:
             raise PreconditionFailed(f"delivery {tag} has timed out, or is settled")
@@ -438,7 +438,7 @@ class Broker:
             return
         held, bits = found
         if requeue and not tried:
-            self._retries.given_back(held, bits, delay_ms or 0, now)
+            self._retries.requeued(held, bits, delay_ms or 0, now)
         elif requeue or held.entry.queue.is_dead:
             self._retries.refused(held, bits, detail, now, delay_ms)
         else:
@@ -484,7 +484,7 @@ class Broker:
         for batch in state.batches.values():
             for entry in batch.all_entries():
                 early = entry.due_ms > times.of_day(now)
-                if early and not entry.held and not entry.times_given(entry.live):
+                if early and not entry.held and not entry.delivery_count(entry.live):
                     state.delay(entry)
                     entry.queue.note_stale(entry)
 
@@ -495,7 +495,7 @@ class Broker:
         expires_ms = min(state.expiries.deadline, paged_ms)
         soonest = min(
             state.deliveries.timeouts.deadline,
-            state.deliveries.watches.deadline,
+            state.deliveries.isolations.deadline,
             state.backoffs.deadline,
             state.delays.deadline - state.times.day_offset,
             math.inf if state.times.expiry_paused else expires_ms - state.times.trusted_offset,
@@ -516,7 +516,7 @@ class Broker:
         state = self.state
         for held in state.deliveries.overdue(now, _SWEEP):
             self._retries.timed_out(held, now)
-        state.deliveries.stop_watching(now, _SWEEP)
+        state.deliveries.end_isolations(now, _SWEEP)
         for entry, until_ms in state.backoffs.due(now, _SWEEP):
             self._retries.backed_off(entry, until_ms, now)
         for entry in state.delays.due(state.times.of_day(now), _SWEEP):
@@ -528,7 +528,7 @@ class Broker:
             else:
                 state.expiries.add(expired_ms + 1, entry)
         state.dedup.sweep(now)
-        for batch in state.payloads.leaving(_PIECES):
+        for batch in state.payloads.leaving(_SWEEP_CHUNKS):
             for entry in batch.all_entries():
                 state.remove(entry, entry.live)
         queues, unfinished = state.payloads.due(now, _SWEEP, state.times)
@@ -611,7 +611,7 @@ class Broker:
     def take_in(
         self,
         queue: Queue,
-        facts: tuple[int, str, str, int, int, int],
+        fields: tuple[int, str, str, int, int, int],
         live: Bitmap,
         history: DeliveryHistory | None,
         sealed: Sealed,
@@ -620,18 +620,18 @@ class Broker:
 
         Nobody gets it before that is durable, and `taken_in` is called.
 
-        `facts`: what a `StoredBatch` consists of, after its seq.
+        `fields`: what a `StoredBatch` consists of, after its seq.
         """
         state = self.state
         # A copy names its batch by the number of another record, and this one has no effect.
         seq = state.append(RecordKind.ACK, AckRecord(0, 0, b""))
-        batch = state.add_batch(seq, *facts)
+        batch = state.add_batch(seq, *fields)
         entry = QueueEntry(batch, queue, seq, live, live, history)
         batch.add_entry(entry)
         queue.count_in(entry)
         if state.payloads.found:
             state.payloads.stored(batch, (queue,), batch.published_ms)
-            if behind := state.payloads.size_behind(batch.sender, batch.id):
+            if behind := state.payloads.payload_size(batch.sender, batch.id):
                 queue.count_payload(entry, behind)
         if expires_ms := entry.expires_ms:
             state.expiries.add(expires_ms, entry)
@@ -656,8 +656,8 @@ class Broker:
     def copy(self, batch: StoredBatch, sealed: Sealed | None) -> int:
         """Write a batch to the journal again in its present state; return the record's lsn."""
         lsn = self.state.port.append(RecordKind.COPY, encode(copy_of(batch)), sealed)
-        for record in losses_of(batch):
-            self.state.append(RecordKind.TRY, record)
+        for record in crash_records(batch):
+            self.state.append(RecordKind.ATTEMPT, record)
         if self.state.pager is not None:
             self.state.pager.copying.add(batch.seq)
         # Keep the batches in the order of the log, so that the oldest are found without a search.
@@ -671,8 +671,8 @@ class Broker:
         """
         dedup = self.state.dedup
         slices = list(islice(dedup.before(before), most + 1))
-        for piece in slices[:most]:
-            piece.lsn = self.state.append(RecordKind.DEDUP, dedup.record(piece))
+        for slice_ in slices[:most]:
+            slice_.lsn = self.state.append(RecordKind.DEDUP, dedup.record(slice_))
         return len(slices) > most
 
     # --- numbers ------------------------------------------------------------------------------
@@ -680,11 +680,11 @@ class Broker:
     def counts(self) -> dict[str, int]:
         """Count queues, consumers, messages and so on, for the metrics.
 
-        Pieces of payloads are no messages, and what holds them is no queue to anybody else.
+        Chunks of payloads are no messages, and what holds them is no queue to anybody else.
         """
         state = self.state
         queues = state.queues.values()
-        pieces, payload_bytes = state.payloads.totals()
+        chunks, payload_bytes = state.payloads.totals()
         timers = len(state.expiries) + len(state.backoffs) + len(state.delays)
         return {
             "queues": len(queues) - len(state.payloads),
@@ -692,7 +692,7 @@ class Broker:
             "bindings": state.bindings,
             "consumers": len(state.deliveries.consumers),
             "deliveries": len(state.deliveries),
-            "messages": sum(queue.messages for queue in queues) - pieces,
+            "messages": sum(queue.messages for queue in queues) - chunks,
             "messages_unacked": sum(queue.unacked for queue in queues),
             "messages_delayed": sum(queue.delayed for queue in queues),
             "messages_onex": sum(queue.foreign_messages for queue in queues),

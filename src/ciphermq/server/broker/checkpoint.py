@@ -18,17 +18,12 @@ from typing import Final
 import msgspec
 
 from ciphermq.server.broker.dedup import SavedSlice
-from ciphermq.server.broker.pages import Pager, between, facts_of, row_of
-from ciphermq.server.broker.queues import (
-    TIME,
-    PageFacts,
-    PageRow,
-    Queue,
-    QueueEntry,
-    StoredBatch,
-)
+from ciphermq.server.broker.packing import TIME
+from ciphermq.server.broker.page_format import PageRow, PageSummary
+from ciphermq.server.broker.pages import Pager, between, row_of, summary_of
+from ciphermq.server.broker.queues import Queue, QueueEntry, StoredBatch
 from ciphermq.server.broker.records import CopiedEntry, CopyRecord, RecordKind, encode
-from ciphermq.server.broker.recovery import Recovery, copy_of, losses_of
+from ciphermq.server.broker.recovery import Recovery, copy_of, crash_records
 from ciphermq.server.broker.state import BrokerState
 from ciphermq.server.broker.topology import Topology
 
@@ -44,8 +39,8 @@ class SavedBatch(msgspec.Struct, frozen=True, array_like=True):
     size: int
     place: bytes
     """`StoredBatch.place`, little-endian."""
-    losses: list[bytes]
-    """A `LossRecord` each."""
+    crashes: list[bytes]
+    """A `CrashRecord` each."""
 
 
 class SavedState(msgspec.Struct, frozen=True, array_like=True):
@@ -54,7 +49,7 @@ class SavedState(msgspec.Struct, frozen=True, array_like=True):
     lsn: int
     topology: bytes
     """A `TopologyRecord`."""
-    pages: list[tuple[int, list[PageFacts]]]
+    pages: list[tuple[int, list[PageSummary]]]
     """By the queue's id."""
     batches: list[bytes]
     """All others, see `unpack_batches`."""
@@ -87,10 +82,10 @@ class Collector:
         self._pager = pager
         self._settled = False
         self._topology = topology.snapshot()[1]
-        self._pages = pager.facts()
+        self._pages = pager.summaries()
         self._ended = state.payloads.ended()
         # Compaction may write a slice again meanwhile, and a crash may undo that.
-        self._slices = [(piece, piece.lsn) for piece in state.dedup.closed()]
+        self._slices = [(slice_, slice_.lsn) for slice_ in state.dedup.closed()]
         self._left = dict(state.batches)
         self._rows: dict[Queue, list[PageRow]] = {}
         self._batches: list[tuple[int, SavedBatch]] = []
@@ -118,7 +113,7 @@ class Collector:
             encode(copy_of(batch)),
             batch.size,
             place.to_bytes((place.bit_length() + 7) // 8, "little"),
-            [encode(record) for record in losses_of(batch)],
+            [encode(record) for record in crash_records(batch)],
         )
         self._batches.append((batch.seq, saved))
 
@@ -135,9 +130,9 @@ class Collector:
             yield
         for queue, rows in self._rows.items():
             yield from self._make_pages(queue, rows)
-        for piece, lsn in self._slices:
-            if (ref := self._state.dedup.put_away(piece)) is not None:
-                self._seen.append(SavedSlice(lsn, piece.oldest_ms, piece.newest_ms, ref))
+        for slice_, lsn in self._slices:
+            if (ref := self._state.dedup.store_slice(slice_)) is not None:
+                self._seen.append(SavedSlice(lsn, slice_.oldest_ms, slice_.newest_ms, ref))
             if not len(self._seen) % 16:
                 yield
 
@@ -152,7 +147,7 @@ class Collector:
         pages = self._pages.setdefault(queue, [])
         for run in list(between(sorted(left), pages, self._pager.most)):
             page = self._pager.page_of(queue, [left.pop(seq) for seq in run])
-            pages.append(facts_of(page))
+            pages.append(summary_of(page))
             self._pager.store.free(page.ref)
             yield
         pages.sort(key=itemgetter(0))
@@ -173,13 +168,13 @@ class Collector:
 
 
 def _copy_of_row(queue: Queue, row: PageRow) -> SavedBatch:
-    seq, batch_id, facts, count, expires_ms, sender, key = row
-    batch = StoredBatch(seq, batch_id, sender, key, count, expires_ms, facts)
+    seq, batch_id, packed, count, expires_ms, sender, key = row
+    batch = StoredBatch(seq, batch_id, sender, key, count, expires_ms, packed)
     copy = CopyRecord(
         seq,
         sender,
         batch.batch_id,
-        facts & TIME,
+        packed & TIME,
         expires_ms,
         count,
         key,
@@ -200,11 +195,11 @@ def restore(
         raise LookupError("a checkpoint has pages, and this broker has none")
     recovery.replay(saved.lsn, RecordKind.SNAPSHOT, saved.topology, 0, 0)
     for queue_id, pages in saved.pages:
-        for facts in pages:
-            pager.restore(state.queues_by_id[queue_id], facts)
+        for summary in pages:
+            pager.restore(state.queues_by_id[queue_id], summary)
     for batch in batches:
         place = int.from_bytes(batch.place, "little")
         recovery.replay(saved.lsn, RecordKind.COPY, batch.copy, batch.size, place)
-        for loss in batch.losses:
-            recovery.replay(saved.lsn, RecordKind.TRY, loss, 0, 0)
+        for crash in batch.crashes:
+            recovery.replay(saved.lsn, RecordKind.ATTEMPT, crash, 0, 0)
     state.payloads.end(saved.ended)

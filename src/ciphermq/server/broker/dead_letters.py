@@ -23,7 +23,8 @@ from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.protocol.ids import DEAD_PREFIX
 from ciphermq.protocol.payload import parse_queue
 from ciphermq.protocol.topology import DeadInfo, QueueSpec
-from ciphermq.server.broker.queues import DeliveryHistory, Queue, QueueEntry, StoredBatch
+from ciphermq.server.broker.history import DeliveryHistory
+from ciphermq.server.broker.queues import Queue, QueueEntry, StoredBatch
 from ciphermq.server.broker.records import DeadRecord, RecordKind, RedriveRecord
 from ciphermq.server.broker.state import BrokerState
 from ciphermq.server.broker.topology import Topology
@@ -116,7 +117,7 @@ class DeadLetters:
                 if parse_queue(target.spec.name) is not None or not self.guard(spec, target.spec):
                     continue
                 try:
-                    self._check_room(target, batch, bits)
+                    self._check_capacity(target, batch, bits)
                 except QueueFull:
                     continue
                 targets.append(target)
@@ -127,10 +128,10 @@ class DeadLetters:
             self.guard(spec, dead.spec)  # it reports this; the messages have no other place
         return [dead]
 
-    def _check_room(self, target: Queue, batch: StoredBatch, bits: Bitmap) -> None:
+    def _check_capacity(self, target: Queue, batch: StoredBatch, bits: Bitmap) -> None:
         """Raise `QueueFull` unless the messages fit. A queue holds a batch's bytes only once."""
         size = 0 if target.holds(batch) else self._state.size_of(batch)
-        target.check_room(bits.bit_count(), size)
+        target.check_capacity(bits.bit_count(), size)
 
     def expire(self, entry: QueueEntry, now: int) -> None:
         """Dead-letter all messages of an expired entry that are not unacked."""
@@ -182,7 +183,7 @@ class DeadLetters:
             )
         if check is not None:
             check(target.spec)
-        self._check_room(target, batch, bits)
+        self._check_capacity(target, batch, bits)
         at_ms = state.times.of_day(now)
         record = RedriveRecord(
             entry.queue.id, entry.pos, bitmap.encode(bits, batch.count), target.id, at_ms

@@ -43,7 +43,7 @@ _WHOLE: Final = 2 * _HALF
 _ROW: Final = _WHOLE + 2
 _NOBODY: Final = b"\xff\xff"
 """The client of a row that was forgotten."""
-_MOST_ROWS: Final = 0xFFFF
+_MAX_ROWS: Final = 0xFFFF
 """How many rows an index entry can tell apart, and so how many clients a row can."""
 
 _INDEX: Final = Struct(">HHI")
@@ -123,9 +123,9 @@ class Dedup:
         Callers give steady times. Slices have times of day, since they outlive the process.
         """
         jump_ms, self._offset_ms = offset_ms - self._offset_ms, offset_ms
-        for piece in self._slices:
-            piece.oldest_ms += jump_ms
-            piece.newest_ms += jump_ms
+        for slice_ in self._slices:
+            slice_.oldest_ms += jump_ms
+            slice_.newest_ms += jump_ms
 
     # --- finding ------------------------------------------------------------------------------
 
@@ -135,26 +135,26 @@ class Dedup:
         found = self._locate(client, key)
         if found is None:
             return None
-        piece, at = found
-        return int.from_bytes(self._contents(piece)[1][at + _HALF : at + _WHOLE], "big")
+        slice_, at = found
+        return int.from_bytes(self._contents(slice_)[1][at + _HALF : at + _WHOLE], "big")
 
     def _locate(self, client: str, key: bytes) -> tuple[Slice, int] | None:
         """Return the slice of a batch, and where its row begins."""
         mixed = hash(key)
-        bucket, tag = self._index[mixed & self._mask], _TAG.pack(mixed >> _TAG_SHIFT & _MOST_ROWS)
+        bucket, tag = self._index[mixed & self._mask], _TAG.pack(mixed >> _TAG_SHIFT & _MAX_ROWS)
         at = bucket.find(tag)
         while at >= 0:
             if not at % _ENTRY:
                 _, row, number = _INDEX.unpack_from(bucket, at)
-                piece = self._numbered.get(number)
-                if piece is not None and self._has(piece, row * _ROW, client, key):
-                    return piece, row * _ROW
+                slice_ = self._numbered.get(number)
+                if slice_ is not None and self._has(slice_, row * _ROW, client, key):
+                    return slice_, row * _ROW
             at = bucket.find(tag, at + 1)
         return None
 
-    def _has(self, piece: Slice, at: int, client: str, key: bytes) -> bool:
+    def _has(self, slice_: Slice, at: int, client: str, key: bytes) -> bool:
         """Whether the row at `at` is that of this batch."""
-        clients, rows = self._contents(piece)
+        clients, rows = self._contents(slice_)
         if not rows.startswith(key, at):
             return False
         number = rows[at + _WHOLE : at + _ROW]
@@ -162,17 +162,17 @@ class Dedup:
             return clients.get(client) == number
         return number != _NOBODY and clients[int.from_bytes(number, "big")] == client
 
-    def _contents(self, piece: Slice) -> tuple[dict[str, bytes] | list[str], bytes | bytearray]:
+    def _contents(self, slice_: Slice) -> tuple[dict[str, bytes] | list[str], bytes | bytearray]:
         """Return the clients and the rows of a slice, wherever they are.
 
         A stored one has its clients in a list, in the order of their numbers: with a thousand
         clients, a dict would take longer than all else.
         """
-        if piece.ref is None or self.store is None:
-            return piece.clients, piece.rows
-        if self._last_read[0] != piece.ref:
-            stored = _decode(self.store.read(piece.ref))
-            self._last_read = piece.ref, stored.clients, stored.rows
+        if slice_.ref is None or self.store is None:
+            return slice_.clients, slice_.rows
+        if self._last_read[0] != slice_.ref:
+            stored = _decode(self.store.read(slice_.ref))
+            self._last_read = slice_.ref, stored.clients, stored.rows
         return self._last_read[1:]
 
     # --- coming and going ---------------------------------------------------------------------
@@ -180,38 +180,38 @@ class Dedup:
     def add(self, client: str, batch_id: int, fingerprint: int, lsn: int, now: int) -> None:
         """Remember the batch of record `lsn`."""
         now += self._offset_ms
-        piece = self._slices[-1] if self._slices else None
+        slice_ = self._slices[-1] if self._slices else None
         if (
-            piece is None
+            slice_ is None
             or self._closed
-            or len(piece.rows) >= self._slice_entries * _ROW
-            or now - piece.oldest_ms > _SLICE_MS
+            or len(slice_.rows) >= self._slice_entries * _ROW
+            or now - slice_.oldest_ms > _SLICE_MS
         ):
-            piece = self._begin(lsn, now)
+            slice_ = self._begin(lsn, now)
             self._closed = False
         self._put(
-            piece, client, batch_id.to_bytes(_HALF, "big"), fingerprint.to_bytes(_HALF, "big")
+            slice_, client, batch_id.to_bytes(_HALF, "big"), fingerprint.to_bytes(_HALF, "big")
         )
-        piece.newest_ms = max(piece.newest_ms, now)
+        slice_.newest_ms = max(slice_.newest_ms, now)
         while self.entries > self._most and len(self._slices) > 1:
             self.overflow += self._expire()
 
     def _begin(self, lsn: int, now: int) -> Slice:
         self._last_number = self._last_number + 1 & _NUMBER
-        piece = Slice(self._last_number, lsn, now)
-        self._slices.append(piece)
-        self._numbered[piece.number] = piece
-        return piece
+        slice_ = Slice(self._last_number, lsn, now)
+        self._slices.append(slice_)
+        self._numbered[slice_.number] = slice_
+        return slice_
 
-    def _put(self, piece: Slice, client: str, key: bytes, fingerprint: bytes) -> None:
-        number = piece.clients.get(client)
+    def _put(self, slice_: Slice, client: str, key: bytes, fingerprint: bytes) -> None:
+        number = slice_.clients.get(client)
         if number is None:
-            number = piece.clients[client] = len(piece.clients).to_bytes(2, "big")
-        row = len(piece.rows) // _ROW
-        piece.rows += key + fingerprint + number
-        piece.count += 1
+            number = slice_.clients[client] = len(slice_.clients).to_bytes(2, "big")
+        row = len(slice_.rows) // _ROW
+        slice_.rows += key + fingerprint + number
+        slice_.count += 1
         self.entries += 1
-        self._note(key, row, piece.number)
+        self._note(key, row, slice_.number)
 
     def _note(self, key: bytes, row: int, number: int) -> None:
         """Add an index entry, and remove the oldest ones of its bucket that lead nowhere."""
@@ -220,7 +220,7 @@ class Dedup:
         bucket = self._index[spot]
         while len(bucket) > _SHORT and int.from_bytes(bucket[4:8], "big") not in self._numbered:
             bucket = bucket[_ENTRY:]
-        self._index[spot] = bucket + _INDEX.pack(mixed >> _TAG_SHIFT & _MOST_ROWS, row, number)
+        self._index[spot] = bucket + _INDEX.pack(mixed >> _TAG_SHIFT & _MAX_ROWS, row, number)
 
     def _unnote(self, key: bytes, row: int, number: int) -> None:
         """Remove an index entry: a sender repeats what a full disk refuses, and every try would
@@ -228,7 +228,7 @@ class Dedup:
         mixed = hash(key)
         spot = mixed & self._mask
         bucket = self._index[spot]
-        entry = _INDEX.pack(mixed >> _TAG_SHIFT & _MOST_ROWS, row, number)
+        entry = _INDEX.pack(mixed >> _TAG_SHIFT & _MAX_ROWS, row, number)
         for at in range(0, len(bucket), _ENTRY):
             if bucket.startswith(entry, at):
                 self._index[spot] = bucket[:at] + bucket[at + _ENTRY :]
@@ -238,33 +238,33 @@ class Dedup:
         """Forget a batch that was not stored."""
         key = batch_id.to_bytes(_HALF, "big")
         while (found := self._locate(client, key)) is not None:
-            piece, at = found
-            if piece.ref is not None:
-                clients, rows = self._contents(piece)
-                piece.clients = {
+            slice_, at = found
+            if slice_.ref is not None:
+                clients, rows = self._contents(slice_)
+                slice_.clients = {
                     name: number.to_bytes(2, "big") for number, name in enumerate(clients)
                 }
-                piece.rows = bytearray(rows)
-                self._free(piece)
-            piece.rows[at + _WHOLE : at + _ROW] = _NOBODY
-            self._unnote(key, at // _ROW, piece.number)
-            piece.count -= 1
+                slice_.rows = bytearray(rows)
+                self._free(slice_)
+            slice_.rows[at + _WHOLE : at + _ROW] = _NOBODY
+            self._unnote(key, at // _ROW, slice_.number)
+            slice_.count -= 1
             self.entries -= 1
 
     def _expire(self) -> int:
         """Forget the oldest slice; return how many batches it had."""
-        piece = self._slices.popleft()
-        del self._numbered[piece.number]
-        self.entries -= piece.count
-        self._free(piece)
+        slice_ = self._slices.popleft()
+        del self._numbered[slice_.number]
+        self.entries -= slice_.count
+        self._free(slice_)
         if not self._slices:
             self._index = [b""] * len(self._index)
-        return piece.count
+        return slice_.count
 
-    def _free(self, piece: Slice) -> None:
-        if piece.ref is not None and self.store is not None:
-            self.store.free(piece.ref)
-        piece.ref = None
+    def _free(self, slice_: Slice) -> None:
+        if slice_.ref is not None and self.store is not None:
+            self.store.free(slice_.ref)
+        slice_.ref = None
 
     def sweep(self, now: int) -> bool:
         """Forget the oldest slice if it is older than the window; return whether it was."""
@@ -283,11 +283,11 @@ class Dedup:
     def before(self, lsn: int) -> Iterator[Slice]:
         """Return the slices with batches whose records may be before `lsn`, and close them."""
         self._closed = True
-        return (piece for piece in list(self._slices) if piece.lsn < lsn and piece.count)
+        return (slice_ for slice_ in list(self._slices) if slice_.lsn < lsn and slice_.count)
 
-    def record(self, piece: Slice) -> DedupRecord:
+    def record(self, slice_: Slice) -> DedupRecord:
         """Return the record for writing a slice to the journal again."""
-        numbered, rows = self._contents(piece)
+        numbered, rows = self._contents(slice_)
         clients, rows = list(numbered), bytes(rows)
         parts: dict[str, list[bytes]] = {}
         for at in range(0, len(rows), _ROW):
@@ -296,28 +296,28 @@ class Dedup:
                 client = clients[int.from_bytes(number, "big")]
                 parts.setdefault(client, []).append(rows[at : at + _WHOLE])
         return DedupRecord(
-            piece.newest_ms, {client: b"".join(each) for client, each in parts.items()}
+            slice_.newest_ms, {client: b"".join(each) for client, each in parts.items()}
         )
 
     def replay(self, record: DedupRecord, lsn: int) -> None:
         """Restore a slice from its record."""
-        piece = self._begin(lsn, record.newest_ms)
+        slice_ = self._begin(lsn, record.newest_ms)
         for client, packed in record.seen.items():
             for at in range(0, len(packed), _WHOLE):
                 key = packed[at : at + _HALF]
                 # The batch's own record may still be there too, if a crash interrupted the
                 # compaction.
                 if self._locate(client, key) is None:
-                    if len(piece.rows) == _MOST_ROWS * _ROW:
-                        piece = self._begin(lsn, record.newest_ms)
-                    self._put(piece, client, key, packed[at + _HALF : at + _WHOLE])
+                    if len(slice_.rows) == _MAX_ROWS * _ROW:
+                        slice_ = self._begin(lsn, record.newest_ms)
+                    self._put(slice_, client, key, packed[at + _HALF : at + _WHOLE])
         self._closed = True
 
     def recovered(self, now: int) -> None:
         """Sort the slices by time after a replay, and forget those older than the window."""
-        for piece in self._slices:  # one from a clock that was ahead would hold up all later ones
-            piece.newest_ms = min(piece.newest_ms, now + self._offset_ms)
-        self._slices = deque(sorted(self._slices, key=lambda piece: piece.newest_ms))
+        for slice_ in self._slices:  # one from a clock that was ahead would hold up all later ones
+            slice_.newest_ms = min(slice_.newest_ms, now + self._offset_ms)
+        self._slices = deque(sorted(self._slices, key=lambda slice_: slice_.newest_ms))
         self._closed = True
         while self.sweep(now):
             pass
@@ -327,27 +327,27 @@ class Dedup:
     def closed(self) -> list[Slice]:
         """Return all slices; none of them gets another batch."""
         self._closed = True
-        return [piece for piece in self._slices if piece.count]
+        return [slice_ for slice_ in self._slices if slice_.count]
 
-    def put_away(self, piece: Slice) -> Ref | None:
+    def store_slice(self, slice_: Slice) -> Ref | None:
         """Store a slice that gets no other batch, unless it is stored; return where it is.
 
         None: it is not remembered any more.
         """
-        if self.store is None or self._numbered.get(piece.number) is not piece:
+        if self.store is None or self._numbered.get(slice_.number) is not slice_:
             return None
-        if piece.ref is None:
-            piece.ref = self.store.write(
-                _encode(_StoredSlice(list(piece.clients), bytes(piece.rows)))
+        if slice_.ref is None:
+            slice_.ref = self.store.write(
+                _encode(_StoredSlice(list(slice_.clients), bytes(slice_.rows)))
             )
-            piece.clients, piece.rows = {}, bytearray()
-        return piece.ref
+            slice_.clients, slice_.rows = {}, bytearray()
+        return slice_.ref
 
-    def restore(self, piece: SavedSlice, data: bytes) -> None:
+    def restore(self, slice_: SavedSlice, data: bytes) -> None:
         """Restore a stored slice, which has this `data`."""
         stored = _decode(data)
-        restored = self._begin(piece.lsn, piece.oldest_ms)
-        restored.newest_ms, restored.ref = piece.newest_ms, piece.ref
+        restored = self._begin(slice_.lsn, slice_.oldest_ms)
+        restored.newest_ms, restored.ref = slice_.newest_ms, slice_.ref
         rows = stored.rows
         # There may be a million of them, so this does what `_note` does without a call for each.
         index, mask, pack, number = self._index, self._mask, _INDEX.pack, restored.number
@@ -355,7 +355,7 @@ class Dedup:
             if rows.startswith(_NOBODY, at + _WHOLE):
                 continue
             mixed = hash(rows[at : at + _HALF])
-            index[mixed & mask] += pack(mixed >> _TAG_SHIFT & _MOST_ROWS, row, number)
+            index[mixed & mask] += pack(mixed >> _TAG_SHIFT & _MAX_ROWS, row, number)
             restored.count += 1
         self.entries += restored.count
         self._closed = True

@@ -22,7 +22,7 @@ LATE_DELIVERIES: Final = 4096  # limit
 """Deliveries of a connection that have timed out and can still be acknowledged, as long as no other
 consumer got them."""
 
-SUSPECT_WATCH: Final = 10.0  # limit
+CANDIDATE_ISOLATION: Final = 10.0  # limit
 """How long a consumer gets nothing beside a message that may crash it. Most crashes come at once,
 and long work must not keep the consumer from other messages."""
 
@@ -35,7 +35,7 @@ _TAGS_A_MS: Final = 20
 class ConnectionDeliveries:
     """A connection's consumers and unacked deliveries."""
 
-    __slots__ = ("consumers", "held", "late", "owner", "watched")
+    __slots__ = ("consumers", "held", "isolated", "late", "owner")
 
     def __init__(self, owner: object) -> None:
         # Keep a reference to the owner, so that no other object gets its id(), which is the key
@@ -43,7 +43,7 @@ class ConnectionDeliveries:
         self.owner = owner
         self.consumers: dict[int, Consumer] = {}
         self.held: dict[int, Unacked] = {}
-        self.watched = 0
+        self.isolated = 0
         """How many of the deliveries are watched."""
         self.late: dict[int, tuple[QueueEntry, Bitmap]] = {}
         """Deliveries that timed out recently, by tag."""
@@ -59,8 +59,8 @@ class Deliveries:
         self.timeouts: TimerWheel[Unacked] = TimerWheel(
             _TIMEOUT_QUANTUM_MS, lambda held: held.bits != 0 and held.deadline_ms != 0
         )
-        self.watches: TimerWheel[Unacked] = TimerWheel(
-            _TIMEOUT_QUANTUM_MS, lambda held: held.watched
+        self.isolations: TimerWheel[Unacked] = TimerWheel(
+            _TIMEOUT_QUANTUM_MS, lambda held: held.isolated
         )
         self._held: dict[int, Unacked] = {}
         self._connections: dict[int, ConnectionDeliveries] = {}
@@ -118,7 +118,7 @@ class Deliveries:
 
     # --- deliveries ---------------------------------------------------------------------------
 
-    def give(
+    def add(
         self,
         entry: QueueEntry,
         bits: Bitmap,
@@ -128,7 +128,7 @@ class Deliveries:
         recovered: int,
         now: int,
         untimed: bool = False,
-        suspects: bool = False,
+        candidates: bool = False,
     ) -> Unacked:
         """Create a delivery of messages that their queue holds back already.
 
@@ -137,7 +137,7 @@ class Deliveries:
         self._last_tag += 1
         tag = self._last_tag
         queue = entry.queue
-        redeliveries = entry.times_given(bits) if entry.history else 0
+        redeliveries = entry.delivery_count(bits) if entry.history else 0
         timeout_ms = 0 if untimed else (consumer or queue.spec).ack_timeout_ms
         deadline_ms = now + timeout_ms if timeout_ms else 0
         held = Unacked(
@@ -150,18 +150,18 @@ class Deliveries:
             redeliveries > 0 or entry.pos <= recovered,
             deadline_ms,
             deadline_ms,
-            suspects,
+            candidates,
         )
         connection = self._connection(owner)
         self._held[tag] = queue.held[tag] = connection.held[tag] = held
         if consumer is not None:
             consumer.held[tag] = held
-        if suspects:
-            self._watch(held, connection, 1)
-            self.watches.add(now + int(SUSPECT_WATCH * 1000), held)
+        if candidates:
+            self._isolate(held, connection, 1)
+            self.isolations.add(now + int(CANDIDATE_ISOLATION * 1000), held)
         messages = bits.bit_count()
         queue.unacked += messages
-        queue.given += messages
+        queue.delivered += messages
         if deadline_ms:
             self.timeouts.add(deadline_ms, held)
         return held
@@ -217,8 +217,8 @@ class Deliveries:
         del entry.queue.held[tag]
         connection = self._connection(held.owner)
         del connection.held[tag]
-        if held.watched:
-            self._watch(held, connection, -1)
+        if held.isolated:
+            self._isolate(held, connection, -1)
         if held.consumer is not None:
             del held.consumer.held[tag]
         self._forget_if_idle(connection)
@@ -274,25 +274,26 @@ class Deliveries:
         connection = self._connections.get(id(owner))
         return list(connection.held.values()) if connection else ()
 
-    def _watch(self, held: Unacked, connection: ConnectionDeliveries, change: int) -> None:
-        held.watched = change > 0
-        connection.watched += change
+    def _isolate(self, held: Unacked, connection: ConnectionDeliveries, change: int) -> None:
+        held.isolated = change > 0
+        connection.isolated += change
         if held.consumer is not None:
-            held.consumer.watched += change
-        if not connection.watched:
+            held.consumer.isolated += change
+        if not connection.isolated:
             # Other messages may be delivered to this connection again, from any of its queues.
             for consumer in connection.consumers.values():
                 self._wake(consumer.queue)
 
-    def stop_watching(self, now: int, most: int) -> None:
-        """Stop watching suspects that have been unacked for `SUSPECT_WATCH` without harm."""
-        for held in self.watches.due(now, most):
-            self._watch(held, self._connection(held.owner), -1)
+    def end_isolations(self, now: int, most: int) -> None:
+        """Stop is_isolating suspects that have been unacked for `CANDIDATE_ISOLATION` without
+        harm."""
+        for held in self.isolations.due(now, most):
+            self._isolate(held, self._connection(held.owner), -1)
 
-    def watching(self, owner: object) -> bool:
+    def is_isolating(self, owner: object) -> bool:
         """Whether the owner has an unacked suspect that is watched."""
         connection = self._connections.get(id(owner))
-        return connection is not None and connection.watched > 0
+        return connection is not None and connection.isolated > 0
 
     def blamed(self, owner: object) -> Iterable[Unacked]:
         """Return the deliveries that a lost owner's consumers may have been working on."""
@@ -301,7 +302,7 @@ class Deliveries:
         for held in self.held_by(owner):
             consumer = held.consumer.number if held.consumer else 0
             seen[consumer] += 1
-            if held.suspects or seen[consumer] <= limits.BLAMED_DELIVERIES:
+            if held.candidates or seen[consumer] <= limits.BLAMED_DELIVERIES:
                 found.append(held)
         return found
 

@@ -23,7 +23,7 @@ _SAME_TIME_MS: Final = 60_000
 """Dead letters with the same reason and detail within this time are shown with the first's."""
 _SAME_EXPIRY_MS: Final = 1000
 """By how much a message may expire earlier because it has joined another's entry."""
-_MOST_REASON_BYTES: Final = 32 * 1024
+_MAX_REASON_BYTES: Final = 32 * 1024
 """Of the reasons in one entry, as JSON. In RabbitMQ they are in a header, which must fit a frame
 (128 KiB by default)."""
 _PART_BYTES: Final = 32
@@ -85,7 +85,7 @@ class ReasonMerger:
             for each, _ in parts
             if each not in self._messages
         )
-        if self._messages and size and self._bytes + size > _MOST_REASON_BYTES:
+        if self._messages and size and self._bytes + size > _MAX_REASON_BYTES:
             return False
         self._bytes += size
         for each, those in parts:

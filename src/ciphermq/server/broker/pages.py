@@ -16,33 +16,18 @@ Compaction, which moves the bytes of many batches, reads the page and writes a n
 
 from __future__ import annotations
 
-import struct
 from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import repeat
-from sys import intern
 from typing import Final, Protocol
 
 import msgspec
 
 from ciphermq.protocol.payload import parse_queue
+from ciphermq.server.broker.packing import PLACE_SHIFT, PLACED, SIZE, SIZE_SHIFT, TIME
+from ciphermq.server.broker.page_format import PageRef, PageRow, PageSummary, pack_rows, unpack_rows
 from ciphermq.server.broker.payloads import Payloads
-from ciphermq.server.broker.queues import (
-    FULL,
-    PLACE_SHIFT,
-    PLACED,
-    SIZE,
-    SIZE_SHIFT,
-    TIME,
-    PageFacts,
-    PageRef,
-    PageRow,
-    Queue,
-    QueueEntry,
-    QueuePage,
-    StoredBatch,
-)
+from ciphermq.server.broker.queues import FULL, Queue, QueueEntry, QueuePage, StoredBatch
 from ciphermq.server.broker.timers import TimerWheel
 
 RESIDENT_BATCHES: Final = 16_384  # limit
@@ -87,7 +72,7 @@ class PageStore(Protocol):
         """Note that so many batches are finished, which have their bytes in the segment."""
 
 
-class Witness(Protocol):
+class ChangeObserver(Protocol):
     """Sees the state of batches before it changes, for a checkpoint."""
 
     def keep(self, batch: StoredBatch) -> None:
@@ -110,7 +95,7 @@ class Pager:
         """How many batches are in pages."""
         self.copying: set[int] = set()
         """The seqs of batches that are being copied: their place changes, so they stay."""
-        self.witness: Witness | None = None
+        self.observer: ChangeObserver | None = None
         self.expiries: TimerWheel[QueuePage] = TimerWheel(
             _EXPIRY_QUANTUM_MS, lambda page: page.expires_ms != 0
         )
@@ -133,7 +118,7 @@ class Pager:
     def adopt(self, queue: Queue) -> None:
         """Allow pages in a new queue.
 
-        Not in those for dead letters, which are never plain, nor in those for pieces of payloads,
+        Not in those for dead letters, which are never plain, nor in those for chunks of payloads,
         which are read by number.
         """
         if not queue.is_dead and parse_queue(queue.spec.name) is None:
@@ -143,7 +128,7 @@ class Pager:
 
     # --- from memory --------------------------------------------------------------------------
 
-    def relieve(self, queue: Queue, durable: int) -> None:
+    def page_out(self, queue: Queue, durable: int) -> None:
         """Move the oldest of a queue's `newest` entries into pages, while there are enough.
 
         `durable`: only entries up to this lsn are on the disk.
@@ -189,10 +174,10 @@ class Pager:
             and batch.entries is entry
             and entry.live == FULL[batch.count]
             and entry.pos == batch.seq
-            and batch.facts >= PLACED
+            and batch.packed >= PLACED
             and entry.queue.sealed.pageable
             and not batch.foreign
-            and not (self._payloads and self._payloads.announces(batch.sender, batch.id))
+            and not (self._payloads and self._payloads.is_manifest(batch.sender, batch.id))
         )
 
     def _move(self, queue: Queue, entries: list[QueueEntry]) -> None:
@@ -200,8 +185,8 @@ class Pager:
         rows: list[PageRow] = []
         for entry in entries:
             batch = entry.batch
-            if self.witness is not None:
-                self.witness.keep(batch)
+            if self.observer is not None:
+                self.observer.keep(batch)
             rows.append(row_of(batch))
             del self._batches[batch.seq]
             # Batch and entry refer to each other, and are not for the garbage collector to find.
@@ -226,14 +211,14 @@ class Pager:
         page = QueuePage(queue, rows[0][0], rows[-1][0])
         segment_of, ttl_ms = self.store.segment_of, queue.spec.ttl_ms
         places: dict[int, tuple[int, int]] = {}
-        for _, _, facts, count, own_ms, _, _ in rows:
-            size = facts >> SIZE_SHIFT & SIZE
-            segment = segment_of(facts >> PLACE_SHIFT)
+        for _, _, packed, count, own_ms, _, _ in rows:
+            size = packed >> SIZE_SHIFT & SIZE
+            segment = segment_of(packed >> PLACE_SHIFT)
             batches, total = places.get(segment, (0, 0))
             places[segment] = (batches + 1, total + size)
             page.messages += count
             if ttl_ms or own_ms:
-                page.expires_ms = _earlier(page.expires_ms, _expiry(ttl_ms, facts, own_ms))
+                page.expires_ms = _earlier(page.expires_ms, _expiry(ttl_ms, packed, own_ms))
         page.batches = len(rows)
         page.size = sum(total for _, total in places.values())
         page.places = places
@@ -256,8 +241,8 @@ class Pager:
 
     def _revive(self, queue: Queue, rows: Iterable[PageRow]) -> list[QueueEntry]:
         batches, entries = self._batches, []
-        for seq, batch_id, facts, count, expires_ms, sender, key in rows:
-            batch = StoredBatch(seq, batch_id, sender, key, count, expires_ms, facts)
+        for seq, batch_id, packed, count, expires_ms, sender, key in rows:
+            batch = StoredBatch(seq, batch_id, sender, key, count, expires_ms, packed)
             batch.entries = entry = QueueEntry(batch, queue, seq, FULL[count])
             batches[seq] = batch
             entries.append(entry)
@@ -328,10 +313,10 @@ class Pager:
         return page.rows
 
     def _take_out(self, page: QueuePage, rows: list[PageRow], row: int) -> QueueEntry:
-        _, _, facts, count, _, _, _ = rows[row]
+        _, _, packed, count, _, _, _ = rows[row]
         size, segment = (
-            facts >> SIZE_SHIFT & SIZE,
-            self.store.segment_of(facts >> PLACE_SHIFT),
+            packed >> SIZE_SHIFT & SIZE,
+            self.store.segment_of(packed >> PLACE_SHIFT),
         )
         batches, total = page.places[segment]
         if batches > 1:
@@ -339,7 +324,7 @@ class Pager:
         else:
             del page.places[segment]
         page.gone |= 1 << row
-        page.facts = None
+        page.summary = None
         page.batches -= 1
         page.messages -= count
         page.size -= size
@@ -358,15 +343,15 @@ class Pager:
         for page in self.expiries.due(until_ms, 1):
             rows, ttl_ms, next_ms = self._rows(page), page.queue.spec.ttl_ms, 0
             page.expires_ms = 0  # its timer is used up
-            for row, (_, _, facts, _, own_ms, _, _) in enumerate(rows):
-                at_ms = 0 if page.gone >> row & 1 else _expiry(ttl_ms, facts, own_ms)
+            for row, (_, _, packed, _, own_ms, _, _) in enumerate(rows):
+                at_ms = 0 if page.gone >> row & 1 else _expiry(ttl_ms, packed, own_ms)
                 if 0 < at_ms <= until_ms and len(found) < most:
                     found.append(self._take_out(page, rows, row))
                 else:
                     next_ms = _earlier(next_ms, at_ms)
             if next_ms:
                 page.expires_ms = next_ms
-                page.facts = None
+                page.summary = None
                 self.expiries.add(next_ms, page)
         return found
 
@@ -382,7 +367,7 @@ class Pager:
         for page in queue.sealed.pages:
             if page.entries is None:
                 page.expires_ms = _earlier(page.expires_ms, page.since_ms + ttl_ms)
-                page.facts = None
+                page.summary = None
                 self.expiries.add(page.expires_ms, page)
 
     # --- compaction ---------------------------------------------------------------------------
@@ -428,24 +413,24 @@ class Pager:
         ]
         for page in sparse[:most]:
             before, page.ref = page.ref, store.write(store.read(page.ref))
-            page.facts = None
+            page.summary = None
             store.free(before)
 
-    def facts(self) -> dict[Queue, list[PageFacts]]:
+    def summaries(self) -> dict[Queue, list[PageSummary]]:
         """Return what a checkpoint says of all pages; the batches of opened ones are in memory."""
         return {
-            queue: [facts_of(page) for page in queue.sealed.pages if page.entries is None]
+            queue: [summary_of(page) for page in queue.sealed.pages if page.entries is None]
             for queue in self._queues
         }
 
-    def restore(self, queue: Queue, facts: PageFacts) -> None:
+    def restore(self, queue: Queue, summary: PageSummary) -> None:
         """Add a page that a checkpoint names."""
-        page = QueuePage(queue, facts.first, facts.last)
-        page.batches, page.messages, page.size = facts.batches, facts.messages, facts.size
-        page.gone = int.from_bytes(facts.gone, "little")
-        page.since_ms, page.expires_ms = facts.since_ms, facts.expires_ms
-        page.places, page.ref = dict(facts.places), facts.ref
-        page.facts = facts
+        page = QueuePage(queue, summary.first, summary.last)
+        page.batches, page.messages, page.size = summary.batches, summary.messages, summary.size
+        page.gone = int.from_bytes(summary.gone, "little")
+        page.since_ms, page.expires_ms = summary.since_ms, summary.expires_ms
+        page.places, page.ref = dict(summary.places), summary.ref
+        page.summary = summary
         queue.count_page(page, 1)
         if page.expires_ms:
             self.expiries.add(page.expires_ms, page)
@@ -468,11 +453,11 @@ def _put_back(entries: list[QueueEntry]) -> None:
             entry.queue.sealed.put_back(entry)
 
 
-def facts_of(page: QueuePage) -> PageFacts:
+def summary_of(page: QueuePage) -> PageSummary:
     """Return what a checkpoint says of a page."""
-    if page.facts is None:
+    if page.summary is None:
         gone = page.gone.to_bytes((page.gone.bit_length() + 7) // 8, "little")
-        page.facts = PageFacts(
+        page.summary = PageSummary(
             page.first,
             page.last,
             page.batches,
@@ -484,11 +469,11 @@ def facts_of(page: QueuePage) -> PageFacts:
             dict(page.places),
             page.ref,
         )
-    return page.facts
+    return page.summary
 
 
 def between(
-    positions: list[int], pages: Sequence[QueuePage | PageFacts], most: int
+    positions: list[int], pages: Sequence[QueuePage | PageSummary], most: int
 ) -> Iterator[list[int]]:
     """Split ascending positions into runs of up to `most` that have no page between them.
 
@@ -513,11 +498,11 @@ def between(
         yield run
 
 
-def _first(page: QueuePage | PageFacts) -> int:
+def _first(page: QueuePage | PageSummary) -> int:
     return page.first
 
 
-def _last(page: QueuePage | PageFacts) -> int:
+def _last(page: QueuePage | PageSummary) -> int:
     return page.last
 
 
@@ -530,35 +515,9 @@ def _earlier(one_ms: int, other_ms: int) -> int:
     return min(one_ms, other_ms) if one_ms and other_ms else one_ms or other_ms
 
 
-def _expiry(ttl_ms: int, facts: int, own_ms: int) -> int:
+def _expiry(ttl_ms: int, packed: int, own_ms: int) -> int:
     """Return when a plain entry expires, as `QueueEntry.expires_ms` does; 0: never."""
-    return _earlier((facts & TIME) + ttl_ms if ttl_ms else 0, own_ms)
-
-
-# --- the format -----------------------------------------------------------------------------------
-
-_ID: Final = 16
-_FACTS: Final = 24
-
-
-class _Columns(msgspec.Struct, frozen=True, array_like=True):
-    """A page: a value for each row in each column, little-endian."""
-
-    seqs: bytes
-    ids: bytes
-    facts: bytes
-    counts: bytes
-    """Empty if all batches have one message."""
-    expiries: bytes
-    """Empty if none has an expiry of its own."""
-    names: list[tuple[str, str]]
-    """The different pairs of sender and routing key."""
-    named: bytes
-    """The index of each row's pair; empty if there is only one."""
-
-
-_encode: Final = msgspec.msgpack.Encoder().encode
-_decode: Final = msgspec.msgpack.Decoder(_Columns).decode
+    return _earlier((packed & TIME) + ttl_ms if ttl_ms else 0, own_ms)
 
 
 def row_of(batch: StoredBatch) -> PageRow:
@@ -566,52 +525,9 @@ def row_of(batch: StoredBatch) -> PageRow:
     return (
         batch.seq,
         batch.id,
-        batch.facts,
+        batch.packed,
         batch.count,
         batch.expires_ms,
         batch.sender,
         batch.routing_key,
-    )
-
-
-def pack_rows(rows: Sequence[PageRow]) -> bytes:
-    """Encode the rows of a page: less than a microsecond each."""
-    seqs, ids, facts, counts, expiries, senders, keys = zip(*rows, strict=True)
-    size = len(rows)
-    pairs = list(zip(senders, keys, strict=True))
-    names = {pair: at for at, pair in enumerate(dict.fromkeys(pairs))}
-    return _encode(
-        _Columns(
-            struct.pack(f"<{size}Q", *seqs),
-            b"".join([each.to_bytes(_ID, "little") for each in ids]),
-            b"".join([each.to_bytes(_FACTS, "little") for each in facts]),
-            struct.pack(f"<{size}H", *counts) if max(counts) > 1 else b"",
-            struct.pack(f"<{size}Q", *expiries) if any(expiries) else b"",
-            list(names),
-            struct.pack(f"<{size}I", *map(names.__getitem__, pairs)) if len(names) > 1 else b"",
-        )
-    )
-
-
-def unpack_rows(data: bytes) -> list[PageRow]:
-    """Decode what `pack_rows` made. The engine has checked that nothing has changed it."""
-    columns = _decode(data)
-    size = len(columns.seqs) // 8
-    ids, facts, number = columns.ids, columns.facts, int.from_bytes
-    names = [(intern(sender), intern(key)) for sender, key in columns.names]
-    named: Iterable[int] = repeat(0, size)
-    if columns.named:
-        named = struct.unpack(f"<{size}I", columns.named)
-    senders, keys = zip(*[names[at] for at in named], strict=True)
-    return list(
-        zip(
-            struct.unpack(f"<{size}Q", columns.seqs),
-            [number(ids[at : at + _ID], "little") for at in range(0, len(ids), _ID)],
-            [number(facts[at : at + _FACTS], "little") for at in range(0, len(facts), _FACTS)],
-            struct.unpack(f"<{size}H", columns.counts) if columns.counts else repeat(1, size),
-            struct.unpack(f"<{size}Q", columns.expiries) if columns.expiries else repeat(0, size),
-            senders,
-            keys,
-            strict=True,
-        )
     )

@@ -1,16 +1,16 @@
-"""Large payloads: their pieces, and the messages that announce them.
+"""Large payloads: their chunks, and the messages that announce them.
 
-The pieces of a payload are batches in a queue of their own, which nobody consumes. When all of them
+The chunks of a payload are batches in a queue of their own, which nobody consumes. When all of them
 are stored, the sender publishes a small message that announces the payload. The broker treats that
-message like any other. A consumer that has it unacked may read the pieces, by number, and they stay
+message like any other. A consumer that has it unacked may read the chunks, by number, and they stay
 where they are.
 
 The ids of the batches show what belongs together, see `ciphermq.protocol.payload`. So the journal
 needs no record for it, and a replay finds it out again.
 
 A payload's queue is deleted in two cases: no queue holds the announcing message any more, or the
-sender has neither added a piece nor announced the payload for a long time. Both happen in `sweep`.
-A queue may have a million pieces, so these are removed some at a time, after the queue.
+sender has neither added a chunk nor announced the payload for a long time. Both happen in `sweep`.
+A queue may have a million chunks, so these are removed some at a time, after the queue.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from ciphermq.server.broker.queues import Queue, StoredBatch
 from ciphermq.server.broker.times import Times
 
 _SEALING: int = 16
-"""Sealing may add a sixteenth to a payload: with many receivers, each piece has a key for each."""
+"""Sealing may add a sixteenth to a payload: with many receivers, each chunk has a key for each."""
 
 
 def most_sealed(most_bytes: int) -> int:
@@ -35,16 +35,16 @@ def most_sealed(most_bytes: int) -> int:
 
 
 def not_the_next(queue: str, have: int, *, complete: bool) -> BadRequest:
-    """Return the refusal of a piece that is out of order."""
+    """Return the refusal of a chunk that is out of order."""
     return BadRequest(
-        f"queue {queue!r} has {have} pieces of a payload"
+        f"queue {queue!r} has {have} chunks of a payload"
         + (", which is complete" if complete else "")
         + ", and this batch is not the next one"
     )
 
 
 def too_large(most_bytes: int) -> ResourceLimit:
-    """Return the refusal of a piece that makes a payload too large."""
+    """Return the refusal of a chunk that makes a payload too large."""
     return ResourceLimit(
         f"the payload is larger than {most_bytes} bytes, the most that this broker takes "
         "(limits.max_payload_mb)"
@@ -56,9 +56,9 @@ def no_payload() -> NotFound:
     return NotFound("the broker has no payload for this message: it was deleted, or never sent")
 
 
-def no_such_piece(have: int, number: int) -> NotFound:
-    """Return the answer to a reader that asks for a piece too many."""
-    return NotFound(f"the payload has {have} pieces here, and none of number {number}")
+def no_such_chunk(have: int, number: int) -> NotFound:
+    """Return the answer to a reader that asks for a chunk too many."""
+    return NotFound(f"the payload has {have} chunks here, and none of number {number}")
 
 
 class UnfinishedPayload(NamedTuple):
@@ -66,7 +66,7 @@ class UnfinishedPayload(NamedTuple):
 
     client: str
     queue: str
-    pieces: int
+    chunks: int
     size: int
     """The sealed bytes that were stored."""
 
@@ -74,22 +74,31 @@ class UnfinishedPayload(NamedTuple):
 class _Payload:
     """One payload."""
 
-    __slots__ = ("announced", "client", "id", "messages", "pieces", "queue", "size", "touched_ms")
+    __slots__ = (
+        "chunks",
+        "client",
+        "id",
+        "manifest_seq",
+        "messages",
+        "queue",
+        "size",
+        "touched_ms",
+    )
 
     def __init__(self, client: str, payload_id: int, queue: Queue) -> None:
         self.client = client
         self.id = payload_id
         self.queue = queue
-        self.pieces: list[StoredBatch] = []
-        """Piece 1 first."""
+        self.chunks: list[StoredBatch] = []
+        """Chunk 1 first."""
         self.size = 0
-        self.announced = 0
+        self.manifest_seq = 0
         """The seq of the announcing batch; 0: there is none."""
         self.messages: set[int] = set()
         """The seqs of the announcing batches that are in a queue. What comes from another engine is
         a batch for each queue."""
         self.touched_ms = 0
-        """When the last piece came; 0: not known yet."""
+        """When the last chunk came; 0: not known yet."""
 
     @property
     def name(self) -> tuple[str, int]:
@@ -97,10 +106,10 @@ class _Payload:
 
 
 class Payloads:
-    """All payloads of which the broker has pieces."""
+    """All payloads of which the broker has chunks."""
 
     def __init__(self, most_bytes: int, idle_ms: int) -> None:
-        """`most_bytes`: the largest payload. `idle_ms`: after this time without another piece, an
+        """`most_bytes`: the largest payload. `idle_ms`: after this time without another chunk, an
         unannounced payload is deleted."""
         self._most_bytes = most_bytes
         self._idle_ms = idle_ms
@@ -110,13 +119,13 @@ class Payloads:
         self._new: list[_Payload] = []
         """Those whose time `due` has to note."""
         self._open: dict[tuple[str, int], _Payload] = {}
-        """The unannounced ones, first the one that has had no piece for the longest time."""
+        """The unannounced ones, first the one that has had no chunk for the longest time."""
         self._ended: dict[tuple[str, int], _Payload] = {}
         """Those whose announcing batch is in no queue any more."""
         self._held: Counter[tuple[str, int]] = Counter()
         """Those that are kept for now, though they may have ended."""
         self._leaving: list[list[StoredBatch]] = []
-        """The pieces of deleted queues."""
+        """The chunks of deleted queues."""
         self.left: Sequence[object] = self._leaving
         """The same, to be read. While there are any, `leaving` has something."""
         self.abandoned = 0
@@ -130,25 +139,25 @@ class Payloads:
         return [
             payload.queue.spec.name
             for payload in self._found.values()
-            if not payload.announced and payload.name not in self._ended
+            if not payload.manifest_seq and payload.name not in self._ended
         ]
 
-    def is_announced(self, queue: str) -> bool:
+    def has_manifest(self, queue: str) -> bool:
         """Whether a queue has the message that announces a payload."""
         name = naming.parse_queue(queue)
         payload = None if name is None else self._found.get(name)
         return payload is not None and bool(payload.messages)
 
-    def pieces(self, queue: str) -> list[StoredBatch]:
-        """Return the pieces in a queue, in order."""
+    def chunks(self, queue: str) -> list[StoredBatch]:
+        """Return the chunks in a queue, in order."""
         name = naming.parse_queue(queue)
         payload = None if name is None else self._found.get(name)
-        return [] if payload is None else payload.pieces
+        return [] if payload is None else payload.chunks
 
     # --- queues -------------------------------------------------------------------------------
 
     def add_queue(self, queue: Queue) -> None:
-        """Note a new queue, if it is one for pieces."""
+        """Note a new queue, if it is one for chunks."""
         if (name := naming.parse_queue(queue.spec.name)) is not None:
             self._found[name] = payload = _Payload(*name, queue)
             self._new.append(payload)
@@ -161,18 +170,18 @@ class Payloads:
             return False
         self._open.pop(payload.name, None)
         self._ended.pop(payload.name, None)
-        if payload.pieces:  # during a replay there are none
-            self._leaving.append(payload.pieces)
-        return bool(payload.pieces)
+        if payload.chunks:  # during a replay there are none
+            self._leaving.append(payload.chunks)
+        return bool(payload.chunks)
 
     def leaving(self, most: int) -> list[StoredBatch]:
-        """Return up to `most` pieces of deleted queues, to be removed now."""
+        """Return up to `most` chunks of deleted queues, to be removed now."""
         if not self._leaving:
             return []
-        pieces = self._leaving[-1]
-        some = pieces[-most:]
-        del pieces[-most:]
-        if not pieces:
+        chunks = self._leaving[-1]
+        some = chunks[-most:]
+        del chunks[-most:]
+        if not chunks:
             self._leaving.pop()
         return some
 
@@ -181,33 +190,33 @@ class Payloads:
     def stored_before(
         self, client: str, batch_id: int, routing_key: str, size: int
     ) -> StoredBatch | int | None:
-        """Return what the broker has already instead of this batch: that piece, or the seq of the
+        """Return what the broker has already instead of this batch: that chunk, or the seq of the
         payload's announcement. None: the batch is new, or no part of a payload.
 
-        A sender that was killed may seal a piece again that had arrived. Raises `BadRequest` for a
-        piece that is out of order, and `ResourceLimit` when the payload becomes too large.
+        A sender that was killed may seal a chunk again that had arrived. Raises `BadRequest` for a
+        chunk that is out of order, and `ResourceLimit` when the payload becomes too large.
         """
         name = naming.parse_queue(routing_key)
         if name is None:
             found = self._found.get((client, naming.payload_of_manifest(batch_id)))
-            return found.announced or None if found is not None else None
+            return found.manifest_seq or None if found is not None else None
         payload = self._found.get(name)
         if payload is None:
             return None
-        number, have = naming.number_of(payload.id, batch_id), len(payload.pieces)
+        number, have = naming.number_of(payload.id, batch_id), len(payload.chunks)
         if 0 < number <= have:
-            return payload.pieces[number - 1]
-        if payload.announced or number != have + 1:
-            raise not_the_next(routing_key, have, complete=bool(payload.announced))
+            return payload.chunks[number - 1]
+        if payload.manifest_seq or number != have + 1:
+            raise not_the_next(routing_key, have, complete=bool(payload.manifest_seq))
         if payload.size + size > most_sealed(self._most_bytes):
             raise too_large(self._most_bytes)
         return None
 
     def stored(self, batch: StoredBatch, queues: Sequence[Queue], now: int) -> None:
-        """Note a new batch, if it is a piece or announces a payload."""
+        """Note a new batch, if it is a chunk or announces a payload."""
         payload = self._found.get((batch.sender, naming.payload_of_manifest(batch.id)))
         if payload is not None:
-            payload.announced = batch.seq
+            payload.manifest_seq = batch.seq
             payload.messages.add(batch.seq)
             self._open.pop(payload.name, None)
             self._ended.pop(payload.name, None)
@@ -215,7 +224,7 @@ class Payloads:
         name = naming.parse_queue(queues[0].spec.name)
         payload = self._found.get(name) if name is not None else None
         if payload is not None:
-            payload.pieces.append(batch)
+            payload.chunks.append(batch)
             payload.size += batch.size
             payload.touched_ms = now
             self._open.pop(payload.name, None)
@@ -225,7 +234,7 @@ class Payloads:
         """Note that a batch was taken back: the disk had no room for it."""
         payload = self._found.get((batch.sender, naming.payload_of_manifest(batch.id)))
         if payload is not None:
-            payload.announced = 0
+            payload.manifest_seq = 0
             payload.messages.discard(batch.seq)
             self._ended.pop(payload.name, None)
             self._open[payload.name] = payload
@@ -236,8 +245,8 @@ class Payloads:
             return
         at = naming.number_of(payload.id, batch.id) - 1
         # Later ones are taken back, too.
-        payload.size -= sum(each.size for each in payload.pieces[at:])
-        del payload.pieces[at:]
+        payload.size -= sum(each.size for each in payload.chunks[at:])
+        del payload.chunks[at:]
 
     def finished(self, batch: StoredBatch) -> None:
         """Note that no queue holds the batch any more."""
@@ -259,30 +268,30 @@ class Payloads:
             self._held[name] -= 1
             self._held += Counter()  # drops what is 0
 
-    def size_behind(self, client: str, batch_id: int) -> int:
+    def payload_size(self, client: str, batch_id: int) -> int:
         """Return the sealed bytes of the payload that a batch with this id announces, or 0."""
         payload = self._found.get((client, naming.payload_of_manifest(batch_id)))
         return 0 if payload is None else payload.size
 
-    def announces(self, client: str, batch_id: int) -> bool:
+    def is_manifest(self, client: str, batch_id: int) -> bool:
         """Whether a batch with this id announces a payload."""
         return (client, naming.payload_of_manifest(batch_id)) in self._found
 
     def totals(self) -> tuple[int, int]:
-        """Return how many pieces are stored, and their sealed bytes."""
+        """Return how many chunks are stored, and their sealed bytes."""
         found = self._found.values()
-        return sum(len(each.pieces) for each in found), sum(each.size for each in found)
+        return sum(len(each.chunks) for each in found), sum(each.size for each in found)
 
     # --- reading ------------------------------------------------------------------------------
 
-    def piece(self, announcing: StoredBatch, number: int) -> StoredBatch:
-        """Return a piece of the payload that a batch announces; raise `NotFound` if it is gone."""
-        payload = self._found.get((announcing.sender, naming.payload_of_manifest(announcing.id)))
-        if payload is None or announcing.seq not in payload.messages:
+    def chunk(self, manifest: StoredBatch, number: int) -> StoredBatch:
+        """Return a chunk of the payload that a batch announces; raise `NotFound` if it is gone."""
+        payload = self._found.get((manifest.sender, naming.payload_of_manifest(manifest.id)))
+        if payload is None or manifest.seq not in payload.messages:
             raise no_payload()
-        if not 0 < number <= len(payload.pieces):
-            raise no_such_piece(len(payload.pieces), number)
-        return payload.pieces[number - 1]
+        if not 0 < number <= len(payload.chunks):
+            raise no_such_chunk(len(payload.chunks), number)
+        return payload.chunks[number - 1]
 
     # --- the end ------------------------------------------------------------------------------
 
@@ -295,26 +304,26 @@ class Payloads:
         self._ended.update((name, self._found[name]) for name in names if name in self._found)
 
     def recovered(self, batches: Iterable[StoredBatch]) -> None:
-        """Find the pieces and the announcing batches again, after a replay."""
+        """Find the chunks and the announcing batches again, after a replay."""
         if not self._found:
             return
         for payload in self._found.values():
             entries = sorted(payload.queue.entries(), key=lambda entry: entry.pos)
-            payload.pieces = [entry.batch for entry in entries]
-            payload.size = sum(batch.size for batch in payload.pieces)
-            payload.touched_ms = max((each.published_ms for each in payload.pieces), default=0)
+            payload.chunks = [entry.batch for entry in entries]
+            payload.size = sum(batch.size for batch in payload.chunks)
+            payload.touched_ms = max((each.published_ms for each in payload.chunks), default=0)
         for batch in batches:
-            announced = self._found.get((batch.sender, naming.payload_of_manifest(batch.id)))
-            if announced is not None:
-                announced.announced = batch.seq
-                announced.messages.add(batch.seq)
-                self._ended.pop(announced.name, None)
+            found = self._found.get((batch.sender, naming.payload_of_manifest(batch.id)))
+            if found is not None:
+                found.manifest_seq = batch.seq
+                found.messages.add(batch.seq)
+                self._ended.pop(found.name, None)
                 for entry in batch.all_entries():
-                    entry.queue.count_payload(entry, announced.size)
+                    entry.queue.count_payload(entry, found.size)
         left = [
             each
             for each in self._found.values()
-            if not each.announced and each.name not in self._ended
+            if not each.manifest_seq and each.name not in self._ended
         ]
         left.sort(key=lambda payload: payload.touched_ms)
         self._new = [payload for payload in left if not payload.touched_ms]
@@ -345,8 +354,8 @@ class Payloads:
         )
         unfinished: list[UnfinishedPayload] = []
         for payload in islice(late, 0 if times.expiry_paused else most):
-            name, pieces = payload.queue.spec.name, len(payload.pieces)
+            name, chunks = payload.queue.spec.name, len(payload.chunks)
             queues.append(payload.queue)
-            unfinished.append(UnfinishedPayload(payload.client, name, pieces, payload.size))
+            unfinished.append(UnfinishedPayload(payload.client, name, chunks, payload.size))
         self.abandoned += len(unfinished)
         return queues, unfinished

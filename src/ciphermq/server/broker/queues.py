@@ -9,7 +9,7 @@ from __future__ import annotations
 import heapq
 from collections.abc import Iterable, Iterator
 from itertools import chain
-from typing import Final, NamedTuple, Protocol
+from typing import Final, Protocol
 
 import msgspec
 
@@ -19,13 +19,11 @@ from ciphermq.protocol import bitmap
 from ciphermq.protocol.bitmap import Bitmap, Levels
 from ciphermq.protocol.ids import DEAD_PREFIX
 from ciphermq.protocol.topology import DeadInfo, QueueInfo, QueueSpec
+from ciphermq.server.broker.history import CRASHES_BEFORE_ISOLATION, DeliveryHistory
+from ciphermq.server.broker.packing import PLACE_SHIFT, SIZE, SIZE_SHIFT, TIME
+from ciphermq.server.broker.page_format import PageRef, PageRow, PageSummary
 from ciphermq.server.broker.ready import ReadyQueue
 from ciphermq.server.broker.rotation import ConsumerRotation
-
-CRASHES_BEFORE_ISOLATION: Final = 3  # limit
-"""Consumers that may be lost with a message before it is delivered apart from others. Restarts and
-bad networks lose some, too."""
-
 
 UNTIL_DUE: Final = -1
 """Stands in `Queue.parked` for the entry's `due_ms`, which is a time of day."""
@@ -53,7 +51,7 @@ class Queue:
         """How many further entries a batch has here, by its seq: its messages came one by one."""
         self._payload_bytes: dict[int, int] = {}
         """The sizes of these payloads, by the entry's `pos`."""
-        self.received = self.given = self.acked = 0
+        self.received = self.delivered = self.acked = 0
         """Messages received, delivered and acknowledged since the start. They never decrease, so a
         message is received when it is durable."""
         self.consumers: ConsumerRotation[Consumer] = ConsumerRotation()
@@ -82,7 +80,7 @@ class Queue:
             messages_onex=self.foreign_messages,
             oldest_ms=self._oldest_ms(),
             received=self.received,
-            given=self.given,
+            given=self.delivered,
             acked=self.acked,
             messages_delayed=self.delayed,
         )
@@ -94,7 +92,7 @@ class Queue:
         found = [since for line in (self.sealed, self._foreign) if (since := line.oldest_ms())]
         return min(found, default=0)
 
-    def check_room(self, messages: int, size: int) -> None:
+    def check_capacity(self, messages: int, size: int) -> None:
         """Raise `QueueFull` if a batch of `messages` and `size` bytes does not fit.
 
         An empty queue takes any one: a sender fills batches without knowing the queue's limits, and
@@ -321,27 +319,6 @@ class Queue:
         self._foreign.restore([entry for entry in entries if entry.batch.foreign])
 
 
-PageRef = tuple[int, int, int, int]
-"""Where a page is stored, in the engine's own format."""
-PageRow = tuple[int, int, int, int, int, str, str]
-"""``(seq, id, facts, count, expires ms, sender, routing key)`` of a batch, as in `StoredBatch`."""
-
-
-class PageFacts(NamedTuple):
-    """What a checkpoint says of a page. The members are those of `QueuePage`."""
-
-    first: int
-    last: int
-    batches: int
-    messages: int
-    size: int
-    gone: bytes
-    since_ms: int
-    expires_ms: int
-    places: dict[int, tuple[int, int]]
-    ref: PageRef
-
-
 class QueuePage:
     """Waiting batches of a queue that are on the disk, see `ciphermq.server.broker.pages`.
 
@@ -352,7 +329,6 @@ class QueuePage:
         "batches",
         "entries",
         "expires_ms",
-        "facts",
         "first",
         "gone",
         "last",
@@ -363,6 +339,7 @@ class QueuePage:
         "rows",
         "since_ms",
         "size",
+        "summary",
     )
 
     def __init__(self, queue: Queue, first: int, last: int) -> None:
@@ -385,7 +362,7 @@ class QueuePage:
         """Its content, for a while after one of them was taken out."""
         self.entries: list[QueueEntry] | None = None
         """The entries while they are in memory, and the page only keeps their place."""
-        self.facts: PageFacts | None = None
+        self.summary: PageSummary | None = None
         """The same for a checkpoint, unless it has changed since the last one."""
 
 
@@ -405,9 +382,9 @@ class Unacked(msgspec.Struct, eq=False, weakref=False):
     """When the delivery times out; 0: never."""
     filed_ms: int
     """When the timer that checks the deadline is due; never later than the deadline."""
-    suspects: bool = False
+    candidates: bool = False
     """Whether its messages are suspects, which are delivered apart from others."""
-    watched: bool = False
+    isolated: bool = False
     """Whether nothing else may be delivered beside it for now."""
 
     @property
@@ -439,14 +416,6 @@ class Unacked(msgspec.Struct, eq=False, weakref=False):
 FULL: Final = tuple(bitmap.full(count) for count in range(limits.MAX_BATCH_MESSAGES + 1))
 """`bitmap.full` by count: one shared integer for each."""
 
-SIZE_SHIFT: Final = 48
-_SIZE_BITS: Final = 32
-TIME: Final = (1 << SIZE_SHIFT) - 1
-"""The bits of `StoredBatch.facts` with the publish time."""
-SIZE: Final = (1 << _SIZE_BITS) - 1
-PLACE_SHIFT: Final = SIZE_SHIFT + _SIZE_BITS
-PLACED: Final = 1 << PLACE_SHIFT
-"""The lowest `StoredBatch.facts` with a place."""
 VERSION_SHIFT: Final = 76
 """The position of the version in a UUID (RFC 9562 section 4.2)."""
 FOREIGN_VERSION: Final = 8
@@ -464,7 +433,7 @@ class StoredBatch(msgspec.Struct, gc=False, eq=False, weakref=False):
     routing_key: str
     count: int
     expires_ms: int
-    facts: int
+    packed: int
     """Its place, size and publish time, packed by `pack`."""
     entries: QueueEntry | list[QueueEntry] | None = None
 
@@ -481,21 +450,21 @@ class StoredBatch(msgspec.Struct, gc=False, eq=False, weakref=False):
     @property
     def published_ms(self) -> int:
         """When the broker received it."""
-        return self.facts & TIME
+        return self.packed & TIME
 
     @property
     def size(self) -> int:
         """The size of the sealed batch in bytes."""
-        return self.facts >> SIZE_SHIFT & SIZE
+        return self.packed >> SIZE_SHIFT & SIZE
 
     @property
     def place(self) -> int:
         """Where the engine stores the sealed bytes, in the engine's own format. 0: not set yet."""
-        return self.facts >> PLACE_SHIFT
+        return self.packed >> PLACE_SHIFT
 
     @place.setter
     def place(self, place: int) -> None:
-        self.facts = place << PLACE_SHIFT | self.facts & ((1 << PLACE_SHIFT) - 1)
+        self.packed = place << PLACE_SHIFT | self.packed & ((1 << PLACE_SHIFT) - 1)
 
     def add_entry(self, entry: QueueEntry) -> None:
         """Add an entry that holds messages of this batch."""
@@ -521,32 +490,6 @@ class StoredBatch(msgspec.Struct, gc=False, eq=False, weakref=False):
         if self.entries is None:
             return ()
         return list(self.entries) if isinstance(self.entries, list) else (self.entries,)
-
-
-def pack(published_ms: int, size: int, place: int = 0) -> int:
-    """Pack the values of `StoredBatch.facts`: one integer takes 48 bytes, three take 112."""
-    return place << PLACE_SHIFT | size << SIZE_SHIFT | published_ms
-
-
-class DeliveryHistory(msgspec.Struct, gc=False, eq=False, weakref=False):
-    """Delivery counts and dead-letter state of an entry. Entries that need neither have none."""
-
-    placed_ms: int = 0
-    """When it came into this queue; 0: when its batch was published."""
-    dead: DeadInfo | None = None
-    tries: Levels = msgspec.field(default_factory=dict)
-    """How often a delivery of its messages failed."""
-    given: Levels = msgspec.field(default_factory=dict)
-    """How often its messages were delivered and came back, whether or not that counted as a try."""
-    losses: Levels | None = None
-    """How often its messages' consumers were lost or timed out."""
-    due_ms: int = 0
-    """When its messages may first be delivered; 0: they may be already."""
-
-    @property
-    def levels(self) -> tuple[Levels, ...]:
-        """All that is counted for single messages."""
-        return self.tries, self.given, self.losses or {}
 
 
 class QueueEntry(msgspec.Struct, gc=False, eq=False, weakref=False):
@@ -599,47 +542,47 @@ class QueueEntry(msgspec.Struct, gc=False, eq=False, weakref=False):
             at_ms = own
         return at_ms
 
-    def raise_levels(self, bits: Bitmap, *, tries: bool) -> None:
-        """Note that `bits` came back from a consumer; with `tries`, count that as a try."""
+    def raise_levels(self, bits: Bitmap, *, attempts: bool) -> None:
+        """Note that `bits` came back from a consumer; with `attempts`, count that as a try."""
         if self.history is None:
             self.history = DeliveryHistory()
-        bitmap.raise_levels(self.history.given, bits)
-        if tries:
-            bitmap.raise_levels(self.history.tries, bits)
+        bitmap.raise_levels(self.history.deliveries, bits)
+        if attempts:
+            bitmap.raise_levels(self.history.attempts, bits)
 
     @property
-    def losses(self) -> Levels:
-        """See `DeliveryHistory.losses`."""
-        return (self.history and self.history.losses) or {}
+    def crashes(self) -> Levels:
+        """See `DeliveryHistory.crashes`."""
+        return (self.history and self.history.crashes) or {}
 
     @property
-    def suspects(self) -> Bitmap:
+    def candidates(self) -> Bitmap:
         """The messages that are delivered apart from others, see `assignment`."""
-        if self.history is None or self.history.losses is None:
+        if self.history is None or self.history.crashes is None:
             return 0
         bits = 0
-        for losses, those in self.history.losses.items():
-            if losses >= CRASHES_BEFORE_ISOLATION:
+        for crashes, those in self.history.crashes.items():
+            if crashes >= CRASHES_BEFORE_ISOLATION:
                 bits |= those
         return bits & self.live
 
-    def note_losses(self, bits: Bitmap, losses: int) -> None:
+    def set_crashes(self, bits: Bitmap, crashes: int) -> None:
         """Set how often consumers of `bits` were lost."""
         if self.history is None:
             self.history = DeliveryHistory()
-        levels = {each: left for each, those in self.losses.items() if (left := those & ~bits)}
-        if losses:
-            levels[losses] = levels.get(losses, 0) | bits
-        self.history.losses = levels or None
+        levels = {each: left for each, those in self.crashes.items() if (left := those & ~bits)}
+        if crashes:
+            levels[crashes] = levels.get(crashes, 0) | bits
+        self.history.crashes = levels or None
 
-    def times_given(self, bits: Bitmap) -> int:
+    def delivery_count(self, bits: Bitmap) -> int:
         """Return the highest number of earlier deliveries among `bits`."""
-        given = self.history.given if self.history else {}
-        return max((times for times, those in given.items() if those & bits), default=0)
+        deliveries = self.history.deliveries if self.history else {}
+        return max((times for times, those in deliveries.items() if those & bits), default=0)
 
-    def by_tries(self, bits: Bitmap) -> Levels:
+    def by_attempts(self, bits: Bitmap) -> Levels:
         """Group `bits` by how often they were tried."""
-        return bitmap.by_level(self.history.tries if self.history else {}, bits)
+        return bitmap.by_level(self.history.attempts if self.history else {}, bits)
 
 
 # Credit counts messages. A batch is delivered while credit is above zero, so a consumer may exceed
@@ -670,6 +613,7 @@ class Consumer:
         "heard_ms",
         "held",
         "instance",
+        "isolated",
         "most_credit",
         "name",
         "number",
@@ -680,7 +624,6 @@ class Consumer:
         "stalled_tag",
         "untimed",
         "waiting",
-        "watched",
     )
 
     def __init__(
@@ -725,7 +668,7 @@ class Consumer:
         """The tag of the latest delivery of which it has settled anything."""
         self.stalled_tag = 0
         """The latest tag when one of its deliveries timed out; 0 once it has settled something."""
-        self.watched = 0
+        self.isolated = 0
         """How many watched suspects it has unacked. While there are any, it gets nothing else."""
 
     @property

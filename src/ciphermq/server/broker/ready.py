@@ -166,7 +166,7 @@ class ReadyQueue(Generic[E, P]):
             self._edge = self.pages[-1].last + 1
             end = bisect_left(ordered, self._edge, key=_pos)
             self._fresh, self.newest = deque(ordered[:end]), deque(ordered[end:])
-        self._look_behind()
+        self._update_boundary()
 
     # --- pages --------------------------------------------------------------------------------
 
@@ -179,14 +179,14 @@ class ReadyQueue(Generic[E, P]):
         """Append new entries apart from those that are there, so that they can go into pages."""
         self._edge = self._fresh[-1].pos + 1 if self._fresh else 0
         self.newest = deque()
-        self._look_behind()
+        self._update_boundary()
 
     def keep(self, entries: list[E]) -> None:
         """Take back the oldest of the `newest` entries, which can't go into a page."""
         if not self.pages:
             self._fresh.extend(entries)
             self._edge = entries[-1].pos + 1
-            self._look_behind()
+            self._update_boundary()
             return
         for entry in entries:
             if entry.ready:
@@ -195,21 +195,21 @@ class ReadyQueue(Generic[E, P]):
     def add_page(self, page: P) -> None:
         """Add a page, in its place between the others."""
         insort(self.pages, page, key=_first)
-        self._look_behind()
+        self._update_boundary()
 
     def remove_page(self, page: P) -> None:
         """Remove a page."""
         self.pages.remove(page)
         self._edge = max(self._edge, page.last + 1)
-        self._look_behind()
+        self._update_boundary()
 
     def clear_pages(self) -> list[P]:
         """Remove all pages; return them."""
         pages, self.pages = self.pages, []
-        self._look_behind()
+        self._update_boundary()
         return pages
 
-    def _look_behind(self) -> None:
+    def _update_boundary(self) -> None:
         if self.pages:
             self._behind = self.pages[0].first
         else:
@@ -230,7 +230,7 @@ class ReadyQueue(Generic[E, P]):
         if self.divided:
             self._fresh.extend(self.newest)
             self.newest = self._fresh
-            self._look_behind()
+            self._update_boundary()
             return True
         return False
 

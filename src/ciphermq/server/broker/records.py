@@ -39,7 +39,7 @@ class RecordKind(IntEnum):
     BATCH = 8
     COPY = 9
     ACK = 10
-    TRY = 11
+    ATTEMPT = 11
     DEAD = 12
     REDRIVE = 13
     PURGE = 14
@@ -97,7 +97,7 @@ class AckRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     bits: bytes
 
 
-class TryRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class AttemptRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A delivery of these messages failed."""
 
     queue: int
@@ -105,17 +105,17 @@ class TryRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     bits: bytes
 
 
-class LossRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class CrashRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """How often consumers were lost while they had these messages unacked.
 
-    It is of kind TRY: a version that doesn't know `losses`, such as 2.0.0a1, counts a try.
+    It is of kind ATTEMPT: a version that doesn't know `crashes`, such as 2.0.0a1, counts a try.
     """
 
     queue: int
     pos: int
     bits: bytes
-    losses: int | None = None
-    """None in a `TryRecord`."""
+    crashes: int | None = None
+    """None in a `AttemptRecord`."""
 
 
 class DeadRecord(msgspec.Struct, frozen=True, array_like=True):
@@ -164,7 +164,7 @@ class CopiedEntry(msgspec.Struct, frozen=True, array_like=True):
     pos: int
     live: bytes
     placed_ms: int = 0
-    tries: dict[int, bytes] | None = None
+    attempts: dict[int, bytes] | None = None
     dead: DeadInfo | None = None
 
 
@@ -219,8 +219,8 @@ decode_batch: Final = msgspec.msgpack.Decoder(DelayedBatchRecord).decode
 """Decodes both `BatchRecord` and `DelayedBatchRecord`."""
 decode_copy: Final = msgspec.msgpack.Decoder(StoredCopy).decode
 decode_ack: Final = msgspec.msgpack.Decoder(AckRecord).decode
-decode_try: Final = msgspec.msgpack.Decoder(LossRecord).decode
-"""Decodes both `TryRecord` and `LossRecord`."""
+decode_attempt: Final = msgspec.msgpack.Decoder(CrashRecord).decode
+"""Decodes both `AttemptRecord` and `CrashRecord`."""
 decode_dead: Final = msgspec.msgpack.Decoder(DeadRecord).decode
 decode_redrive: Final = msgspec.msgpack.Decoder(RedriveRecord).decode
 decode_merge: Final = msgspec.msgpack.Decoder(MergeRecord).decode

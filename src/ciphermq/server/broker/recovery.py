@@ -21,21 +21,16 @@ from ciphermq.errors import JournalDamaged
 from ciphermq.protocol import bitmap
 from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.server.broker import records
+from ciphermq.server.broker.history import DeliveryHistory
+from ciphermq.server.broker.packing import pack
 from ciphermq.server.broker.pages import Pager
-from ciphermq.server.broker.queues import (
-    FULL,
-    DeliveryHistory,
-    Queue,
-    QueueEntry,
-    StoredBatch,
-    pack,
-)
+from ciphermq.server.broker.queues import FULL, Queue, QueueEntry, StoredBatch
 from ciphermq.server.broker.records import (
     CopiedEntry,
     CopyRecord,
+    CrashRecord,
     DelayedBatchRecord,
     DelayedEntry,
-    LossRecord,
     RecordKind,
 )
 from ciphermq.server.broker.state import BrokerState
@@ -75,7 +70,7 @@ class Recovery:
             RecordKind.BATCH: self._batch,
             RecordKind.COPY: self._copy,
             RecordKind.ACK: self._ack,
-            RecordKind.TRY: self._try,
+            RecordKind.ATTEMPT: self._attempt,
             RecordKind.DEAD: self._dead,
             RecordKind.REDRIVE: self._redrive,
             RecordKind.PURGE: self._purge,
@@ -317,13 +312,13 @@ class Recovery:
         batch = self._add_batch(record, record.seq, size, place)
         for each in record.entries:
             history = None
-            if each.placed_ms or each.dead or each.tries or each.due_ms:
-                tries = {
+            if each.placed_ms or each.dead or each.attempts or each.due_ms:
+                attempts = {
                     times: bitmap.decode(bits, record.count)
-                    for times, bits in (each.tries or {}).items()
+                    for times, bits in (each.attempts or {}).items()
                 }
                 history = DeliveryHistory(
-                    each.placed_ms, each.dead, tries, dict(tries), due_ms=each.due_ms
+                    each.placed_ms, each.dead, attempts, dict(attempts), due_ms=each.due_ms
                 )
             live = bitmap.decode(each.live, record.count)
             self._place(batch, each.queue, each.pos, live, history)
@@ -335,15 +330,15 @@ class Recovery:
         if entry is not None:
             self._remove(entry, bitmap.decode(record.bits, entry.batch.count))
 
-    def _try(self, lsn: int, meta: bytes, size: int, place: int) -> None:
-        record = records.decode_try(meta)
+    def _attempt(self, lsn: int, meta: bytes, size: int, place: int) -> None:
+        record = records.decode_attempt(meta)
         entry = self._find(record.queue, record.pos)
         if entry is not None:
             bits = bitmap.decode(record.bits, entry.batch.count) & entry.live
-            if record.losses is None:
-                entry.raise_levels(bits, tries=True)
+            if record.crashes is None:
+                entry.raise_levels(bits, attempts=True)
             else:
-                entry.note_losses(bits, record.losses)
+                entry.set_crashes(bits, record.crashes)
 
     def _dead(self, lsn: int, meta: bytes, size: int, place: int) -> None:
         record = records.decode_dead(meta)
@@ -413,12 +408,12 @@ def _copied(entry: QueueEntry, count: int) -> CopiedEntry:
     live = bitmap.encode(entry.live, count)
     if history is None:
         return CopiedEntry(entry.queue.id, entry.pos, live)
-    tries = {
+    attempts = {
         times: bitmap.encode(bits & entry.live, count)
-        for times, bits in history.tries.items()
+        for times, bits in history.attempts.items()
         if bits & entry.live
     }
-    state = (entry.queue.id, entry.pos, live, history.placed_ms, tries or None, history.dead)
+    state = (entry.queue.id, entry.pos, live, history.placed_ms, attempts or None, history.dead)
     return DelayedEntry(*state, history.due_ms) if history.due_ms else CopiedEntry(*state)
 
 
@@ -430,16 +425,16 @@ def delayed_until(due_ms: int) -> DeliveryHistory:
     return DeliveryHistory(placed_ms=due_ms, due_ms=due_ms)
 
 
-def losses_of(batch: StoredBatch) -> list[LossRecord]:
+def crash_records(batch: StoredBatch) -> list[CrashRecord]:
     """Return records of how often the batch's consumers were lost, which a copy omits."""
     return [
-        loss_record(entry, bits, losses)
+        crash_record(entry, bits, crashes)
         for entry in batch.all_entries()
-        for losses, those in entry.losses.items()
+        for crashes, those in entry.crashes.items()
         if (bits := those & entry.live)
     ]
 
 
-def loss_record(entry: QueueEntry, bits: Bitmap, losses: int) -> LossRecord:
-    """Return a record that consumers were lost `losses` times with these messages of the entry."""
-    return LossRecord(entry.queue.id, entry.pos, bitmap.encode(bits, entry.batch.count), losses)
+def crash_record(entry: QueueEntry, bits: Bitmap, crashes: int) -> CrashRecord:
+    """Return a record that consumers were lost `crashes` times with these messages of the entry."""
+    return CrashRecord(entry.queue.id, entry.pos, bitmap.encode(bits, entry.batch.count), crashes)

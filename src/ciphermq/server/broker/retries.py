@@ -3,12 +3,12 @@
 ==========================  ===========  ============================  ===================
 event                       counts       ready again                   record
 ==========================  ===========  ============================  ===================
-nack                        as a try     after a back-off or a delay   TRY
+nack                        as a try     after a back-off or a delay   ATTEMPT
 returned by its consumer    no           at once or after a delay      none
-time-out of one message     as a try     at once                       TRY
-time-out of several         as a loss    at once                       TRY, with losses
+time-out of one message     as a try     at once                       ATTEMPT
+time-out of several         as a loss    at once                       ATTEMPT, with losses
 time-out before work began  no           at once, marked redelivered   none
-connection lost             as a loss    at once                       TRY, with losses
+connection lost             as a loss    at once                       ATTEMPT, with losses
 consumer stopped            no           at once, marked redelivered   none
 ==========================  ===========  ============================  ===================
 
@@ -29,26 +29,27 @@ from ciphermq._common import limits
 from ciphermq.protocol import bitmap
 from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.server.broker.dead_letters import DeadLetters
-from ciphermq.server.broker.queues import CRASHES_BEFORE_ISOLATION, Consumer, QueueEntry, Unacked
-from ciphermq.server.broker.records import RecordKind, TryRecord
-from ciphermq.server.broker.recovery import loss_record
+from ciphermq.server.broker.history import CRASHES_BEFORE_ISOLATION
+from ciphermq.server.broker.queues import Consumer, QueueEntry, Unacked
+from ciphermq.server.broker.records import AttemptRecord, RecordKind
+from ciphermq.server.broker.recovery import crash_record
 from ciphermq.server.broker.state import BrokerState
 
 MISSING_DELIVERIES: Final = 1024 * limits.BLAMED_DELIVERIES  # limit
 """Deliveries of lost consumers that may come back. Beyond that number, those that were lost first
 count as dead."""
 
-LOSSES_BEFORE_PAUSE: Final = 6  # limit
+CRASHES_BEFORE_PAUSE: Final = 6  # limit
 """From this many losses on, messages behind such a message can overtake it. Random crashes rarely
 hit one message so often."""
 
-SUSPECT_PAUSE: Final = 1.0  # limit
+CANDIDATE_PAUSE: Final = 1.0  # limit
 """How long that message then waits after each loss."""
 
 
-def backoff_ms(tries: int) -> int:
+def backoff_ms(attempts: int) -> int:
     """Return the back-off in ms after so many failed tries."""
-    seconds = limits.NACK_BACKOFF_INITIAL * 2 ** min(tries - 1, 30)
+    seconds = limits.NACK_BACKOFF_INITIAL * 2 ** min(attempts - 1, 30)
     return int(min(seconds, limits.NACK_BACKOFF_MAX) * 1000)
 
 
@@ -71,34 +72,36 @@ class Retries:
         """What receivers had unacked when they lost their connections, until they return."""
         self._missing_deliveries = 0
 
-    def returned(self, held: Unacked, now: int, *, given: bool = True) -> None:
+    def returned(self, held: Unacked, now: int, *, delivered: bool = True) -> None:
         """Make a delivery's messages ready again, without counting a try: its consumer is gone.
 
-        `given`: false if the delivery never reached the consumer.
+        `delivered`: false if the delivery never reached the consumer.
         """
         entry, bits = held.entry, held.bits
         self._state.deliveries.take_back(held, bits)
-        if given:
-            entry.raise_levels(bits, tries=False)
+        if delivered:
+            entry.raise_levels(bits, attempts=False)
         self._state.put_back(entry, bits, now)
 
     def refused(
         self, held: Unacked, bits: Bitmap, detail: str, now: int, delay_ms: int | None = None
     ) -> None:
         """Redeliver nacked messages, after the delay that the consumer names or a back-off."""
-        left = self._try_again(held, bits, "tries", detail, now)
+        left = self._count_attempt(held, bits, "tries", detail, now)
         entry = held.entry
-        for tries, those in entry.by_tries(left).items():
-            self._put_off(entry, those, backoff_ms(tries) if delay_ms is None else delay_ms, now)
+        for attempts, those in entry.by_attempts(left).items():
+            self._requeue_after(
+                entry, those, backoff_ms(attempts) if delay_ms is None else delay_ms, now
+            )
 
-    def given_back(self, held: Unacked, bits: Bitmap, delay_ms: int, now: int) -> None:
+    def requeued(self, held: Unacked, bits: Bitmap, delay_ms: int, now: int) -> None:
         """Redeliver messages that the consumer can't process now, without counting a try."""
         entry = held.entry
         self._state.deliveries.take_back(held, bits)
-        entry.raise_levels(bits, tries=False)
-        self._put_off(entry, bits, delay_ms, now)
+        entry.raise_levels(bits, attempts=False)
+        self._requeue_after(entry, bits, delay_ms, now)
 
-    def _put_off(self, entry: QueueEntry, bits: Bitmap, delay_ms: int, now: int) -> None:
+    def _requeue_after(self, entry: QueueEntry, bits: Bitmap, delay_ms: int, now: int) -> None:
         """Make messages that were taken back ready again after a delay."""
         if delay_ms <= 0:
             self._state.put_back(entry, bits, now)
@@ -108,32 +111,32 @@ class Retries:
             self._state.backoffs.add(until_ms, (entry, until_ms))
         self._state.check_expiry(entry, now)
 
-    def lost(self, held: Unacked, now: int) -> None:
+    def crashed(self, held: Unacked, now: int) -> None:
         """Take back a delivery whose connection broke, perhaps because of one of its messages."""
         entry, bits, consumer = held.entry, held.bits, held.consumer
-        if held.suspects and _alone(held):
-            losses = max(bitmap.by_level(entry.losses, bits)) + 1
-            if losses >= CRASHES_BEFORE_ISOLATION + entry.queue.spec.max_tries:
+        if held.candidates and _alone(held):
+            crashes = max(bitmap.by_level(entry.crashes, bits)) + 1
+            if crashes >= CRASHES_BEFORE_ISOLATION + entry.queue.spec.max_tries:
                 self._state.deliveries.take_back(held, bits)
-                detail = f"{losses} consumers were lost with it in hand, the last with it alone"
+                detail = f"{crashes} consumers were lost with it in hand, the last with it alone"
                 self._dead_letters.dead_letter(entry, bits, "consumer-lost", detail, now)
                 return
-        self._count_loss(held, now)
+        self._count_crash(held, now)
         if consumer is not None and consumer.instance:
             self._missing.setdefault(_receiver(consumer), []).append((entry, bits))
             self._missing_deliveries += 1
             while self._missing_deliveries > MISSING_DELIVERIES:
                 self._found(next(iter(self._missing)))
 
-    def back(self, consumer: Consumer) -> None:
+    def reconnected(self, consumer: Consumer) -> None:
         """Take back the losses of a receiver that starts a consumer after it lost its connection.
 
         The receiver is still running, so none of its unacked messages has crashed it.
         """
         for entry, bits in self._found(_receiver(consumer)):
-            for losses, those in bitmap.by_level(entry.losses, bits & entry.live).items():
-                if losses:
-                    self._note_losses(entry, those, losses - 1)
+            for crashes, those in bitmap.by_level(entry.crashes, bits & entry.live).items():
+                if crashes:
+                    self._record_crashes(entry, those, crashes - 1)
 
     def _found(self, receiver: tuple[str, str]) -> list[tuple[QueueEntry, Bitmap]]:
         """Remove and return the deliveries that a lost receiver had unacked."""
@@ -151,50 +154,52 @@ class Retries:
             self._state.deliveries.stalled(held.consumer)
         entry = held.entry
         if not _alone(held) and not entry.queue.is_dead:
-            self._count_loss(held, now)
+            self._count_crash(held, now)
             return
         timeout = held.timeout_ms / 1000
-        left = self._try_again(held, held.bits, "timeout", f"no ack within {timeout:g} s", now)
+        left = self._count_attempt(held, held.bits, "timeout", f"no ack within {timeout:g} s", now)
         if left:
             self._state.put_back(entry, left, now)
 
-    def _count_loss(self, held: Unacked, now: int) -> None:
+    def _count_crash(self, held: Unacked, now: int) -> None:
         """Count a loss for each message of a delivery, since it isn't known which one is at fault.
 
         A loss is not a try, but after some losses the messages are delivered apart from others.
         """
         entry, bits = held.entry, held.bits
         self._state.deliveries.take_back(held, bits)
-        entry.raise_levels(bits, tries=False)
-        for before, those in bitmap.by_level(entry.losses, bits).items():
-            losses = before + 1
-            self._note_losses(entry, those, losses)
-            pause = SUSPECT_PAUSE if losses >= LOSSES_BEFORE_PAUSE else 0
-            self._put_off(entry, those, int(pause * 1000), now)
+        entry.raise_levels(bits, attempts=False)
+        for before, those in bitmap.by_level(entry.crashes, bits).items():
+            crashes = before + 1
+            self._record_crashes(entry, those, crashes)
+            pause = CANDIDATE_PAUSE if crashes >= CRASHES_BEFORE_PAUSE else 0
+            self._requeue_after(entry, those, int(pause * 1000), now)
 
-    def _note_losses(self, entry: QueueEntry, bits: Bitmap, losses: int) -> None:
-        if self._state.witness is not None:
-            self._state.witness.keep(entry.batch)
-        entry.note_losses(bits, losses)
-        self._state.append(RecordKind.TRY, loss_record(entry, bits, losses))
+    def _record_crashes(self, entry: QueueEntry, bits: Bitmap, crashes: int) -> None:
+        if self._state.observer is not None:
+            self._state.observer.keep(entry.batch)
+        entry.set_crashes(bits, crashes)
+        self._state.append(RecordKind.ATTEMPT, crash_record(entry, bits, crashes))
 
-    def _try_again(self, held: Unacked, bits: Bitmap, reason: str, detail: str, now: int) -> Bitmap:
+    def _count_attempt(
+        self, held: Unacked, bits: Bitmap, reason: str, detail: str, now: int
+    ) -> Bitmap:
         """Count a failed try; dead-letter the messages without tries left and return the others."""
         entry = held.entry
         queue = entry.queue
         self._state.deliveries.take_back(held, bits)
         last = 0
         if not queue.is_dead:
-            for tries, those in entry.by_tries(bits).items():
-                if tries + 1 >= queue.spec.max_tries:
+            for attempts, those in entry.by_attempts(bits).items():
+                if attempts + 1 >= queue.spec.max_tries:
                     last |= those
         left = bits & ~last
         if left:
-            record = TryRecord(queue.id, entry.pos, bitmap.encode(left, entry.batch.count))
-            self._state.append(RecordKind.TRY, record)
-            if self._state.witness is not None:
-                self._state.witness.keep(entry.batch)
-            entry.raise_levels(left, tries=True)
+            record = AttemptRecord(queue.id, entry.pos, bitmap.encode(left, entry.batch.count))
+            self._state.append(RecordKind.ATTEMPT, record)
+            if self._state.observer is not None:
+                self._state.observer.keep(entry.batch)
+            entry.raise_levels(left, attempts=True)
         if last:
             self._dead_letters.dead_letter(entry, last, reason, detail, now)
         return left

@@ -22,10 +22,11 @@ from ciphermq.protocol.topology import DeadInfo
 from ciphermq.server.broker.dedup import Dedup
 from ciphermq.server.broker.deliveries import Deliveries
 from ciphermq.server.broker.exchanges import Exchange
+from ciphermq.server.broker.history import DeliveryHistory
 from ciphermq.server.broker.message_kinds import MessageIndex, MessageKind, foreign_kind
-from ciphermq.server.broker.pages import Pager, PageStore, PagingOptions, Witness
+from ciphermq.server.broker.pages import ChangeObserver, Pager, PageStore, PagingOptions
 from ciphermq.server.broker.payloads import Payloads, UnfinishedPayload
-from ciphermq.server.broker.queues import UNTIL_DUE, DeliveryHistory, Queue, QueueEntry, StoredBatch
+from ciphermq.server.broker.queues import UNTIL_DUE, Queue, QueueEntry, StoredBatch
 from ciphermq.server.broker.records import RecordKind, encode
 from ciphermq.server.broker.timers import TimerWheel
 from ciphermq.server.broker.times import Times
@@ -37,7 +38,7 @@ MAX_TARGETS: Final = 1024
 _EXPIRY_QUANTUM_MS: Final = 250
 """How late an expired message may appear among the dead letters. It is never delivered."""
 _BACKOFF_QUANTUM_MS: Final = 50
-_MOST_ROUTES: Final = 4096
+_MAX_CACHED_ROUTES: Final = 4096
 """How many routing keys are cached: a client may use a new key for each message."""
 
 Sealed = bytes | bytearray | memoryview
@@ -108,7 +109,7 @@ class BrokerState:
         self.not_durable: deque[QueueEntry] = deque()
         self.pager: Pager | None = None
         """None: all batches stay in memory."""
-        self.witness: Witness | None = None
+        self.observer: ChangeObserver | None = None
         """Collects the state for a checkpoint; None: nobody does."""
         self._routes: dict[tuple[str, str], tuple[Queue, ...]] = {}
 
@@ -126,11 +127,12 @@ class BrokerState:
         """Let waiting batches go into pages. Call this while there is no queue yet."""
         self.pager = Pager(self.batches, self.expiries, self.payloads, store, options)
 
-    def watch(self, witness: Witness | None) -> None:
-        """Show each batch to `witness` before its state changes, until this is called with None."""
-        self.witness = witness
+    def observe(self, observer: ChangeObserver | None) -> None:
+        """Show each batch to `observer` before its state changes, until this is called with
+        None."""
+        self.observer = observer
         if self.pager is not None:
-            self.pager.witness = witness
+            self.pager.observer = observer
 
     # --- finding ------------------------------------------------------------------------------
 
@@ -164,7 +166,7 @@ class BrokerState:
         if found is None:
             names: Sequence[str] = self.exchange(exchange).match(key) if exchange else (key,)
             found = tuple(self.queues[name] for name in names if name in self.queues)
-            if len(self._routes) >= _MOST_ROUTES:
+            if len(self._routes) >= _MAX_CACHED_ROUTES:
                 self._routes.clear()
             self._routes[exchange, key] = found
         return found
@@ -183,14 +185,14 @@ class BrokerState:
         routing_key: str,
         count: int,
         expires_ms: int,
-        facts: int,
+        packed: int,
     ) -> StoredBatch:
         """Add a batch that is in no queue yet. Its names are interned: many batches share them.
 
         Raises `NotInstalled` for a foreign message whose extension is missing, and adds nothing.
         """
         batch = StoredBatch(
-            seq, batch_id, sys.intern(sender), sys.intern(routing_key), count, expires_ms, facts
+            seq, batch_id, sys.intern(sender), sys.intern(routing_key), count, expires_ms, packed
         )
         if batch.foreign:
             self.foreign_index.add(batch)
@@ -199,7 +201,7 @@ class BrokerState:
 
     def size_of(self, batch: StoredBatch) -> int:
         """Return how many bytes a batch has, with the payload that it announces."""
-        return batch.size + self.payloads.size_behind(batch.sender, batch.id)
+        return batch.size + self.payloads.payload_size(batch.sender, batch.id)
 
     def forget(self, batch: StoredBatch) -> None:
         """Forget a batch that is in no queue any more."""
@@ -219,8 +221,8 @@ class BrokerState:
         history: DeliveryHistory | None = None,
     ) -> QueueEntry:
         """Append messages of a batch to a queue."""
-        if self.witness is not None:
-            self.witness.keep(batch)
+        if self.observer is not None:
+            self.observer.keep(batch)
         entry = QueueEntry(batch, queue, pos, live, 0, history)
         batch.add_entry(entry)
         if history is not None and history.due_ms:
@@ -228,7 +230,7 @@ class BrokerState:
             self.delay(entry)
         else:
             queue.append(entry)
-        if self.payloads.found and (size := self.payloads.size_behind(batch.sender, batch.id)):
+        if self.payloads.found and (size := self.payloads.payload_size(batch.sender, batch.id)):
             queue.count_payload(entry, size)
         self.not_durable.append(entry)
         expires_ms = entry.expires_ms
@@ -256,8 +258,8 @@ class BrokerState:
 
         Returns whether the entry is empty now. When its last entry is empty, the batch is finished.
         """
-        if self.witness is not None:
-            self.witness.keep(entry.batch)
+        if self.observer is not None:
+            self.observer.keep(entry.batch)
         queue = entry.queue
         if queue.parked:
             for until_ms in queue.unpark(entry, bits):
@@ -284,8 +286,8 @@ class BrokerState:
 
     def merge(self, entry: QueueEntry, others: Iterable[QueueEntry], dead: DeadInfo | None) -> None:
         """Apply a MERGE record. All messages of these entries are ready."""
-        if self.witness is not None:
-            self.witness.keep(entry.batch)
+        if self.observer is not None:
+            self.observer.keep(entry.batch)
         if entry.history is not None:
             entry.history.dead = dead
             # A message that has left this entry may be coming back, with its counts reset.

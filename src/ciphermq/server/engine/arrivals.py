@@ -1,7 +1,7 @@
 """Queues whose older messages are still on their way here, from another engine.
 
 A publish to such a queue must not overtake them, so it waits. Most queues need milliseconds. After
-`_PATIENCE` the publish is refused instead, and its sender sends it again: until a publish is
+`_WAIT_TIMEOUT` the publish is refused instead, and its sender sends it again: until a publish is
 answered, later ones of the same connection can't be confirmed, whichever queue they go to.
 """
 
@@ -13,8 +13,8 @@ from typing import Final
 
 from ciphermq.errors import Unavailable
 
-_PATIENCE: Final = 1.0
-_ANSWERING: Final = 0.05
+_WAIT_TIMEOUT: Final = 1.0
+_REFUSAL_WINDOW: Final = 0.05
 """Seconds within which a connection has been told of a refusal. What it published meanwhile is
 refused, too, or it could overtake the refused batch."""
 
@@ -100,7 +100,7 @@ class Arrivals:
         loop = asyncio.get_running_loop()
         held = _HeldPublish(client, wanted, loop.create_future())
         self._held[held] = None
-        timer = loop.call_later(_PATIENCE, self._refuse, held)
+        timer = loop.call_later(_WAIT_TIMEOUT, self._refuse, held)
         try:
             await held.future
         finally:
@@ -133,7 +133,7 @@ class Arrivals:
         if (before := self._refused.get(client)) is not None:
             before.cancel()
         loop = asyncio.get_running_loop()
-        self._refused[client] = loop.call_later(_ANSWERING, self._refused.pop, client)
+        self._refused[client] = loop.call_later(_REFUSAL_WINDOW, self._refused.pop, client)
 
     def _why(self, *queues: str) -> Unavailable:
         name = next((each for each in queues if each in self._left), queues[0])

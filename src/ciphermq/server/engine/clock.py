@@ -26,7 +26,7 @@ from ciphermq._common.clock import SteadyClock, now_ms
 from ciphermq._common.telemetry import get_logger
 from ciphermq.server.broker.times import Times
 
-_LEAST_JUMP_MS: Final = 500
+_MIN_JUMP_MS: Final = 500
 """A smaller difference between the clocks is ignored. NTP makes such corrections gradually, and to
 both clocks alike."""
 _LOCAL_JUMP_MS: Final = 7 * limits.DAY * 1000
@@ -117,16 +117,16 @@ class BrokerClock:
     def check(self) -> None:
         """Follow the system's clock if it has jumped."""
         before, system, awake, after = self.steady(), self._system(), self._awake(), self.steady()
-        if after - before > _LEAST_JUMP_MS // 2:
+        if after - before > _MIN_JUMP_MS // 2:
             return  # the process was stopped between the readings, which would look like a jump
         suspended_ms = after - awake - self._suspended_ms
-        if suspended_ms > _LEAST_JUMP_MS:
+        if suspended_ms > _MIN_JUMP_MS:
             self._suspended_ms += suspended_ms
             _log.warning("the clock jumped: the machine was suspended", seconds=suspended_ms / 1000)
             self.jumps += 1
             self._changed()
         jump_ms = system - after - self.offset_ms
-        if abs(jump_ms) > _LEAST_JUMP_MS:
+        if abs(jump_ms) > _MIN_JUMP_MS:
             self.offset_ms += jump_ms
             self.unconfirmed_ms = max(0, self.unconfirmed_ms + jump_ms)
             self.jumps += 1
@@ -136,7 +136,7 @@ class BrokerClock:
                     ": nothing expires by the new time until a client on another machine connects "
                     "that agrees, or the broker is restarted"
                 )
-            elif self.unconfirmed_ms > _LEAST_JUMP_MS:
+            elif self.unconfirmed_ms > _MIN_JUMP_MS:
                 said += ": nothing expires by the new time until a client connects that agrees"
             _log.warning(said, seconds=abs(jump_ms) / 1000)
             self._changed()
@@ -163,7 +163,7 @@ class BrokerClock:
             )
             if near and (unconfirmed_ms <= _LOCAL_JUMP_MS or elsewhere()):
                 self._agreed_ms, self.unconfirmed_ms = self.offset_ms, 0
-                if unconfirmed_ms > _LEAST_JUMP_MS:
+                if unconfirmed_ms > _MIN_JUMP_MS:
                     _log.info("a client's clock agrees with the new time: messages expire by it")
         if self.times() != before:
             self._changed()

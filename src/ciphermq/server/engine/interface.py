@@ -35,7 +35,7 @@ class Guarantees(msgspec.Struct, frozen=True):
     peek: bool
     order: bool
     payloads: bool = False
-    """Whether consumers can `read` the pieces of large payloads."""
+    """Whether consumers can `read` the chunks of large payloads."""
     delay: bool = False
     """Messages can be delivered from a certain time on."""
     keeps_place: bool = True
@@ -159,7 +159,7 @@ class Engine(Protocol):
     def guarantees(self) -> Guarantees: ...
     @property
     def clock(self) -> BrokerClock:
-        """The engine's clock. The server watches it, and tells it the clients' times."""
+        """The engine's clock. The server isolations it, and tells it the clients' times."""
 
     @property
     def pending_bytes(self) -> int:
@@ -197,7 +197,7 @@ class Engine(Protocol):
 
     def queues(self) -> list[QueueInfo]: ...
     async def payloads(self, prefix: str) -> list[QueueInfo]:
-        """Return the queues with pieces of payloads whose names begin so and that `queues` doesn't
+        """Return the queues with chunks of payloads whose names begin so and that `queues` doesn't
         return: this server has to ask for them."""
 
     def exchange(self, name: str) -> ExchangeSpec | None: ...
@@ -256,11 +256,11 @@ class Engine(Protocol):
     ) -> list[Delivery]:
         """Deliver the oldest batches until they hold `messages`; `kind` as for `consume`."""
 
-    async def read(self, owner: object, tag: int, piece: int) -> Sealed:
-        """Return a piece, by its number from 1, of the payload that an unacked message announces.
+    async def read(self, owner: object, tag: int, chunk: int) -> Sealed:
+        """Return a chunk, by its number from 1, of the payload that an unacked message announces.
 
         `tag` is the message's delivery, whose ack time-out starts again. Raises
-        `PreconditionFailed` if that is not unacked any more, `NotFound` if there is no such piece.
+        `PreconditionFailed` if that is not unacked any more, `NotFound` if there is no such chunk.
         """
 
     async def requeue(self, batch_id: bytes, *, client: str) -> bool:
@@ -321,7 +321,7 @@ class Engine(Protocol):
     def resume(self, sink: EngineSink) -> None:
         """Go on delivering: the buffer of the sink's connection has drained."""
 
-    def on_relief(self, callback: Callable[[], None]) -> None:
+    def on_low_water(self, callback: Callable[[], None]) -> None:
         """Call `callback` once, soon after `pending_bytes` has halved."""
 
     def on_failure(self, callback: Callable[[Exception], None]) -> None:

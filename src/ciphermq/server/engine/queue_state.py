@@ -83,7 +83,7 @@ def log_abandoned(payload: UnfinishedPayload) -> None:
         "a payload was deleted: its sender did not finish it and has not continued",
         client=payload.client,
         queue=payload.queue,
-        pieces=payload.pieces,
+        pieces=payload.chunks,
         bytes=payload.size,
     )
 
@@ -99,7 +99,7 @@ def _held_up_by(queue: Queue) -> str:
 def _why_waiting(queue: Queue) -> str:
     """Return the first reason that applies; empty if none does.
 
-    A dead-letter queue without consumers is no reason either, nor is one with pieces of a payload.
+    A dead-letter queue without consumers is no reason either, nor is one with chunks of a payload.
     """
     consumers = list(queue.consumers)
     if not consumers:
@@ -109,9 +109,9 @@ def _why_waiting(queue: Queue) -> str:
         return "all messages are delayed, wait for another try, or are damaged"
     if queue.consumers.only_foreign and queue.messages > queue.foreign_messages:
         return f"the consumers speak {foreign_kind().protocol} and can't take these messages"
-    if any(each.can_take and not each.watched for each in consumers):
+    if any(each.can_take and not each.isolated for each in consumers):
         return ""
-    if any(each.watched for each in consumers):
+    if any(each.isolated for each in consumers):
         return "given out one at a time: consumers were lost with these messages before"
     if all(each.credit <= 0 for each in consumers):
         return "consumers have as many unacked messages as they take"
@@ -132,7 +132,7 @@ def peeked(entry: QueueEntry, sealed: Sealed | None) -> Peeked:
         live=entry.live,
         size=batch.size,
         published_ms=batch.published_ms,
-        redeliveries=entry.times_given(entry.live),
+        redeliveries=entry.delivery_count(entry.live),
         unacked=entry.queue.unacked_in(entry) != 0,
         dead=entry.dead,
         due_ms=entry.due_ms,

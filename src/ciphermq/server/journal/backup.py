@@ -26,7 +26,7 @@ from ciphermq.server.journal.segments import list_segments, segment_path
 from ciphermq.server.journal.tools import Progress, extent
 
 _CHUNK: Final = 4 * limits.MIB
-_TRIES: Final = 10
+_OPEN_ATTEMPTS: Final = 10
 """How often a segment may vanish between being listed and being opened."""
 _SPARE_DESCRIPTORS: Final = 64
 
@@ -77,7 +77,7 @@ def copy(directory: Path, target: Path, *, progress: Progress | None = None) -> 
 @contextlib.contextmanager
 def _opened(files: OsFiles, directory: Path) -> Iterator[dict[int, int]]:
     """Open all segments at the same time, oldest first."""
-    for _ in range(_TRIES):
+    for _ in range(_OPEN_ATTEMPTS):
         with contextlib.ExitStack() as stack:
             segments = list_segments(files, directory)
             _allow_descriptors(len(segments))

@@ -123,7 +123,7 @@ class Journal:
         self._refunded = 0  # how much of `writer.refunded` is in `_space_left` already
         self._next_lsn = 1
         self._appended_bytes = 0
-        self._patient: list[JournalEntry] = []  # appended, and not with the writer yet
+        self._deferred: list[JournalEntry] = []  # appended, and not with the writer yet
         self._closed = False
 
     # --- start and stop -----------------------------------------------------------------------
@@ -217,7 +217,7 @@ class Journal:
         self._closed = True
         if self._writer is not None:
             if self._thread is not None:
-                self.hurry()
+                self.flush()
                 self._writer.queue.put(Stop())
                 self._thread.join()
                 self._writer.record_closed()
@@ -236,11 +236,11 @@ class Journal:
         payload: Buffer | None = None,
         *,
         essential: bool = False,
-        patient: bool = False,
+        deferred: bool = False,
     ) -> int:
         """Append a record to the log; return its lsn without waiting for the disk.
 
-        A `patient` record is written with the next one that is not, or when `hurry` is called.
+        A `deferred` record is written with the next one that is not, or when `flush` is called.
 
         `kind` is 1 to 255. `payload` is not copied and must not change. When the disk is full,
         records with a payload are refused unless they are `essential`: set that for all that is
@@ -266,21 +266,21 @@ class Journal:
         self._space_left -= size
         self._appended_bytes += size
         entry = JournalEntry(lsn, kind, meta, payload, crc, essential)
-        if patient:
-            self._patient.append(entry)
+        if deferred:
+            self._deferred.append(entry)
             return lsn
-        if self._patient:
-            self.hurry()
+        if self._deferred:
+            self.flush()
         writer.queue.put(entry)
         if not writer.priority.idle:
             writer.priority.yield_to_writer()
         return lsn
 
-    def hurry(self) -> None:
+    def flush(self) -> None:
         """Write the patient records now."""
-        patient, self._patient = self._patient, []
+        deferred, self._deferred = self._deferred, []
         if self._writer is not None:
-            for entry in patient:
+            for entry in deferred:
                 self._writer.queue.put(entry)
 
     def resume(self, refused: int) -> None:
@@ -307,7 +307,7 @@ class Journal:
         if self._snapshot is None:
             raise UsageError(f"the journal {self._directory} was not started")
         kind, meta = self._snapshot()
-        self.hurry()
+        self.flush()
         writer.queue.put(Rotate())
         writer.queue.put(JournalEntry(self._next_lsn, kind, meta, None, 0, essential=True))
         self._next_lsn += 1
@@ -376,11 +376,11 @@ class Journal:
         To drop it, append its live records again (`essential`), wait until they are durable, and
         call `drop_oldest`.
         """
-        return self._usage.due(urgent=self.full, room=self.room)
+        return self._usage.due(urgent=self.full, available=self.available)
 
     def can_compact(self, segment: int) -> bool:
         """Whether the disk still has room for copies of the live records of a segment."""
-        return self._usage.fits(segment, self.room)
+        return self._usage.fits(segment, self.available)
 
     def rotate_if_due(self) -> None:
         """Begin a new segment if the disk is full, and compacting the only one would free space.
@@ -389,11 +389,11 @@ class Journal:
         """
         writer = self._running()
         under_way = writer.rotations != self._rotations
-        if self.full and not under_way and self._usage.tail_due(room=self.room):
+        if self.full and not under_way and self._usage.tail_due(available=self.available):
             self._rotate(writer)
 
     def probe(self) -> None:
-        """Have the writer look at the disk, for `full` and `room`. Call this now and then."""
+        """Have the writer look at the disk, for `full` and `available`. Call this now and then."""
         self._running().queue.put(Probe())
 
     def lend_space(self) -> bool:
@@ -418,7 +418,7 @@ class Journal:
         return writer.short or not self._reserve.whole or writer.free < self._usage.least_gain
 
     @property
-    def room(self) -> int:
+    def available(self) -> int:
         """The bytes that essential records may take: the free space and the reserve."""
         return self._reserve.held + (max(0, self._writer.free) if self._writer else 0)
 
@@ -426,7 +426,7 @@ class Journal:
         """Delete the oldest segment, after everything appended before is durable."""
         writer = self._running()
         drop = Drop(segment)
-        self.hurry()
+        self.flush()
         writer.queue.put(drop)
         return drop.done
 

@@ -20,7 +20,7 @@ _LEFT_STEPS: Final = 4
 _FOR_OTHERS: Final = 256 * limits.KIB
 """Free space for a start before the journal is open (SQLite's shared memory and write-ahead log,
 the audit trail), or for a key record."""
-_MOST_LENT: Final = 8
+_LENT_FRACTION: Final = 8
 """Key records get this part of the reserve at most, so that the rest holds a segment's copies."""
 _PAGE: Final = 4 * limits.KIB
 
@@ -88,7 +88,7 @@ class Reserve:
         self.held = size
         return True
 
-    def give(self, need: int) -> bool:
+    def release(self, need: int) -> bool:
         """Release at least `need` bytes, or all that is left; return False if nothing is left."""
         if not self.held:
             return False
@@ -99,10 +99,10 @@ class Reserve:
 
     def lend(self) -> bool:
         """Release a little for the catalog; return False if that has had its share."""
-        if self._lent * _MOST_LENT >= self.size:
+        if self._lent * _LENT_FRACTION >= self.size:
             return False
         self._lent += _FOR_OTHERS
-        return self.give(_FOR_OTHERS)
+        return self.release(_FOR_OTHERS)
 
     def take_back(self, size: int) -> None:
         """Grow to `size`, or by all free space if that is less."""
@@ -119,7 +119,7 @@ class Reserve:
             try:
                 return write()
             except OSError as error:
-                if error.errno not in NO_SPACE or not self.give(need):
+                if error.errno not in NO_SPACE or not self.release(need):
                     raise
 
     def close(self) -> None:
@@ -129,7 +129,7 @@ class Reserve:
 
 
 @contextlib.contextmanager
-def room_for_a_start(files: Files, directory: Path) -> Iterator[None]:
+def free_space_for_start(files: Files, directory: Path) -> Iterator[None]:
     """Release a little of the reserve of the log in `directory` if its disk is full.
 
     The journal takes back what is left of that when it is opened. So does this, if the block
@@ -141,7 +141,7 @@ def room_for_a_start(files: Files, directory: Path) -> Iterator[None]:
         if (need := _FOR_OTHERS - files.free(directory)) > 0:
             with _locked_reserve(files, directory) as reserve:
                 held = reserve.held
-                reserve.give(need)
+                reserve.release(need)
     try:
         yield
     except BaseException:

@@ -26,7 +26,7 @@ from ciphermq.server.journal.segments import list_segments, segment_path
 
 _WINDOW: Final = 1 * limits.MIB
 """Bytes read at once where groups are small: reading payloads too costs less than more calls."""
-_GLANCE: Final = 16 * limits.KIB
+_HEADER_WINDOW: Final = 16 * limits.KIB
 """Bytes read at once after a skipped payload: a group's header and mostly its whole index."""
 _NEAR: Final = 64 * limits.KIB
 """A shorter distance past the last read counts as reading on, not as a skip."""
@@ -128,7 +128,7 @@ class SegmentScan:
         low = at - self._base
         buffered = len(self._buffer)
         if low < 0 or low + length > buffered:
-            ahead = _WINDOW if low - buffered < _NEAR else _GLANCE
+            ahead = _WINDOW if low - buffered < _NEAR else _HEADER_WINDOW
             self._buffer = self._files.pread(self.fd, max(length, ahead), at)
             self._base = at
             low = 0

@@ -27,7 +27,7 @@ _COPY_OVERHEAD: Final = 48
 batch, and the longer meta of a copy."""
 _LEAST_GAIN: Final = 64
 """On a full disk, compaction begins when it frees this part of a segment's size: 1 MiB."""
-_MOST_COPIED: Final = 16
+_MAX_COPY_RATIO: Final = 16
 """Until a whole segment's size is dead, compaction goes through this many bytes at most for each
 byte that it frees."""
 
@@ -280,8 +280,8 @@ class _Segment:
         """The bytes that compacting it frees; nothing if it holds only what compaction wrote."""
         return self.size - self.fixed - self.live - self.carried - self.records * _COPY_OVERHEAD
 
-    def fits(self, room: int, *, begun: bool = False) -> bool:
-        """Whether its live records can be copied in `room` bytes, and leave some for acks.
+    def fits(self, available: int, *, begun: bool = False) -> bool:
+        """Whether its live records can be copied in `available` bytes, and leave some for acks.
 
         To begin takes a larger margin than to go on: a pause leaves copies that free nothing yet.
         """
@@ -289,8 +289,8 @@ class _Segment:
             return True
         need = self.live + self.fixed  # the copies may begin a new segment
         if begun:
-            return (need + self.live_records * _COPY_OVERHEAD) * 8 <= room * 7
-        return (need + self.records * _COPY_OVERHEAD) * 4 <= room * 3
+            return (need + self.live_records * _COPY_OVERHEAD) * 8 <= available * 7
+        return (need + self.records * _COPY_OVERHEAD) * 4 <= available * 3
 
     def add(self, other: _Segment, sign: int) -> None:
         self.size += sign * other.size
@@ -386,28 +386,28 @@ class SegmentUsage:
         with self._lock:
             return next(iter(self._segments), None)
 
-    def due(self, *, urgent: bool, room: int = sys.maxsize) -> int | None:
+    def due(self, *, urgent: bool, available: int = sys.maxsize) -> int | None:
         """Return the oldest segment if it should be compacted now.
 
-        `room` is the space that copies may take. If they fit, the segment is due when
+        `available` is the space that copies may take. If they fit, the segment is due when
 
         - more than half of the log is dead, and the dead part is as large as two segments. Without
           that minimum, a log of records without payloads could be compacted endlessly: they are
           needed for a while, and so are copied, but never count as live.
-        - it is nearly all dead, and the log is larger than `room`: the disk may soon be full.
+        - it is nearly all dead, and the log is larger than `available`: the disk may soon be full.
         - the disk is full (`urgent`), and compaction frees space, here or in a later segment.
         """
         with self._lock:
             if len(self._segments) < 2:
                 return None
             number, oldest = next(iter(self._segments.items()))
-            if not oldest.fits(room):
+            if not oldest.fits(available):
                 return None
             useful = self._all.size - self._all.fixed
             dead = useful - self._all.live
             if dead * 2 > useful and dead >= 2 * self._capacity:
                 return number
-            if self._all.size > room and oldest.gain > oldest.live * _MOST_COPIED:
+            if self._all.size > available and oldest.gain > oldest.live * _MAX_COPY_RATIO:
                 return number
             return number if urgent and dead >= self.least_gain and self._frees_space() else None
 
@@ -417,24 +417,25 @@ class SegmentUsage:
         for info in self._segments.values():
             gain += info.gain
             size += info.size - info.fixed
-            if gain >= max(self.least_gain, min(size // _MOST_COPIED, self._capacity)):
+            if gain >= max(self.least_gain, min(size // _MAX_COPY_RATIO, self._capacity)):
                 return True
         return False
 
-    def tail_due(self, *, room: int) -> bool:
+    def tail_due(self, *, available: int) -> bool:
         """Whether to end the only segment of a full disk early, so that it can be dropped.
 
-        `room` is the space that the next segment and the copies may take.
+        `available` is the space that the next segment and the copies may take.
         """
         with self._lock:
             only = len(self._segments) == 1
-            fits = room >= 2 * self._all.fixed and self._all.fits(room - self._all.fixed)
+            fits = available >= 2 * self._all.fixed and self._all.fits(available - self._all.fixed)
             return only and fits and self._frees_space()
 
-    def fits(self, segment: int, room: int) -> bool:
-        """Whether the rest of a segment that is being compacted can be copied in `room` bytes."""
+    def fits(self, segment: int, available: int) -> bool:
+        """Whether the rest of a segment that is being compacted can be copied in `available`
+        bytes."""
         with self._lock:
-            return self._segments[segment].fits(room, begun=True)
+            return self._segments[segment].fits(available, begun=True)
 
     def totals(self) -> tuple[int, int, int]:
         """Return the number of segments, the bytes of all files, and the live bytes."""

@@ -234,7 +234,7 @@ class JournalWriter:
                 tail.write(buffers, size)
             except OSError as error:
                 self.priority.running()
-                group = self._make_room(tail, group, size, error)
+                group = self._free_space(tail, group, size, error)
                 continue
             self._sync(tail)
             self._sequence += 1
@@ -370,7 +370,7 @@ class JournalWriter:
         if self.free >= self._usage.least_gain + self._refused_size:
             self.short = False
 
-    def _make_room(
+    def _free_space(
         self, tail: ActiveSegment, group: list[JournalEntry], size: int, error: OSError
     ) -> list[JournalEntry]:
         """Free space after a failed write; return the records of `group` to write again."""
@@ -388,7 +388,7 @@ class JournalWriter:
         return rest
 
     def _use_reserve(self, need: int) -> None:
-        if not self._reserve.give(need):
+        if not self._reserve.release(need):
             raise JournalFailed(
                 f"{self._directory}: no space left on the device and the journal's reserve is "
                 "used up. Nothing confirmed is lost. Free some space and start the broker again"

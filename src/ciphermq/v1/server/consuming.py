@@ -62,7 +62,7 @@ class V1ConsumerHandler:
         self._held: dict[str, list[V1Delivery]] = {}
         self._count = 0
         self._pushed = 0
-        self._passed_over = V1SkippedMessages(self._give_next)
+        self._skipped = V1SkippedMessages(self._redeliver_next)
         self._full = False
         self._ended = False
         self.consumers: dict[int, ListedConsumer] = {}
@@ -115,7 +115,7 @@ class V1ConsumerHandler:
         self._ended = True
         self.consumers.clear()
         self._held.clear()
-        self._passed_over.end()
+        self._skipped.end()
         self._count = 0
         self._context.engine.release(self)
 
@@ -214,7 +214,7 @@ class V1ConsumerHandler:
         engine, last = self._context.engine, None
         found = self._held.pop(message_id, ())
         self._count -= len(found)
-        self._passed_over.acked(max((kept.number for kept in found), default=None))
+        self._skipped.acked(max((kept.number for kept in found), default=None))
         for kept in found:
             if last is not None:
                 when_done(last, ignore_outcome)
@@ -229,9 +229,9 @@ class V1ConsumerHandler:
 
     def confirmed(self) -> None:
         """The client has received the confirmation of an ack."""
-        self._passed_over.confirmed(self._pushed)
+        self._skipped.confirmed(self._pushed)
 
-    def _give_next(self, above: int, most: int) -> int | None:
+    def _redeliver_next(self, above: int, most: int) -> int | None:
         """See `V1SkippedMessages`."""
         pushed = (kept for mine in self._held.values() for kept in mine if kept.consumer)
         kept = min(

@@ -34,7 +34,7 @@ class V1SkippedMessages:
         self._next_after = next_after
         self._reads_all = False
         """Whether the receiver reads all messages; then this stays so."""
-        self._throws_away = False
+        self._discards = False
         """Whether the receiver discards messages, until it shows otherwise."""
         self._read = 0
         """The last message that the client has acked, or that was delivered again."""
@@ -42,7 +42,7 @@ class V1SkippedMessages:
         """The last message pushed before the last confirmation."""
         self._waits = False
         """Whether a confirmation is outstanding."""
-        self._given_at: float | None = None
+        self._redelivered_at: float | None = None
         """When an unacked message was delivered again."""
         self._heard_at = 0.0
         self._timer: asyncio.TimerHandle | None = None
@@ -52,12 +52,12 @@ class V1SkippedMessages:
         if self._reads_all:
             return
         now = asyncio.get_running_loop().time()
-        given_at, self._given_at = self._given_at, None
+        redelivered_at, self._redelivered_at = self._redelivered_at, None
         if self._waits:
             self._reads_all = True
-        elif given_at is not None and number is not None and number > self._at_risk:
-            self._throws_away = now - given_at <= PROMPT
-            self._reads_all = not self._throws_away
+        elif redelivered_at is not None and number is not None and number > self._at_risk:
+            self._discards = now - redelivered_at <= PROMPT
+            self._reads_all = not self._discards
         elif number is None or number <= self._at_risk:
             self._reads_all = True
         else:
@@ -71,10 +71,10 @@ class V1SkippedMessages:
         if self._reads_all:
             return
         self._at_risk, self._waits = pushed, False
-        if self._throws_away:
-            self._give_next()
+        if self._discards:
+            self._redeliver_next()
         elif self._timer is None and pushed > self._read:
-            self._look_in(SILENCE)
+            self._check_in(SILENCE)
 
     def end(self) -> None:
         """Stop checking: the connection has ended, or the receiver reads all messages."""
@@ -82,24 +82,24 @@ class V1SkippedMessages:
             self._timer.cancel()
             self._timer = None
 
-    def _look_in(self, seconds: float) -> None:
-        self._timer = asyncio.get_running_loop().call_later(seconds, self._look)
+    def _check_in(self, seconds: float) -> None:
+        self._timer = asyncio.get_running_loop().call_later(seconds, self._check_silence)
 
-    def _look(self) -> None:
+    def _check_silence(self) -> None:
         self._timer = None
         silent = asyncio.get_running_loop().time() - self._heard_at
         if silent < SILENCE:
-            self._look_in(SILENCE - silent)
-        elif self._given_at is not None and not self._throws_away:
+            self._check_in(SILENCE - silent)
+        elif self._redelivered_at is not None and not self._discards:
             self._reads_all = True
         else:
             # A message that can't be read is never acked, and must not hold up the others.
-            self._give_next()
+            self._redeliver_next()
 
-    def _give_next(self) -> None:
+    def _redeliver_next(self) -> None:
         found = self._next_after(self._read, self._at_risk)
         if found is not None:
             self._read = found
-            self._given_at = asyncio.get_running_loop().time()
+            self._redelivered_at = asyncio.get_running_loop().time()
             if self._timer is None:
-                self._look_in(SILENCE)
+                self._check_in(SILENCE)

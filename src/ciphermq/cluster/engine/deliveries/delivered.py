@@ -15,7 +15,8 @@ from ciphermq.protocol.payload import may_be_manifest
 from ciphermq.server.broker.payloads import UnfinishedPayload
 from ciphermq.server.broker.queues import StoredBatch
 from ciphermq.server.broker.records import RecordKind
-from ciphermq.server.engine.dispatch import Callback, Event
+from ciphermq.server.engine.delivery_queue import Callback
+from ciphermq.server.engine.dispatch import Event
 from ciphermq.server.engine.interface import Sealed
 from ciphermq.server.engine.queue_state import log_abandoned
 

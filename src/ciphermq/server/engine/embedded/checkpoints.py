@@ -22,7 +22,7 @@ from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import JournalError, Refused
 from ciphermq.server.broker import Broker
 from ciphermq.server.broker.checkpoint import Collector, SavedState
-from ciphermq.server.broker.queues import PageRef
+from ciphermq.server.broker.page_format import PageRef
 from ciphermq.server.engine.embedded.page_files import PageFiles
 from ciphermq.server.journal import Files, Journal
 from ciphermq.server.journal.disk import write_all
@@ -52,8 +52,8 @@ class Checkpoint(msgspec.Struct, frozen=True, array_like=True):
 
     def refs(self) -> list[PageRef]:
         """Return all pages that the checkpoint names."""
-        pages = [facts.ref for _, pages in self.state.pages for facts in pages]
-        return pages + [piece.ref for piece in self.state.seen]
+        pages = [page.ref for _, pages in self.state.pages for page in pages]
+        return pages + [slice_.ref for slice_ in self.state.seen]
 
 
 _encode: Final = msgspec.msgpack.Encoder().encode
@@ -202,7 +202,7 @@ class Checkpointer:
             return
         state.pager.gather(_GATHERED)
         collector = Collector(state, self._broker.topology, state.pager, lsn)
-        state.watch(collector)
+        state.observe(collector)
         try:
             await self._synced()
             if (last := self._journal.last_group) is None or last.lsn < lsn:
@@ -214,7 +214,7 @@ class Checkpointer:
                     return
                 await asyncio.sleep(0)
         finally:
-            state.watch(None)
+            state.observe(None)
         if collector.failed:
             return
         saved = collector.saved()

@@ -151,8 +151,8 @@ class Compactor:
         if segment is not None and journal.full:
             # If the ids of recent batches don't fit, wait until they leave the dedup window.
             end = self._segments.end_of_oldest(self._last_lsn())
-            recent = sum(piece.count for piece in self._broker.state.dedup.before(end))
-            if recent * _DEDUP_BYTES > journal.room:
+            recent = sum(slice_.count for slice_ in self._broker.state.dedup.before(end))
+            if recent * _DEDUP_BYTES > journal.available:
                 return None
         return segment
 

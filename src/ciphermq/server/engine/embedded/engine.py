@@ -66,9 +66,9 @@ CHECKPOINT_RECORDS: Final = 65_536  # limit
 
 
 _REDRIVE_STEP: Final = 256
-_LEAST_FREE: Final = limits.MIB
+_MIN_FREE: Final = limits.MIB
 """If less of the disk is free, it counts as full, because the next batches won't fit."""
-_EARLY_PIECES: Final = 4
+_EARLY_CHUNKS: Final = 4
 _GUARANTEES: Final = Guarantees(
     partial_ack=True,
     dedup=True,
@@ -111,7 +111,7 @@ class EmbeddedEngine:
         self._directory = directory
         self._store = JournalStore(directory, self._options.store, self.clock.time_of_day)
         self._broker = Broker(self._store, self._options.broker)
-        self._relief: list[tuple[int, Callable[[], None]]] = []
+        self._low_water: list[tuple[int, Callable[[], None]]] = []
         self._on_failure: list[Callable[[Exception], None]] = []
         self._on_published: list[Event] = []
         self.arrivals = Arrivals()
@@ -221,10 +221,10 @@ class EmbeddedEngine:
 
     def _after_group(self, more: bool) -> None:
         """Do what may be possible now; `more`: the group had other records than new batches."""
-        if self._relief:
+        if self._low_water:
             pending = self.pending_bytes
-            ready = [callback for bound, callback in self._relief if pending <= bound]
-            self._relief = [each for each in self._relief if pending > each[0]]
+            ready = [callback for bound, callback in self._low_water if pending <= bound]
+            self._low_water = [each for each in self._low_water if pending > each[0]]
             for callback in ready:
                 callback()
         if self._running:
@@ -306,7 +306,7 @@ class EmbeddedEngine:
         return self._broker.topology.queues()
 
     async def payloads(self, prefix: str) -> list[QueueInfo]:
-        """Return nothing: `queues` has those with pieces, too."""
+        """Return nothing: `queues` has those with chunks, too."""
         return []
 
     def exchange(self, name: str) -> ExchangeSpec | None:
@@ -355,7 +355,7 @@ class EmbeddedEngine:
         else:
             self._published += 1
             payload = parse_queue(header.routing_key)
-            # Most pieces are read much later, and would drive out what is read at once.
+            # Most chunks are read much later, and would drive out what is read at once.
             if payload is None or _is_early(payload[1], header.batch_id):
                 self._payloads.keep(seq, sealed)
         stored = store.waiters.wait(self._loop, lsn, seq=seq, result=Published(duplicate, queues))
@@ -441,13 +441,13 @@ class EmbeddedEngine:
         """Raise `Unroutable`, say, if a batch with this header has nowhere to go."""
         self._broker.check_route(header, size)
 
-    async def read(self, owner: object, tag: int, piece: int) -> Sealed:
-        """Return a piece of the payload that an unacked message announces, from memory or disk."""
-        batch = self._broker.piece(owner, tag, piece, self._clock())
+    async def read(self, owner: object, tag: int, chunk: int) -> Sealed:
+        """Return a chunk of the payload that an unacked message announces, from memory or disk."""
+        batch = self._broker.chunk(owner, tag, chunk, self._clock())
         try:
             return await self._payloads.load(batch)
         except PayloadDamaged as error:
-            raise NotFound(f"piece {piece} of the payload is damaged on the disk") from error
+            raise NotFound(f"chunk {chunk} of the payload is damaged on the disk") from error
 
     async def requeue(self, batch_id: bytes, *, client: str) -> bool:
         """Deliver an unacked foreign message again."""
@@ -532,11 +532,11 @@ class EmbeddedEngine:
 
     # --- monitoring ---------------------------------------------------------------------------
 
-    def on_relief(self, callback: Callable[[], None]) -> None:
+    def on_low_water(self, callback: Callable[[], None]) -> None:
         """Call `callback` once, soon after `pending_bytes` has halved."""
         pending = self.pending_bytes
         if pending:
-            self._relief.append((pending // 2, callback))
+            self._low_water.append((pending // 2, callback))
         else:
             self._loop.call_soon(callback)
 
@@ -575,7 +575,7 @@ class EmbeddedEngine:
 
     def disk(self) -> Disk:
         """Return the size and free space of the disk that holds the journal."""
-        needed = self._store.journal.space_needed + _LEAST_FREE
+        needed = self._store.journal.space_needed + _MIN_FREE
         try:
             found = os.statvfs(self._directory)
         except OSError:  # the directory is gone, so there is no room
@@ -611,8 +611,8 @@ class EmbeddedEngine:
 
 
 def _is_early(payload: int, batch_id: bytes) -> bool:
-    """Whether a piece is one of the first: if there are no others, it is soon read."""
-    return number_of(payload, int.from_bytes(batch_id, "big")) <= _EARLY_PIECES
+    """Whether a chunk is one of the first: if there are no others, it is soon read."""
+    return number_of(payload, int.from_bytes(batch_id, "big")) <= _EARLY_CHUNKS
 
 
 def _bytes_of(loaded: asyncio.Future[Sealed]) -> Sealed | None:

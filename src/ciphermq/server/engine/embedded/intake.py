@@ -8,14 +8,15 @@ from typing import NamedTuple
 from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.protocol.topology import Binding, ExchangeSpec, QueueSpec
 from ciphermq.server.broker import Broker
-from ciphermq.server.broker.queues import DeliveryHistory, StoredBatch
+from ciphermq.server.broker.history import DeliveryHistory
+from ciphermq.server.broker.queues import StoredBatch
 from ciphermq.server.engine.interface import Sealed
 
 
 class MovedBatch(NamedTuple):
     """A batch in a queue of the other engine."""
 
-    facts: tuple[int, str, str, int, int, int]
+    fields: tuple[int, str, str, int, int, int]
     """What a `StoredBatch` consists of, after its seq."""
     live: Bitmap
     """The messages that are still in the queue."""

@@ -181,18 +181,18 @@ class JournalStore:
         for lsn in beginnings(self._files, self._directory, found.mark.lsn):
             segments.began(lsn)
         for _, pages in saved.pages:
-            for facts in pages:
-                for segment, (batches, size) in facts.places.items():
+            for page in pages:
+                for segment, (batches, size) in page.places.items():
                     segments.changed(segment, batches, size)
         for batch in others:
             if place := int.from_bytes(batch.place, "little"):
                 segments.changed(segment_of(place), 1, batch.size)
         oldest_ms = self._clock() - state.bounds.dedup_window_ms
-        for piece in saved.seen:
-            if piece.newest_ms > oldest_ms:
-                state.dedup.restore(piece, self.pages.read(piece.ref))
+        for slice_ in saved.seen:
+            if slice_.newest_ms > oldest_ms:
+                state.dedup.restore(slice_, self.pages.read(slice_.ref))
             else:
-                self.pages.free(piece.ref)
+                self.pages.free(slice_.ref)
         restore(saved, others, state, self._broker.recovery)
         for batch in others:
             if not batch.place and (seq := decode_copy(batch.copy).seq) in state.batches:
@@ -266,15 +266,15 @@ class JournalStore:
         An ack is written together with the next other record, if one comes soon: on its own it
         would take a sync, for which the next batch would have to wait.
         """
-        patient = kind == RecordKind.ACK and self._acks_wait
+        deferred = kind == RecordKind.ACK and self._acks_wait
         try:
             lsn = self.journal.append(
-                kind, meta, payload, essential=kind in _CARRIED, patient=patient
+                kind, meta, payload, essential=kind in _CARRIED, deferred=deferred
             )
         except (JournalError, UsageError) as error:
             raise self.unavailable() from error
         self.last_lsn = lsn
-        if patient and self._ack_timer is None:
+        if deferred and self._ack_timer is None:
             self._ack_timer = self._loop.call_later(ACK_WAIT, self.write_acks)
         return lsn
 
@@ -283,7 +283,7 @@ class JournalStore:
         if self._ack_timer is not None:
             self._ack_timer.cancel()
             self._ack_timer = None
-            self.journal.hurry()
+            self.journal.flush()
 
     def _begin_segment(self) -> tuple[int, bytes]:
         """Return the first record of a new segment, a snapshot of the topology."""

@@ -21,7 +21,7 @@ _ALL: Final = 2**63
 class OutgoingQueues:
     """The queues of a broker that has no clients any more.
 
-    Those with pieces of payloads are apart from the others.
+    Those with chunks of payloads are apart from the others.
     """
 
     def __init__(self, broker: Broker, payloads: PayloadCache) -> None:
@@ -59,32 +59,32 @@ class OutgoingQueues:
     # --- large payloads -----------------------------------------------------------------------
 
     def payloads(self) -> list[str]:
-        """Return the queues with pieces of payloads."""
+        """Return the queues with chunks of payloads."""
         return [name for name in self._broker.state.queues if parse_queue(name) is not None]
 
     def unfinished_payloads(self) -> list[str]:
         """Return those whose payloads no message has announced."""
         return self._broker.state.payloads.unfinished()
 
-    def pieces(self, queue: str) -> int:
-        """Return how many pieces a queue has."""
-        return len(self._broker.state.payloads.pieces(queue))
+    def chunks(self, queue: str) -> int:
+        """Return how many chunks a queue has."""
+        return len(self._broker.state.payloads.chunks(queue))
 
-    def load_piece(self, queue: str, number: int) -> Awaitable[Sealed]:
-        """Return a piece's bytes, by its number from 1; the awaitable raises `PayloadDamaged`."""
-        return self._payloads.load(self._broker.state.payloads.pieces(queue)[number - 1])
+    def load_chunk(self, queue: str, number: int) -> Awaitable[Sealed]:
+        """Return a chunk's bytes, by its number from 1; the awaitable raises `PayloadDamaged`."""
+        return self._payloads.load(self._broker.state.payloads.chunks(queue)[number - 1])
 
-    def payload_behind(self, entry: QueueEntry) -> str | None:
+    def payload_queue(self, entry: QueueEntry) -> str | None:
         """Return the queue of the payload that a batch announces, or None."""
         batch = entry.batch
         payloads = self._broker.state.payloads
-        if not payloads.found or not payloads.announces(batch.sender, batch.id):
+        if not payloads.found or not payloads.is_manifest(batch.sender, batch.id):
             return None
         return queue_of(batch.sender, payload_of_manifest(batch.id))
 
-    def is_announced(self, queue: str) -> bool:
+    def has_manifest(self, queue: str) -> bool:
         """Whether any message that announces a payload is still here."""
-        return self._broker.state.payloads.is_announced(queue)
+        return self._broker.state.payloads.has_manifest(queue)
 
     def remove_payload(self, queue: str) -> None:
         """Remove a payload that the other engine has."""

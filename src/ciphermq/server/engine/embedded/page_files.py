@@ -21,7 +21,7 @@ from zlib import crc32
 
 from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import Unavailable
-from ciphermq.server.broker.queues import PageRef
+from ciphermq.server.broker.page_format import PageRef
 from ciphermq.server.engine.embedded.compaction import Segments
 from ciphermq.server.engine.embedded.payload_cache import segment_of
 from ciphermq.server.journal import Files

@@ -16,7 +16,7 @@ from typing import Final
 from ciphermq._common import limits
 from ciphermq.errors import PayloadDamaged, SegmentDropped, Unavailable
 from ciphermq.server.broker.queues import StoredBatch
-from ciphermq.server.engine.dispatch import Callback
+from ciphermq.server.engine.delivery_queue import Callback
 from ciphermq.server.engine.interface import Sealed
 from ciphermq.server.journal import Journal, Location
 
@@ -31,7 +31,7 @@ _OVERHEAD: Final = 200
 
 _TRANSIENT: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.EAGAIN})
 """Errors of a machine that is briefly short of resources; they don't mean a damaged payload."""
-_TRANSIENT_TRIES: Final = 100
+_TRANSIENT_ATTEMPTS: Final = 100
 _TRANSIENT_PAUSE: Final = 0.1
 
 _Read = bytes | PayloadDamaged | SegmentDropped
@@ -145,13 +145,13 @@ class PayloadCache:
             for place, (batch, _) in zip(places, job, strict=True)
         ]
         if self._closed:
-            self._give_up(job)
+            self._cancel_job(job)
             return
         running = self._loop.run_in_executor(self._executor, self._read_all, locations)
 
         def done(future: asyncio.Future[list[_Read]]) -> None:
             if future.cancelled():
-                self._give_up(job)
+                self._cancel_job(job)
             else:
                 self._end_job(job, places, future.result())
 
@@ -182,7 +182,7 @@ class PayloadCache:
         return list(together or map(self._read, run))
 
     def _read(self, location: Location) -> _Read:
-        for _ in range(_TRANSIENT_TRIES):
+        for _ in range(_TRANSIENT_ATTEMPTS):
             try:
                 return self._journal.read(location)
             except SegmentDropped as error:
@@ -208,7 +208,7 @@ class PayloadCache:
             else:
                 callback(PayloadDamaged(f"{result}, but this batch was not"))
 
-    def _give_up(self, job: list[tuple[StoredBatch, Callback]]) -> None:
+    def _cancel_job(self, job: list[tuple[StoredBatch, Callback]]) -> None:
         for _, callback in job:
             callback(Unavailable("the broker is stopping: nothing is read any more"))
 
