@@ -48,7 +48,7 @@ test-fips: ## FIPS 140 mode, on an OpenSSL from conda-forge that is in it
 	  tests/client/test_{sending,inbox,outbox,reconnecting,replies}.py -k "not cluster" $(ARGS)
 
 faults: $(VENV)/.dev services ## random kills, cuts, full disks and restarts in a cluster (ARGS='--faults 200')
-	@PYTHONPATH=tests $(BIN)/python -m cluster_faults $(ARGS)
+	@PYTHONPATH=tests $(BIN)/python -m cluster.faults $(ARGS)
 
 services: ## what tests start for themselves: PostgreSQL, PgBouncer, RabbitMQ, NATS, HAProxy, SoftHSM, Chromium, Prometheus
 	@tests/services

@@ -101,7 +101,7 @@ async def test_a_slow_leader_makes_no_queue_look_empty_or_unused(
         await first.declare_queue(QueueSpec(name))
     await send(first, sent)
     await consume(first, "used")
-    await eventually(lambda: first._consumers_here("used") == 1)
+    await eventually(lambda: first._manager.consumers_here("used") == 1)
 
     for name, condition in ("full", "if_empty"), ("used", "if_unused"):
         async with slow_leader(vhost, name):
@@ -230,7 +230,7 @@ async def test_reply_queues_of_a_stopped_server_are_pruned_unless_they_are_used(
             await stopped.declare_queue(QueueSpec(name))
         await send(stopped, batch(unused))
     await consume(first, used)
-    await eventually(lambda: first._consumers_here(used) == 1)
+    await eventually(lambda: first._manager.consumers_here(used) == 1)
     await second._topology.learn()
     await second._declarations.stop()
     second._declarations._counts.clear()  # as after a count that a slow leader has missed
@@ -245,7 +245,7 @@ async def test_reply_queues_of_a_stopped_server_are_pruned_unless_they_are_used(
 async def test_a_slow_leader_hides_no_server_from_a_move(
     first: RabbitEngine, vhost: Vhost, topology: PostgresTopology
 ) -> None:
-    await eventually(lambda: first._consumers_here(EXPIRED) == 1)
+    await eventually(lambda: first._manager.consumers_here(EXPIRED) == 1)
     cluster = ClusterQueues(options(vhost), topology)
     await cluster.start()
     try:
@@ -272,7 +272,7 @@ async def test_a_queue_is_empty_after_a_rejection_whose_dead_letter_was_slow(
     monkeypatch.setattr(first._topology, "declare_dead", declare_late)
     moved = first.nack(owner, got.tag, None, requeue=False)
     (reader,) = first._readers.of("q")
-    has_left = await first._give_back(reader)
+    has_left = await first._manager.requeue_and_close(reader)
     may_go_on.set()
     await moved
     assert not has_left

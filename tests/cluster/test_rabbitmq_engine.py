@@ -18,6 +18,7 @@ from ciphermq.cluster.engine import (
     connections,
     delays,
     messages,
+    pool,
     publisher,
 )
 from ciphermq.cluster.engine.connections import end_tasks
@@ -633,7 +634,7 @@ async def test_what_waits_long_comes_again_in_its_time(
         await found.nack(consumer, consumer.got[0].tag, None, requeue=True, delay_ms=1500)
         (reader,) = found._readers.of("q")
         (before,) = reader.queue.parked
-        await found._return_ready(reader)
+        await found._manager.requeue_ready(reader)
         await until(lambda: len(reader.queue.parked) == 1, "it again, put off as before")
         (after,) = reader.queue.parked
         assert after is not before
@@ -657,7 +658,7 @@ async def test_times_may_be_longer_than_those_of_rabbitmq(
 async def test_many_clients_have_several_connections(
     vhost: Vhost, topology: PostgresTopology, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(connections, "MOST_CHANNELS", 2)
+    monkeypatch.setattr(pool, "MAX_CHANNELS", 2)
     async with engine(vhost, topology) as found:
         await found.declare_queue(QueueSpec("q"))
         consumers = [(await consume(found, client=f"client {n}", credit=1))[1] for n in range(5)]

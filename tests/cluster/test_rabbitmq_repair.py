@@ -104,7 +104,7 @@ async def test_a_consumer_goes_on_and_a_delayed_batch_and_a_dead_letter_arrive(
     for name in "q", "dead.q", "later":
         await first.declare_queue(QueueSpec(name))
     _, consumer = await consume(first)
-    await eventually(lambda: first._consumers_here("q") == 1)
+    await eventually(lambda: first._manager.consumers_here("q") == 1)
     for name in "q", "dead.q", "later":
         await operator.queue_delete(name)
 

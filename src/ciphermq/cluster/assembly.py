@@ -50,8 +50,10 @@ class ClusterAssembly:
         """Build the configured engine, and the move to it if `note` has one under way."""
         section = settings.engine
         pending = note if note and note.under_way and note.target == section.kind else None
+        move = None
         if section.kind == "embedded":
-            move = pending and _move_to_journal(settings, pending, catalog, embedded)
+            if pending is not None:
+                move = _move_to_journal(settings, pending, catalog, embedded)
             return EngineParts(embedded, move=move)
 
         options = cluster_options(section)
@@ -61,8 +63,11 @@ class ClusterAssembly:
 
         may_return = pending is not None or (note is not None and note.has_moved_back)
         engine = RabbitEngine(options, _topology(catalog), limits=limits, may_return=may_return)
-        monitor = RabbitMonitor(engine.backlog, configured_api(section), lambda: catalog.identity)
-        move = pending and _move_to_cluster(settings, pending, catalog, embedded, engine)
+        monitor = RabbitMonitor(
+            engine.backlog, engine.stats, configured_api(section), lambda: catalog.identity
+        )
+        if pending is not None:
+            move = _move_to_cluster(settings, pending, catalog, embedded, engine)
         return EngineParts(engine, monitor, move)
 
     def crl_sharing(self, catalog: PostgresCatalog) -> MakeCrlSharing:

@@ -477,7 +477,7 @@ class Server:
         faults = [*tls_state.warnings(now_ms), *self.web.client_certificates.warnings()]
         if self._cluster is not None:
             faults += self._cluster.warnings()
-        faults += store_warnings(engine, self._catalog.stats())
+        faults += store_warnings(self._catalog.stats())
         warnings: dict[str, int | float | str] = {
             str(number): each for number, each in enumerate(faults, 1)
         }

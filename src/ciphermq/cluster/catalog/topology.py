@@ -13,10 +13,9 @@ from typing import Any, Final, NamedTuple, TypeVar
 import asyncpg
 import msgspec
 
-from ciphermq.cluster.catalog import payloads
+from ciphermq.cluster.catalog import payloads, v1_published
 from ciphermq.cluster.catalog.payloads import PostgresPayloads
 from ciphermq.cluster.catalog.topology_locks import TopologyLocks
-from ciphermq.cluster.catalog import v1_published
 from ciphermq.cluster.catalog.v1_published import PostgresV1Published
 from ciphermq.errors import CatalogError, NotFound
 from ciphermq.protocol.topology import Binding, ExchangeSpec, QueueSpec

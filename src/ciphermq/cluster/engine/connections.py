@@ -25,13 +25,9 @@ _CONNECT_TIMEOUT: Final = 10.0
 _HEAD_START: Final = 1.0
 """Seconds that a node has to answer before the next one is tried, too."""
 _CLOSE_TIMEOUT: Final = 5.0
-MOST_CHANNELS: Final = 1000
-"""Channels of readers on one connection. Those that are just closing count for RabbitMQ, too."""
 _CANCEL_AGAIN: Final = 0.2
 _PAUSE: Final = 0.2
 """Seconds between two rounds through all nodes."""
-_AVOIDED: Final = 600.0
-"""Seconds for which readers avoid a node that did not deliver."""
 _NONE: Final[Mapping[HostPort, float]] = {}
 
 FAILURES: Final = (AMQPError, OSError, RuntimeError, TimeoutError)
@@ -271,48 +267,3 @@ class ClusterConnection:
             case _:
                 secret = options.password
                 return (said.replace(secret, "(hidden)") if secret else said) or repr(error)
-
-
-class ConnectionPool:
-    """As many connections as readers of queues need.
-
-    RabbitMQ allows 2047 channels on a connection unless its `channel_max` says otherwise, and ends
-    the connection that opens one more.
-    """
-
-    def __init__(self, options: ClusterOptions, purpose: str) -> None:
-        self._options = options
-        self._purpose = purpose
-        self._users: dict[ClusterConnection, int] = {}
-        self._avoided: dict[HostPort, float] = {}
-
-    def __len__(self) -> int:
-        return len(self._users)
-
-    def take(self) -> ClusterConnection:
-        """Return a connection that has room for one more channel."""
-        now = asyncio.get_running_loop().time()
-        allowed = [max(1, each.channel_max // 2) for each in self._users if each.channel_max]
-        most = min([MOST_CHANNELS, *allowed])
-        room = (
-            each
-            for each, users in self._users.items()
-            if users < most and self._avoided.get(each.node, 0) <= now
-        )
-        connection = next(room, None) or ClusterConnection(
-            self._options, self._purpose, avoided=self._avoided
-        )
-        self._users[connection] = self._users.get(connection, 0) + 1
-        return connection
-
-    def avoid(self, node: HostPort) -> None:
-        """Take connections to other nodes for a while."""
-        self._avoided[node] = asyncio.get_running_loop().time() + _AVOIDED
-
-    def give_back(self, connection: ClusterConnection) -> None:
-        """Note that a channel is not needed any more."""
-        self._users[connection] -= 1
-
-    async def close(self) -> None:
-        """Close all connections for good."""
-        await asyncio.gather(*(connection.close() for connection in self._users))

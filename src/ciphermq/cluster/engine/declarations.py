@@ -11,7 +11,6 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 from aiormq import Channel
-from aiormq.abc import DeliveredMessage
 from aiormq.exceptions import (
     ChannelAccessRefused,
     ChannelLockedResource,
@@ -25,10 +24,8 @@ from ciphermq.cluster.engine.connections import (
     close_channel,
     end_tasks,
 )
-from ciphermq.cluster.engine.messages import foreign_properties
 from ciphermq.cluster.engine.names import RESERVED
 from ciphermq.cluster.engine.probe import ExactCounts, QueueProbe
-from ciphermq.cluster.engine.publisher import ConfirmedPublisher
 from ciphermq.errors import (
     BadRequest,
     NotFound,
@@ -335,20 +332,3 @@ class Declarations:
         """Stop counting."""
         if self._counter is not None:
             await end_tasks(self._counter)
-
-
-class ForeignMessages:
-    """Keeps messages that no server has published in a queue of their own, where they harm
-    nothing."""
-
-    def __init__(self, declarations: Declarations, publisher: ConfirmedPublisher) -> None:
-        self._declarations = declarations
-        self._publisher = publisher
-        self._kept = 0
-
-    async def keep(self, message: DeliveredMessage) -> None:
-        """Store a message there. Raises `Unavailable`."""
-        await self._declarations.queue(QueueSpec(FOREIGN))
-        self._kept += 1
-        properties = foreign_properties(message.header.properties, f"foreign.{self._kept}")
-        await self._publisher.publish(message.body, properties, exchange="", key=FOREIGN)

@@ -20,6 +20,7 @@ from aiormq.abc import DeliveredMessage
 from ciphermq._common.telemetry import get_logger
 from ciphermq.cluster.catalog.topology_locks import TopologyLocks
 from ciphermq.cluster.engine import messages
+from ciphermq.cluster.engine.catalog_errors import available
 from ciphermq.cluster.engine.connections import FAILURES
 from ciphermq.cluster.engine.declarations import Declarations
 from ciphermq.cluster.engine.deliveries.returns import Returns
@@ -29,7 +30,7 @@ from ciphermq.cluster.engine.publisher import ConfirmedPublisher
 from ciphermq.cluster.engine.reader import QueueReaders
 from ciphermq.cluster.engine.repair import TopologyRepair
 from ciphermq.cluster.engine.tasks import EngineTasks
-from ciphermq.cluster.engine.topology import ClusterTopology, available
+from ciphermq.cluster.engine.topology import ClusterTopology
 from ciphermq.errors import NotFound, PreconditionFailed, QueueFull, Refused, Unavailable
 from ciphermq.protocol.topology import QueueSpec
 from ciphermq.server.broker.queues import Queue

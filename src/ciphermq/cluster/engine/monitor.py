@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
-from typing import Final
+from collections.abc import Callable, Mapping
+from typing import Any, Final
 
 from ciphermq._common import limits
 from ciphermq._common.http.metrics import Values
@@ -31,9 +31,17 @@ class RabbitMonitor:
     """Implements `ciphermq.server.cluster_parts.ClusterMonitor`."""
 
     def __init__(
-        self, backlog: Backlog, api: ManagementApi | None, catalog_identity: Callable[[], str]
+        self,
+        backlog: Backlog,
+        stats: Callable[[], Mapping[str, Any]],
+        api: ManagementApi | None,
+        catalog_identity: Callable[[], str],
     ) -> None:
-        """`api`: None without access. `catalog_identity` is called once the catalog is started."""
+        """`stats` returns the engine's. `api` is None without access to the management API.
+
+        `catalog_identity` is called once the catalog is started.
+        """
+        self._stats = stats
         self._backlog = backlog
         self._api = api
         self._catalog_identity = catalog_identity
@@ -53,9 +61,9 @@ class RabbitMonitor:
         return self._backlog.batches(queue)
 
     def warnings(self) -> list[str]:
-        """Return a sentence for each harmful key, and one if the policies can't be read."""
+        """Return a sentence for each harmful or unreadable policy, and each fault of the engine."""
         failure = [] if self._failure is None else [f"{POLICIES_UNREADABLE}: {self._failure}"]
-        return [*map(str, self._hazards), *failure]
+        return [*map(str, self._hazards), *failure, *_engine_warnings(self._stats())]
 
     def metrics(self) -> dict[str, Values]:
         """Return the metrics of policies; none without access, or before the first check ends."""
@@ -105,3 +113,23 @@ class RabbitMonitor:
             self._logged[key] = before[key]
         if before and not self._logged:
             _log.info("RabbitMQ has no harmful policy any more")
+
+
+def _engine_warnings(engine: Mapping[str, Any]) -> list[str]:
+    """Return a sentence for each fault that the engine's stats show."""
+    found = []
+    if count := engine.get("queues_recreated"):
+        found.append(
+            f"Queues that were gone from RabbitMQ and have lost their messages: {count}. "
+            "The log names them"
+        )
+    if count := engine.get("repairs_refused"):
+        found.append(
+            f"Missing queues or exchanges that RabbitMQ refuses to declare again: {count}. "
+            "The log has their names and the reason"
+        )
+    if engine.get("notices_refused"):
+        found.append(
+            "This server gets no notices of what other servers change: the log has the reason"
+        )
+    return found

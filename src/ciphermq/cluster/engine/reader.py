@@ -155,6 +155,8 @@ class QueueReader:
         """Whether RabbitMQ's `consumer_timeout` is why the last channel was lost."""
         self.parked = 0
         """Deliveries of batches that another reader keeps after such a timeout."""
+        self.holds_unreadable = False
+        """Whether it has got a message whose extension is not installed."""
         self.checking: asyncio.Event | None = None
         """Is set when it is known whether the last deliveries are such; None: it is known."""
 

@@ -18,9 +18,10 @@ from typing import Any, Final, TypeVar
 
 from ciphermq._common.telemetry import get_logger
 from ciphermq.cluster.catalog.topology import PostgresTopology
+from ciphermq.cluster.engine.catalog_errors import available
 from ciphermq.cluster.engine.declarations import Declarations
 from ciphermq.cluster.engine.tasks import EngineTasks
-from ciphermq.cluster.engine.topology import ClusterTopology, available
+from ciphermq.cluster.engine.topology import ClusterTopology
 from ciphermq.errors import NotFound, Refused, Unavailable
 from ciphermq.protocol.topology import Binding, ExchangeSpec, QueueSpec
 from ciphermq.server.broker import Broker

@@ -4,12 +4,17 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
+from ciphermq._common.telemetry import get_logger
 from ciphermq.cluster.engine.connections import end_tasks
-from ciphermq.cluster.engine.topology import until_done
+from ciphermq.errors import Unavailable
 
 T = TypeVar("T")
+
+_RETRY_DELAY: Final = 1.0
+
+_log = get_logger("engine")
 
 
 class EngineTasks:
@@ -20,6 +25,11 @@ class EngineTasks:
         self._cancelled: set[asyncio.Task[Any]] = set()
         self.running = False
         """Whether the engine runs, and what fails is tried again."""
+
+    def require_running(self) -> None:
+        """Raise `Unavailable` unless the engine runs."""
+        if not self.running:
+            raise Unavailable("the broker is stopping")
 
     def start(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Start something that the engine's end cancels."""
@@ -35,9 +45,19 @@ class EngineTasks:
         task.add_done_callback(self._awaited.discard)
         return task
 
-    def until_done(self, work: Callable[[], Awaitable[Any]]) -> Coroutine[Any, Any, Any]:
-        """Repeat `work` until RabbitMQ and the catalog let it succeed, or the engine stops."""
-        return until_done(work, lambda: self.running)
+    async def until_done(self, work: Callable[[], Awaitable[T]]) -> T:
+        """Retry `work` until RabbitMQ and the catalog let it succeed, or the engine stops."""
+        logged = False
+        while True:
+            try:
+                return await work()
+            except Unavailable as error:
+                if not self.running:
+                    raise
+                if not logged:  # once: it can take hours
+                    _log.warning("waits for the cluster", reason=str(error))
+                    logged = True
+                await asyncio.sleep(_RETRY_DELAY)
 
     async def finish(self) -> None:
         """Wait for the tasks that `track` has started."""

@@ -8,15 +8,12 @@ made in RabbitMQ and PostgreSQL, then here, and then the other servers are told.
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from functools import lru_cache, partial
+from functools import partial
 from typing import Any, Final, Protocol, TypeVar
 
-from asyncpg import DiskFullError
-
-from ciphermq._common.telemetry import get_logger
 from ciphermq.cluster.catalog.topology import PostgresTopology
+from ciphermq.cluster.engine.catalog_errors import available
 from ciphermq.cluster.engine.declarations import Declarations
 from ciphermq.cluster.engine.names import (
     BUILT_IN,
@@ -31,8 +28,6 @@ from ciphermq.cluster.engine.notices import (
 )
 from ciphermq.cluster.engine.updated_limits import check_update
 from ciphermq.errors import (
-    CatalogError,
-    NoSpace,
     NotFound,
     PreconditionFailed,
     Refused,
@@ -47,17 +42,11 @@ from ciphermq.server.broker import Broker
 from ciphermq.server.broker.queues import Queue
 from ciphermq.server.broker.topology import updated_spec
 
-_log = get_logger("engine")
-
-T = TypeVar("T")
 Spec = TypeVar("Spec", QueueSpec, ExchangeSpec)
 
 _AT_ONCE: Final = 16
 """Queues that are declared at the same time: each waits for the disks of RabbitMQ's nodes."""
 
-_PAUSE: Final = 1.0
-_SILENT: Final = 10.0
-"""Seconds in which the same failure of the database is logged once."""
 _TOGETHER: Final = 0.01
 """Seconds in which several notices lead to one look at everything."""
 
@@ -411,41 +400,6 @@ def _passes(check: Callable[[Spec], object], spec: Spec) -> bool:
 def _is_update(before: QueueSpec, spec: QueueSpec) -> bool:
     """Whether these are other settings of the same queue, and not those of a new one."""
     return spec != before and spec.declared == (before.declared or before)
-
-
-async def until_done(work: Callable[[], Awaitable[T]], goes_on: Callable[[], bool]) -> T:
-    """Repeat `work` until RabbitMQ and the catalog let it succeed, while `goes_on` is true."""
-    logged = False
-    while True:
-        try:
-            return await work()
-        except Unavailable as error:
-            if not goes_on():
-                raise
-            if not logged:  # once: it can take hours
-                _log.warning("waits for the cluster", reason=str(error))
-                logged = True
-            await asyncio.sleep(_PAUSE)
-
-
-async def available(work: Awaitable[T]) -> T:
-    """Return the catalog's answer. Without one, raise `Unavailable`: clients try again then."""
-    try:
-        return await work
-    except CatalogError as error:
-        # Clients must not learn the database's address and user name.
-        _tell(str(error), time.monotonic() // _SILENT)
-        if isinstance(error.__cause__, DiskFullError):
-            raise NoSpace("the disk of the broker's database is full") from error
-        raise Unavailable(
-            "the broker can't use its database for this; its log has the reason"
-        ) from error
-
-
-@lru_cache(maxsize=1)
-def _tell(reason: str, _when: float) -> None:
-    """Log why the database can't be used, once in a while."""
-    _log.error("the database can't be used", reason=reason)
 
 
 async def _all(works: Iterable[Awaitable[None]]) -> None:

@@ -15,7 +15,7 @@ from typing import Final
 
 from ciphermq._common.telemetry import get_logger
 from ciphermq.cluster.catalog.payloads import PayloadState, PostgresPayloads
-from ciphermq.cluster.engine.topology import available
+from ciphermq.cluster.engine.catalog_errors import available
 from ciphermq.errors import PayloadDamaged, PreconditionFailed
 from ciphermq.protocol import payload as naming
 from ciphermq.protocol.envelope import read_header

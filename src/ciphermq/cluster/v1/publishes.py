@@ -13,9 +13,9 @@ from hashlib import sha256
 from typing import Final
 
 from ciphermq._common.telemetry import get_logger
-from ciphermq.cluster.engine.publisher import ConfirmedPublisher
-from ciphermq.cluster.payloads.turns import PublishTurns, done
 from ciphermq.cluster.catalog.v1_published import PostgresV1Published, V1Key, V1Mark
+from ciphermq.cluster.engine.publisher import ConfirmedPublisher
+from ciphermq.cluster.payloads.sequencer import PublishTurns, done
 from ciphermq.errors import CatalogError, ConflictingDuplicate
 from ciphermq.server.engine.interface import Published, PublishRequest, Sealed
 

@@ -115,7 +115,7 @@ class BrokerPage:
         warnings += [f"{each[0].upper()}{each[1:]}." for each in expiring]
         if self._cluster is not None:
             warnings += [f"{each}." for each in self._cluster.warnings()]
-        faults = store_warnings(self._context.engine.stats(), self._context.catalog.stats())
+        faults = store_warnings(self._context.catalog.stats())
         warnings += [f"{each}." for each in faults]
         if disk is not None and not disk.full and disk.free < disk.size * _LITTLE:
             warnings.append(f"{disk.free / disk.size:.0%} of the journal's disk is free.")

@@ -12,18 +12,20 @@ from aiormq.abc import DeliveredMessage
 from ciphermq._common.telemetry import get_logger
 from ciphermq.cluster.engine import messages
 from ciphermq.cluster.engine.connections import FAILURES
-from ciphermq.cluster.engine.declarations import DUE, EXPIRED, ForeignMessages
+from ciphermq.cluster.engine.declarations import DUE, EXPIRED
 from ciphermq.cluster.engine.delays import DelayedBatches
 from ciphermq.cluster.engine.deliveries.delivered import DeliveredBatches, Origin
 from ciphermq.cluster.engine.deliveries.timeouts import ConsumerTimeouts
 from ciphermq.cluster.engine.messages import BatchState
 from ciphermq.cluster.engine.order import ArrivalOrder
 from ciphermq.cluster.engine.reader import QueueReader
+from ciphermq.cluster.engine.set_aside import ForeignMessages
 from ciphermq.cluster.engine.tasks import EngineTasks
 from ciphermq.cluster.engine.topology import ClusterTopology
-from ciphermq.errors import NotFound, Refused
+from ciphermq.errors import NotFound, NotInstalled, Refused
 from ciphermq.protocol import bitmap
 from ciphermq.server.broker import Broker
+from ciphermq.server.broker.message_kinds import foreign_kind, is_foreign
 from ciphermq.server.broker.queues import Queue, QueueEntry
 
 _HELD: Final = 2.0
@@ -160,6 +162,8 @@ class DeliveryIntake:
             self._enqueue(reader, message, state)
 
     def _enqueue(self, reader: QueueReader, message: DeliveredMessage, state: BatchState) -> None:
+        if not _can_serve(reader, state):
+            return
         entry = self._place(reader, message, state, reader.queue)
         if entry.batch.count == 1 and self._is_repeat(entry):
             self.remove(entry)
@@ -228,6 +232,8 @@ class DeliveryIntake:
             return
         if not (admitted or self.timeouts.admit(reader, message, state, name)):
             return
+        if not _can_serve(reader, state):
+            return
         entry = self._place(reader, message, state, source)
         self._broker.dead_letters.dead_letter(entry, entry.live, "expired", "", self._clock())
 
@@ -268,3 +274,20 @@ class DeliveryIntake:
             lambda: self._delayed.send_on(message_id, message.body, state, names)
         )
         reader.ack_message(message)
+
+
+def _can_serve(reader: QueueReader, state: BatchState) -> bool:
+    """Whether the extension for a message is installed.
+
+    Otherwise the message stays unacknowledged, and RabbitMQ requeues it when the reader closes.
+    """
+    if state.messages > 1 or not is_foreign(bytes.fromhex(state.id)):
+        return True
+    try:
+        foreign_kind()
+    except NotInstalled as error:
+        if not reader.holds_unreadable:
+            _log.error("a message stays in RabbitMQ", queue=reader.name, reason=str(error))
+        reader.holds_unreadable = True
+        return False
+    return True

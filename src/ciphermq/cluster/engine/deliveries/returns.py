@@ -28,7 +28,7 @@ from ciphermq.cluster.engine.publisher import ConfirmedPublisher
 from ciphermq.cluster.engine.reader import QueueReader, ready_entries
 from ciphermq.cluster.engine.tasks import EngineTasks
 from ciphermq.cluster.engine.topology import ClusterTopology
-from ciphermq.cluster.payloads.announced import AnnouncedPayloads
+from ciphermq.cluster.payloads.delivery import AnnouncedPayloads
 from ciphermq.errors import NotFound, QueueFull, Refused, Unavailable, Unroutable
 from ciphermq.server.broker import Broker
 from ciphermq.server.broker.merging import merge_siblings

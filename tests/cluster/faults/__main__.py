@@ -13,10 +13,10 @@ import time
 from pathlib import Path
 from types import FrameType
 
-from cluster_faults import isolation
-from cluster_faults.kinds import KINDS
-from cluster_faults.run import Result, run
-from cluster_faults.stage import StageOptions
+from cluster.faults import isolation
+from cluster.faults.kinds import KINDS
+from cluster.faults.run import Result, run
+from cluster.faults.stage import StageOptions
 
 
 def _arguments() -> argparse.Namespace:
@@ -124,7 +124,7 @@ def main() -> None:
     """Run, and print what came of it."""
     options = _arguments()
     if any(KINDS[name].isolated for name in options.kinds):
-        why = isolation.isolate("cluster_faults", [*sys.argv[1:], "--seed", str(options.seed)])
+        why = isolation.isolate("cluster.faults", [*sys.argv[1:], "--seed", str(options.seed)])
         if why:
             _say(f"without faults of networks and disks: {why}")
             options.kinds = [name for name in options.kinds if not KINDS[name].isolated]

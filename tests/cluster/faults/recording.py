@@ -17,7 +17,7 @@ from ciphermq.cluster.engine import messages
 from ciphermq.cluster.engine.deliveries.delivered import DeliveredBatches
 from ciphermq.cluster.engine.node_connection import NodeConnection
 from ciphermq.cluster.engine.reader import QueueReader
-from cluster_faults.steps import Step
+from cluster.faults.steps import Step
 
 
 def _record(batch: str, what: str) -> None:

@@ -20,8 +20,8 @@ from ciphermq.cluster.demo.cluster import NODES, SERVERS, LocalCluster, server_n
 from ciphermq.cluster.demo.traffic import Traffic
 from ciphermq.errors import Unfinished, WaitTimeout
 from ciphermq.testing.rabbitmq import RabbitNode
-from cluster_faults.disks import SmallDisk
-from cluster_faults.network import PrivateNetwork
+from cluster.faults.disks import SmallDisk
+from cluster.faults.network import PrivateNetwork
 
 MB: Final = 1_000_000
 DISK: Final = 300 * MB
@@ -78,7 +78,7 @@ class Stage:
             clients=[name for *names, _ in _PAIRS for name in names],
             places=self.network.places if self.network else None,
             settings={**_SETTINGS, "cluster_partition_handling": options.partitions},
-            server_module="cluster_faults.recording",
+            server_module="cluster.faults.recording",
             prefix=next(iter(prefixes), None),
         )
         # A new node of another version may not join: it begins with other feature flags.

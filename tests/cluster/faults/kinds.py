@@ -16,8 +16,8 @@ import aiormq
 from aiormq.abc import DeliveredMessage
 
 from ciphermq.cluster.demo.cluster import NODES, RECEIVER, SERVERS, server_name
-from cluster_faults.network import PrivateNetwork
-from cluster_faults.stage import DISK_ALARM, Stage
+from cluster.faults.network import PrivateNetwork
+from cluster.faults.stage import DISK_ALARM, Stage
 
 Fault = Callable[[Stage, random.Random], AbstractContextManager[str]]
 

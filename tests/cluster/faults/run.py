@@ -12,9 +12,9 @@ from typing import Any
 import msgspec
 
 from ciphermq.cluster.demo.traffic import Traffic
-from cluster_faults.inquiry import describe, inquire
-from cluster_faults.kinds import KINDS
-from cluster_faults.stage import NoRecovery, Stage, StageOptions
+from cluster.faults.inquiry import describe, inquire
+from cluster.faults.kinds import KINDS
+from cluster.faults.stage import NoRecovery, Stage, StageOptions
 
 
 class KindResult(msgspec.Struct):

@@ -12,7 +12,8 @@ import asyncio
 from typing import Final
 
 from ciphermq._common.telemetry import get_logger
-from ciphermq.cluster.engine.connections import FAILURES, ConnectionPool
+from ciphermq.cluster.engine.connections import FAILURES
+from ciphermq.cluster.engine.pool import ConnectionPool
 from ciphermq.cluster.engine.reader import QueueReader, QueueReaders
 from ciphermq.errors import Refused
 from ciphermq.transport.address import format_address

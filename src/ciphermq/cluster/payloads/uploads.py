@@ -8,11 +8,12 @@ from typing import Final
 
 from ciphermq.cluster.catalog.payloads import PayloadState, SharedPayload
 from ciphermq.cluster.catalog.topology import PostgresTopology
+from ciphermq.cluster.engine.catalog_errors import available
+from ciphermq.cluster.engine.ingress import ClientPublishes
 from ciphermq.cluster.engine.publisher import ConfirmedPublisher
-from ciphermq.cluster.engine.publishes import ClientPublishes
-from ciphermq.cluster.engine.topology import ClusterTopology, available
-from ciphermq.cluster.payloads.turns import PublishTurns, done
-from ciphermq.cluster.v1.publishes import V1Publishes
+from ciphermq.cluster.engine.topology import ClusterTopology
+from ciphermq.cluster.engine.v1_support import V1Support
+from ciphermq.cluster.payloads.sequencer import PublishTurns, done
 from ciphermq.errors import (
     BadRequest,
     ConflictingDuplicate,
@@ -42,19 +43,14 @@ class PayloadPublishes:
         broker: Broker,
         topology: ClusterTopology,
         publishes: ClientPublishes,
+        v1: V1Support,
         publisher: ConfirmedPublisher,
         clock: BrokerClock,
         on_delete: Callable[[], None],
     ) -> None:
         """`on_delete` is called when there are pieces that nobody needs."""
         self._store = shared.payloads
-        self._v1 = V1Publishes(
-            shared.v1_published,
-            publishes.publish,
-            publisher,
-            clock.retention,
-            broker.state.bounds.dedup_window_ms,
-        )
+        self._v1 = v1
         self._broker = broker
         self._topology = topology
         self._publishes = publishes

@@ -15,8 +15,8 @@ from ciphermq.cluster.demo.traffic import Traffic
 from ciphermq.cluster.engine.messages import HEADER
 from ciphermq.errors import Unfinished
 from ciphermq.protocol.ids import batch_of
-from cluster_faults.stage import Stage
-from cluster_faults.steps import read_steps
+from cluster.faults.stage import Stage
+from cluster.faults.steps import read_steps
 
 _MOST_READ: Final = 1000
 """Batches that are looked at in each queue."""

@@ -12,18 +12,18 @@ from typing import Any
 
 import pytest
 
-from cluster_faults.kinds import KINDS
-from cluster_faults.run import KindResult, Result, plan
-from cluster_faults.steps import Step, read_steps
+from cluster.faults.kinds import KINDS
+from cluster.faults.run import KindResult, Result, plan
+from cluster.faults.steps import Step, read_steps
 from support.postgres import required_binaries
 from support.rabbitmq import require_rabbitmq
 
-TESTS = Path(__file__).parent.parent
+TESTS = Path(__file__).parents[1]
 
 
 def run(*words: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        [sys.executable, "-m", "cluster_faults", *words],
+        [sys.executable, "-m", "cluster.faults", *words],
         env={**os.environ, "PYTHONPATH": str(TESTS)},
         capture_output=True,
         text=True,

@@ -9,9 +9,9 @@ from typing import Any, Final
 
 from ciphermq._common.telemetry import get_logger
 from ciphermq.cluster.catalog.payloads import PayloadState, PostgresPayloads
+from ciphermq.cluster.engine.catalog_errors import available
 from ciphermq.cluster.engine.deliveries.delivered import DeliveredBatches, Origin
 from ciphermq.cluster.engine.messages import BatchState
-from ciphermq.cluster.engine.topology import available
 from ciphermq.errors import NoSpace, Refused, Unavailable
 from ciphermq.protocol import payload as naming
 from ciphermq.server.broker import Broker

@@ -1,0 +1,133 @@
+"""Deletes, purges, peeks into and redrives a queue.
+
+A queue's batches are partly in RabbitMQ and partly with this server's readers, so each operation
+has to cover both.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+from ciphermq._common.limits import MAX_PEEK
+from ciphermq.cluster.engine.backlog import Backlog
+from ciphermq.cluster.engine.browser import QueueBrowser
+from ciphermq.cluster.engine.declarations import Declarations
+from ciphermq.cluster.engine.deletion import ConditionalDeletion
+from ciphermq.cluster.engine.deliveries.delivered import DeliveredBatches
+from ciphermq.cluster.engine.deliveries.returns import Returns
+from ciphermq.cluster.engine.reader import QueueReaders, ready_entries
+from ciphermq.cluster.engine.repair import TopologyRepair
+from ciphermq.cluster.engine.tasks import EngineTasks
+from ciphermq.cluster.engine.topology import ClusterTopology
+from ciphermq.cluster.payloads.delivery import AnnouncedPayloads
+from ciphermq.server.broker import Broker
+from ciphermq.server.broker.dead_letters import RedriveCheck
+from ciphermq.server.broker.queues import Queue
+from ciphermq.server.engine.arrivals import Arrivals
+from ciphermq.server.engine.interface import (
+    Peeked,
+)
+from ciphermq.server.engine.queue_state import peeked
+
+
+class QueueAdministration:
+    """What operators do to whole queues."""
+
+    def __init__(
+        self,
+        *,
+        broker: Broker,
+        store: DeliveredBatches,
+        topology: ClusterTopology,
+        declarations: Declarations,
+        repair: TopologyRepair,
+        readers: QueueReaders,
+        returns: Returns,
+        deletion: ConditionalDeletion,
+        browser: QueueBrowser,
+        payloads: AnnouncedPayloads,
+        arrivals: Arrivals,
+        backlog: Backlog,
+        tasks: EngineTasks,
+    ) -> None:
+        self._broker = broker
+        self._store = store
+        self._topology = topology
+        self._declarations = declarations
+        self._repair = repair
+        self._readers = readers
+        self._returns = returns
+        self._deletion = deletion
+        self._browser = browser
+        self._payloads = payloads
+        self._arrivals = arrivals
+        self._backlog = backlog
+        self._tasks = tasks
+
+    async def delete_queue(
+        self, name: str, *, if_empty: bool = False, if_unused: bool = False
+    ) -> int:
+        """Delete a queue for all servers; return how many messages were lost with it."""
+        queue = await self.with_dead_letters(name)
+        self._arrivals.require(name)
+        if if_empty or if_unused:
+            await self._repair.queue(name)
+            lost = await self._deletion.delete(queue, if_empty=if_empty, if_unused=if_unused)
+        else:
+            here = sum(reader.queue.messages for reader in self._readers.of(name))
+            lost = here + await self._topology.delete_queue(queue)
+        self._payloads.clean_soon()
+        return lost
+
+    async def purge(self, queue: str) -> int:
+        """Remove all messages that are not unacked; those in RabbitMQ count as one a batch."""
+        await self._repaired(queue)
+        self._arrivals.require(queue)
+        here = sum(self._broker.purge(reader.key) for reader in self._readers.of(queue))
+        if await self._payloads.announces(queue):
+            waiting, _ = await self._declarations.exact_counts(queue)
+            there = await self._browser.purge(queue, waiting, self._payloads.purged)
+        else:
+            there = await self._declarations.purge(queue)
+        self._backlog.emptied(queue)
+        return here + there
+
+    async def peek(self, queue: str, *, batches: int) -> list[Peeked]:
+        """Return the oldest batches: first those at this server, then those in RabbitMQ."""
+        found = await self._repaired(queue)
+        here = [
+            peeked(entry, self._store.fresh(entry.batch.seq))
+            for reader in self._readers.of(queue)
+            for entry in reader.queue.oldest(batches)
+        ]
+        left = min(batches, MAX_PEEK) - len(here)
+        return here[:batches] + (await self._browser.peek(found, left) if left > 0 else [])
+
+    async def redrive(
+        self, queue: str, *, messages: int | None = None, check: RedriveCheck | None = None
+    ) -> int:
+        """Move dead letters back to their original queues; return how many messages."""
+        found = await self._repaired(queue)
+        self._arrivals.require(queue)
+        await self._topology.learn()
+        returned = 0
+        for reader in self._readers.of(queue):
+            returned += len(ready_entries(reader.queue))
+            await self._returns.return_ready(reader)
+        waiting, _ = await self._declarations.exact_counts(queue)
+        return await self._browser.redrive(
+            found, messages, waiting=waiting, at_least=returned, check=check
+        )
+
+    async def with_dead_letters(self, name: str) -> Queue:
+        """Return a queue, once RabbitMQ has the dead letters for it that wait at this server."""
+        self._tasks.require_running()
+        queue = await self._topology.find(name)
+        await asyncio.gather(*map(asyncio.shield, self._returns.publish_waiting(queue)))
+        return queue
+
+    async def _repaired(self, name: str) -> Queue:
+        """Return a queue as `with_dead_letters` does, once it is certain that RabbitMQ has it."""
+        await self.with_dead_letters(name)
+        await self._repair.queue(name)
+        return self._broker.state.queue(name)

@@ -1,0 +1,44 @@
+"""Turns a failure of the database into an error that a client may see."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Awaitable
+from functools import lru_cache
+from typing import Final, TypeVar
+
+from asyncpg import DiskFullError
+
+from ciphermq._common.telemetry import get_logger
+from ciphermq.errors import (
+    CatalogError,
+    NoSpace,
+    Unavailable,
+)
+
+_log = get_logger("engine")
+
+T = TypeVar("T")
+
+_SILENT: Final = 10.0
+"""Seconds in which the same failure of the database is logged once."""
+
+
+async def available(work: Awaitable[T]) -> T:
+    """Return the catalog's answer. Without one, raise `Unavailable`: clients try again then."""
+    try:
+        return await work
+    except CatalogError as error:
+        # Clients must not learn the database's address and user name.
+        _tell(str(error), time.monotonic() // _SILENT)
+        if isinstance(error.__cause__, DiskFullError):
+            raise NoSpace("the disk of the broker's database is full") from error
+        raise Unavailable(
+            "the broker can't use its database for this; its log has the reason"
+        ) from error
+
+
+@lru_cache(maxsize=1)
+def _tell(reason: str, _when: float) -> None:
+    """Log why the database can't be used, once in a while."""
+    _log.error("the database can't be used", reason=reason)

@@ -1,0 +1,110 @@
+"""Applies the acks and nacks of clients, and says when RabbitMQ has their outcome."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from ciphermq.cluster.engine.deliveries.delivered import DeliveredBatches
+from ciphermq.cluster.engine.deliveries.returns import Returns
+from ciphermq.cluster.engine.reader import QueueReader, QueueReaders
+from ciphermq.errors import (
+    Refused,
+)
+from ciphermq.protocol.bitmap import Bitmap
+from ciphermq.server.broker import Broker
+from ciphermq.server.broker.queues import QueueEntry
+from ciphermq.server.engine.dispatch import Dispatch
+
+
+class Settlements:
+    """Lets the broker decide about an ack or a nack, and publishes what it moves."""
+
+    def __init__(
+        self,
+        *,
+        broker: Broker,
+        store: DeliveredBatches,
+        dispatch: Dispatch,
+        readers: QueueReaders,
+        returns: Returns,
+        clock: Callable[[], int],
+        is_shared: Callable[[QueueReader], bool],
+    ) -> None:
+        """`is_shared`: whether other clients consume a reader's queue, too."""
+        self._loop = asyncio.get_running_loop()
+        self._broker = broker
+        self._store = store
+        self._dispatch = dispatch
+        self._readers = readers
+        self._returns = returns
+        self._clock = clock
+        self._is_shared = is_shared
+
+    def ack(self, owner: object, tag: int, bits: Bitmap | None) -> Awaitable[None]:
+        """Acknowledge messages. A crash before the whole batch is settled may repeat them."""
+        outcome = self._settle(lambda: self._broker.ack(owner, tag, bits, self._clock()))
+        return self._store.v1_acks.read_after(outcome) if self._store.v1_acks else outcome
+
+    def nack(
+        self,
+        owner: object,
+        tag: int,
+        bits: Bitmap | None,
+        *,
+        requeue: bool,
+        reason: str,
+        detail: str,
+        delay_ms: int | None,
+        tried: bool,
+    ) -> Awaitable[None]:
+        """Redeliver messages later or, without `requeue`, dead-letter them with the reason."""
+        entry = self._entry(owner, tag)
+        outcome = self._settle(
+            lambda: self._broker.nack(
+                owner,
+                tag,
+                bits,
+                requeue=requeue,
+                reason=reason,
+                detail=detail,
+                delay_ms=delay_ms,
+                tried=tried,
+                now=self._clock(),
+            )
+        )
+        reader = None if entry is None else self._readers.reading_into(entry.queue)
+        if entry is None or reader is None or not requeue:
+            return outcome
+        if tried and entry.live and not entry.queue.unacked_in(entry) and self._is_shared(reader):
+            # Perhaps another client can do what this one can't.
+            return self._returns.send_back(entry, reader.name)
+        reader.adjust()
+        return outcome
+
+    def _entry(self, owner: object, tag: int) -> QueueEntry | None:
+        """Return the entry of an unsettled delivery."""
+        try:
+            held = self._broker.state.deliveries.find(owner, tag)
+        except Refused:
+            return None
+        return None if held is None else held.entry
+
+    def _settle(self, decide: Callable[[], None]) -> asyncio.Future[Any]:
+        """Let the broker decide; return a future that is done when RabbitMQ has what it moved."""
+        try:
+            decide()
+        except Refused as refusal:
+            future: asyncio.Future[Any] = self._loop.create_future()
+            future.set_exception(refusal)
+            return future
+        self._dispatch.wake()
+        moving = self._returns.publish_moved()
+        return asyncio.gather(*moving) if moving else _done(self._loop)
+
+
+def _done(loop: asyncio.AbstractEventLoop) -> asyncio.Future[Any]:
+    future: asyncio.Future[Any] = loop.create_future()
+    future.set_result(None)
+    return future

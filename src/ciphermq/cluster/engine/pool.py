@@ -1,0 +1,60 @@
+"""The connections on which readers have their channels."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+from ciphermq.cluster.engine.connections import ClusterConnection, ClusterOptions
+from ciphermq.transport.address import HostPort
+
+MAX_CHANNELS: Final = 1000
+"""Channels of readers on one connection. Those that are just closing count for RabbitMQ, too."""
+
+_AVOIDED: Final = 600.0
+"""Seconds for which readers avoid a node that did not deliver."""
+
+
+class ConnectionPool:
+    """As many connections as readers of queues need.
+
+    RabbitMQ allows 2047 channels on a connection unless its `channel_max` says otherwise, and ends
+    the connection that opens one more.
+    """
+
+    def __init__(self, options: ClusterOptions, purpose: str) -> None:
+        self._options = options
+        self._purpose = purpose
+        self._users: dict[ClusterConnection, int] = {}
+        self._avoided: dict[HostPort, float] = {}
+
+    def __len__(self) -> int:
+        return len(self._users)
+
+    def take(self) -> ClusterConnection:
+        """Return a connection that has room for one more channel."""
+        now = asyncio.get_running_loop().time()
+        allowed = [max(1, each.channel_max // 2) for each in self._users if each.channel_max]
+        most = min([MAX_CHANNELS, *allowed])
+        room = (
+            each
+            for each, users in self._users.items()
+            if users < most and self._avoided.get(each.node, 0) <= now
+        )
+        connection = next(room, None) or ClusterConnection(
+            self._options, self._purpose, avoided=self._avoided
+        )
+        self._users[connection] = self._users.get(connection, 0) + 1
+        return connection
+
+    def avoid(self, node: HostPort) -> None:
+        """Take connections to other nodes for a while."""
+        self._avoided[node] = asyncio.get_running_loop().time() + _AVOIDED
+
+    def give_back(self, connection: ClusterConnection) -> None:
+        """Note that a channel is not needed any more."""
+        self._users[connection] -= 1
+
+    async def close(self) -> None:
+        """Close all connections for good."""
+        await asyncio.gather(*(connection.close() for connection in self._users))

@@ -1,0 +1,223 @@
+"""Opens a `QueueReader` for each client of a queue, and closes it when it is not needed."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from aiormq.abc import DeliveredMessage
+
+from ciphermq.cluster.engine.backlog import Backlog
+from ciphermq.cluster.engine.connections import FAILURES
+from ciphermq.cluster.engine.declarations import DUE, EXPIRED, Declarations
+from ciphermq.cluster.engine.deliveries.delivered import DeliveredBatches
+from ciphermq.cluster.engine.deliveries.intake import DeliveryIntake
+from ciphermq.cluster.engine.deliveries.returns import Returns
+from ciphermq.cluster.engine.pool import ConnectionPool
+from ciphermq.cluster.engine.reader import QueueReader, QueueReaders
+from ciphermq.cluster.engine.repair import TopologyRepair
+from ciphermq.cluster.engine.tasks import EngineTasks
+from ciphermq.cluster.engine.topology import READER, ClusterTopology
+from ciphermq.errors import (
+    NotFound,
+    Refused,
+    Unavailable,
+)
+from ciphermq.protocol.topology import QueueSpec
+from ciphermq.server.broker import Broker
+from ciphermq.server.broker.queues import Queue
+from ciphermq.server.engine.dispatch import Dispatch
+
+OWN_READERS: Final = (EXPIRED, DUE)
+"""The queues that servers themselves consume."""
+_OWN_PREFETCH: Final = 32
+_REPAIR_PAUSE: Final = 5.0
+"""Seconds between two attempts to declare a queue of the servers that RabbitMQ refuses."""
+_STALE: Final = 600.0
+"""Seconds after which a batch that no client has is requeued."""
+
+
+class ReaderManager:
+    """The life cycle of a server's readers."""
+
+    def __init__(
+        self,
+        *,
+        readers: QueueReaders,
+        pool: ConnectionPool,
+        broker: Broker,
+        store: DeliveredBatches,
+        dispatch: Dispatch,
+        topology: ClusterTopology,
+        declarations: Declarations,
+        repair: TopologyRepair,
+        intake: DeliveryIntake,
+        returns: Returns,
+        backlog: Backlog,
+        clock: Callable[[], int],
+        tasks: EngineTasks,
+    ) -> None:
+        self._readers = readers
+        self._pool = pool
+        self._broker = broker
+        self._store = store
+        self._dispatch = dispatch
+        self._topology = topology
+        self._declarations = declarations
+        self._repair = repair
+        self._intake = intake
+        self._returns = returns
+        self._backlog = backlog
+        self._clock = clock
+        self._tasks = tasks
+
+    def start(self) -> None:
+        """Consume the servers' own queues."""
+        for name in OWN_READERS:
+            self._make_reader(Queue(0, QueueSpec(name)), name, _OWN_PREFETCH).adjust()
+
+    async def stop(self) -> None:
+        """Requeue everything that is not settled, and read nothing more."""
+        await asyncio.gather(*map(self._requeue_all, self._readers))
+
+    # --- opening ------------------------------------------------------------------------------
+
+    async def open(self, name: str, client: str) -> QueueReader:
+        """Return the client's reader of a queue, ready to read."""
+        key = f"{READER}{client}{READER}{name}"
+        repaired = False
+        while True:
+            self._tasks.require_running()
+            queue = await self._topology.find(name)
+            reader = self._readers.get(key)
+            if reader is None:
+                reader = self._make_reader(Queue(self._store.append(0, b""), queue.spec), key)
+                self._broker.state.queues[key] = reader.queue
+                reader.leave_soon()
+            try:
+                await reader.open()
+            except NotFound as error:
+                if repaired:  # the reader's node doesn't know the new queue yet
+                    raise Unavailable(f"queue {name!r} can't be read yet; try again") from error
+                repaired = await self._repair.queue(name)
+            except Unavailable:
+                if not reader.closed:  # otherwise it has just left, and a new one can be made
+                    raise
+            else:
+                return reader
+
+    def _make_reader(self, queue: Queue, key: str, prefetch: int = 0) -> QueueReader:
+        reader = QueueReader(
+            queue,
+            key,
+            self._pool.take(),
+            on_message=self._take,
+            on_lost=self._intake.lose_channel,
+            on_forgotten=self._returns.publish_forgotten,
+            on_gone=self._on_gone,
+            give_back=self.requeue_and_close,
+            is_shared=self.is_shared,
+            prefetch=prefetch,
+        )
+        self._readers.add(reader)
+        return reader
+
+    def _take(self, reader: QueueReader, message: DeliveredMessage) -> None:
+        self._backlog.taken(reader.name, message)
+        self._intake.take(reader, message)
+
+    def _on_gone(self, name: str) -> None:
+        self._tasks.start(self._read_again(name))
+
+    async def _read_again(self, name: str) -> None:
+        """Let the readers of a queue that RabbitMQ lacks go on with a new one, or end them."""
+        while True:
+            try:
+                await self._tasks.until_done(partial(self._repair.queue, name))
+                break
+            except Refused as error:
+                if name not in OWN_READERS or not self._tasks.running:
+                    self.end(name, f"queue {name!r} is gone from RabbitMQ: {error}")
+                    return
+                await asyncio.sleep(_REPAIR_PAUSE)
+        for reader in self._readers.of(name):  # none if a client has deleted the queue
+            reader.adjust()
+
+    # --- who consumes -------------------------------------------------------------------------
+
+    def consumers_here(self, name: str) -> int:
+        """Return how many of RabbitMQ's consumers of a queue are this server's."""
+        return sum(reader.consumers for reader in self._readers.of(name))
+
+    def is_shared(self, reader: QueueReader) -> bool:
+        """Whether other clients consume the queue, too."""
+        others = self._declarations.recent_counts(reader.name)[1]
+        here = self._readers.of(reader.name)
+        return others > 0 or any(len(each.queue.consumers) for each in here if each is not reader)
+
+    # --- requeueing and closing ---------------------------------------------------------------
+
+    def close_unused(self) -> None:
+        for reader in self._readers:
+            if reader.key not in OWN_READERS and not len(reader.queue.consumers):
+                reader.leave_soon()
+
+    async def requeue_and_close(self, reader: QueueReader) -> bool:
+        """Return a reader's messages that no client has; close it when none is left."""
+        await self.requeue_ready(reader)
+        # A settled batch's ack may still wait for PostgreSQL, or for its dead letter's confirm.
+        settling = reader.oldest() is not None and not (reader.parked or reader.holds_unreadable)
+        if reader.queue.messages or len(reader.queue.consumers) or settling:
+            return False
+        self._remove_reader(reader)
+        return True
+
+    async def requeue_ready(self, reader: QueueReader) -> None:
+        """Return what no client has, before anything more is delivered: so it keeps its order."""
+        try:
+            await reader.stop()
+            await self._returns.return_ready(reader)
+        finally:
+            reader.go_on()
+
+    async def requeue_stale(self) -> None:
+        """Return what no client has had for long: RabbitMQ closes channels that wait for it."""
+        while True:
+            await asyncio.sleep(_STALE / 10)
+            for reader in self._readers:
+                since = self._clock() - int(_STALE * 1000)
+                if reader.key not in OWN_READERS and self._returns.has_waited(reader, since):
+                    with suppress(Refused, *FAILURES):  # a lost channel has returned everything
+                        await self.requeue_ready(reader)
+
+    async def _requeue_all(self, reader: QueueReader) -> None:
+        """Return everything that a reader has to RabbitMQ, for good."""
+        for held in list(reader.queue.held.values()):
+            self._broker.return_undelivered(held, self._clock())
+        with suppress(Refused, *FAILURES):  # a lost channel has returned everything
+            await reader.stop()
+        if reader.key not in OWN_READERS:
+            await self._returns.return_ready(reader)
+        await reader.flush()
+        reader.abandon()
+
+    def end(self, name: str, reason: str) -> None:
+        for reader in self._readers.of(name):
+            for consumer in reader.queue.consumers:
+                self._dispatch.notify_ended(consumer, reason, NotFound.code)
+                self._broker.state.deliveries.remove_consumer(consumer)
+            self._intake.drop(reader)
+            self._remove_reader(reader)
+
+    def _remove_reader(self, reader: QueueReader) -> None:
+        if reader.closed:
+            return
+        reader.closed = True
+        self._pool.give_back(reader.connection)
+        self._readers.remove(reader)
+        self._broker.state.queues.pop(reader.key, None)
+        self._broker.state.busy.pop(reader.queue, None)
+        self._tasks.start(reader.close())

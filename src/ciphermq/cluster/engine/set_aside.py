@@ -1,0 +1,27 @@
+"""Stores the messages that another program has published, where they harm nothing."""
+
+from __future__ import annotations
+
+from aiormq.abc import DeliveredMessage
+
+from ciphermq.cluster.engine.declarations import FOREIGN, Declarations
+from ciphermq.cluster.engine.messages import foreign_properties
+from ciphermq.cluster.engine.publisher import ConfirmedPublisher
+from ciphermq.protocol.topology import QueueSpec
+
+
+class ForeignMessages:
+    """Keeps messages that no server has published in a queue of their own, where they harm
+    nothing."""
+
+    def __init__(self, declarations: Declarations, publisher: ConfirmedPublisher) -> None:
+        self._declarations = declarations
+        self._publisher = publisher
+        self._kept = 0
+
+    async def keep(self, message: DeliveredMessage) -> None:
+        """Store a message there. Raises `Unavailable`."""
+        await self._declarations.queue(QueueSpec(FOREIGN))
+        self._kept += 1
+        properties = foreign_properties(message.header.properties, f"foreign.{self._kept}")
+        await self._publisher.publish(message.body, properties, exchange="", key=FOREIGN)

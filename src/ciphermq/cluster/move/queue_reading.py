@@ -1,0 +1,120 @@
+"""Reads one queue of RabbitMQ to its end.
+
+RabbitMQ says that a queue is empty while it elects the queue's leader. So the end is a message of
+our own: what arrives before it is all that was in the queue.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections import deque
+from typing import Final
+
+from aiormq import Channel
+from aiormq.abc import DeliveredMessage
+from pamqp.commands import Basic
+
+from ciphermq.cluster.engine.connections import (
+    end_tasks,
+)
+from ciphermq.cluster.engine.publisher import ConfirmedPublisher
+from ciphermq.errors import QueueFull, Unavailable
+
+_PREFETCH: Final = 256
+_PAUSE: Final = 0.1
+_SILENCE: Final = 5.0
+"""Seconds without a message after which another server may have taken the mark."""
+
+_MARK: Final = "ciphermq-mark"
+"""The header of a message that is only a mark."""
+
+
+class QueueReading:
+    """The messages of one queue, in order, up to a mark that is put behind them."""
+
+    def __init__(self, queue: str, channel: Channel, publisher: ConfirmedPublisher) -> None:
+        self._queue = queue
+        self._channel = channel
+        self._publisher = publisher
+        self._mark = secrets.token_hex(16)
+        self._arrived: deque[DeliveredMessage] = deque()
+        self._more = asyncio.Event()
+        self._marking: asyncio.Task[None] | None = None
+        self._ended = False
+        self.old_marks = 0
+        """Marks of earlier readings, which were interrupted."""
+
+    async def begin(self) -> None:
+        """Have RabbitMQ deliver."""
+        await self._channel.basic_qos(prefetch_count=_PREFETCH)
+        await self._channel.basic_consume(self._queue, self._deliver)
+        self._marking = asyncio.get_running_loop().create_task(self._put_mark())
+        self._marking.add_done_callback(lambda _: self._more.set())
+        self._channel.closing.add_done_callback(lambda _: self._more.set())
+
+    async def _put_mark(self) -> None:
+        properties = Basic.Properties(message_id=f"mark.{self._mark}", headers={_MARK: self._mark})
+        while True:
+            try:
+                await self._publisher.publish(b"", properties, exchange="", key=self._queue)
+            except QueueFull:  # until some of it is read
+                await asyncio.sleep(_PAUSE)
+            else:
+                return
+
+    async def _deliver(self, message: DeliveredMessage) -> None:
+        self._arrived.append(message)
+        self._more.set()
+
+    async def next(self) -> tuple[list[DeliveredMessage], int]:
+        """Return the next messages, and the tag that acknowledges them; none at the end.
+
+        Acknowledge them before the next call.
+        """
+        found: list[DeliveredMessage] = []
+        tag = 0
+        while not found and not self._ended:
+            self._check()
+            while self._arrived and not self._ended:
+                message = self._arrived.popleft()
+                tag = message.delivery_tag or 0
+                mark = (message.header.properties.headers or {}).get(_MARK)
+                if mark is None:
+                    found.append(message)
+                elif mark != self._mark:
+                    self.old_marks += 1
+                self._ended = mark == self._mark
+            if not found and not self._ended:
+                self._more.clear()
+                await self._wait()
+        if not found and tag:
+            await self.ack(tag)
+        return found, tag
+
+    async def _wait(self) -> None:
+        """Wait for a message, but not for a mark that somebody else has taken."""
+        try:
+            async with asyncio.timeout(_SILENCE):
+                await self._more.wait()
+        except TimeoutError:
+            if self._marking is None or self._marking.done():
+                raise Unavailable(
+                    f"queue {self._queue!r} can't be read to its end: does another server use it?"
+                ) from None
+
+    def _check(self) -> None:
+        """Raise an error if the mark can't come."""
+        if self._channel.is_closed:
+            raise Unavailable(f"queue {self._queue!r} can't be read: the connection is lost")
+        if self._marking is not None and self._marking.done():
+            self._marking.result()
+
+    async def ack(self, tag: int) -> None:
+        """Acknowledge all messages up to this one."""
+        await self._channel.basic_ack(tag, multiple=True, wait=False)
+
+    async def end(self) -> None:
+        """Forget the mark if it is not in the queue yet."""
+        if self._marking is not None:
+            await end_tasks(self._marking)
