@@ -473,7 +473,7 @@ class EngineConformance:
             for number, part in enumerate(parts, 1):
                 assert bytes(await engine.read(owner, got.tag, number)) == bytes(part.sealed)
             for number in 0, 4:
-                with pytest.raises(NotFound, match="has 3 pieces here"):
+                with pytest.raises(NotFound, match="has 3 chunks here"):
                     await engine.read(owner, got.tag, number)
             with pytest.raises(AccessRefused):
                 await engine.read(object(), got.tag, 1)
@@ -490,7 +490,7 @@ class EngineConformance:
         parts = await payload.store(engine, 2)
         again = payload.part(2, filler=9)  # by a sender that was killed
         assert [each.duplicate for each in await publish(engine, parts[0], again)] == [True] * 2
-        with pytest.raises(BadRequest, match="has 2 pieces of a payload, and this batch is not"):
+        with pytest.raises(BadRequest, match="has 2 chunks of a payload, and this batch is not"):
             await engine.publish(payload.part(4))
         await publish(engine, payload.part(3))
         whole = payload.part(0, "q")

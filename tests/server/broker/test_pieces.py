@@ -76,7 +76,7 @@ def test_pieces_are_there_until_nobody_has_the_message(rig: PayloadRig, restarte
         for number, seq in enumerate(seqs, 1):
             assert rig.broker.chunk(connection, held.tag, number, rig.now).seq == seq
         for number in (0, 4):
-            with pytest.raises(NotFound, match="3 pieces here"):
+            with pytest.raises(NotFound, match="3 chunks here"):
                 rig.broker.chunk(connection, held.tag, number, rig.now)
         rig.sweep()
         assert rig.broker.topology.queue(PIECES) is not None
@@ -121,7 +121,7 @@ def test_what_is_there_is_not_stored_again(rig: PayloadRig) -> None:
     first = rig.part(1)
     again = rig.part(1, later=5)
     assert again == Accepted(first.seq, first.seq, 0, duplicate=True)
-    with pytest.raises(BadRequest, match="has 1 pieces of a payload, and this batch is not the n"):
+    with pytest.raises(BadRequest, match="has 1 chunks of a payload, and this batch is not the n"):
         rig.part(3)
     whole = rig.part(0, "q")
     assert rig.part(0, "q", later=5) == Accepted(whole.seq, whole.seq, 0, duplicate=True)

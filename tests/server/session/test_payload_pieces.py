@@ -48,7 +48,7 @@ async def test_only_who_has_the_message_reads(rig: Rig) -> None:
     pieces = [await bob.ask(frames.ReadPiece, tag=tag, piece=number) for number in (1, 2)]
     ids = [int.from_bytes(read_header(each).batch_id, "big") for each in pieces]
     assert [naming.number_of(PAYLOAD, each) for each in ids] == [1, 2]
-    with pytest.raises(errors.NotFound, match="has 2 pieces here, and none of number 3"):
+    with pytest.raises(errors.NotFound, match="has 2 chunks here, and none of number 3"):
         await bob.ask(frames.ReadPiece, tag=tag, piece=3)
     for stranger in (alice, other):
         with pytest.raises(errors.AccessRefused, match="may not read the payload of a delivery"):
