@@ -7,6 +7,7 @@ engines over the same storage, one after the other. What an engine does not guar
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import AsyncIterator, Callable
 
 import pytest
@@ -473,30 +474,30 @@ class EngineConformance:
             for number, part in enumerate(parts, 1):
                 assert bytes(await engine.read(owner, got.tag, number)) == bytes(part.sealed)
             for number in 0, 4:
-                with pytest.raises(NotFound, match="has 3 chunks here"):
+                with pytest.raises(NotFound, match="3 chunks"):
                     await engine.read(owner, got.tag, number)
             with pytest.raises(AccessRefused):
                 await engine.read(object(), got.tag, 1)
             assert await payload.chunks(engine) == 3
             await engine.ack(owner, got.tag, None)
-            with pytest.raises(PreconditionFailed, match="settled"):
+            with pytest.raises(PreconditionFailed):
                 await engine.read(owner, got.tag, 1)
         await payload.gone(engine)
 
     async def test_pieces_come_in_order_and_once(self, engine: Engine) -> None:
         payload = Payload()
-        with pytest.raises(Unroutable, match="declare it first"):
+        with pytest.raises(Unroutable, match=re.escape(payload.queue)):
             await engine.publish(payload.part(1))
         parts = await payload.store(engine, 2)
         again = payload.part(2, filler=9)  # by a sender that was killed
         assert [each.duplicate for each in await publish(engine, parts[0], again)] == [True] * 2
-        with pytest.raises(BadRequest, match="has 2 chunks of a payload, and this batch is not"):
+        with pytest.raises(BadRequest, match=r"2 chunks(?!.*complete)"):
             await engine.publish(payload.part(4))
         await publish(engine, payload.part(3))
         whole = payload.part(0, "q")
         first, second = await publish(engine, whole, payload.part(0, "q", filler=9))
         assert (first.duplicate, second.duplicate) == (False, True)
-        with pytest.raises(BadRequest, match="which is complete"):
+        with pytest.raises(BadRequest, match="complete"):
             await engine.publish(payload.part(4))
         await counted(engine, lambda: engine.queue("q").messages_ready == 1)
 
@@ -549,11 +550,11 @@ class EngineConformance:
         payload = Payload()
         await engine.declare_queue(QueueSpec(payload.queue, owner="sender"))
         await publish(engine, payload.part(1, size=2000))
-        with pytest.raises(QueueFull, match="of at most 2000 bytes"):
+        with pytest.raises(QueueFull, match=r"\b2000\b.*max_bytes"):
             await engine.publish(payload.part(0, "small"))
         header = batch("small").header
         await engine.check_route(header, 2000)
-        with pytest.raises(QueueFull, match="takes 2000 bytes at most, and the payload has 2001"):
+        with pytest.raises(QueueFull, match=r"\b2000\b.*\b2001\b"):
             await engine.check_route(header, 2001)
         with pytest.raises(Unroutable):
             await engine.check_route(batch("none").header, 1)

@@ -7,7 +7,7 @@ import threading
 from pathlib import Path
 
 from ciphermq._common.limits import KIB
-from ciphermq.errors import CipherMQError, JournalDamaged
+from ciphermq.errors import CipherMQError, JournalDamaged, JournalFull
 from ciphermq.server.journal import Journal, Location, OsFiles
 from ciphermq.server.journal.bounds import BoundsFile
 from ciphermq.server.journal.segments import list_segments, segment_path
@@ -91,7 +91,7 @@ class Owner:
         self.located.update(placed)
 
     def _refused(self, lsns: list[int], error: CipherMQError) -> None:
-        assert "no space" in str(error)
+        assert isinstance(error, JournalFull)
         self.refused += lsns
         if self.hears:
             self.journal.resume(lsns[-1])

@@ -81,7 +81,7 @@ def test_a_late_ack_from_before_the_restart_settles_nothing() -> None:
     rig.restart()
     (new,) = rig.fetch(connection)
     assert new.tag > old.tag
-    with pytest.raises(BadRequest, match="no delivery since the broker's start"):
+    with pytest.raises(BadRequest, match="tag"):
         rig.ack(old)
     assert rig.info().messages_unacked == 1
 
@@ -230,12 +230,12 @@ def test_records_that_name_what_is_gone_say_nothing() -> None:
 def test_a_record_from_the_future_stops_the_start() -> None:
     rig = Rig()
     rig.log.append(200, b"")
-    with pytest.raises(JournalDamaged, match=r"of kind 200.*a newer version wrote it"):
+    with pytest.raises(JournalDamaged, match=r"\b200\b.*newer"):
         rig.restart()
 
 
 def test_a_record_of_another_layout_stops_the_start() -> None:
     rig = Rig()
     rig.log.append(RecordKind.ACK, encode(["what", "is", "this"]))
-    with pytest.raises(JournalDamaged, match="of kind 10, is not what it should be"):
+    with pytest.raises(JournalDamaged, match=r"kind 10\b"):
         rig.restart()

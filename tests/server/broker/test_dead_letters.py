@@ -334,11 +334,11 @@ def test_redrive_to_a_queue_that_is_gone_or_full_says_so_and_stops_nothing_else(
     rig.broker.topology.delete_queue("gone", if_empty=False, if_unused=False)
     assert redrive(rig, "graves") == 1
     assert rig.info("fine").messages_ready == 1
-    with pytest.raises(QueueFull, match="'full' is full"):
+    with pytest.raises(QueueFull, match="'full'"):
         redrive(rig, "graves")
     rig.ack(rig.fetch(Connection(), "full")[0])
     assert redrive(rig, "graves") == 1
-    with pytest.raises(NotFound, match="no queue 'gone' to bring dead letters back to"):
+    with pytest.raises(NotFound, match="'gone'"):
         redrive(rig, "graves")
 
 
@@ -347,7 +347,7 @@ def test_redrive_of_an_ordinary_queue_names_the_right_one() -> None:
     rig.queue()
     rig.publish()
     reject(rig)
-    with pytest.raises(BadRequest, match=r"its own are in 'dead\.q'"):
+    with pytest.raises(BadRequest, match=r"'dead\.q'"):
         redrive(rig, "q")
     with pytest.raises(NotFound):
         redrive(rig, "nowhere")

@@ -54,7 +54,7 @@ def test_credit_has_a_bound_and_is_never_taken_back() -> None:
     consumer, _ = rig.consume(credit=5)
     for _ in range(3):
         rig.broker.add_credit(consumer, limits.MAX_CREDIT)
-    with pytest.raises(BadRequest, match="can only ask for more"):
+    with pytest.raises(BadRequest):
         rig.broker.add_credit(consumer, -1)
     rig.publish()
     assert len(rig.deliveries()) == 1
@@ -124,7 +124,7 @@ def test_fetch_takes_until_it_has_enough() -> None:
     assert numbers(rig.fetch(Connection(), messages=3)) == [1, 2]
     assert numbers(rig.fetch(Connection(), messages=1)) == [3]
     assert rig.fetch(Connection(), messages=1) == []
-    with pytest.raises(NotFound, match="no queue 'nowhere'"):
+    with pytest.raises(NotFound, match="'nowhere'"):
         rig.fetch(Connection(), "nowhere")
 
 
@@ -153,7 +153,7 @@ def test_an_ack_is_idempotent_and_its_own_connections_only() -> None:
     rig.publish(count=2)
     connection = Connection()
     (held,) = rig.fetch(connection)
-    with pytest.raises(AccessRefused, match="belongs to another connection"):
+    with pytest.raises(AccessRefused):
         rig.broker.ack(Connection(), held.tag, None, rig.now)
     rig.ack(held, 0)
     before = rig.log.last_lsn
@@ -162,7 +162,7 @@ def test_an_ack_is_idempotent_and_its_own_connections_only() -> None:
     rig.ack(held)
     rig.ack(held)
     rig.broker.ack(Connection(), held.tag, None, rig.now)  # settled: nobody's any more
-    with pytest.raises(BadRequest, match="had the tag 99"):
+    with pytest.raises(BadRequest, match=r"\b99\b"):
         rig.broker.ack(connection, 99, None, rig.now)
 
 

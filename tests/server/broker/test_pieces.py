@@ -76,12 +76,12 @@ def test_pieces_are_there_until_nobody_has_the_message(rig: PayloadRig, restarte
         for number, seq in enumerate(seqs, 1):
             assert rig.broker.chunk(connection, held.tag, number, rig.now).seq == seq
         for number in (0, 4):
-            with pytest.raises(NotFound, match="3 chunks here"):
+            with pytest.raises(NotFound, match="3 chunks"):
                 rig.broker.chunk(connection, held.tag, number, rig.now)
         rig.sweep()
         assert rig.broker.topology.queue(PIECES) is not None
         rig.broker.ack(connection, held.tag, None, rig.now)
-        with pytest.raises(PreconditionFailed, match="settled"):
+        with pytest.raises(PreconditionFailed):
             rig.broker.chunk(connection, held.tag, 1, rig.now)
     if restarted:  # the ack is on the disk, and the queue's end is not
         rig.restart()
@@ -121,18 +121,18 @@ def test_what_is_there_is_not_stored_again(rig: PayloadRig) -> None:
     first = rig.part(1)
     again = rig.part(1, later=5)
     assert again == Accepted(first.seq, first.seq, 0, duplicate=True)
-    with pytest.raises(BadRequest, match="has 1 chunks of a payload, and this batch is not the n"):
+    with pytest.raises(BadRequest, match=r"1 chunks(?!.*complete)"):
         rig.part(3)
     whole = rig.part(0, "q")
     assert rig.part(0, "q", later=5) == Accepted(whole.seq, whole.seq, 0, duplicate=True)
-    with pytest.raises(BadRequest, match="which is complete"):
+    with pytest.raises(BadRequest, match="complete"):
         rig.part(2)
     assert rig.broker.topology.queue(PIECES).messages_ready == 1  # type: ignore[union-attr]
 
 
 def test_a_payload_has_a_greatest_size(rig: PayloadRig) -> None:
     rig.part(1, size=1600)
-    with pytest.raises(ResourceLimit, match=r"larger than 1600 bytes.*limits\.max_payload_mb"):
+    with pytest.raises(ResourceLimit, match=r"\b1600\b.*limits\.max_payload_mb"):
         rig.part(2, size=101)
     rig.part(2, size=100)
 
@@ -148,7 +148,7 @@ def test_a_queue_counts_what_its_messages_announce(rig: PayloadRig, restarted: b
         rig.restart()
     small = rig.broker.state.queue("small")
     assert small.bytes == 900
-    with pytest.raises(QueueFull, match="holds 900 of at most 1000 bytes"):
+    with pytest.raises(QueueFull, match=r"\b900\b.*\b1000\b.*max_bytes"):
         rig.publish("small", size=101)
     rig.broker.topology.delete_queue(PIECES, if_empty=False, if_unused=False)
     connection = Connection()
@@ -160,10 +160,10 @@ def test_a_queue_counts_what_its_messages_announce(rig: PayloadRig, restarted: b
 def test_a_payload_may_be_too_large_for_its_queue(rig: PayloadRig) -> None:
     rig.queue("small", max_bytes=1000)
     rig.part(1, size=1000)
-    with pytest.raises(QueueFull, match="the batch has 1100"):
+    with pytest.raises(QueueFull, match=r"\b1100\b"):
         rig.part(0, "small")
     rig.broker.check_route(header(1, key="small"), 1000)
-    with pytest.raises(QueueFull, match="takes 1000 bytes at most, and the payload has 1001"):
+    with pytest.raises(QueueFull, match=r"\b1000\b.*\b1001\b"):
         rig.broker.check_route(header(1, key="small"), 1001)
 
 

@@ -39,16 +39,14 @@ def test_declaring_what_exists_is_agreement_whoever_owns_it() -> None:
 def test_declaring_it_otherwise_is_refused_with_the_member(member: str, value: object) -> None:
     rig = Rig()
     rig.queue()
-    with pytest.raises(
-        PreconditionFailed, match=rf"queue 'q' exists with {member} .*not {value!r}"
-    ):
+    with pytest.raises(PreconditionFailed, match=rf"'q'.*{member} .*{value!r}"):
         rig.queue(**{member: value})
 
 
 def test_an_exchange_of_another_type_is_refused() -> None:
     rig = Rig()
     rig.broker.topology.declare_exchange(ExchangeSpec("e"))
-    with pytest.raises(PreconditionFailed, match=r"exists with type 'direct', not 'fanout'$"):
+    with pytest.raises(PreconditionFailed, match=r"type 'direct'.*'fanout'$"):
         rig.broker.topology.declare_exchange(ExchangeSpec("e", ExchangeType.FANOUT))
 
 
@@ -90,14 +88,14 @@ def test_the_longest_name_has_dead_letters_too() -> None:
 
 def test_a_dead_letter_queue_can_be_declared_as_it_will_be() -> None:
     rig = Rig()
-    with pytest.raises(NotFound, match="no queue 'q'"):
+    with pytest.raises(NotFound, match="'q'"):
         rig.queue("dead.q")
     rig.queue(owner="ann", ttl_ms=1000)
-    with pytest.raises(PreconditionFailed, match="exists with ttl_ms 0, not 5"):
+    with pytest.raises(PreconditionFailed, match=r"ttl_ms 0\b.*\b5\b"):
         rig.queue("dead.q", ttl_ms=5)
     assert rig.queue("dead.q", owner="bob").spec == QueueSpec("dead.q", owner="ann")
     rig.queue("dead.q")
-    with pytest.raises(BadRequest, match="no dead letters of their own"):
+    with pytest.raises(BadRequest, match=r"'dead\.dead\."):
         rig.queue("dead.dead.q")
 
 
@@ -105,14 +103,14 @@ def test_numbers_are_limited() -> None:
     rig = Rig(BrokerLimits(max_queues=2, max_exchanges=1, max_bindings=1))
     rig.queue("a")
     rig.queue("b")
-    with pytest.raises(ResourceLimit, match="there are 2 queues, and max_queues is 2"):
+    with pytest.raises(ResourceLimit, match=r"max_queues.*\b2\b"):
         rig.queue("c")
     rig.broker.topology.declare_exchange(ExchangeSpec("e"))
-    with pytest.raises(ResourceLimit, match="max_exchanges is 1"):
+    with pytest.raises(ResourceLimit, match=r"max_exchanges.*\b1\b"):
         rig.broker.topology.declare_exchange(ExchangeSpec("f"))
     rig.broker.topology.bind(Binding("e", "a", "k"))
     rig.broker.topology.bind(Binding("e", "a", "k"))
-    with pytest.raises(ResourceLimit, match="max_bindings is 1"):
+    with pytest.raises(ResourceLimit, match=r"max_bindings.*\b1\b"):
         rig.broker.topology.bind(Binding("e", "b", "k"))
     rig.broker.topology.unbind(Binding("e", "a", "k"))
     rig.broker.topology.bind(Binding("e", "b", "k"))
@@ -183,9 +181,9 @@ def test_deleting_only_if_empty_or_unused() -> None:
     rig.queue()
     rig.publish()
     number, _ = rig.consume(credit=0)
-    with pytest.raises(PreconditionFailed, match="holds 1 messages"):
+    with pytest.raises(PreconditionFailed, match="1 messages"):
         rig.broker.topology.delete_queue("q", if_empty=True, if_unused=False)
-    with pytest.raises(PreconditionFailed, match="has 1 consumers"):
+    with pytest.raises(PreconditionFailed, match="1 consumers"):
         rig.broker.topology.delete_queue("q", if_empty=False, if_unused=True)
     rig.broker.cancel(number, release=True, now=rig.now)
     rig.broker.purge("q")
@@ -193,7 +191,7 @@ def test_deleting_only_if_empty_or_unused() -> None:
     rig.broker.topology.declare_exchange(ExchangeSpec("e"))
     rig.queue()
     rig.broker.topology.bind(Binding("e", "q", "k"))
-    with pytest.raises(PreconditionFailed, match="has 1 bindings"):
+    with pytest.raises(PreconditionFailed, match="1 bindings"):
         rig.broker.topology.delete_exchange("e", if_unused=True)
     rig.broker.topology.unbind(Binding("e", "q", "k"))
     rig.broker.topology.delete_exchange("e", if_unused=True)

@@ -49,7 +49,7 @@ async def test_publishes_wait_in_order_for_what_is_older() -> None:
     assert found.gone == ["a3", "b1"]
     found.arrivals.arrived("deep", 3)
     assert found.arrivals.left("deep") == 2
-    with pytest.raises(Unavailable, match="2 older messages"):
+    with pytest.raises(Unavailable, match=r"'deep'.*\b2\b"):
         found.arrivals.require("deep")
     found.arrivals.done("deep")
     await turns()

@@ -50,7 +50,7 @@ async def test_a_repeated_batch_is_recognised_from_the_disk_even_if_that_was_dam
     for ref in stored:
         flip(tmp_path / "journal", ref)
     # The broker can't tell any more, so it stops instead of taking the batch twice.
-    with pytest.raises(Unavailable, match="start the broker again"):
+    with pytest.raises(Unavailable, match=r"pages-[0-9a-f]+"):
         await engine.publish(sent[0])
     await engine.stop()
     engine = await started(tmp_path / "journal")

@@ -295,7 +295,7 @@ async def test_a_damaged_journal_is_refused_in_spite_of_a_checkpoint(
             await start()
         flip(path, 4096 + 50)
     segments[1].rename(tmp_path / "aside")
-    with pytest.raises(JournalDamaged, match=r"segment is missing"):
+    with pytest.raises(JournalDamaged, match=f"{segments[1].name}.*missing"):
         await start()
 
 
@@ -309,7 +309,7 @@ async def test_a_page_lost_while_the_broker_runs_stops_it_and_a_start_has_all(
     engine.on_failure(failures.append)
     for path in (tmp_path / "journal" / "index").glob("pages-*"):
         flip(path, 100)
-    with pytest.raises(Unavailable, match="start the broker again"):
+    with pytest.raises(Unavailable, match=r"pages-[0-9a-f]+"):
         await fetch(engine, messages=300)
     await until(lambda: len(failures) == 1, "the failure to be reported")
     with pytest.raises(Unavailable):

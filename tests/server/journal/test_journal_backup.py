@@ -110,13 +110,13 @@ def test_a_target_in_use_is_refused(tmp_path: Path) -> None:
     owner.journal.append(1, b"meta")
     owner.journal.close()
     backup.copy(tmp_path / "log", tmp_path / "copy")
-    with pytest.raises(JournalError, match="holds a journal already"):
+    with pytest.raises(JournalError, match=f"{tmp_path / 'copy'} .*already"):
         backup.copy(tmp_path / "log", tmp_path / "copy")
     (tmp_path / "empty").mkdir()
-    with pytest.raises(JournalError, match="holds no journal"):
+    with pytest.raises(JournalError, match=f"{tmp_path / 'empty'} .*no journal"):
         backup.copy(tmp_path / "empty", tmp_path / "other")
     (tmp_path / "file").write_text("")
-    with pytest.raises(JournalError, match="the copy failed"):
+    with pytest.raises(JournalError, match=str(tmp_path / "file")):
         backup.copy(tmp_path / "log", tmp_path / "file" / "copy")
 
 

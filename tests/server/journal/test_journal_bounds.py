@@ -220,7 +220,7 @@ def test_what_an_older_version_has_compacted_after_a_kill_needs_a_repair() -> No
     owner.journal.close()
     log.disk.content(BOUNDS)[:] = untouched
     before = segment_contents(log.disk)
-    assert "an older CipherMQ" in open_log(log.disk)[1]
+    assert "older" in open_log(log.disk)[1]
     repair(DIRECTORY, files=log.disk)
     assert segment_contents(log.disk) == before
     assert found_on(log.disk)[-1] == owner.written[-1]

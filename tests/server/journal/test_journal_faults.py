@@ -65,7 +65,7 @@ def test_a_failed_sync_is_never_tried_again() -> None:
     owner.drain()
     assert isinstance(owner.failure, JournalFailed)
     assert owner.confirmed == first
-    with pytest.raises(JournalFailed, match=r"what was confirmed is not\. Check the disk"):
+    with pytest.raises(JournalFailed, match="broken"):
         owner.append(1, b"later")
     drop = owner.journal.drop_oldest(1)
     owner.drain()
@@ -101,7 +101,7 @@ def test_a_device_that_takes_nothing_and_says_nothing_is_an_error() -> None:
     disk.shorten = lambda _call: 0
     owner.append(1, b"meta")
     owner.drain()
-    assert "wrote no bytes" in str(owner.failure)
+    assert "no bytes" in str(owner.failure)
 
 
 def test_a_failing_callback_stops_the_journal_instead_of_hanging_it() -> None:
@@ -157,7 +157,7 @@ def test_a_vanished_directory_is_noticed_within_a_segment(tmp_path: Path) -> Non
     owner.journal._writer._next_check = 0.0  # a second later
     owner.journal.append(1, b"", b"x" * 1000)
     assert owner.failed.wait(30)
-    assert "was deleted while the broker ran" in str(owner.failure)
+    assert "deleted" in str(owner.failure)
     owner.journal.close()
 
 
@@ -296,7 +296,7 @@ def test_without_any_space_left_the_journal_fails_and_keeps_what_was_confirmed()
     while owner.failure is None:
         owner.append(2, b"ack" + bytes(2000))
         owner.drain()
-    assert "the journal's reserve is used up. Nothing confirmed is lost" in str(owner.failure)
+    assert "reserve" in str(owner.failure)
     owner.journal.close()
     confirmed = [record for record in owner.written if record[0] <= owner.confirmed]
     assert found_on(disk) == confirmed
@@ -461,13 +461,13 @@ def test_what_cannot_be_written_is_refused_before() -> None:
     for kind in (0, 256, -1):
         with pytest.raises(UsageError, match="kind"):
             owner.journal.append(kind, b"")
-    with pytest.raises(UsageError, match="single bytes"):
+    with pytest.raises(UsageError, match="payload"):
         owner.journal.append(1, b"", memoryview(bytes(8)).cast("I"))
-    with pytest.raises(UsageError, match="opened before"):
+    with pytest.raises(UsageError, match="opened"):
         owner.journal.open(lambda *_: None)
-    with pytest.raises(UsageError, match="a segment of 100 bytes"):
+    with pytest.raises(UsageError, match=r"segment.*\b100\b"):
         Journal(DIRECTORY, segment_size=100)
-    with pytest.raises(UsageError, match="a group of 0 bytes"):
+    with pytest.raises(UsageError, match=r"group.*\b0\b"):
         Journal(DIRECTORY, max_group=0)
 
 

@@ -127,7 +127,7 @@ def test_a_header_comes_back_from_both_its_copies(header: SegmentHeader, at: int
         changed[position] ^= 1
         with pytest.raises(BadBytes):
             decode_header(bytes(changed), header.segment, at=at)
-    with pytest.raises(BadBytes, match="renamed or copied"):
+    with pytest.raises(BadBytes, match="renamed"):
         decode_header(block, header.segment + 1, at=at)
 
 
@@ -154,7 +154,7 @@ def test_an_unknown_version_is_named() -> None:
     block = bytearray(HEADER.encode())
     block[8:12] = (9).to_bytes(4, "big")
     block[44:48] = crc32(bytes(block[:44])).to_bytes(4, "big")
-    with pytest.raises(BadBytes, match="format version 9; this program knows 1"):
+    with pytest.raises(BadBytes, match=r"version 9\b.*\b1\b"):
         decode_header(bytes(block), 3)
 
 

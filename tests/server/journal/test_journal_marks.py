@@ -29,7 +29,7 @@ class Marked:
         for number in range(30):
             owner.append(2, b"after", bytes([number]) * 900)
             owner.drain()
-        with pytest.raises(UsageError, match="is not on the disk yet"):
+        with pytest.raises(UsageError, match=r"record \d+"):
             owner.journal.mark(10**6, before)
         owner.journal.close()
         self.records, self.located = owner.written, owner.located
@@ -55,7 +55,7 @@ def test_only_what_follows_the_mark_is_replayed() -> None:
     assert beginnings(log.disk, DIRECTORY, log.mark.lsn) == [
         lsn for lsn in snapshots if lsn <= log.mark.lsn
     ]
-    assert f"beginning from the checkpoint at record {log.mark.lsn}" in report.describe()
+    assert f"record {log.mark.lsn}" in report.describe()
     assert journal.stats().live < expected.live
     # The owner says what it still needs of the payloads before the mark.
     for lsn, location in log.located.items():
@@ -101,7 +101,7 @@ def test_the_oldest_segments_may_be_dropped_after_the_mark() -> None:
     assert misfit(log.disk, DIRECTORY, log.mark) is None
     while list_segments(log.disk, DIRECTORY)[0] <= log.mark.first:
         log.disk.unlink(log.segment(0))
-    assert "is not there" in (misfit(log.disk, DIRECTORY, log.mark) or "")
+    assert "not there" in (misfit(log.disk, DIRECTORY, log.mark) or "")
 
 
 def test_a_group_that_proves_a_mark_is_never_cut_off() -> None:

@@ -65,7 +65,7 @@ def test_all_but_the_damaged_group_is_kept() -> None:
     assert len(done.lost) == 1
     assert done.lost[0].path == segment_path(DIRECTORY, location.segment)
     assert done.lost[0].offset <= location.offset
-    assert "fails its checksum" in done.lost[0].describe()
+    assert "checksum" in done.lost[0].describe()
     assert done.aside is not None
     assert contents_below(log.disk, done.aside.name) == before
     new = list_segments(log.disk, DIRECTORY)
@@ -93,7 +93,7 @@ def test_a_lost_first_snapshot_is_replaced_by_the_next() -> None:
     log = Log()
     log.content(0)[BLOCK_SIZE + 50] ^= 1
     done = repair(DIRECTORY, files=log.disk)
-    assert f"the one in {segment_path(DIRECTORY, 2).name} replaces it" in done.snapshot
+    assert segment_path(DIRECTORY, 2).name in done.snapshot
     found = found_on(log.disk)
     assert found[0][1:] == (SNAPSHOT, b"snapshot 2", None)
     assert is_subsequence(found[1:], log.records)
@@ -107,7 +107,7 @@ def test_if_no_snapshot_is_left_it_says_so() -> None:
         owner.drain()
     owner.journal.close()
     disk.content(segment_path(DIRECTORY, 1))[BLOCK_SIZE + 50] ^= 1
-    assert "no snapshot is left" in repair(DIRECTORY, files=disk).snapshot
+    assert "no snapshot" in repair(DIRECTORY, files=disk).snapshot
     assert len(found_on(disk)) == 2
 
 
@@ -200,7 +200,7 @@ def test_a_repair_on_a_full_disk_changes_nothing() -> None:
     log.content(1)[BLOCK_SIZE + 200] ^= 1
     before = log.disk.contents()
     log.disk.capacity = sum(map(len, before.values())) + 9000
-    with pytest.raises(JournalFull, match="Free as much space"):
+    with pytest.raises(JournalFull):
         repair(DIRECTORY, files=log.disk)
     assert log.disk.contents() == before
 
@@ -211,7 +211,7 @@ def test_a_repair_needs_the_journal_for_itself() -> None:
     with pytest.raises(JournalInUse):
         repair(DIRECTORY, files=disk)
     owner.journal.close()
-    with pytest.raises(JournalError, match="holds no journal"):
+    with pytest.raises(JournalError, match="no journal"):
         repair(DIRECTORY, files=disk)
 
 

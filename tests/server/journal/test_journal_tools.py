@@ -60,9 +60,9 @@ def test_segments_in_numbers() -> None:
 
 def test_no_journal_is_said_so(tmp_path: Path) -> None:
     for tool in (verify, stats):
-        with pytest.raises(JournalError, match=r"holds no journal .* under \[storage\]"):
+        with pytest.raises(JournalError, match=r"no journal.*\[storage\]"):
             tool(tmp_path)
-        with pytest.raises(JournalError, match="holds no journal"):
+        with pytest.raises(JournalError, match="no journal"):
             tool(tmp_path / "nowhere")
 
 

@@ -6,19 +6,24 @@ changes its state in memory and appends *records* of whatever must survive a res
 replay.
 
 ================  ===============================================================================
-`broker`          publishes, consumers, acks and nacks, time-outs, purging and peeking
+`broker`          publishes, consumers, acks and nacks, timeouts, purging and peeking
 `topology`        declaring, binding and deleting queues and exchanges
 `exchanges`       which queues a routing key is routed to
 `queues`          queues, batches, entries and consumers
+`packing`         a batch's time, size and place in one integer
+`history`         the attempts, deliveries and crashes counted for single messages
 `message_kinds`   the seam for messages that are no sealed batches
 `ready`           the order of a queue's ready entries
 `rotation`        round-robin over a queue's consumers
 `assignment`      which messages go to which consumer, and how a batch is shared out
 `deliveries`      what each connection has unacked, and until when
-`retries`         tries, back-off, time-outs, lost consumers
+`retries`         delivery attempts, back-off, timeouts, consumer crashes
 `dead_letters`    dead-lettering and redriving messages
 `merging`         joining the dead letters and redriven messages of one batch
-`dedup`           recognising batches that were published before
+`dedup`           deduplicating publishes
+`payloads`        large payloads: chunks and manifests
+`pages`           moving the backlog to the disk and back, in the format of `page_format`
+`checkpoint`      collecting and restoring the state of one moment
 `records`         the kinds of journal records and their layouts
 `recovery`        replaying records; copies for compaction
 `state`           the tables that all these modules share

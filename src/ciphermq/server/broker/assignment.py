@@ -10,11 +10,11 @@ Every delivery carries the whole batch, so the parts are no smaller than necessa
                   with the rest of the batch, so that fast consumers take more of them: about
                   2 ln(messages) deliveries for each consumer
 
-*Suspects* are messages whose consumers were lost several times while they had them unacked. One of
-them may crash its consumer: a process that runs out of memory, or crashes in a C library, can
-neither nack nor reject. So suspects are delivered a few at a time and then one by one, still in
-order, and with no other delivery beside them. The harmless ones are acknowledged, and the harmful
-one is found because it is alone.
+A *poison message* crashes its consumer: a process that runs out of memory, or crashes in a C
+library, can neither nack nor reject. Messages that were unacked during several consumer crashes are
+poison-message *candidates*. They are delivered in small groups and then one by one, still in order,
+and *isolated*: with no other delivery beside them. The harmless ones are acknowledged, and the
+poison message is found because it is alone.
 """
 
 from __future__ import annotations
@@ -36,13 +36,13 @@ SHARED_BYTES: Final = 1 * limits.MIB  # limit
 deliveries together have at most this many bytes; otherwise the parts are larger."""
 
 CANDIDATE_GROUP_SIZE: Final = 32  # limit
-"""Messages that are then delivered together first, and afterwards one by one. So a batch of 1024
-with one bad message is delivered some 64 times, not 1024 times."""
+"""Poison-message candidates that are first delivered together, before they go one by one. So a
+batch of 1024 with one poison message is delivered some 64 times, not 1024 times."""
 
 
 _EXPIRED_PER_DELIVERY: Final = 16
 _EXPIRED_PER_FETCH: Final = 4096
-"""How many expired entries one call skips, so that a million of them don't block the rest."""
+"""How many expired entries one call skips, so that a million of them don't block the loop."""
 
 
 class Assignment:
@@ -64,8 +64,8 @@ class Assignment:
     def next_delivery(self, queue: Queue, now: int) -> Unacked | None:
         """Deliver the oldest messages of a queue to its next consumer; None if none can go now.
 
-        If the queue is still busy after None, too many entries had expired: call again, after other
-        queues had their turn.
+        If the queue is still busy after None, too many entries had expired: serve the other queues,
+        then call again.
         """
         state = self._state
         entry = self._oldest(queue, now, _EXPIRED_PER_DELIVERY)
@@ -169,7 +169,7 @@ class Assignment:
         """Return the next entry to deliver, dead-lettering expired ones on the way.
 
         So an expired message is never delivered, however late its timer is. Returns None also after
-        `most` expired entries, so that other queues get their turn.
+        `most` expired entries, so that other queues are not starved.
         """
         durable, times = self._state.durable, self._state.times
         for _ in range(most):
@@ -181,7 +181,7 @@ class Assignment:
 
 
 def _next_candidates(entry: QueueEntry) -> Bitmap:
-    """Return the suspects to deliver next; 0 if the next message is no suspect."""
+    """Return the poison-message candidates to deliver next; 0 if the next message isn't one."""
     if entry.history is None or entry.history.crashes is None or entry.queue.is_dead:
         return 0
     ready = entry.ready

@@ -1,4 +1,4 @@
-"""Handles publishes, deliveries, acks and time-outs.
+"""Handles publishes, deliveries, acks and timeouts.
 
 An engine calls the broker with each event. `Broker` itself takes publishes and acks; an engine also
 uses its parts: `topology` to declare and bind, `assignment` to assign messages to consumers,
@@ -53,7 +53,7 @@ from ciphermq.server.broker.times import Times
 from ciphermq.server.broker.topology import Topology
 
 _SWEEP: Final = 256
-"""How many timers of each sort one sweep handles, so that a million don't block the rest."""
+"""Timers of each type that one sweep handles, so that a million don't block the event loop."""
 _SWEEP_CHUNKS: Final = 2048
 """How many chunks of payloads one sweep removes: that takes 5 ms."""
 
@@ -173,7 +173,7 @@ class Broker:
         return Accepted(seq, seq, 0, duplicate=True)
 
     def _stored_chunk(self, client: str, header: Header, batch_id: int, size: int) -> int:
-        """Return the seq of the same part of a payload that was stored before; 0: there is none."""
+        """Return the seq of this chunk or manifest if it is stored already, otherwise 0."""
         key = "" if header.exchange else header.routing_key
         before = self.state.payloads.stored_before(client, batch_id, key, size)
         return before.seq if isinstance(before, StoredBatch) else before or 0
@@ -244,7 +244,7 @@ class Broker:
                 state.pager.page_out(queue, lsn)
 
     def undo(self, lsn: int) -> None:
-        """Remove the batch of record `lsn` from all its queues: the disk had no room for it."""
+        """Remove the batch of record `lsn` from all its queues: the disk was full."""
         state = self.state
         for batch in self._not_durable:
             if batch.seq == lsn:
@@ -299,7 +299,7 @@ class Broker:
         return consumer, superseded
 
     def add_credit(self, number: int, messages: int) -> None:
-        """Give the consumer credit for more messages; do nothing if it has ended."""
+        """Grant the consumer credit for more messages; do nothing if it has ended."""
         if messages < 0:
             raise BadRequest(f"credit of {messages} messages: a consumer can only ask for more")
         consumer = self.state.deliveries.consumers.get(number)
@@ -368,15 +368,15 @@ class Broker:
                 self._retries.returned(held, now)
 
     def chunk(self, owner: object, tag: int, number: int, now: int) -> StoredBatch:
-        """Return a chunk of the payload that an unacked message announces.
+        """Return a chunk of the payload whose manifest is the unacked delivery `tag`.
 
-        Restarts the ack time-out of that delivery. Raises `PreconditionFailed` if it is not unacked
+        Restarts the ack timeout of that delivery. Raises `PreconditionFailed` if it is not unacked
         any more, `NotFound` if there is no such chunk.
         """
         return self.state.payloads.chunk(self.reading(owner, tag, now).batch, number)
 
     def reading(self, owner: object, tag: int, now: int) -> QueueEntry:
-        """Return an unacked delivery's entry, whose payload is read; see `chunk`."""
+        """Return the entry of an unacked manifest, and restart its ack timeout; see `chunk`."""
         held = self.state.deliveries.find(owner, tag)
         if held is None:
             raise PreconditionFailed(f"delivery {tag} has timed out, or is settled")
@@ -404,7 +404,7 @@ class Broker:
         self.state.port.count("acked", entry.batch, messages)
 
     def _ack_late(self, owner: object, tag: int, bits: Bitmap | None) -> None:
-        """Accept an ack that arrives after the queue's ack time-out.
+        """Accept an ack that arrives after the queue's ack timeout.
 
         The consumer has done the work, so messages that were not redelivered yet are removed.
         """
@@ -509,7 +509,7 @@ class Broker:
         return None if soonest == math.inf else int(soonest)
 
     def sweep(self, now: int) -> None:
-        """Handle a limited number of due time-outs, back-offs, expiries and old dedup entries.
+        """Handle a limited number of due timeouts, back-offs, expiries and old dedup entries.
 
         There is more to do while `next_deadline` is not in the future.
         """
@@ -582,9 +582,9 @@ class Broker:
     # --- to another engine --------------------------------------------------------------------
 
     def take_out(self, name: str, batches: int, size: int) -> list[QueueEntry]:
-        """Return a queue's oldest batches, which are to move to another engine; nobody gets them.
+        """Take a queue's oldest batches out of delivery, to move them to another engine.
 
-        They are at most `batches`, and about `size` bytes, with the payloads that they announce.
+        Returns at most `batches`, of about `size` bytes including their large payloads.
         """
         state, queue = self.state, self.state.queue(name)
         found: list[QueueEntry] = []
@@ -618,9 +618,9 @@ class Broker:
     ) -> tuple[int, QueueEntry]:
         """Write a batch as another engine has it to the journal; return the record's lsn.
 
-        Nobody gets it before that is durable, and `taken_in` is called.
+        The batch is not delivered until the record is durable and `taken_in` is called.
 
-        `fields`: what a `StoredBatch` consists of, after its seq.
+        `fields`: the fields of a `StoredBatch` after its seq.
         """
         state = self.state
         # A copy names its batch by the number of another record, and this one has no effect.
@@ -680,7 +680,7 @@ class Broker:
     def counts(self) -> dict[str, int]:
         """Count queues, consumers, messages and so on, for the metrics.
 
-        Chunks of payloads are no messages, and what holds them is no queue to anybody else.
+        Chunks of payloads are no messages, and their queues are not counted.
         """
         state = self.state
         queues = state.queues.values()

@@ -1,9 +1,9 @@
-"""Checkpoints: the broker's state after a certain record, which a start needs not replay up to it.
+"""Checkpoints: the broker's state after a certain record, so that a start replays only the rest.
 
-The state is collected in small steps, and the broker goes on meanwhile. It must be that of a single
-moment, though, since the records after it are replayed. So whoever is about to change a batch shows
-it to the `Collector` first, and what was not collected yet is collected then. The pages are as they
-are: they never change on the disk.
+The state is collected in small steps while the broker keeps running. It must still be the state of
+a single moment, since the records after it are replayed. So this is copy-on-write: before a batch
+changes, the broker passes it to the `Collector`, which saves it unless it has done so already.
+Pages need no such care, because they never change on the disk.
 
 Most batches that are in memory are plain, and become pages for the checkpoint only. The others are
 saved as the copies that compaction would write, and restored as if these were replayed.
@@ -70,14 +70,14 @@ def unpack_batches(saved: SavedState) -> list[SavedBatch]:
 
 
 class Collector:
-    """Collects the state as it is now. Every batch is shown to `keep` before it changes."""
+    """Collects the state as it is now. Every batch is passed to `keep` before it changes."""
 
     def __init__(self, state: BrokerState, topology: Topology, pager: Pager, lsn: int) -> None:
         """`lsn`: the last record that was appended."""
         self.lsn = lsn
         self.failed = False
         """Whether the state can't be collected, because of a change before all of it was on disk.
-        That is rare, and another attempt helps."""
+        That is rare, and the next checkpoint succeeds."""
         self._state = state
         self._pager = pager
         self._settled = False
@@ -90,7 +90,8 @@ class Collector:
         self._rows: dict[Queue, list[PageRow]] = {}
         self._batches: list[tuple[int, SavedBatch]] = []
         self._packed: list[bytes] = []
-        """The same, encoded in each step: all of them at once would stop the event loop."""
+        """Collected batches, encoded step by step: encoding all at once would block the event
+        loop."""
         self._seen: list[SavedSlice] = []
 
     def keep(self, batch: StoredBatch) -> None:
@@ -188,7 +189,7 @@ def restore(
 ) -> None:
     """Begin a replay with a saved state and its `batches`; the records after `saved.lsn` follow.
 
-    Restore the slices of `saved.seen` before.
+    Restore the slices of `saved.seen` first.
     """
     pager = state.pager
     if pager is None:

@@ -1,10 +1,10 @@
 """Moves messages to dead-letter queues and back.
 
 A dead letter goes to the queue's dead-letter exchange, with the dead-letter key or else its own
-routing key. If there is no such exchange, or none of its queues has room and may take it, it goes
-to ``dead.<queue>``. The exchange is used only once for a message: one that is a dead letter already
-goes to ``dead.<queue>`` of the queue it is in, and from there nowhere. So messages can't circulate,
-however exchanges are bound.
+routing key. If there is no such exchange, or none of its queues has capacity and may take it, it
+goes to ``dead.<queue>``. The exchange is used only once for a message: one that is a dead letter
+already goes to ``dead.<queue>`` of the queue it is in, and from there nowhere. So messages can't
+circulate, however exchanges are bound.
 
 A message leaves ``dead.<queue>`` by an ack, a purge or a redrive. Rejecting it there only delays
 it, as a nack does, because no later queue would keep it for inspection.

@@ -1,4 +1,4 @@
-"""Recognises batches that were published before.
+"""Deduplicates publishes.
 
 Batches are remembered by (client, batch id) for a time window, with a fingerprint of their bytes.
 The fingerprint distinguishes a duplicate from another batch with the same id. Batches are kept in
@@ -51,7 +51,7 @@ _INDEX: Final = Struct(">HHI")
 _ENTRY: Final = _INDEX.size
 _TAG: Final = Struct(">H")
 _TAG_SHIFT: Final = 40
-"""Where in the hash these bits are: no index has so many buckets."""
+"""The position of those bits in the hash, above all bits that choose a bucket."""
 _NUMBER: Final = 0xFFFFFFFF
 _SHORT: Final = 8 * _ENTRY
 """A bucket up to this size isn't searched for entries that lead nowhere."""
@@ -110,7 +110,8 @@ class Dedup:
         self.store: SliceStore | None = None
         """Without one, all slices stay in memory."""
         self._last_read: tuple[Ref | None, list[str], bytes] = (None, [], b"")
-        """A client that repeats what was not confirmed asks for one slice many times."""
+        """The slice read last. A client that resends its unconfirmed batches needs it many
+        times."""
         self.overflow = 0
         """Batches forgotten too early, because there were too many."""
         self.entries = 0
@@ -211,9 +212,9 @@ class Dedup:
         slice_.rows += key + fingerprint + number
         slice_.count += 1
         self.entries += 1
-        self._note(key, row, slice_.number)
+        self._add_to_index(key, row, slice_.number)
 
-    def _note(self, key: bytes, row: int, number: int) -> None:
+    def _add_to_index(self, key: bytes, row: int, number: int) -> None:
         """Add an index entry, and remove the oldest ones of its bucket that lead nowhere."""
         mixed = hash(key)
         spot = mixed & self._mask
@@ -222,9 +223,9 @@ class Dedup:
             bucket = bucket[_ENTRY:]
         self._index[spot] = bucket + _INDEX.pack(mixed >> _TAG_SHIFT & _MAX_ROWS, row, number)
 
-    def _unnote(self, key: bytes, row: int, number: int) -> None:
-        """Remove an index entry: a sender repeats what a full disk refuses, and every try would
-        make the search longer."""
+    def _remove_from_index(self, key: bytes, row: int, number: int) -> None:
+        """Remove an index entry. A sender resends what a full disk refuses, and each attempt would
+        otherwise lengthen the search."""
         mixed = hash(key)
         spot = mixed & self._mask
         bucket = self._index[spot]
@@ -247,7 +248,7 @@ class Dedup:
                 slice_.rows = bytearray(rows)
                 self._free(slice_)
             slice_.rows[at + _WHOLE : at + _ROW] = _NOBODY
-            self._unnote(key, at // _ROW, slice_.number)
+            self._remove_from_index(key, at // _ROW, slice_.number)
             slice_.count -= 1
             self.entries -= 1
 
@@ -349,7 +350,7 @@ class Dedup:
         restored = self._begin(slice_.lsn, slice_.oldest_ms)
         restored.newest_ms, restored.ref = slice_.newest_ms, slice_.ref
         rows = stored.rows
-        # There may be a million of them, so this does what `_note` does without a call for each.
+        # There may be a million rows, so `_add_to_index` is inlined here.
         index, mask, pack, number = self._index, self._mask, _INDEX.pack, restored.number
         for row, at in enumerate(range(0, len(rows), _ROW)):
             if rows.startswith(_NOBODY, at + _WHOLE):

@@ -2,7 +2,7 @@
 
 A delivery is identified by its tag and belongs to one owner, the connection. It shrinks as its
 messages are settled, and ends with the last. Only its owner can settle it. Settling a message twice
-is no error, because clients repeat acks when a connection is slow.
+is no error, because clients resend acks when a connection is slow.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ LATE_DELIVERIES: Final = 4096  # limit
 consumer got them."""
 
 CANDIDATE_ISOLATION: Final = 10.0  # limit
-"""How long a consumer gets nothing beside a message that may crash it. Most crashes come at once,
-and long work must not keep the consumer from other messages."""
+"""How long a consumer gets no other delivery beside a poison-message candidate. Most crashes come
+at once, and long work must not keep the consumer from other messages."""
 
 
 _TIMEOUT_QUANTUM_MS: Final = 50
@@ -44,7 +44,7 @@ class ConnectionDeliveries:
         self.consumers: dict[int, Consumer] = {}
         self.held: dict[int, Unacked] = {}
         self.isolated = 0
-        """How many of the deliveries are watched."""
+        """How many of the deliveries are isolated."""
         self.late: dict[int, tuple[QueueEntry, Bitmap]] = {}
         """Deliveries that timed out recently, by tag."""
 
@@ -132,7 +132,7 @@ class Deliveries:
     ) -> Unacked:
         """Create a delivery of messages that their queue holds back already.
 
-        `untimed`: without an ack time-out.
+        `untimed`: without an ack timeout.
         """
         self._last_tag += 1
         tag = self._last_tag
@@ -178,7 +178,7 @@ class Deliveries:
         return held
 
     def touch(self, held: Unacked, now: int, *, settles: bool) -> None:
-        """Restart the ack time-out: the consumer is alive, and may have settled something."""
+        """Restart the ack timeout: the consumer is alive, and may have settled something."""
         if held.deadline_ms:
             held.deadline_ms = now + held.timeout_ms
         consumer = held.consumer
@@ -231,7 +231,7 @@ class Deliveries:
         for held in self.timeouts.due(now, most):
             consumer = held.consumer
             if held.deadline_ms <= now and consumer is not None and held.tag > consumer.settled_tag:
-                # This delivery waited behind an older one, so its time-out runs from when the
+                # This delivery waited behind an older one, so its timeout runs from when the
                 # consumer was last active.
                 held.deadline_ms = max(held.deadline_ms, consumer.heard_ms + held.timeout_ms)
             if held.deadline_ms <= now:
@@ -285,18 +285,17 @@ class Deliveries:
                 self._wake(consumer.queue)
 
     def end_isolations(self, now: int, most: int) -> None:
-        """Stop is_isolating suspects that have been unacked for `CANDIDATE_ISOLATION` without
-        harm."""
+        """End the isolation of candidates that were unacked for `CANDIDATE_ISOLATION`."""
         for held in self.isolations.due(now, most):
             self._isolate(held, self._connection(held.owner), -1)
 
     def is_isolating(self, owner: object) -> bool:
-        """Whether the owner has an unacked suspect that is watched."""
+        """Whether the owner has an isolated delivery of poison-message candidates."""
         connection = self._connections.get(id(owner))
         return connection is not None and connection.isolated > 0
 
     def blamed(self, owner: object) -> Iterable[Unacked]:
-        """Return the deliveries that a lost owner's consumers may have been working on."""
+        """Return the deliveries that a crashed owner's consumers may have been working on."""
         seen: Counter[int] = Counter()
         found = []
         for held in self.held_by(owner):

@@ -10,8 +10,8 @@ from ciphermq.protocol.bitmap import Levels
 from ciphermq.protocol.topology import DeadInfo
 
 CRASHES_BEFORE_ISOLATION: Final = 3  # limit
-"""Consumers that may be lost with a message before it is delivered apart from others. Restarts and
-bad networks lose some, too."""
+"""Consumer crashes after which a message is a poison-message candidate, and is delivered in
+isolation. Restarts and bad networks look like crashes, too."""
 
 
 class DeliveryHistory(msgspec.Struct, gc=False, eq=False, weakref=False):
@@ -23,9 +23,9 @@ class DeliveryHistory(msgspec.Struct, gc=False, eq=False, weakref=False):
     attempts: Levels = msgspec.field(default_factory=dict)
     """How often a delivery of its messages failed."""
     deliveries: Levels = msgspec.field(default_factory=dict)
-    """How often its messages were delivered and came back, whether or not that counted as a try."""
+    """How often its messages were delivered and requeued, whether or not an attempt counted."""
     crashes: Levels | None = None
-    """How often its messages' consumers were lost or timed out."""
+    """How often a consumer crashed or timed out while it had its messages unacked."""
     due_ms: int = 0
     """When its messages may first be delivered; 0: they may be already."""
 

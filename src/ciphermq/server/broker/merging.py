@@ -20,12 +20,12 @@ from ciphermq.server.broker.records import MergeRecord, RecordKind
 from ciphermq.server.broker.state import BrokerState
 
 _SAME_TIME_MS: Final = 60_000
-"""Dead letters with the same reason and detail within this time are shown with the first's."""
+"""Dead letters with the same reason and detail within this interval share the first one's time."""
 _SAME_EXPIRY_MS: Final = 1000
 """By how much a message may expire earlier because it has joined another's entry."""
 _MAX_REASON_BYTES: Final = 32 * 1024
-"""Of the reasons in one entry, as JSON. In RabbitMQ they are in a header, which must fit a frame
-(128 KiB by default)."""
+"""Maximum size of one entry's reasons, as JSON. In RabbitMQ they are in a header, which must fit a
+frame (128 KiB by default)."""
 _PART_BYTES: Final = 32
 """About what a part takes beside its texts."""
 
@@ -78,7 +78,7 @@ class ReasonMerger:
         self.add(first, bits)
 
     def add(self, dead: DeadInfo, bits: Bitmap) -> bool:
-        """Add messages, unless there is no room for their reasons; return whether there is."""
+        """Add messages if their reasons fit; return whether they do."""
         parts = [(self._known(each), those) for each, those in split_reasons(dead, bits)]
         size = sum(
             len(msgspec.json.encode((each.reason, each.detail))) + _PART_BYTES

@@ -13,7 +13,7 @@ import msgspec
 PageRef = tuple[int, int, int, int]
 """Where a page is stored, in the engine's own format."""
 PageRow = tuple[int, int, int, int, int, str, str]
-"""``(seq, id, facts, count, expires ms, sender, routing key)`` of a batch, as in `StoredBatch`."""
+"""``(seq, id, packed, count, expires ms, sender, routing key)`` of a batch, as in `StoredBatch`."""
 
 
 class PageSummary(NamedTuple):

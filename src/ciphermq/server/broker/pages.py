@@ -1,15 +1,15 @@
 """Pages: waiting batches that cost disk space instead of memory.
 
-A waiting batch takes some 500 bytes of memory, so ten million batches of one message would take
-5 GB. But only the oldest are needed soon. So when a queue is long, a run of its newest batches
-leaves memory as a *page*: their facts in columns, some 60 bytes each, which the engine stores. What
+A waiting batch takes some 500 bytes of memory, so ten million batches of one message would take 5
+GB. But only the oldest are needed soon. So when a queue is long, a run of its newest batches leaves
+memory as a *page*: their metadata in columns, some 60 bytes each, which the engine stores. What
 stays is a `QueuePage`, with the sums that counting, purging and compaction need. When everything
 before a page has been delivered, the whole page is read back.
 
 Only *plain* entries go into pages, see `QueuePage`: nothing refers to them but their queue and the
 table of batches, and everything about them follows from the batch. All others stay in memory.
 
-Whoever needs a single batch of a page (an expiry, a record during a replay) takes it out: it is in
+An expiry, or a record during a replay, may take a single batch out of a page: the batch is in
 memory then, and the page notes that this row is gone. A page is never changed on the disk.
 Compaction, which moves the bytes of many batches, reads the page and writes a new one.
 """
@@ -69,7 +69,7 @@ class PageStore(Protocol):
         """Return the segment of the journal that has the bytes at `place`."""
 
     def released(self, segment: int, batches: int, size: int) -> None:
-        """Note that so many batches are finished, which have their bytes in the segment."""
+        """Note that `batches` batches with `size` bytes in a segment are no longer needed."""
 
 
 class ChangeObserver(Protocol):
@@ -109,7 +109,7 @@ class Pager:
         self.least_filed = 4 * options.page
         """How many entries come into a queue during a replay before `file` is called again."""
         self.most_replayed = self.front + self.least_filed
-        """With how many entries in memory it is called first."""
+        """The number of entries in memory at which `file` is first called."""
         self._queues: dict[Queue, None] = {}
         """Queues that may have pages."""
         self._read: deque[QueuePage] = deque()
@@ -118,8 +118,8 @@ class Pager:
     def adopt(self, queue: Queue) -> None:
         """Allow pages in a new queue.
 
-        Not in those for dead letters, which are never plain, nor in those for chunks of payloads,
-        which are read by number.
+        Queues of dead letters get none, since their entries are never plain. Nor do queues of
+        chunks, which are read by number.
         """
         if not queue.is_dead and parse_queue(queue.spec.name) is None:
             queue.sealed.pageable = True
@@ -167,7 +167,7 @@ class Pager:
         return not entry.held and entry.batch.seq not in self.copying and self.is_whole(entry)
 
     def is_whole(self, entry: QueueEntry) -> bool:
-        """Whether everything about an entry follows from its batch, if nobody has it unacked."""
+        """Whether an entry, apart from being unacked, can be rebuilt from its batch alone."""
         batch = entry.batch
         return (
             entry.history is None

@@ -1,16 +1,16 @@
-"""Large payloads: their chunks, and the messages that announce them.
+"""Large payloads: their chunks and their manifests.
 
 The chunks of a payload are batches in a queue of their own, which nobody consumes. When all of them
-are stored, the sender publishes a small message that announces the payload. The broker treats that
-message like any other. A consumer that has it unacked may read the chunks, by number, and they stay
-where they are.
+are stored, the sender publishes a *manifest*, a small message that stands for the payload. The
+broker treats the manifest like any other. A consumer that has it unacked may read the chunks, by
+number, and they stay where they are.
 
 The ids of the batches show what belongs together, see `ciphermq.protocol.payload`. So the journal
 needs no record for it, and a replay finds it out again.
 
-A payload's queue is deleted in two cases: no queue holds the announcing message any more, or the
-sender has neither added a chunk nor announced the payload for a long time. Both happen in `sweep`.
-A queue may have a million chunks, so these are removed some at a time, after the queue.
+A payload's queue is deleted in two cases: no queue holds the manifest any more, or the sender has
+sent neither a chunk nor the manifest for a long time. Both happen in `sweep`. A queue may have a
+million chunks, so these are removed some at a time, after the queue.
 """
 
 from __future__ import annotations
@@ -93,10 +93,10 @@ class _Payload:
         """Chunk 1 first."""
         self.size = 0
         self.manifest_seq = 0
-        """The seq of the announcing batch; 0: there is none."""
+        """The seq of its manifest; 0: there is none."""
         self.messages: set[int] = set()
-        """The seqs of the announcing batches that are in a queue. What comes from another engine is
-        a batch for each queue."""
+        """The seqs of its manifests that are in a queue. A move from another engine brings one for
+        each queue."""
         self.touched_ms = 0
         """When the last chunk came; 0: not known yet."""
 
@@ -109,25 +109,25 @@ class Payloads:
     """All payloads of which the broker has chunks."""
 
     def __init__(self, most_bytes: int, idle_ms: int) -> None:
-        """`most_bytes`: the largest payload. `idle_ms`: after this time without another chunk, an
-        unannounced payload is deleted."""
+        """`most_bytes`: the largest payload. `idle_ms`: after this time without another chunk, a
+        payload without a manifest is deleted."""
         self._most_bytes = most_bytes
         self._idle_ms = idle_ms
         self._found: dict[tuple[str, int], _Payload] = {}
         self.found: Mapping[tuple[str, int], object] = self._found
-        """All of them, to be read. While it is empty, no batch is a part of a payload."""
+        """A read-only view of all payloads. While it is empty, no batch is a part of a payload."""
         self._new: list[_Payload] = []
-        """Those whose time `due` has to note."""
+        """Payloads whose idle timeout the next `due` starts."""
         self._open: dict[tuple[str, int], _Payload] = {}
-        """The unannounced ones, first the one that has had no chunk for the longest time."""
+        """Payloads without a manifest, the longest idle first."""
         self._ended: dict[tuple[str, int], _Payload] = {}
-        """Those whose announcing batch is in no queue any more."""
+        """Payloads whose manifest is in no queue any more."""
         self._held: Counter[tuple[str, int]] = Counter()
-        """Those that are kept for now, though they may have ended."""
+        """Payloads that are kept although they may have ended, see `hold`."""
         self._leaving: list[list[StoredBatch]] = []
         """The chunks of deleted queues."""
         self.left: Sequence[object] = self._leaving
-        """The same, to be read. While there are any, `leaving` has something."""
+        """A read-only view of those chunks. While it isn't empty, `leaving` returns some."""
         self.abandoned = 0
         """How many were deleted since the start because they were not finished."""
 
@@ -135,7 +135,7 @@ class Payloads:
         return len(self._found)
 
     def unfinished(self) -> list[str]:
-        """Return the queues of the payloads that no message has announced."""
+        """Return the queues of the payloads that have no manifest yet."""
         return [
             payload.queue.spec.name
             for payload in self._found.values()
@@ -143,7 +143,7 @@ class Payloads:
         ]
 
     def has_manifest(self, queue: str) -> bool:
-        """Whether a queue has the message that announces a payload."""
+        """Whether the manifest of the payload in `queue` is waiting in any queue."""
         name = naming.parse_queue(queue)
         payload = None if name is None else self._found.get(name)
         return payload is not None and bool(payload.messages)
@@ -163,7 +163,7 @@ class Payloads:
             self._new.append(payload)
 
     def remove_queue(self, queue: Queue) -> bool:
-        """Note that a queue is deleted; return whether `leaving` will give its batches."""
+        """Note that a queue is deleted; return whether `leaving` will return its batches."""
         name = naming.parse_queue(queue.spec.name)
         payload = None if name is None else self._found.pop(name, None)
         if payload is None:
@@ -191,7 +191,7 @@ class Payloads:
         self, client: str, batch_id: int, routing_key: str, size: int
     ) -> StoredBatch | int | None:
         """Return what the broker has already instead of this batch: that chunk, or the seq of the
-        payload's announcement. None: the batch is new, or no part of a payload.
+        payload's manifest. None: the batch is new, or no part of a payload.
 
         A sender that was killed may seal a chunk again that had arrived. Raises `BadRequest` for a
         chunk that is out of order, and `ResourceLimit` when the payload becomes too large.
@@ -213,7 +213,7 @@ class Payloads:
         return None
 
     def stored(self, batch: StoredBatch, queues: Sequence[Queue], now: int) -> None:
-        """Note a new batch, if it is a chunk or announces a payload."""
+        """Note a new batch, if it is a chunk or a manifest."""
         payload = self._found.get((batch.sender, naming.payload_of_manifest(batch.id)))
         if payload is not None:
             payload.manifest_seq = batch.seq
@@ -231,7 +231,7 @@ class Payloads:
             self._open[payload.name] = payload
 
     def undone(self, batch: StoredBatch) -> None:
-        """Note that a batch was taken back: the disk had no room for it."""
+        """Note that a batch was undone because the disk was full."""
         payload = self._found.get((batch.sender, naming.payload_of_manifest(batch.id)))
         if payload is not None:
             payload.manifest_seq = 0
@@ -258,23 +258,23 @@ class Payloads:
             self._ended[payload.name] = payload
 
     def hold(self, queue: str) -> None:
-        """Keep a payload though no queue may have its message: another engine still has it."""
+        """Keep a payload even without a manifest here, because another engine still has one."""
         if (name := naming.parse_queue(queue)) is not None:
             self._held[name] += 1
 
     def release(self, queue: str) -> None:
-        """End what `hold` has begun."""
+        """Undo one `hold`."""
         if (name := naming.parse_queue(queue)) is not None:
             self._held[name] -= 1
             self._held += Counter()  # drops what is 0
 
     def payload_size(self, client: str, batch_id: int) -> int:
-        """Return the sealed bytes of the payload that a batch with this id announces, or 0."""
+        """Return the sealed size of the payload whose manifest has this id, or 0."""
         payload = self._found.get((client, naming.payload_of_manifest(batch_id)))
         return 0 if payload is None else payload.size
 
     def is_manifest(self, client: str, batch_id: int) -> bool:
-        """Whether a batch with this id announces a payload."""
+        """Whether the batch with this id is a manifest."""
         return (client, naming.payload_of_manifest(batch_id)) in self._found
 
     def totals(self) -> tuple[int, int]:
@@ -285,7 +285,7 @@ class Payloads:
     # --- reading ------------------------------------------------------------------------------
 
     def chunk(self, manifest: StoredBatch, number: int) -> StoredBatch:
-        """Return a chunk of the payload that a batch announces; raise `NotFound` if it is gone."""
+        """Return a chunk of a manifest's payload; raise `NotFound` if it is gone."""
         payload = self._found.get((manifest.sender, naming.payload_of_manifest(manifest.id)))
         if payload is None or manifest.seq not in payload.messages:
             raise no_payload()
@@ -296,7 +296,7 @@ class Payloads:
     # --- the end ------------------------------------------------------------------------------
 
     def ended(self) -> list[tuple[str, int]]:
-        """Return the payloads whose announcing batch is in no queue any more."""
+        """Return the payloads whose manifest is in no queue any more."""
         return list(self._ended)
 
     def end(self, names: Iterable[tuple[str, int]]) -> None:
@@ -304,7 +304,7 @@ class Payloads:
         self._ended.update((name, self._found[name]) for name in names if name in self._found)
 
     def recovered(self, batches: Iterable[StoredBatch]) -> None:
-        """Find the chunks and the announcing batches again, after a replay."""
+        """Find the chunks and the manifests again, after a replay."""
         if not self._found:
             return
         for payload in self._found.values():
@@ -339,8 +339,8 @@ class Payloads:
         return oldest.touched_ms + self._idle_ms - times.of_retention(0)
 
     def due(self, now: int, most: int, times: Times) -> tuple[list[Queue], list[UnfinishedPayload]]:
-        """Return up to `most` queues of either sort to delete now, and which payloads among them
-        are unfinished."""
+        """Return the queues to delete now, and the unfinished payloads among them: up to `most`
+        that have ended, and as many that were idle for too long."""
         now = times.of_retention(now)
         for payload in self._new:
             if not payload.touched_ms and self._found.get(payload.name) is payload:

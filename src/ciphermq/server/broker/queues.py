@@ -1,5 +1,8 @@
 """Queues, and the objects that refer to each other in them: batches, entries, pages, consumers.
 
+These types share a module because each refers to the others: a queue to its entries, pages and
+consumers, an entry to its batch and its queue, a delivery to its entry and its consumer.
+
 Sealed batches and foreign messages (see `message_kinds`) have a `ReadyQueue` each, since some
 consumers take only foreign ones. All other consumers get the older of both heads next.
 """
@@ -46,11 +49,11 @@ class Queue:
         self.batches = 0
         """A batch counts once, however many entries it has here."""
         self.bytes = 0
-        """Of the sealed batches, and of the payloads that they announce."""
+        """The size of its sealed batches, including the payloads of manifests."""
         self.siblings: dict[int, int] = {}
-        """How many further entries a batch has here, by its seq: its messages came one by one."""
+        """The number of extra entries of batches whose messages came one by one, by seq."""
         self._payload_bytes: dict[int, int] = {}
-        """The sizes of these payloads, by the entry's `pos`."""
+        """The sizes of the manifests' payloads, by the entry's `pos`."""
         self.received = self.delivered = self.acked = 0
         """Messages received, delivered and acknowledged since the start. They never decrease, so a
         message is received when it is durable."""
@@ -154,13 +157,13 @@ class Queue:
         return any(each.queue is self and each is not besides for each in batch.all_entries())
 
     def count_page(self, page: QueuePage, sign: int) -> None:
-        """Add or subtract the batches of a page that nobody reads."""
+        """Add or subtract the batches of a page, without reading it."""
         self.batches += sign * page.batches
         self.messages += sign * page.messages
         self.bytes += sign * page.size
 
     def count_payload(self, entry: QueueEntry, size: int) -> None:
-        """Count the payload that an entry's batch announces, too, until the entry is empty."""
+        """Count the payload of a manifest's entry too, until the entry is empty."""
         self._payload_bytes[entry.pos] = size
         self.bytes += size
 
@@ -363,7 +366,7 @@ class QueuePage:
         self.entries: list[QueueEntry] | None = None
         """The entries while they are in memory, and the page only keeps their place."""
         self.summary: PageSummary | None = None
-        """The same for a checkpoint, unless it has changed since the last one."""
+        """What the last checkpoint saved of it; None if it has changed since."""
 
 
 class Unacked(msgspec.Struct, eq=False, weakref=False):
@@ -383,9 +386,9 @@ class Unacked(msgspec.Struct, eq=False, weakref=False):
     filed_ms: int
     """When the timer that checks the deadline is due; never later than the deadline."""
     candidates: bool = False
-    """Whether its messages are suspects, which are delivered apart from others."""
+    """Whether its messages are poison-message candidates."""
     isolated: bool = False
-    """Whether nothing else may be delivered beside it for now."""
+    """Whether it is isolated: its consumer gets no other delivery for now."""
 
     @property
     def timeout_ms(self) -> int:
@@ -543,7 +546,7 @@ class QueueEntry(msgspec.Struct, gc=False, eq=False, weakref=False):
         return at_ms
 
     def raise_levels(self, bits: Bitmap, *, attempts: bool) -> None:
-        """Note that `bits` came back from a consumer; with `attempts`, count that as a try."""
+        """Count a delivery of `bits` that was requeued; with `attempts`, a failed attempt too."""
         if self.history is None:
             self.history = DeliveryHistory()
         bitmap.raise_levels(self.history.deliveries, bits)
@@ -557,7 +560,7 @@ class QueueEntry(msgspec.Struct, gc=False, eq=False, weakref=False):
 
     @property
     def candidates(self) -> Bitmap:
-        """The messages that are delivered apart from others, see `assignment`."""
+        """The messages that are poison-message candidates, see `assignment`."""
         if self.history is None or self.history.crashes is None:
             return 0
         bits = 0
@@ -567,7 +570,7 @@ class QueueEntry(msgspec.Struct, gc=False, eq=False, weakref=False):
         return bits & self.live
 
     def set_crashes(self, bits: Bitmap, crashes: int) -> None:
-        """Set how often consumers of `bits` were lost."""
+        """Set the number of consumer crashes for `bits`."""
         if self.history is None:
             self.history = DeliveryHistory()
         levels = {each: left for each, those in self.crashes.items() if (left := those & ~bits)}
@@ -581,7 +584,7 @@ class QueueEntry(msgspec.Struct, gc=False, eq=False, weakref=False):
         return max((times for times, those in deliveries.items() if those & bits), default=0)
 
     def by_attempts(self, bits: Bitmap) -> Levels:
-        """Group `bits` by how often they were tried."""
+        """Group `bits` by their number of failed delivery attempts."""
         return bitmap.by_level(self.history.attempts if self.history else {}, bits)
 
 
@@ -651,8 +654,8 @@ class Consumer:
         self.free_redeliveries = False
         """Whether redeliveries cost it no credit."""
         self.ack_timeout_ms = queue.spec.ack_timeout_ms
-        """The longest that the queue has had since the consumer began; 0: none. Its client was
-        told the first one, and renews its deliveries too seldom for a shorter one."""
+        """The queue's longest ack timeout since the consumer began; 0: none. Its client knows
+        only the first, and extends its deliveries too seldom for a shorter one."""
         self.credit = 0
         self.most_credit = 0
         """The highest credit that it ever had, which shows how many messages it wants at once."""
@@ -669,11 +672,11 @@ class Consumer:
         self.stalled_tag = 0
         """The latest tag when one of its deliveries timed out; 0 once it has settled something."""
         self.isolated = 0
-        """How many watched suspects it has unacked. While there are any, it gets nothing else."""
+        """How many isolated deliveries it has unacked. While there are any, it gets no others."""
 
     @property
     def can_take(self) -> bool:
-        """Whether it may be given a batch now."""
+        """Whether it can take a delivery now."""
         return self.credit > 0 and self.sink.writable
 
     def add_credit(self, messages: int) -> None:

@@ -69,7 +69,7 @@ class ReadyQueue(Generic[E, P]):
         self.newest = self._fresh
         """Where new entries are appended: behind all pages, if there are any."""
         self.most = sys.maxsize
-        """With how many `newest` entries some should go into pages."""
+        """The number of `newest` entries at which paging begins."""
         self.pageable = False
         """Whether entries may go into pages."""
         self.read: Callable[[P], list[E]] = _no_pages

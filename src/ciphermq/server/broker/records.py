@@ -52,7 +52,7 @@ class TopologyRecord(msgspec.Struct, frozen=True, array_like=True):
     """The whole topology; first in every segment, since earlier segments may be deleted."""
 
     fingerprint_key: bytes
-    """The engine's key for the fingerprints of sealed bytes, by which duplicates are recognised."""
+    """The engine's key for the fingerprints of sealed bytes, which deduplication compares."""
     queues: list[tuple[int, QueueSpec]]
     exchanges: list[ExchangeSpec]
     bindings: list[Binding]
@@ -106,9 +106,10 @@ class AttemptRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class CrashRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """How often consumers were lost while they had these messages unacked.
+    """How often consumers crashed while they had these messages unacked.
 
-    It is of kind ATTEMPT: a version that doesn't know `crashes`, such as 2.0.0a1, counts a try.
+    It is of kind ATTEMPT: a version that doesn't know `crashes`, such as 2.0.0a1, counts a failed
+    attempt.
     """
 
     queue: int
@@ -129,7 +130,7 @@ class DeadRecord(msgspec.Struct, frozen=True, array_like=True):
 
 
 class RedriveRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """These messages move from a dead-letter queue to the end of `target`. Tries are reset."""
+    """These messages move from a dead-letter queue to the end of `target`. Attempts are reset."""
 
     queue: int
     pos: int
@@ -192,7 +193,7 @@ class CopyRecord(msgspec.Struct, frozen=True, array_like=True):
 
 
 class StoredCopy(CopyRecord, frozen=True, array_like=True):
-    """A `CopyRecord` as it is read, with both sorts of entries."""
+    """A `CopyRecord` as it is decoded: any entry may have a `due_ms`."""
 
     entries: Sequence[DelayedEntry]
 

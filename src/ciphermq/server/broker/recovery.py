@@ -56,7 +56,7 @@ class Recovery:
         """Queues of which some entries should go into pages after this record."""
         self._most_replayed = sys.maxsize
         self._most: dict[int, int] = {}
-        """With how many entries a queue is crowded, if not with `_most_replayed`."""
+        """Paging thresholds by queue id, where they have grown above `_most_replayed`."""
         self._last = 0
         self._forget_before = 0
         self._steps: Final[dict[int, Step]] = {
@@ -109,7 +109,7 @@ class Recovery:
         entries, pager = self._entries.get(queue.id, {}), self._state.pager
         if pager is not None:
             pager.file(queue, entries)
-            # What can't go into pages is looked at again each time, so the times become rarer.
+            # Entries that fit no page are examined again each time, so the interval grows.
             more = max(pager.least_filed, len(entries) // 4)
             self._most[queue.id] = max(len(entries) + more, pager.most_replayed)
 
@@ -259,8 +259,8 @@ class Recovery:
     def _find_copied(self, record: CopyRecord) -> StoredBatch | None:
         """Return what is known of a batch that was copied.
 
-        If it is in a page, that is one of a queue that the copy names. After a repair, which may
-        have lost the record of its move, that can be the queue where it became a dead letter.
+        The batch may be in a page of a queue that the copy names. It may also be in a page of the
+        queue where it became a dead letter, if a repair has lost the record of that move.
         """
         state = self._state
         if record.seq not in state.batches and state.pager is not None:
@@ -426,7 +426,7 @@ def delayed_until(due_ms: int) -> DeliveryHistory:
 
 
 def crash_records(batch: StoredBatch) -> list[CrashRecord]:
-    """Return records of how often the batch's consumers were lost, which a copy omits."""
+    """Return records of the batch's consumer crashes, which a copy omits."""
     return [
         crash_record(entry, bits, crashes)
         for entry in batch.all_entries()
@@ -436,5 +436,5 @@ def crash_records(batch: StoredBatch) -> list[CrashRecord]:
 
 
 def crash_record(entry: QueueEntry, bits: Bitmap, crashes: int) -> CrashRecord:
-    """Return a record that consumers were lost `crashes` times with these messages of the entry."""
+    """Return a record that sets the number of consumer crashes for messages of an entry."""
     return CrashRecord(entry.queue.id, entry.pos, bitmap.encode(bits, entry.batch.count), crashes)

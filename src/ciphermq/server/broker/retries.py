@@ -1,24 +1,24 @@
 """Decides when messages that were delivered but not settled are delivered again.
 
-==========================  ===========  ============================  ===================
-event                       counts       ready again                   record
-==========================  ===========  ============================  ===================
-nack                        as a try     after a back-off or a delay   ATTEMPT
-returned by its consumer    no           at once or after a delay      none
-time-out of one message     as a try     at once                       ATTEMPT
-time-out of several         as a loss    at once                       ATTEMPT, with losses
-time-out before work began  no           at once, marked redelivered   none
-connection lost             as a loss    at once                       ATTEMPT, with losses
-consumer stopped            no           at once, marked redelivered   none
-==========================  ===========  ============================  ===================
+=========================  =============  ===========================  =====================
+event                      counts         ready again                  record
+=========================  =============  ===========================  =====================
+nack                       as an attempt  after a back-off or a delay  ATTEMPT
+requeued by its consumer   no             at once or after a delay     none
+timeout of one message     as an attempt  at once                      ATTEMPT
+timeout of several         as a crash     at once                      ATTEMPT, with crashes
+timeout before work began  no             at once, marked redelivered  none
+connection lost            as a crash     at once                      ATTEMPT, with crashes
+consumer stopped           no             at once, marked redelivered  none
+=========================  =============  ===========================  =====================
 
-A loss is not a try. It is taken back when the same receiver returns on another connection, because
-then the network was at fault. After some losses messages are *suspects*, see
-`ciphermq.server.broker.assignment`. A suspect whose consumers are lost although it is delivered
-alone becomes a dead letter after as many such losses as the queue allows tries.
+A consumer crash is not a delivery attempt. It is taken back when the same receiver reconnects,
+because then the network was at fault. After several crashes a message is a poison-message
+candidate, see `ciphermq.server.broker.assignment`. A candidate that crashes consumers although it
+is delivered alone is dead-lettered after `max_tries` further crashes.
 
-When the last try that a queue allows fails, the message becomes a dead letter. Messages in a
-``dead.<queue>`` stay there: their tries are counted, but not limited.
+When the last attempt that a queue allows fails, the message becomes a dead letter. Messages in a
+``dead.<queue>`` stay there: their attempts are counted, but not limited.
 """
 
 from __future__ import annotations
@@ -36,19 +36,19 @@ from ciphermq.server.broker.recovery import crash_record
 from ciphermq.server.broker.state import BrokerState
 
 MISSING_DELIVERIES: Final = 1024 * limits.BLAMED_DELIVERIES  # limit
-"""Deliveries of lost consumers that may come back. Beyond that number, those that were lost first
-count as dead."""
+"""Deliveries of disconnected consumers that are remembered in case they reconnect. Beyond that
+number, the oldest disconnections stay counted as crashes."""
 
 CRASHES_BEFORE_PAUSE: Final = 6  # limit
-"""From this many losses on, messages behind such a message can overtake it. Random crashes rarely
-hit one message so often."""
+"""From this many consumer crashes on, later messages can overtake a poison-message candidate.
+Random crashes rarely hit one message so often."""
 
 CANDIDATE_PAUSE: Final = 1.0  # limit
-"""How long that message then waits after each loss."""
+"""How long such a candidate waits after each further crash."""
 
 
 def backoff_ms(attempts: int) -> int:
-    """Return the back-off in ms after so many failed tries."""
+    """Return the back-off in ms after this many failed attempts."""
     seconds = limits.NACK_BACKOFF_INITIAL * 2 ** min(attempts - 1, 30)
     return int(min(seconds, limits.NACK_BACKOFF_MAX) * 1000)
 
@@ -73,7 +73,7 @@ class Retries:
         self._missing_deliveries = 0
 
     def returned(self, held: Unacked, now: int, *, delivered: bool = True) -> None:
-        """Make a delivery's messages ready again, without counting a try: its consumer is gone.
+        """Requeue a delivery whose consumer is gone, without counting an attempt.
 
         `delivered`: false if the delivery never reached the consumer.
         """
@@ -95,7 +95,7 @@ class Retries:
             )
 
     def requeued(self, held: Unacked, bits: Bitmap, delay_ms: int, now: int) -> None:
-        """Redeliver messages that the consumer can't process now, without counting a try."""
+        """Requeue messages that the consumer can't process now, without counting an attempt."""
         entry = held.entry
         self._state.deliveries.take_back(held, bits)
         entry.raise_levels(bits, attempts=False)
@@ -118,7 +118,7 @@ class Retries:
             crashes = max(bitmap.by_level(entry.crashes, bits)) + 1
             if crashes >= CRASHES_BEFORE_ISOLATION + entry.queue.spec.max_tries:
                 self._state.deliveries.take_back(held, bits)
-                detail = f"{crashes} consumers were lost with it in hand, the last with it alone"
+                detail = f"{crashes} consumers were lost with it unacked, the last with it alone"
                 self._dead_letters.dead_letter(entry, bits, "consumer-lost", detail, now)
                 return
         self._count_crash(held, now)
@@ -126,26 +126,26 @@ class Retries:
             self._missing.setdefault(_receiver(consumer), []).append((entry, bits))
             self._missing_deliveries += 1
             while self._missing_deliveries > MISSING_DELIVERIES:
-                self._found(next(iter(self._missing)))
+                self._pop_missing(next(iter(self._missing)))
 
     def reconnected(self, consumer: Consumer) -> None:
-        """Take back the losses of a receiver that starts a consumer after it lost its connection.
+        """Take back the crashes counted for a receiver that consumes again after a disconnection.
 
         The receiver is still running, so none of its unacked messages has crashed it.
         """
-        for entry, bits in self._found(_receiver(consumer)):
+        for entry, bits in self._pop_missing(_receiver(consumer)):
             for crashes, those in bitmap.by_level(entry.crashes, bits & entry.live).items():
                 if crashes:
                     self._record_crashes(entry, those, crashes - 1)
 
-    def _found(self, receiver: tuple[str, str]) -> list[tuple[QueueEntry, Bitmap]]:
-        """Remove and return the deliveries that a lost receiver had unacked."""
+    def _pop_missing(self, receiver: tuple[str, str]) -> list[tuple[QueueEntry, Bitmap]]:
+        """Remove and return the deliveries that a disconnected receiver had unacked."""
         deliveries = self._missing.pop(receiver, [])
         self._missing_deliveries -= len(deliveries)
         return deliveries
 
     def timed_out(self, held: Unacked, now: int) -> None:
-        """Take back a delivery that was not settled within the queue's ack time-out."""
+        """Take back a delivery that was not settled within the queue's ack timeout."""
         self._state.deliveries.note_timed_out(held, held.bits)
         if held.waits:
             self.returned(held, now)
@@ -162,9 +162,9 @@ class Retries:
             self._state.put_back(entry, left, now)
 
     def _count_crash(self, held: Unacked, now: int) -> None:
-        """Count a loss for each message of a delivery, since it isn't known which one is at fault.
+        """Count a crash for each message of a delivery, since any of them may be at fault.
 
-        A loss is not a try, but after some losses the messages are delivered apart from others.
+        A crash is not an attempt, but after several the messages are delivered in isolation.
         """
         entry, bits = held.entry, held.bits
         self._state.deliveries.take_back(held, bits)
@@ -184,7 +184,7 @@ class Retries:
     def _count_attempt(
         self, held: Unacked, bits: Bitmap, reason: str, detail: str, now: int
     ) -> Bitmap:
-        """Count a failed try; dead-letter the messages without tries left and return the others."""
+        """Count a failed attempt; dead-letter messages whose last it was, and return the rest."""
         entry = held.entry
         queue = entry.queue
         self._state.deliveries.take_back(held, bits)

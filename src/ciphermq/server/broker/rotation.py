@@ -29,7 +29,7 @@ C = TypeVar("C", bound=RotationMember)
 
 
 class ConsumerRotation(Generic[C]):
-    """A queue's consumers, which take turns."""
+    """A queue's consumers, served round-robin."""
 
     def __init__(self) -> None:
         self._consumers: dict[int, C] = {}

@@ -110,7 +110,7 @@ class BrokerState:
         self.pager: Pager | None = None
         """None: all batches stay in memory."""
         self.observer: ChangeObserver | None = None
-        """Collects the state for a checkpoint; None: nobody does."""
+        """Collects the state for a checkpoint; None while no checkpoint is being made."""
         self._routes: dict[tuple[str, str], tuple[Queue, ...]] = {}
 
     @cached_property
@@ -128,7 +128,7 @@ class BrokerState:
         self.pager = Pager(self.batches, self.expiries, self.payloads, store, options)
 
     def observe(self, observer: ChangeObserver | None) -> None:
-        """Show each batch to `observer` before its state changes, until this is called with
+        """Pass each batch to `observer` before its state changes, until this is called with
         None."""
         self.observer = observer
         if self.pager is not None:
@@ -200,7 +200,7 @@ class BrokerState:
         return batch
 
     def size_of(self, batch: StoredBatch) -> int:
-        """Return how many bytes a batch has, with the payload that it announces."""
+        """Return the size of a batch, including its payload if it is a manifest."""
         return batch.size + self.payloads.payload_size(batch.sender, batch.id)
 
     def forget(self, batch: StoredBatch) -> None:

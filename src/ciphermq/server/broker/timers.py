@@ -19,7 +19,7 @@ _CLEAN_FROM: Final = 64
 
 
 class TimerWheel(Generic[T]):
-    """Timers of one sort. `wanted` says whether an item's timer is still needed."""
+    """Timers of one type. `wanted` says whether an item's timer is still needed."""
 
     def __init__(self, quantum_ms: int, wanted: Callable[[T], bool]) -> None:
         self._quantum = quantum_ms

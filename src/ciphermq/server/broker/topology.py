@@ -26,12 +26,12 @@ from ciphermq.server.broker.records import RecordKind, TopologyRecord, UpdateRec
 from ciphermq.server.broker.state import BrokerState
 
 MAX_QUEUE_TTL: Final = 365 * limits.DAY
-"""The longest time to live and ack time-out that a queue can have."""
+"""The longest time to live and ack timeout that a queue can have."""
 
 
 _CONTROL: Final = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 _MAX_QUEUE_NAME: Final = limits.MAX_NAME - len(DEAD_PREFIX)
-"""Leaves room for the prefix in the name of the queue's dead-letter queue."""
+"""Leaves space for the prefix in the name of the queue's dead-letter queue."""
 _BOUNDS: Final = (
     ("max_messages", 1, limits.MAX_QUEUE_MESSAGES),
     ("max_bytes", 1, limits.MAX_QUEUE_BYTES),

@@ -14,9 +14,10 @@ from typing import Final
 from ciphermq.errors import Unavailable
 
 _WAIT_TIMEOUT: Final = 1.0
+"""Seconds that a publish waits for older messages before it is refused."""
 _REFUSAL_WINDOW: Final = 0.05
-"""Seconds within which a connection has been told of a refusal. What it published meanwhile is
-refused, too, or it could overtake the refused batch."""
+"""Seconds that a refusal may take to reach its client. The client's publishes in that time are
+refused too, or they could overtake the refused batch."""
 
 
 class _HeldPublish:
@@ -36,26 +37,26 @@ class Arrivals:
 
     def __init__(self) -> None:
         self.expected = False
-        """Whether anything was ever to come; until then no publish need `wait`."""
+        """Whether a move to this engine has begun; until then no publish calls `wait`."""
         self._left: dict[str, int] = {}
         self._held: dict[_HeldPublish, None] = {}
         self._refused: dict[str, asyncio.TimerHandle] = {}
         self._going = 0
-        """Publishes that may go on, and have not had their turn yet."""
+        """Publishes that were released and have not run yet."""
 
     def __bool__(self) -> bool:
-        """Whether publishes have to `wait`, if only for their turn."""
+        """Whether publishes have to call `wait`, if only to keep their order."""
         return bool(self._left or self._refused or self._going)
 
     # --- for what moves the messages ----------------------------------------------------------
 
     def expect(self, queue: str, messages: int) -> None:
-        """Note that so many messages are to come into a queue."""
+        """Note how many messages are to come into a queue."""
         self.expected = True
         self._left[queue] = messages
 
     def arrived(self, queue: str, messages: int) -> None:
-        """Note that so many of them are here."""
+        """Note how many of them have arrived."""
         if queue in self._left:
             self._left[queue] = max(0, self._left[queue] - messages)
 
@@ -109,7 +110,7 @@ class Arrivals:
             self._going -= held.goes
 
     async def _go_last(self) -> None:
-        """Let those go first that were held, and are about to wake up."""
+        """Yield to the released publishes, which are older and about to wake up."""
         self._going += 1
         try:
             await asyncio.sleep(0)

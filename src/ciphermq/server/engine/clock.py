@@ -61,7 +61,7 @@ class BrokerClock:
         """The `offset_ms` with which a client last agreed."""
         self._listeners: list[Callable[[], None]] = []
         self.offset_ms = 0
-        """The time of day less the steady time."""
+        """The time of day minus the steady time."""
         self.unconfirmed_ms = 0
         """How far the clock has jumped forwards since a client agreed with it."""
         self.expiry_paused = False

@@ -43,10 +43,10 @@ class EngineStore(Protocol):
 
     @property
     def events(self) -> list[Event]:
-        """Who is told of deliveries."""
+        """The callbacks for events, see `Engine.on_event`."""
 
     def emit(self, event: str, batch_id: bytes, messages: int) -> None:
-        """Tell them."""
+        """Call each of `events`."""
 
 
 class Dispatch:

@@ -1,4 +1,4 @@
-"""Fingerprints of sealed bytes, by which a repeated publish is told from another batch.
+"""Fingerprints of sealed bytes, which tell a duplicate from another batch with the same id.
 
 Fingerprints only distinguish an honest duplicate from another batch with the same id, for ten
 minutes, and never leave the broker. So a cryptographic hash is not needed. This is GMAC (NIST SP

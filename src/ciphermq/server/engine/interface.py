@@ -41,8 +41,8 @@ class Guarantees(msgspec.Struct, frozen=True):
     keeps_place: bool = True
     """A batch of which only a part is settled returns to its old place, not to the queue's end."""
     counts: bool = True
-    """A queue's figures are exact. Otherwise a waiting batch counts as one message, and the figures
-    are a moment old."""
+    """A queue's counts are exact. Otherwise a waiting batch counts as one message, and the counts
+    lag a moment."""
 
 
 class PublishRequest(msgspec.Struct, frozen=True):
@@ -159,7 +159,7 @@ class Engine(Protocol):
     def guarantees(self) -> Guarantees: ...
     @property
     def clock(self) -> BrokerClock:
-        """The engine's clock. The server isolations it, and tells it the clients' times."""
+        """The engine's clock. The server watches it, and tells it the clients' times."""
 
     @property
     def pending_bytes(self) -> int:
@@ -173,7 +173,7 @@ class Engine(Protocol):
         """Create a durable queue; `PreconditionFailed` if it exists with other properties."""
 
     async def update_queue(self, name: str, changes: Mapping[str, Any]) -> None:
-        """Give a queue other values for some of `QUEUE_PROPERTIES`, durably.
+        """Change some of a queue's `QUEUE_PROPERTIES`, durably.
 
         Its messages and consumers stay. Raises `NotFound`, `BadRequest`, or `PreconditionFailed`
         for a change that the engine can't make.
@@ -197,8 +197,7 @@ class Engine(Protocol):
 
     def queues(self) -> list[QueueInfo]: ...
     async def payloads(self, prefix: str) -> list[QueueInfo]:
-        """Return the queues with chunks of payloads whose names begin so and that `queues` doesn't
-        return: this server has to ask for them."""
+        """Return the chunk queues whose names begin with `prefix`, if `queues` omits them."""
 
     def exchange(self, name: str) -> ExchangeSpec | None: ...
     def exchanges(self) -> list[ExchangeSpec]: ...
@@ -210,8 +209,8 @@ class Engine(Protocol):
         """
 
     async def check_route(self, header: Header, size: int) -> None:
-        """Raise what `publish` would raise since a batch with this header has nowhere to go, or no
-        queue there ever has room for the `size` bytes of its payload."""
+        """Raise what `publish` would if a batch with this header is unroutable, or if a payload of
+        `size` bytes could never fit one of its queues."""
 
     async def consume(
         self,
@@ -242,7 +241,7 @@ class Engine(Protocol):
         """Stop delivering to a consumer.
 
         Its unacked messages stay unacked until they are settled or released. With `release` they
-        return to the queue at once and no try is counted, because the receiver is stopping.
+        return to the queue at once and no attempt is counted, because the receiver is stopping.
         """
 
     async def fetch(
@@ -257,9 +256,9 @@ class Engine(Protocol):
         """Deliver the oldest batches until they hold `messages`; `kind` as for `consume`."""
 
     async def read(self, owner: object, tag: int, chunk: int) -> Sealed:
-        """Return a chunk, by its number from 1, of the payload that an unacked message announces.
+        """Return a chunk, by its number from 1, of an unacked manifest's payload.
 
-        `tag` is the message's delivery, whose ack time-out starts again. Raises
+        `tag` is the manifest's delivery, whose ack timeout starts again. Raises
         `PreconditionFailed` if that is not unacked any more, `NotFound` if there is no such chunk.
         """
 
@@ -291,7 +290,7 @@ class Engine(Protocol):
         """Return messages to the queue or, without `requeue`, dead-letter them with the reason.
 
         Returned messages are delivered again after `delay_ms`. If that is None, they are delivered
-        after the usual back-off, or at once if `tried` is false, which means that no try is
+        after the usual back-off, or at once if `tried` is false, which means that no attempt is
         counted. After a restart of the engine they are delivered at once.
 
         Without the guarantee `partial_ack`, dead letters may wait for the rest of their batch to be
@@ -301,13 +300,13 @@ class Engine(Protocol):
     def release(self, owner: object, *, lost: bool = False) -> None:
         """End a connection's consumers and return its unacked messages to their queues.
 
-        `lost`: the connection broke. After several such losses, its messages are delivered apart
-        from others. Messages whose consumers are still lost then become dead letters.
+        `lost`: the connection broke, which counts as a consumer crash. After several crashes a
+        message is delivered in isolation, and dead-lettered if it still crashes its consumers.
         """
 
     async def purge(self, queue: str) -> int: ...
     def peek_in_memory(self, queue: str, *, batches: int) -> list[Peeked]:
-        """Do as `peek`, but without reading from disk; receivers and exchange are left out."""
+        """Peek without reading from disk; receivers and exchange are left out."""
 
     async def peek(self, queue: str, *, batches: int) -> list[Peeked]: ...
     async def redrive(
@@ -348,7 +347,7 @@ class Engine(Protocol):
     def guard_dead_letters(self, guard: DeadLetterGuard) -> None:
         """Let dead letters go only into the queues that `guard` allows; call this before `start`.
 
-        Those that no queue may take go to ``dead.<queue>``.
+        Dead letters that no queue may take go to ``dead.<queue>``.
         """
 
     def dead_by_reason(self) -> dict[str, int]:

@@ -35,7 +35,7 @@ def state_of(queue: Queue, times: Times) -> QueueState:
 
 
 def states_of(parts: list[Queue], times: Times, *, unconsumed: bool) -> QueueState:
-    """Return the state of a queue of which each consuming client has a part.
+    """Return the state of a queue that is split into one part for each consuming client.
 
     `unconsumed`: messages wait elsewhere, and nobody consumes the queue.
     """
@@ -55,7 +55,7 @@ def sum_of(
     consumers: int,
     since_ms: int = 0,
 ) -> QueueInfo:
-    """Return the figures of a queue that is partly elsewhere.
+    """Return the counts of a queue that is partly elsewhere.
 
     `here`: the parts that are at this server; `waiting`: batches that are elsewhere; `arriving`:
     messages of another engine; `consumers`: those of other servers; `since_ms`: when the first of
@@ -106,13 +106,13 @@ def _why_waiting(queue: Queue) -> str:
         unconsumed = queue.is_dead or parse_queue(queue.spec.name) is not None
         return "" if unconsumed else "no consumers"
     if not queue.info.oldest_ms:
-        return "all messages are delayed, wait for another try, or are damaged"
+        return "all messages are delayed, wait for another delivery attempt, or are damaged"
     if queue.consumers.only_foreign and queue.messages > queue.foreign_messages:
         return f"the consumers speak {foreign_kind().protocol} and can't take these messages"
     if any(each.can_take and not each.isolated for each in consumers):
         return ""
     if any(each.isolated for each in consumers):
-        return "given out one at a time: consumers were lost with these messages before"
+        return "delivered one at a time: consumers crashed with these messages unacked"
     if all(each.credit <= 0 for each in consumers):
         return "consumers have as many unacked messages as they take"
     return "consumers don't read what is sent to them"

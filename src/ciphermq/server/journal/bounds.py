@@ -12,7 +12,7 @@ The file never claims more than a crash at any moment leaves:
 - `last` and `sequence` rise after that group is synced, and before it is confirmed.
 - `first` rises before the former first segment is deleted.
 - A change overwrites the older slot, in place. So a torn write leaves the newer one, and a full
-  disk needs no room for it.
+  disk needs no space for it.
 
 Brokers of 2.0.0b1 and older ignore the file, and go on appending and compacting. A log that
 has outgrown its bounds was used by one of them, and its bounds are made anew.
@@ -48,7 +48,7 @@ class Bounds(NamedTuple):
     first: int = 0
     last: int = 0
     marker: bytes = bytes(8)
-    """That of the last segment: another log's segment of the same number has another."""
+    """The last segment's marker. A segment of the same number in another log has another."""
     sequence: int = 0
     """A group in the last segment that was synced."""
     closed: bool = False
@@ -141,8 +141,8 @@ class BoundsFile:
         if bounds is None or not bounds.first or not segments or bounds.outgrown(end):
             return []
         gaps = self._missing(bounds.first, min(segments[0] - 1, bounds.last))
-        # That can't be told from a loss if the older broker began no segment, and after an orderly
-        # stop if it wrote nothing.
+        # Compaction by an older broker looks like a loss if that broker began no segment or, after
+        # an orderly stop, wrote nothing.
         older = " (nothing is lost if an older CipherMQ has run here since, and compacted it)"
         return [gap._replace(reason=gap.reason + older) for gap in gaps]
 

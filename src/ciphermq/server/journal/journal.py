@@ -277,7 +277,7 @@ class Journal:
         return lsn
 
     def flush(self) -> None:
-        """Write the patient records now."""
+        """Write the deferred records now."""
         deferred, self._deferred = self._deferred, []
         if self._writer is not None:
             for entry in deferred:
@@ -347,7 +347,7 @@ class Journal:
         self._usage.released(location)
 
     def count_live(self, segment: int, records: int, size: int) -> None:
-        """Count so many payloads of a segment, of `size` bytes together, as needed.
+        """Count `records` payloads of a segment, of `size` bytes together, as live.
 
         That is for payloads before a mark, which a start doesn't replay. With negative numbers they
         are released.
@@ -379,7 +379,7 @@ class Journal:
         return self._usage.due(urgent=self.full, available=self.available)
 
     def can_compact(self, segment: int) -> bool:
-        """Whether the disk still has room for copies of the live records of a segment."""
+        """Whether the disk still has space for copies of the live records of a segment."""
         return self._usage.fits(segment, self.available)
 
     def rotate_if_due(self) -> None:
@@ -411,7 +411,7 @@ class Journal:
 
     @property
     def full(self) -> bool:
-        """Whether the disk has no room for new payloads."""
+        """Whether the disk has no space for new payloads."""
         writer = self._writer
         if writer is None:
             return False

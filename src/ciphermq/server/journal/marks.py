@@ -1,10 +1,10 @@
 """Marks: places in the log from which a start can go on, without reading what is before.
 
-Whoever makes a mark keeps a copy of everything that the records up to it say. A start may use the
+The maker of a mark keeps a copy of everything that the records up to it say. A start may use the
 mark only if the log before it is still the one that was read or written then. Reading it again
-would take as long as a replay, so the file system is asked: it has changed none of the closed
-segments since. The last segment grows, so some of its bytes are compared. Anything else, such as a
-restored backup or a repair, means a full replay, which finds all damage.
+would take as long as a replay, so the closed segments are checked by their inode, size and ctime.
+The last segment grows, so some of its bytes are compared. Anything else, such as a restored backup
+or a repair, means a full replay, which finds all damage.
 """
 
 from __future__ import annotations

@@ -24,7 +24,7 @@ _MOMENT: Final = 0.000_1
 """Seconds that the owner waits for it: a sleeping thread wakes up in half that time."""
 _FIRST_PAUSE: Final = 0.001
 _LONGEST_PAUSE: Final = 0.016
-"""Seconds until the owner yields again, doubled after each attempt in vain. So a slow disk costs
+"""Seconds until the owner yields again, doubled after each failed attempt. So a slow disk costs
 the owner a few per cent of its time at most."""
 
 

@@ -314,4 +314,4 @@ class _Recovery:
 
 
 SMALLEST_SEGMENT: Final = 2 * BLOCK_SIZE
-"""The minimum size of a segment: it needs room for its header and a few records."""
+"""The minimum size of a segment: it needs space for its header and a few records."""

@@ -21,7 +21,7 @@ _FOR_OTHERS: Final = 256 * limits.KIB
 """Free space for a start before the journal is open (SQLite's shared memory and write-ahead log,
 the audit trail), or for a key record."""
 _LENT_FRACTION: Final = 8
-"""Key records get this part of the reserve at most, so that the rest holds a segment's copies."""
+"""Key records get an eighth of the reserve at most, so that the rest holds a segment's copies."""
 _PAGE: Final = 4 * limits.KIB
 
 T = TypeVar("T")
@@ -57,7 +57,7 @@ class Reserve:
             self.held = self._files.size(self._fd)
 
     def remake(self) -> bool:
-        """Allocate the whole reserve, or as much as there is room for; return whether it is whole.
+        """Allocate the whole reserve, or as much as fits; return whether it is whole.
 
         A part matters, too: the space of one dropped segment is needed to compact the next.
         """
@@ -111,7 +111,7 @@ class Reserve:
             self._grow(size)
 
     def retry(self, write: Callable[[], T], need: int) -> T:
-        """Call `write` until the disk has room for it, releasing `need` bytes after each failure.
+        """Call `write` until the disk has space for it, releasing `need` bytes after each failure.
 
         Raises the `OSError` of a full disk when the reserve is used up.
         """

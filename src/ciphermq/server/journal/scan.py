@@ -169,7 +169,7 @@ def walk(
 
 
 class _Order:
-    """The segment, sequence and lsn of the last group, by which gaps are recognised."""
+    """The segment, sequence and lsn of the last group, to detect gaps."""
 
     def __init__(self, on_gap: Callable[[Gap], None]) -> None:
         self.segment: int | None = None

@@ -26,7 +26,7 @@ _COPY_OVERHEAD: Final = 48
 """Bytes that compaction appends for a record beside what is live of it: 32 to deduplicate its
 batch, and the longer meta of a copy."""
 _LEAST_GAIN: Final = 64
-"""On a full disk, compaction begins when it frees this part of a segment's size: 1 MiB."""
+"""On a full disk, compaction begins when it frees a 64th of a segment's size: 1 MiB."""
 _MAX_COPY_RATIO: Final = 16
 """Until a whole segment's size is dead, compaction goes through this many bytes at most for each
 byte that it frees."""
@@ -81,7 +81,8 @@ class ActiveSegment:
         self._files.uncache(self.fd, self.uncached)
 
     def write(self, buffers: Sequence[Buffer], size: int) -> None:
-        """Write a group of `size` bytes at the end. After an ``OSError`` call `cut` or give up."""
+        """Write a group of `size` bytes at the end. After an ``OSError`` call `cut` or stop
+        writing."""
         write_all(self._files, self.fd, buffers, self.end)
         self._written = size
 
@@ -330,7 +331,7 @@ class SegmentUsage:
             self._all.add(info, 1)
 
     def restored(self, known: ClosedSegment) -> None:
-        """Add a segment that a mark describes, so that nobody need read it."""
+        """Add a segment that a mark describes, without reading it."""
         self.added(known.segment)
         with self._lock:
             for info in (self._segments[known.segment], self._all):
@@ -349,7 +350,7 @@ class SegmentUsage:
             ]
 
     def changed(self, segment: int, records: int, size: int) -> None:
-        """Count so many payloads of a segment as live; negative numbers: as no longer live."""
+        """Count `records` payloads of a segment as live or, if negative, as no longer live."""
         with self._lock:
             info = self._segments.get(segment)
             if info is not None:

@@ -123,7 +123,7 @@ class JournalWriter:
         self.refunded = 0
         """Bytes of the records refused in the present segment, which thus don't fill it."""
         self.short = False
-        """Whether records were refused, and the disk has had no room for them since."""
+        """Whether records were refused, and the disk has had no space for them since."""
         self.free = 0
         """Free bytes of the disk, beside the reserve: as last seen, less what was written since."""
         self.resumed = (0, 0)
@@ -357,7 +357,7 @@ class JournalWriter:
     # --- when the disk is full ----------------------------------------------------------------
 
     def _probe(self) -> None:
-        """Take back what there is room for of the reserve, and note the free space."""
+        """Regrow the reserve as far as it fits, and note the free space."""
         if self._tail is not None and not self._files.linked(self._tail.fd):
             raise _deleted(self._tail.path)
         if (oldest := self._usage.oldest()) is not None:

@@ -45,7 +45,7 @@ class V1Delivery(NamedTuple):
 
 
 class V1ConsumerHandler:
-    """One connection's deliveries; the engine's `Sink` and `owner` for all of them."""
+    """One connection's deliveries; the engine's `EngineSink` and `owner` for all of them."""
 
     def __init__(
         self,
@@ -100,13 +100,12 @@ class V1ConsumerHandler:
             self._connection.send(message)
 
     def cancelled(self, consumer: int, reason: str, code: str) -> None:
-        """The engine ended a consumer. 1.x has no reply for that, so the connection ends, and the
-        client starts again."""
+        """End the connection, so that the client reconnects: 1.x can't report a cancel."""
         if self.consumers.pop(consumer, None) is not None:
             self._on_failure(refusal(code, reason))
 
     def resume(self) -> None:
-        """The connection is writable again."""
+        """Go on delivering, because the connection is writable again."""
         if not (self.stopping or self._ended):
             self._context.engine.resume(self)
 
@@ -120,7 +119,7 @@ class V1ConsumerHandler:
         self._context.engine.release(self)
 
     def _message(self, delivery: Delivery) -> MessageReply | None:
-        """The message to send, which the client then holds; None if it is invalid."""
+        """Record a delivery and return its reply; dead-letter it if it is invalid."""
         try:
             message_id, text = v1.stored_id(delivery.sealed)
         except BatchError as error:
@@ -189,7 +188,7 @@ class V1ConsumerHandler:
                 return
 
     async def fetch(self, queue: str) -> MessageReply | FixedReply:
-        """The oldest message of a queue, which stays there until the ack."""
+        """Return the oldest message of a queue, which stays there until the ack."""
         context = self._context
         context.access.require(self._client, Action.CONSUME, context.queue(queue))
         if self.stopping:
@@ -228,11 +227,11 @@ class V1ConsumerHandler:
         return last
 
     def confirmed(self) -> None:
-        """The client has received the confirmation of an ack."""
+        """Note that the client was sent the confirmation of an ack."""
         self._skipped.confirmed(self._pushed)
 
     def _redeliver_next(self, above: int, most: int) -> int | None:
-        """See `V1SkippedMessages`."""
+        """Redeliver the first unacked push in a range; see `V1SkippedMessages`."""
         pushed = (kept for mine in self._held.values() for kept in mine if kept.consumer)
         kept = min(
             (each for each in pushed if above < each.number <= most),

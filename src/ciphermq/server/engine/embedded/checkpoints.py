@@ -32,10 +32,10 @@ _MAGIC: Final = b"CMQCHKP1"
 _HEAD: Final = len(_MAGIC) + 4
 _NAME: Final = CHECKPOINT
 _NEW: Final = "checkpoint.tmp"
-_LEAST: Final = 8
-"""The broker makes a checkpoint at its end after this part of the usual number of records: fewer
-are replayed as quickly."""
-_MANY: Final = 16
+_STOP_FRACTION: Final = 8
+"""A stopping broker makes a checkpoint after an eighth of the usual number of records: fewer are
+replayed as quickly."""
+_START_FACTOR: Final = 16
 """After a start that has read this many times the usual number of records, the broker makes a
 checkpoint before it serves. That takes a twentieth of the start's time."""
 _GATHERED: Final = 32
@@ -45,7 +45,7 @@ _log = get_logger("engine")
 
 
 class Checkpoint(msgspec.Struct, frozen=True, array_like=True):
-    """What the file has."""
+    """The content of the file."""
 
     mark: Mark
     state: SavedState
@@ -157,12 +157,12 @@ class Checkpointer:
         """Checkpoints made since the start."""
 
     async def begin(self) -> None:
-        """Make a checkpoint before anybody is served, if the start had to read very much.
+        """Make a checkpoint before serving clients, if the start had to replay many records.
 
         All pages are new then, and syncing them would delay the first publishes for seconds. And
         if the broker is killed soon, the next start need not read all that again.
         """
-        if self._last_lsn() - self.since >= _MANY * self._every:
+        if self._last_lsn() - self.since >= _START_FACTOR * self._every:
             await self._run()
 
     def consider(self) -> None:
@@ -178,7 +178,7 @@ class Checkpointer:
         self._stopped = True
         if self._task is not None:
             await asyncio.wait([self._task])
-        if self._last_lsn() - self.since >= self._every // _LEAST:
+        if self._last_lsn() - self.since >= self._every // _STOP_FRACTION:
             await self._run()
 
     async def _run(self) -> None:
@@ -206,7 +206,7 @@ class Checkpointer:
         try:
             await self._synced()
             if (last := self._journal.last_group) is None or last.lsn < lsn:
-                # The disk had no room for the last records, and they were taken back.
+                # The disk was full, and the last records were undone.
                 self.since = lsn
                 return
             for _ in collector.steps():

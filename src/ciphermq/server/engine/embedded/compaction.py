@@ -64,7 +64,7 @@ class Segments:
         self._live[location.segment] += 1
 
     def changed(self, segment: int, batches: int, size: int) -> None:
-        """Note that a segment has the bytes of so many batches more, or less if negative."""
+        """Change how many batches, and how many bytes, are live in a segment."""
         self._live[segment] += batches
         self._journal.count_live(segment, batches, size)
 

@@ -16,7 +16,7 @@ _log = get_logger("engine")
 
 
 class DiskSpaceLog:
-    """Logs when the disk is full and when it has room again, rather than each refused batch."""
+    """Logs when the disk is full and when it has space again, rather than each refused batch."""
 
     def __init__(self, directory: Path) -> None:
         self.short = False
@@ -54,7 +54,7 @@ class DiskSpaceLog:
         self._refused = 0
 
     def stop(self) -> None:
-        """Cancel the message that the disk has room again."""
+        """Cancel the message that the disk has space again."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

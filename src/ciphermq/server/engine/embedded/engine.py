@@ -104,7 +104,7 @@ class EmbeddedEngine:
         options: EmbeddedOptions | None = None,
         clock: BrokerClock | Callable[[], int] | None = None,
     ) -> None:
-        """`clock`: a function stands for all clocks."""
+        """`clock` may be a plain function, which then serves as all three clocks."""
         self._options = options or EmbeddedOptions()
         self.clock = BrokerClock(clock, clock, clock) if callable(clock) else clock or BrokerClock()
         self._clock = self.clock.steady
@@ -306,7 +306,7 @@ class EmbeddedEngine:
         return self._broker.topology.queues()
 
     async def payloads(self, prefix: str) -> list[QueueInfo]:
-        """Return nothing: `queues` has those with chunks, too."""
+        """Return nothing: `queues` lists the chunk queues, too."""
         return []
 
     def exchange(self, name: str) -> ExchangeSpec | None:
@@ -403,7 +403,7 @@ class EmbeddedEngine:
         )
 
     def add_credit(self, consumer: int, messages: int) -> None:
-        """Give the consumer credit for more messages."""
+        """Grant the consumer credit for more messages."""
         self._broker.add_credit(consumer, messages)
         self._dispatch.wake()
 
@@ -421,7 +421,7 @@ class EmbeddedEngine:
         try:
             self._broker.release(owner, self._clock(), lost=lost and self._running)
         except Unavailable:
-            # The journal has failed and can't record a loss, so release the messages without one.
+            # The journal has failed and can't record a crash, so requeue without counting one.
             self._broker.release(owner, self._clock())
         self._dispatch.wake()
 
@@ -438,11 +438,11 @@ class EmbeddedEngine:
         return await self._dispatch.fetch(queue, owner=owner, messages=messages, kind=kind)
 
     async def check_route(self, header: Header, size: int) -> None:
-        """Raise `Unroutable`, say, if a batch with this header has nowhere to go."""
+        """Raise `Refused` if a batch is unroutable, or its payload too large for a queue."""
         self._broker.check_route(header, size)
 
     async def read(self, owner: object, tag: int, chunk: int) -> Sealed:
-        """Return a chunk of the payload that an unacked message announces, from memory or disk."""
+        """Return a chunk of an unacked manifest's payload, from memory or disk."""
         batch = self._broker.chunk(owner, tag, chunk, self._clock())
         try:
             return await self._payloads.load(batch)
@@ -578,7 +578,7 @@ class EmbeddedEngine:
         needed = self._store.journal.space_needed + _MIN_FREE
         try:
             found = os.statvfs(self._directory)
-        except OSError:  # the directory is gone, so there is no room
+        except OSError:  # the directory is gone, so nothing fits
             return Disk(0, 0, needed)
         block = found.f_frsize
         return Disk(found.f_blocks * block, found.f_bavail * block, needed)
@@ -611,7 +611,7 @@ class EmbeddedEngine:
 
 
 def _is_early(payload: int, batch_id: bytes) -> bool:
-    """Whether a chunk is one of the first: if there are no others, it is soon read."""
+    """Whether a chunk is among the first few. A payload without more is read soon."""
     return number_of(payload, int.from_bytes(batch_id, "big")) <= _EARLY_CHUNKS
 
 

@@ -17,7 +17,7 @@ class MovedBatch(NamedTuple):
     """A batch in a queue of the other engine."""
 
     fields: tuple[int, str, str, int, int, int]
-    """What a `StoredBatch` consists of, after its seq."""
+    """The fields of a `StoredBatch` after its seq."""
     live: Bitmap
     """The messages that are still in the queue."""
     history: DeliveryHistory | None
@@ -85,16 +85,16 @@ class JournalIntake:
         self._wake()
 
     def hold_payload(self, queue: str) -> None:
-        """Keep a payload whose message is about to come, though nobody else may need it."""
+        """Keep a payload whose manifest is about to arrive, even if no queue here needs it."""
         self._broker.state.payloads.hold(queue)
 
     def release_payload(self, queue: str) -> None:
-        """End what `hold_payload` has begun."""
+        """Undo one `hold_payload`."""
         self._broker.state.payloads.release(queue)
         self._wake()
 
     def _remember(self, batch: StoredBatch, sealed: Sealed) -> None:
-        """Recognise a new batch if its sender publishes it again, perhaps without an answer."""
+        """Deduplicate a recent batch here too: its sender may resend it for lack of a confirm."""
         state, now = self._broker.state, self._now()
         if state.times.of_day(now) - batch.published_ms > state.bounds.dedup_window_ms:
             return

@@ -21,7 +21,7 @@ _ALL: Final = 2**63
 class OutgoingQueues:
     """The queues of a broker that has no clients any more.
 
-    Those with chunks of payloads are apart from the others.
+    The queues that hold chunks of payloads are listed separately.
     """
 
     def __init__(self, broker: Broker, payloads: PayloadCache) -> None:
@@ -30,7 +30,7 @@ class OutgoingQueues:
         self.kept: Counter[str] = Counter()
         """How many messages stay here because the other engine can't take them, by queue."""
 
-    # --- topology and repeats -----------------------------------------------------------------
+    # --- topology and dedup -------------------------------------------------------------------
 
     def queues(self) -> list[QueueSpec]:
         """Return the settings of all queues, in the order of declaration."""
@@ -63,7 +63,7 @@ class OutgoingQueues:
         return [name for name in self._broker.state.queues if parse_queue(name) is not None]
 
     def unfinished_payloads(self) -> list[str]:
-        """Return those whose payloads no message has announced."""
+        """Return the queues of the payloads that have no manifest yet."""
         return self._broker.state.payloads.unfinished()
 
     def chunks(self, queue: str) -> int:
@@ -75,7 +75,7 @@ class OutgoingQueues:
         return self._payloads.load(self._broker.state.payloads.chunks(queue)[number - 1])
 
     def payload_queue(self, entry: QueueEntry) -> str | None:
-        """Return the queue of the payload that a batch announces, or None."""
+        """Return the queue with the payload of a manifest; None for any other batch."""
         batch = entry.batch
         payloads = self._broker.state.payloads
         if not payloads.found or not payloads.is_manifest(batch.sender, batch.id):
@@ -83,7 +83,7 @@ class OutgoingQueues:
         return queue_of(batch.sender, payload_of_manifest(batch.id))
 
     def has_manifest(self, queue: str) -> bool:
-        """Whether any message that announces a payload is still here."""
+        """Whether a manifest of the payload in `queue` is still here."""
         return self._broker.state.payloads.has_manifest(queue)
 
     def remove_payload(self, queue: str) -> None:

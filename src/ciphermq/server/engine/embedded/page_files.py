@@ -1,4 +1,4 @@
-"""The files with pages: waiting batches that left memory, and what is remembered of earlier ones.
+"""The files with pages: waiting batches that left memory, and slices of the dedup window.
 
 They are a cache. Everything in them follows from the journal, so nothing waits until they are on
 the disk, and a start that finds them incomplete makes them anew. They are synced only before a
@@ -6,7 +6,7 @@ checkpoint names them.
 
 A file gets pages until it is full, and is deleted when neither the broker nor the last checkpoint
 needs any of them. One thread writes, so that a slow disk doesn't stop the event loop; until then,
-and if the disk has no room, a page stays in memory.
+and if the disk is full, a page stays in memory.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _NAME: Final = re.compile(r"pages-([0-9a-f]{12})")
 _OPEN_READERS: Final = 8
 """How many files are kept open for reading: pages are mostly read in the order of their writing."""
 _SPARSE: Final = 4
-"""A file is kept for at least this part of its size."""
+"""Pages are rewritten when less than a quarter of their file is live."""
 _CHECKERS: Final = 2
 """Threads that check the pages at a start."""
 
@@ -58,7 +58,7 @@ class PageFiles:
         """The bytes of each file's pages that the broker needs."""
         self._unwritten: dict[tuple[int, int], bytes] = {}
         self._freed: list[tuple[int, int]] = []
-        """Those of them that only a checkpoint may need."""
+        """Unwritten pages that only a checkpoint may still need."""
         self._readers: OrderedDict[int, int] = OrderedDict()
         self._executor: ThreadPoolExecutor | None = None
         self._writers: dict[int, int] = {}
@@ -175,7 +175,7 @@ class PageFiles:
             self._freed.append(ref[:2])
 
     def forget_freed(self) -> None:
-        """Free the memory of pages that the disk didn't take and nobody needs.
+        """Free the memory of pages that the disk didn't take and that are no longer needed.
 
         Call this when no checkpoint is being made.
         """
@@ -192,7 +192,7 @@ class PageFiles:
         return segment_of(place)
 
     def released(self, segment: int, batches: int, size: int) -> None:
-        """Note that so many batches are finished, which have their bytes in the segment."""
+        """Note that `batches` batches with `size` bytes in a segment are no longer needed."""
         self._segments.changed(segment, -batches, -size)
 
     # --- in the writing thread ----------------------------------------------------------------

@@ -108,7 +108,7 @@ class PayloadCache:
                 return
             if isinstance(result, PayloadDamaged | Unavailable):
                 future.set_exception(result)
-                future.exception()  # mark as retrieved: the caller may have given up by now
+                future.exception()  # mark as retrieved: the caller may have stopped waiting
             else:
                 future.set_result(result)
 
