@@ -24,12 +24,12 @@ import uvloop
 from bench import machine
 from bench.waiting import PAYLOAD, QUEUE, RawClient, journal_seconds, size_of, template
 from ciphermq.protocol import ids
+from ciphermq.server.backpressure import MAX_PENDING_BYTES
 from ciphermq.server.broker import Broker
 from ciphermq.server.broker.payloads import UnfinishedPayload
 from ciphermq.server.broker.queues import StoredBatch
 from ciphermq.server.broker.records import BatchRecord, RecordKind, encode
 from ciphermq.server.broker.state import Sealed
-from ciphermq.server.context import MAX_PENDING_BYTES
 from ciphermq.server.journal import Journal
 from ciphermq.testing.processes import CommandProcess, TemporaryDeployment, free_port
 

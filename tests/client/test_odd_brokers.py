@@ -23,8 +23,8 @@ from ciphermq.server.settings import load_server_settings
 from ciphermq.testing.processes import free_port
 from ciphermq.transport.frame_connection import FrameConnection
 from ciphermq.transport.listener import ConnectionAcceptor, TcpListener
+from ciphermq.transport.tcp_connection import TcpTlsConnection
 from ciphermq.transport.tls import ALPN
-from ciphermq.transport.tls_connection import TcpTlsConnection
 from support.deployment import Deployment, now_ms
 
 Answer = Callable[[FrameConnection, Frame], None]

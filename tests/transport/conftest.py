@@ -17,7 +17,7 @@ from ciphermq.transport.dialler import dial
 from ciphermq.transport.frame_connection import FrameConnection
 from ciphermq.transport.listener import ConnectionAcceptor, TcpListener
 from ciphermq.transport.options import LinkOptions
-from ciphermq.transport.tls_connection import TcpTlsConnection
+from ciphermq.transport.tcp_connection import TcpTlsConnection
 from support.certificates import Certificates
 
 

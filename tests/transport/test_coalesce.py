@@ -8,13 +8,13 @@ from hypothesis import strategies as st
 from ciphermq.transport.coalescing import coalesce
 from ciphermq.transport.tls_pump import CHUNK
 
-pieces = st.lists(
+buffers = st.lists(
     st.binary(max_size=300) | st.sampled_from([bytes(CHUNK - 1), bytes(CHUNK), bytes(3 * CHUNK)]),
     max_size=20,
 )
 
 
-@given(pieces)
+@given(buffers)
 def test_the_bytes_are_the_same_in_parts_of_a_chunk(given: list[bytes]) -> None:
     parts = list(coalesce(given))
     assert b"".join(parts) == b"".join(given)

@@ -135,13 +135,13 @@ async def test_a_frame_that_may_wait_goes_with_the_next_one(server) -> None:
     client = await server.dial()
     end = await server.next()
     before = client.link._tls.records
-    client.link.send(Credit(consumer=1, messages=1), patience=3600)
+    client.link.send(Credit(consumer=1, messages=1), linger=3600)
     await asyncio.sleep(0.05)
     assert client.link._tls.records == before
     client.link.send(Credit(consumer=1, messages=2))
     await end.until(lambda end: len(end.frames) == 3)
     assert client.link._tls.records == before + 1
-    client.link.send(Credit(consumer=1, messages=3), patience=0.001)
+    client.link.send(Credit(consumer=1, messages=3), linger=0.001)
     await end.until(lambda end: len(end.frames) == 4)
     assert [frame.messages for frame in end.frames[1:]] == [1, 2, 3]
 
@@ -295,7 +295,7 @@ async def test_a_peer_that_stops_reading(stranger) -> None:
 
 
 async def test_a_peer_that_takes_nothing_is_not_read_until_it_does(start) -> None:
-    server = start(options=LinkOptions(write_high_water=100_000, most_untaken=500_000))
+    server = start(options=LinkOptions(write_high_water=100_000, max_unsent=500_000))
     client = await server.dial()
     end = await server.next()
     await end.until(lambda end: end.frames)

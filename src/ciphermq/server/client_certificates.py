@@ -49,7 +49,7 @@ _CHECK_SECONDS: Final = 60.0
 _CATALOG_WAIT: Final = 2.0
 """Seconds that a scrape waits for the catalog, before it goes on with the records read so far."""
 _SLICE: Final = 250
-_MOST_NAMED: Final = 5
+_MAX_NAMED: Final = 5
 
 _log = get_logger("server")
 
@@ -151,9 +151,9 @@ def first_expiry_ms(clients: list[MonitoredClient], now_ms: int) -> int | None:
 class ClientCertificates:
     """The certificates that the broker has seen of each client."""
 
-    def __init__(self, context: ServerContext, trust: TlsReloader) -> None:
+    def __init__(self, context: ServerContext, tls: TlsReloader) -> None:
         self._context = context
-        self._trust = trust
+        self._tls = tls
         self._presented: dict[str, dict[bytes, _Presented]] = {}
         """By client: the certificates of its open connections, and that of its last one."""
         self._offline: dict[str, None] = {}
@@ -252,7 +252,7 @@ class ClientCertificates:
         )
 
     def _is_revoked(self, certificate: CertificateDates) -> bool:
-        state = self._trust.current
+        state = self._tls.current
         if any(certificate.serial in crl.serials for crl in state.verifier.revocation_lists):
             try:
                 state.recheck(certificate.der, issuer=False)
@@ -284,11 +284,11 @@ class ClientCertificates:
         """Return a warning for each of the most urgent clients, and one for all further ones."""
         now_ms, expiring = self._context.now_ms(), self.expiring()
         found = []
-        for client in expiring[:_MOST_NAMED]:
+        for client in expiring[:_MAX_NAMED]:
             what, end_ms = f"the certificate of client {client.name}", client.expiry_ms(now_ms) or 0
             said = dates.ending(what, end_ms, CERTIFICATE_WARNING * 1000, now_ms)
             found.append(f"{said}: run `ciphermq identity renew {client.name}` where the CA is")
-        if (more := len(expiring) - _MOST_NAMED) > 0:
+        if (more := len(expiring) - _MAX_NAMED) > 0:
             found.append(
                 f"the certificates of {len(expiring):,} clients expire soon, {more:,} more than "
                 "are named here: `ciphermq ca status` lists them"

@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Collection
-from typing import Any, TypeVar
+from collections.abc import Callable, Collection
 
 from ciphermq._common import limits
-from ciphermq._common.telemetry import get_logger
-from ciphermq.errors import CatalogError, InternalError, JournalFailed, Refused, Unavailable
 from ciphermq.protocol.cmq2.frames import ConfirmFrame, ConfirmKind
 from ciphermq.transport.frame_connection import FrameConnection
 
@@ -59,48 +56,7 @@ class ConfirmBatcher:
         self._due = False
         if self._reached > self._sent:
             self._sent = self._reached
-            patience = limits.ACK_LINGER if self._held else 0.0
-            self._connection.send(ConfirmFrame(self._kind, self._reached), patience=patience)
+            linger = limits.ACK_LINGER if self._held else 0.0
+            self._connection.send(ConfirmFrame(self._kind, self._reached), linger=linger)
         if not self.waiting:
             self._on_idle()
-
-
-T = TypeVar("T")
-
-_log = get_logger("server")
-
-
-def when_done(outcome: Awaitable[T], then: Callable[[asyncio.Future[T]], None]) -> None:
-    """Call `then` with the future once it is done; immediately if it is done already.
-
-    A refusal must take effect before the next frame is handled.
-    """
-    future = asyncio.ensure_future(outcome)
-    if future.done():
-        then(future)
-    else:
-        future.add_done_callback(then)
-
-
-def to_refusal(error: BaseException, client: str) -> Refused:
-    """Return the error to send to the client. Details of a broker's fault only go to the log."""
-    if isinstance(error, Refused):
-        return error
-    if isinstance(error, JournalFailed):
-        return Unavailable(f"the broker's journal has failed: {error}")
-    if isinstance(error, CatalogError):
-        # Clients must not learn the database's address and user name.
-        _log.error("a request failed", client=client, reason=str(error))
-        return Unavailable("the broker can't use its catalog for this; its log has the reason")
-    _log.error("a request failed", client=client, exc_info=error)
-    return InternalError("the broker failed unexpectedly; its log has the reason")
-
-
-def ignore_outcome(future: asyncio.Future[Any]) -> None:
-    """Ignore a future's result in `when_done`, where another future reports the outcome."""
-    failure(future)
-
-
-def failure(future: asyncio.Future[Any]) -> BaseException | None:
-    """Return the error of a future that is done, or None."""
-    return Unavailable("the broker is stopping") if future.cancelled() else future.exception()

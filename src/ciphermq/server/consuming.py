@@ -34,9 +34,10 @@ from ciphermq.protocol.cmq2.frames import (
 )
 from ciphermq.server.access.policy import Action, Resource, ResourceKind
 from ciphermq.server.client_session import ListedConsumer
-from ciphermq.server.confirms import ConfirmBatcher, failure, when_done
+from ciphermq.server.confirms import ConfirmBatcher
 from ciphermq.server.context import ServerContext
 from ciphermq.server.engine.interface import Delivery, Sealed
+from ciphermq.server.outcomes import failure, when_done
 from ciphermq.transport.frame_connection import FrameConnection
 
 _pack = msgspec.msgpack.Encoder().encode
@@ -157,7 +158,7 @@ class ConsumerHandler:
     # --- consumers --------------------------------------------------------------------------
 
     async def consume(self, frame: Consume) -> int:
-        """Start a consumer; return its number. Its deliveries wait until `announced`."""
+        """Start a consumer; return its number. Its deliveries wait until `consumer_confirmed`."""
         context = self._context
         self._require_consume(frame.queue)
         if len(self.consumers) + self._starting >= limits.MAX_CONSUMERS_PER_CONNECTION:
@@ -240,7 +241,7 @@ class ConsumerHandler:
             max_tries=info.spec.max_tries,
         )
 
-    def announced(self, number: int, frame: Consume) -> None:
+    def consumer_confirmed(self, number: int, frame: Consume) -> None:
         """Send the waiting deliveries, because the client knows its consumer's number now."""
         self._starting -= 1
         if self._ended:

@@ -1,4 +1,4 @@
-"""The parts that all sessions of a server share, and the backpressure on publishers."""
+"""The parts that all sessions of a server share."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
 
-from ciphermq._common import limits
 from ciphermq._common.audit.trail import AuditTrail, NoTrail
 from ciphermq._common.extensions import Seam
 from ciphermq._common.telemetry import Counters, Refusals
@@ -27,6 +26,7 @@ from ciphermq.server.access.policy import (
     ResourceKind,
     queue_to_declare,
 )
+from ciphermq.server.backpressure import Backpressure
 from ciphermq.server.catalog.interface import Catalog
 from ciphermq.server.client_session import ClientSession
 from ciphermq.server.crl_intake import CrlIntake
@@ -38,10 +38,6 @@ from ciphermq.transport.tls_connection import TlsConnection
 RECHECK_SLICE: Final = 64  # limit
 """Connections that are checked against new certificate files before the event loop goes on. Each
 takes 2 µs, or 0.4 ms when the authority was replaced."""
-
-MAX_PENDING_BYTES: Final = 64 * limits.MIB
-"""Published bytes that are not yet on disk, of all connections. Above it the broker doesn't read
-from publishers. This is eight groups, and a fast disk needs about 10 ms for each."""
 
 
 class ProtocolExtension(Protocol):
@@ -182,57 +178,3 @@ class ServerContext:
 def exchange_resource(spec: ExchangeSpec) -> Resource:
     """Return an exchange as a resource for `access`."""
     return Resource(ResourceKind.EXCHANGE, spec.name, spec.owner)
-
-
-class ReadPause:
-    """Pauses reading from a connection while there is any reason to."""
-
-    def __init__(self, pause: Callable[[], None], resume: Callable[[], None]) -> None:
-        self._pause = pause
-        self._resume = resume
-        self._reasons: set[str] = set()
-
-    def hold(self, reason: str) -> None:
-        """Pause, or stay paused, for `reason`."""
-        if not self._reasons:
-            self._pause()
-        self._reasons.add(reason)
-
-    def release(self, reason: str) -> None:
-        """Remove a reason; if no other is left, resume reading."""
-        if reason in self._reasons:
-            self._reasons.discard(reason)
-            if not self._reasons:
-                self._resume()
-
-
-class Backpressure:
-    """Pauses publishers while too many bytes wait for the disk."""
-
-    _REASON = "the disk"
-
-    def __init__(self, engine: Engine, most: int = MAX_PENDING_BYTES) -> None:
-        self._engine = engine
-        self._most = most
-        self._held: set[ReadPause] = set()
-        self.stops = 0
-        """How often a publisher was paused."""
-
-    def check(self, read_pause: ReadPause) -> None:
-        """Pause this publisher if too many bytes wait for the disk. Called after each publish."""
-        if self._engine.pending_bytes <= self._most or read_pause in self._held:
-            return
-        if not self._held:
-            self._engine.on_low_water(self._relieve)
-        self._held.add(read_pause)
-        self.stops += 1
-        read_pause.hold(self._REASON)
-
-    def forget(self, read_pause: ReadPause) -> None:
-        """Forget a connection that has ended."""
-        self._held.discard(read_pause)
-
-    def _relieve(self) -> None:
-        held, self._held = self._held, set()
-        for read_pause in held:
-            read_pause.release(self._REASON)

@@ -169,7 +169,7 @@ class KeyDirectory:
             if (number := int(notice.removeprefix(_CRL_NOTICE))) > self.crl_number:
                 self._missing_crl = max(self._missing_crl, number)
 
-    def announce_crl(self) -> None:
+    def broadcast_crl_number(self) -> None:
         """Tell the other servers of the CRL in use. Called whenever that may have changed."""
         if self.crl_number >= self._missing_crl:
             self._missing_crl = 0
@@ -180,7 +180,7 @@ class KeyDirectory:
 
         `on_members` is called when a group may have lost members.
         """
-        self.announce_crl()
+        self.broadcast_crl_number()
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._read_changes(on_members))
             tasks.create_task(self._compare_groups())
@@ -298,7 +298,7 @@ class KeyDirectory:
             expected = await self._load_group(group)
             stored = self._groups.get(group)
             if verified.version != (stored.version if stored else 0):
-                self._check_place(group, replaces)
+                self._check_replaces(group, replaces)
             await self._make_inbox(group, verified.owner, "the group")
             # Of two records that are made from the same one, only one is stored, by any server.
             with _refusing("the group's record"), self._writing(group):
@@ -342,7 +342,7 @@ class KeyDirectory:
             self._engine.tell_servers(group)
             raise
 
-    def _check_place(self, group: str, replaces: int) -> None:
+    def _check_replaces(self, group: str, replaces: int) -> None:
         before = self._groups.get(group)
         stored = before.version if before is not None else 0
         if stored != replaces:

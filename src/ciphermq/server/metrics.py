@@ -156,12 +156,12 @@ QUEUE_FAMILIES: Final[tuple[Family, ...]] = (
 """Metrics by queue name, for the first `HTTP_METRIC_QUEUES` queues."""
 
 
-class BrokerFacts(NamedTuple):
+class MetricSources(NamedTuple):
     """The data for the metrics page."""
 
-    services: ServerContext
-    reception: ConnectionAcceptor
-    ends_ms: Mapping[str, int]
+    context: ServerContext
+    acceptor: ConnectionAcceptor
+    expiries_ms: Mapping[str, int]
     """When the server's certificate, the authority's and the revocation list expire."""
     clients: list[MonitoredClient]
     disk: Disk | None
@@ -171,17 +171,17 @@ class BrokerFacts(NamedTuple):
     cluster: ClusterMonitor | None = None
 
 
-async def page(facts: BrokerFacts, *, names: bool) -> bytes:
+async def page(sources: MetricSources, *, names: bool) -> bytes:
     """Return the whole page; `names` adds metrics by the names of queues and clients."""
-    queues = _Queues(facts.services.now_ms(), facts.cluster, names=names)
-    engine = facts.services.engine
+    queues = _Queues(sources.context.now_ms(), sources.cluster, names=names)
+    engine = sources.context.engine
     waiting = iter(engine.queue_names())
     while some := list(islice(waiting, limits.HTTP_METRIC_SLICE)):
         queues.add([info for name in some if (info := engine.queue(name)) is not None])
         await asyncio.sleep(0)
-    values = {**dict(_values(facts)), **_certificates(facts, names=names), **queues.sums()}
-    if facts.cluster is not None:
-        values |= facts.cluster.metrics()
+    values = {**dict(_values(sources)), **_certificates(sources, names=names), **queues.sums()}
+    if sources.cluster is not None:
+        values |= sources.cluster.metrics()
     parts = [render(PREFIX, FAMILIES, values)]
     for part in queues.text():
         parts.append(part)
@@ -275,14 +275,14 @@ def _escaped(label: str) -> str:
     return label.replace("\\", "\\\\").replace('"', '\\"').replace("\n", "\\n")
 
 
-def _values(facts: BrokerFacts) -> Iterator[tuple[str, Values | Histogram]]:
-    services, reception = facts.services, facts.reception
-    engine = services.engine
-    stats, counters = engine.stats(), services.counters
+def _values(sources: MetricSources) -> Iterator[tuple[str, Values | Histogram]]:
+    context, acceptor = sources.context, sources.acceptor
+    engine = context.engine
+    stats, counters = engine.stats(), context.counters
     times = os.times()
     yield "info", [((__version__,), 1)]
     yield "messages_dead", _labelled(engine.dead_by_reason())
-    yield "refusals", _labelled(services.refusals.by_code)
+    yield "refusals", _labelled(context.refusals.by_code)
     if (resident := _resident_bytes()) is not None:
         yield "resident_bytes", [((), resident)]
     with suppress(OSError):  # no descriptor is left to count them with
@@ -290,14 +290,14 @@ def _values(facts: BrokerFacts) -> Iterator[tuple[str, Values | Histogram]]:
     yield "cpu_seconds", [(("user",), times.user), (("system",), times.system)]
     if engine.sync_times is not None:
         yield "journal_sync_seconds", engine.sync_times
-    if (available := services.catalog.stats().get("available")) is not None:
+    if (available := context.catalog.stats().get("available")) is not None:
         yield "database_available", [((), float(available))]
-    if facts.disk is not None:
-        yield "disk_bytes", [((), facts.disk.size)]
-        yield "disk_free_bytes", [((), facts.disk.free)]
+    if sources.disk is not None:
+        yield "disk_bytes", [((), sources.disk.size)]
+        yield "disk_free_bytes", [((), sources.disk.free)]
     for name, value in {
-        "ready": facts.ready,
-        "uptime_seconds": facts.uptime,
+        "ready": sources.ready,
+        "uptime_seconds": sources.uptime,
         "expiry_paused": int(engine.clock.expiry_paused),
         "clock_steps": engine.clock.jumps,
         "clock_unconfirmed_seconds": engine.clock.unconfirmed_ms / 1000,
@@ -308,12 +308,12 @@ def _values(facts: BrokerFacts) -> Iterator[tuple[str, Values | Histogram]]:
         "batches_confirmed": counters["publishes_confirmed"],
         "batches_refused": counters["publishes_returned"],
         "batches_unconfirmed": _number(stats, "unconfirmed"),
-        "connections": reception.connections,
-        "connections_accepted": reception.counters["accepted"],
+        "connections": acceptor.connections,
+        "connections_accepted": acceptor.counters["accepted"],
         "consumers": _number(stats, "consumers"),
-        "tls_failures": reception.counters["tls_failed"],
-        "handshakes": reception.handshaking,
-        "handshakes_displaced": reception.counters["displaced"],
+        "tls_failures": acceptor.counters["tls_failed"],
+        "handshakes": acceptor.handshaking,
+        "handshakes_displaced": acceptor.counters["displaced"],
         "payloads": _number(stats, "payloads"),
         "payload_bytes": _number(stats, "payload_bytes"),
         "payloads_abandoned": _number(stats, "payloads_abandoned"),
@@ -322,22 +322,24 @@ def _values(facts: BrokerFacts) -> Iterator[tuple[str, Values | Histogram]]:
         "journal_bytes": _number(stats, "journal_size"),
         "journal_live_bytes": _number(stats, "journal_live"),
         "journal_pending_bytes": engine.pending_bytes,
-        "log_lines_dropped": facts.lines_dropped,
+        "log_lines_dropped": sources.lines_dropped,
     }.items():
         yield name, [((), value)]
 
 
-def _certificates(facts: BrokerFacts, *, names: bool) -> dict[str, Values]:
-    now_ms, ends_ms = facts.services.now_ms(), dict(facts.ends_ms)
-    if (first_ms := first_expiry_ms(facts.clients, now_ms)) is not None:
-        ends_ms["client_certificate"] = first_ms
-    remaining = [((what,), (end_ms - now_ms) / 1000) for what, end_ms in ends_ms.items()]
-    clients = ((end_ms, each.name) for each in facts.clients if (end_ms := each.expiry_ms(now_ms)))
+def _certificates(sources: MetricSources, *, names: bool) -> dict[str, Values]:
+    now_ms, expiries_ms = sources.context.now_ms(), dict(sources.expiries_ms)
+    if (first_ms := first_expiry_ms(sources.clients, now_ms)) is not None:
+        expiries_ms["client_certificate"] = first_ms
+    remaining = [((what,), (end_ms - now_ms) / 1000) for what, end_ms in expiries_ms.items()]
+    clients = (
+        (end_ms, each.name) for each in sources.clients if (end_ms := each.expiry_ms(now_ms))
+    )
     return {
         "certificate_remaining_seconds": remaining,
         "certificate_days_left": [(what, seconds / limits.DAY) for what, seconds in remaining],
         "client_certificates_expiring": [
-            ((), sum(each.is_expiring(now_ms) for each in facts.clients))
+            ((), sum(each.is_expiring(now_ms) for each in sources.clients))
         ],
         "client_certificate_remaining_seconds": [
             ((name,), (end_ms - now_ms) / 1000)

@@ -16,7 +16,7 @@ DESCRIPTOR_RESERVE: Final = 160  # limit
 """Open files that are not for connections: 64 segments that are being read, those that are being
 written, the catalog, logs, listening sockets, and connections that are being refused."""
 
-_MOST_OPEN_FILES: Final = 1 << 20
+_MAX_OPEN_FILES: Final = 1 << 20
 """Linux's default for the highest limit that a process can have."""
 
 _log = get_logger("server")
@@ -48,7 +48,7 @@ def allow_all_open_files() -> None:
     nothing counts or refuses those that stay silent."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft != resource.RLIM_INFINITY:
-        _raise_open_files(soft, _MOST_OPEN_FILES if hard == resource.RLIM_INFINITY else hard, hard)
+        _raise_open_files(soft, _MAX_OPEN_FILES if hard == resource.RLIM_INFINITY else hard, hard)
 
 
 def _raise_open_files(soft: int, wanted: int, hard: int) -> int:

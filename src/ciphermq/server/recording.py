@@ -30,7 +30,7 @@ _CHANGES: Final[Mapping[FrameType, str]] = {
 }
 """Recorded for every client."""
 
-_LOOKS: Final[Mapping[FrameType, str]] = {
+_READS: Final[Mapping[FrameType, str]] = {
     FrameType.PEEK: "queue looked into",
     FrameType.LIST: "listed",
     FrameType.STATUS: "status read",
@@ -83,7 +83,7 @@ def record_request(
         return
     administrator = context.access.decide(client, Action.SEE, BROKER)
     change = _CHANGES.get(frame.TYPE)
-    event = change or (_LOOKS.get(frame.TYPE) if administrator else None)
+    event = change or (_READS.get(frame.TYPE) if administrator else None)
     if event is None or (error is not None and not administrator):
         return
     details = _details(frame)

@@ -19,10 +19,11 @@ from ciphermq.errors import AccessRefused, CertificateError, InternalError, Unav
 from ciphermq.server.access.dead_letters import DeadLetterPolicy
 from ciphermq.server.access.policy import Access
 from ciphermq.server.access.reload import AccessReloader, describe
+from ciphermq.server.backpressure import Backpressure
 from ciphermq.server.catalog.interface import Catalog
 from ciphermq.server.client_session import ClientSession
 from ciphermq.server.cluster_parts import ClusterParts
-from ciphermq.server.context import PROTOCOLS, RECHECK_SLICE, Backpressure, ServerContext
+from ciphermq.server.context import PROTOCOLS, RECHECK_SLICE, ServerContext
 from ciphermq.server.crl_cache import CRL_CACHE, crl_cache_path
 from ciphermq.server.crl_intake import CrlIntake
 from ciphermq.server.engine.interface import Engine
@@ -112,7 +113,7 @@ class Server:
             tls_1_2=settings.one_x.enabled and settings.one_x.tls_1_2,
             now_ms=now_ms,
             audit=self.audit,
-            kept=crl_cache_path(settings, shared=cluster.crl_sharing is not None),
+            cache=crl_cache_path(settings, shared=cluster.crl_sharing is not None),
         )
         self._sharing = (
             cluster.crl_sharing(self._tls, now_ms, self._recheck_sessions)
@@ -407,7 +408,7 @@ class Server:
     async def _recheck_sessions(self) -> None:
         """End the connections whose certificates are not accepted with the new files."""
         if self._serving:  # the engine has started
-            self.context.keys.announce_crl()
+            self.context.keys.broadcast_crl_number()
         self.web.end_logins()
         before, now = self._tls.previous, self._tls.current
         # Check issuers only if an authority was removed: verifying a signature takes many times as
@@ -492,6 +493,6 @@ class Server:
             "catalog": self._catalog.stats(),
             "log": {**self._log_stats()},
             **({"audit": audit} if (audit := self.audit.stats()) else {}),
-            "ends": {**tls_state.ends()},
+            "ends": {**tls_state.expiries()},
             **({"warnings": warnings} if warnings else {}),
         }

@@ -30,17 +30,18 @@ from ciphermq.protocol.cmq2.frames import (
     Reconnect,
     Request,
 )
-from ciphermq.server.confirms import failure, to_refusal, when_done
+from ciphermq.server.backpressure import ReadPause
 from ciphermq.server.consuming import ConsumerHandler
-from ciphermq.server.context import ReadPause, ServerContext
+from ciphermq.server.context import ServerContext
+from ciphermq.server.outcomes import failure, to_refusal, when_done
 from ciphermq.server.peer_location import is_on_another_machine
 from ciphermq.server.publishing import PublishHandler
 from ciphermq.server.recording import already_there, record_connection, record_end, record_request
-from ciphermq.server.requests import HANDLERS
+from ciphermq.server.requests.handlers import HANDLERS
 from ciphermq.transport.frame_connection import FrameConnection
 from ciphermq.version import SOFTWARE
 
-MAX_REQUESTS_IN_WORK: Final = 256
+MAX_REQUESTS_IN_FLIGHT: Final = 256
 """Requests of one connection in work. Above it the broker reads nothing more from the connection
 until half of them are answered."""
 
@@ -196,7 +197,7 @@ class Session:
             isinstance(frame, KeyPut) and len(frame.record) > limits.MAX_KEY_RECORD
         ):
             self._read_pause.hold(_LARGE_RECORD)
-        if len(self._requests) >= MAX_REQUESTS_IN_WORK:
+        if len(self._requests) >= MAX_REQUESTS_IN_FLIGHT:
             self._read_pause.hold(_TOO_MANY_REQUESTS)
 
     async def _do_request(self, frame: Request) -> None:
@@ -209,7 +210,7 @@ class Session:
                 record_request(self._context, self.client, frame)
             if isinstance(frame, Consume):
                 self.connection.send(self.consuming.answer(frame, result))
-                self.consuming.announced(result, frame)
+                self.consuming.consumer_confirmed(result, frame)
             else:
                 self.connection.send(Ok(request=frame.request, result=result))
         except Exception as error:  # noqa: BLE001  (the client waits for an answer to any error)
@@ -229,7 +230,7 @@ class Session:
     def _on_request_done(self, task: asyncio.Task[None]) -> None:
         self._requests.discard(task)
         self._read_pause.release(_LARGE_RECORD)
-        if len(self._requests) <= MAX_REQUESTS_IN_WORK // 2:
+        if len(self._requests) <= MAX_REQUESTS_IN_FLIGHT // 2:
             self._read_pause.release(_TOO_MANY_REQUESTS)
         self._close_if_done()
 

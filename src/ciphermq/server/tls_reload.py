@@ -61,11 +61,11 @@ class TlsReloader(Reloader):
         tls_1_2: bool = False,
         now_ms: Callable[[], int],
         audit: AuditTrail | None = None,
-        kept: Path | None = None,
+        cache: Path | None = None,
     ) -> None:
         """Read the files; raise as `load` does.
 
-        `audit`: the audit trail that records changes. `kept`: the file for the CRLs in use; see
+        `audit`: the audit trail that records changes. `cache`: the file for the CRLs in use; see
         `crl_cache_path`.
         """
         super().__init__("the certificate files")
@@ -78,13 +78,13 @@ class TlsReloader(Reloader):
         state = load(files, tls_1_2=tls_1_2)
         self._of_files = state.verifier
         """Has only the CRLs that came from `crl_path`."""
-        self._kept = kept
+        self._cache = cache
         self._on_disk: tuple[RevocationList, ...] = ()
-        self._keep_failure: str | None = None
+        self._cache_failure: str | None = None
         self._changing = asyncio.Lock()
-        if kept is not None:
+        if cache is not None:
             state = state._replace(verifier=state.verifier.copy())
-            use_cached_crls(state.verifier, kept)
+            use_cached_crls(state.verifier, cache)
         self.current = self.previous = state
         self.counters = Counters("tls_reloads", "tls_reloads_failed", "clients_shut_out")
 
@@ -112,9 +112,9 @@ class TlsReloader(Reloader):
     # --- lists of other servers and of clients ------------------------------------------------
 
     async def adopt(
-        self, lists: Iterable[RevocationList], *, client: str = "", store: Path | None = None
+        self, crls: Iterable[RevocationList], *, client: str = "", store: Path | None = None
     ) -> bool:
-        """Use those of `lists` that are newer than the ones in use; return whether any were.
+        """Use those of `crls` that are newer than the ones in use; return whether any were.
 
         `client`: who sent them; empty: another server. `store`: the file that keeps them, if there
         is none yet.
@@ -122,9 +122,9 @@ class TlsReloader(Reloader):
         async with self._changing:
             verifier = self.current.verifier
             of_files = verifier.copy() if self._of_files is verifier else self._of_files
-            if not verifier.use_newer(lists):
+            if not verifier.use_newer(crls):
                 return False
-            self._of_files, self._kept = of_files, self._kept or store
+            self._of_files, self._cache = of_files, self._cache or store
         number = verifier.crl_number
         if client:
             self._audit.note("new revocation list", revocation_list=number, by=client)
@@ -141,31 +141,31 @@ class TlsReloader(Reloader):
             if self._on_disk == state.in_context == state.verifier.revocation_lists:
                 return
             self.current = await asyncio.to_thread(
-                self._with_lists_kept, state, self._seen if self._refused is None else ()
+                self._with_crls_cached, state, self._seen if self._refused is None else ()
             )
 
-    def _with_lists_kept(self, state: TlsState, stamps: _Stamps) -> TlsState:
+    def _with_crls_cached(self, state: TlsState, stamps: _Stamps) -> TlsState:
         """Write the verifier's CRLs, and return `state` with a context that has them if possible.
 
         `stamps`: those of the files that `state` was read from. A context is made of the files, so
         none is made if they have changed: nobody has checked the new ones.
         """
-        lists = state.verifier.revocation_lists
-        if self._kept is None:
+        crls = state.verifier.revocation_lists
+        if self._cache is None:
             return state
         try:
-            crl_file.write(self._kept, lists)
-            self._on_disk = lists
-            if state.in_context != lists and self._stamps() == stamps:
-                context = make_context(self._files, self._kept, self._tls_1_2)
+            crl_file.write(self._cache, crls)
+            self._on_disk = crls
+            if state.in_context != crls and self._stamps() == stamps:
+                context = make_context(self._files, self._cache, self._tls_1_2)
                 if self._stamps() == stamps:
-                    state = state._replace(context=context, in_context=lists)
+                    state = state._replace(context=context, in_context=crls)
         except CipherMQError as error:
-            if str(error) != self._keep_failure:
+            if str(error) != self._cache_failure:
                 _log.error("the revocation lists in use can't be kept", reason=str(error))
-            self._keep_failure = str(error)
+            self._cache_failure = str(error)
         else:
-            self._keep_failure = None
+            self._cache_failure = None
         return state
 
     # --- reloading ----------------------------------------------------------------------------
@@ -191,15 +191,15 @@ class TlsReloader(Reloader):
             if not (same and reason == self._refused):
                 # Certificate and key are two files, so allow a moment for both to be written.
                 await asyncio.sleep(_SETTLE)
-                if await self._moved(stamps):
+                if await self._changed_meanwhile(stamps):
                     return False
                 self._refuse(reason)
-            return await self._use_newer_lists()
-        if await self._moved(stamps):
+            return await self._use_newer_crls()
+        if await self._changed_meanwhile(stamps):
             return False
         self.current, self._of_files, self._refused = new, of_files, None
         self.counters.add("tls_reloads")
-        self._announce(new)
+        self._log_reload(new)
         return True
 
     def _refuse(self, reason: str) -> None:
@@ -211,10 +211,10 @@ class TlsReloader(Reloader):
         )
         self._audit.note("new certificate files refused", reason=reason)
 
-    async def _use_newer_lists(self) -> bool:
+    async def _use_newer_crls(self) -> bool:
         """Use newer CRLs of the present CAs; return whether there were any."""
         verifier = self.current.verifier
-        newer = await asyncio.to_thread(self._newer_lists, verifier)
+        newer = await asyncio.to_thread(self._newer_crls, verifier)
         for crl in newer:
             verifier.use(crl)
         if newer:
@@ -223,7 +223,7 @@ class TlsReloader(Reloader):
             self._audit.note("new revocation list", revocation_list=number)
         return bool(newer)
 
-    def _newer_lists(self, verifier: ChainVerifier) -> list[RevocationList]:
+    def _newer_crls(self, verifier: ChainVerifier) -> list[RevocationList]:
         """Return the CRLs in the file that `verifier` can use and doesn't use yet."""
         path = self._files.crl_path
         try:
@@ -244,7 +244,7 @@ class TlsReloader(Reloader):
                 found.append(crl)
         return found
 
-    async def _moved(self, stamps: _Stamps) -> bool:
+    async def _changed_meanwhile(self, stamps: _Stamps) -> bool:
         """Whether the files were replaced while they were read; if so, schedule another check."""
         if await asyncio.to_thread(self._stamps) == stamps:
             return False
@@ -256,7 +256,7 @@ class TlsReloader(Reloader):
         """Return the new state, and a verifier with only the CRLs of `crl_path`."""
         new = load(self._files, tls_1_2=self._tls_1_2)
         of_files = new.verifier
-        if self._kept is not None:
+        if self._cache is not None:
             # A file that is only behind other servers' CRLs must not hold up a new certificate.
             new = new._replace(verifier=of_files.copy())
             in_use = [crl.der for crl in self.current.verifier.revocation_lists]
@@ -264,9 +264,9 @@ class TlsReloader(Reloader):
         new.check_dates(self._files.cert_path, self._now_ms())
         # An older CRL would accept clients again that were revoked since.
         of_files.check_not_older(self._of_files)
-        return self._with_lists_kept(new, stamps), of_files
+        return self._with_crls_cached(new, stamps), of_files
 
-    def _announce(self, new: TlsState) -> None:
+    def _log_reload(self, new: TlsState) -> None:
         _log.info(
             "new certificate files are in use",
             valid_until=dates.to_text(dates.to_ms(new.certificate.not_valid_after_utc)),

@@ -58,16 +58,16 @@ class TlsState(NamedTuple):
         `path` is the certificate's. Without `lists`, CRLs are not checked. Raises `ClockWrong`,
         `CertificateError` or `RevocationListStale`.
         """
-        begins_ms = dates.to_ms(self.certificate.not_valid_before_utc)
-        ends_ms = dates.to_ms(self.certificate.not_valid_after_utc)
-        if now_ms < begins_ms - limits.CLOCK_SKEW * 1000:
+        not_before_ms = dates.to_ms(self.certificate.not_valid_before_utc)
+        not_after_ms = dates.to_ms(self.certificate.not_valid_after_utc)
+        if now_ms < not_before_ms - limits.CLOCK_SKEW * 1000:
             raise ClockWrong(
-                f"{path} is valid from {dates.to_text(begins_ms)}, but this machine's clock says "
+                f"{path} is valid from {dates.to_text(not_before_ms)}, but this machine's clock says "
                 f"{dates.to_text(now_ms)}: set the clock"
             )
-        if now_ms > ends_ms:
+        if now_ms > not_after_ms:
             raise CertificateError(
-                f"{path} expired on {dates.to_text(ends_ms)} (this machine's clock says "
+                f"{path} expired on {dates.to_text(not_after_ms)} (this machine's clock says "
                 f"{dates.to_text(now_ms)}): renew it with {_command('server', path)}"
             )
         for crl in self.verifier.revocation_lists if lists else ():
@@ -79,11 +79,11 @@ class TlsState(NamedTuple):
                     f"so no client could connect: run {_command('crl', path)}"
                 ) from None
 
-    def ends(self) -> dict[str, str]:
-        """Return the dates of `ends_ms` as text."""
-        return {name: dates.to_text(end_ms) for name, end_ms in self.ends_ms().items()}
+    def expiries(self) -> dict[str, str]:
+        """Return the dates of `expiries_ms` as text."""
+        return {name: dates.to_text(end_ms) for name, end_ms in self.expiries_ms().items()}
 
-    def ends_ms(self) -> dict[str, int]:
+    def expiries_ms(self) -> dict[str, int]:
         """Return when the certificate, the CA and the CRL expire.
 
         If there are several CAs or CRLs, the earliest date counts.
@@ -138,7 +138,7 @@ def load(files: TlsSection, *, tls_1_2: bool = False) -> TlsState:
 
     Raises `IdentityError` or `ConfigError` naming the file that can't be used.
     """
-    stray_key = _look_for_authority_key(files)
+    stray_key = _look_for_ca_key(files)
     context = make_context(files, files.crl_path, tls_1_2)
     authorities = _certificates(files.ca_cert_path)
     ders = [certificate.public_bytes(Encoding.DER) for certificate in authorities]
@@ -184,7 +184,7 @@ def _certificates(path: Path) -> list[x509.Certificate]:
         raise IdentityError(f"the certificate {path} can't be read: {error}") from error
 
 
-def _look_for_authority_key(files: TlsSection) -> str | None:
+def _look_for_ca_key(files: TlsSection) -> str | None:
     """Look for the CA's private key in the server's directories.
 
     An attacker who breaks into the server must not find the key that signs certificates. So a key

@@ -49,9 +49,9 @@ class Web:
     def __init__(
         self,
         settings: HttpSection,
-        services: ServerContext,
-        reception: ConnectionAcceptor,
-        trust: TlsReloader,
+        context: ServerContext,
+        acceptor: ConnectionAcceptor,
+        tls: TlsReloader,
         *,
         log_stats: Callable[[], Mapping[str, int]],
         broker: Callable[[], HostPort],
@@ -60,28 +60,28 @@ class Web:
     ) -> None:
         """`broker` returns the address for clients; `not_serving` why none are served, or None."""
         self._settings = settings
-        self._services = services
-        self._reception = reception
-        self._trust = trust
+        self._context = context
+        self._acceptor = acceptor
+        self._tls = tls
         self._log_stats = log_stats
         self._broker = broker
         self._not_serving = not_serving
         self._cluster = cluster
-        self._started_ms = services.now_ms()
+        self._started_ms = context.now_ms()
         self._server: HttpServer | None = None
-        self._looking: asyncio.Task[Disk | None] | None = None
-        self.client_certificates = ClientCertificates(services, trust)
-        reception.on_client(self.client_certificates.connected)
+        self._disk_query: asyncio.Task[Disk | None] | None = None
+        self.client_certificates = ClientCertificates(context, tls)
+        acceptor.on_client(self.client_certificates.connected)
         self._page = BrokerPage(
-            services,
-            reception,
-            trust,
+            context,
+            acceptor,
+            tls,
             self.client_certificates,
             self._disk,
             self._why_not_ready,
             cluster,
         )
-        self._logins = Logins(services.now_ms, self._is_administrator, services.audit)
+        self._logins = Logins(context.now_ms, self._is_administrator, context.audit)
         self._site = Site(
             "CipherMQ broker",
             self._page.views,
@@ -104,7 +104,7 @@ class Web:
         address = self._settings.address
         if address is None:
             return
-        server = HttpServer(address.host, address.port, self._answer, self._services.audit)
+        server = HttpServer(address.host, address.port, self._answer, self._context.audit)
         try:
             await server.start()
         except ListenFailed as error:
@@ -143,7 +143,7 @@ class Web:
             self._server = None
 
     def _is_administrator(self, client: str) -> bool:
-        return self._services.access.decide(client, Action.SEE, BROKER)
+        return self._context.access.decide(client, Action.SEE, BROKER)
 
     async def _answer(self, request: Request) -> Response:
         if request.method not in _READ:
@@ -158,7 +158,7 @@ class Web:
                 return await self._metrics()
             case _:
                 why = self._not_serving()
-                if why is not None and not self._services.sessions and "/view/" in request.path:
+                if why is not None and not self._context.sessions and "/view/" in request.path:
                     return text(HTTPStatus.SERVICE_UNAVAILABLE, f"No figures now: {why}")
                 return await self._site.answer(request)
         return replace(answer, headers=((BROKER_HEADER, format_address(self._broker())),))
@@ -168,14 +168,14 @@ class Web:
         return text(HTTPStatus.SERVICE_UNAVAILABLE, why) if why else text(HTTPStatus.OK, "ok")
 
     async def _why_not_ready(self) -> str | None:
-        return self._not_serving() or self._why_unfit(await self._disk())
+        return self._not_serving() or self._why_unhealthy(await self._disk())
 
-    def _why_unfit(self, disk: Disk | None) -> str | None:
+    def _why_unhealthy(self, disk: Disk | None) -> str | None:
         """Return why a running broker admits no client, or stores no message."""
         return (
-            why_tls_refuses_all(self._trust.current, self._services.now_ms())
-            or self._reception.why_all_refused()
-            or self._services.engine.unavailable()
+            why_tls_refuses_all(self._tls.current, self._context.now_ms())
+            or self._acceptor.why_all_refused()
+            or self._context.engine.unavailable()
             or ("the disk is full: nothing new is stored" if disk and disk.full else None)
         )
 
@@ -184,25 +184,25 @@ class Web:
 
         Calls during a running query wait for its result, so there is only one such thread.
         """
-        if self._looking is None or self._looking.done():
-            look = asyncio.to_thread(self._services.engine.disk)
-            self._looking = asyncio.get_running_loop().create_task(look)
-        return await asyncio.shield(self._looking)
+        if self._disk_query is None or self._disk_query.done():
+            query = asyncio.to_thread(self._context.engine.disk)
+            self._disk_query = asyncio.get_running_loop().create_task(query)
+        return await asyncio.shield(self._disk_query)
 
     async def _metrics(self) -> Response:
-        services, why = self._services, self._not_serving()
-        if why is not None and not services.sessions:
+        context, why = self._context, self._not_serving()
+        if why is not None and not context.sessions:
             return text(HTTPStatus.SERVICE_UNAVAILABLE, why)
         disk = await self._disk()
-        facts = metrics.BrokerFacts(
-            services=services,
-            reception=self._reception,
-            ends_ms=self._trust.current.ends_ms(),
+        sources = metrics.MetricSources(
+            context=context,
+            acceptor=self._acceptor,
+            expiries_ms=self._tls.current.expiries_ms(),
             clients=await self.client_certificates.clients(),
             disk=disk,
             lines_dropped=self._log_stats().get("lines_dropped", 0),
-            uptime=(services.now_ms() - self._started_ms) / 1000,
-            ready=why is None and self._why_unfit(disk) is None,
+            uptime=(context.now_ms() - self._started_ms) / 1000,
+            ready=why is None and self._why_unhealthy(disk) is None,
             cluster=self._cluster,
         )
-        return Response(await metrics.page(facts, names=self._settings.names), MEDIA_TYPE)
+        return Response(await metrics.page(sources, names=self._settings.names), MEDIA_TYPE)

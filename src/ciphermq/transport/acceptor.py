@@ -73,7 +73,7 @@ class ConnectionAcceptor:
         self._displaced_logged = 0.0
         self._sessions = sessions
         self._check = check
-        self._most_per_client = max_connections_per_client
+        self._max_per_client = max_connections_per_client
         self._clients: dict[TlsConnection, str] = {}
         self._per_client: Counter[str] = Counter()
 
@@ -179,8 +179,8 @@ class ConnectionAcceptor:
             raise ProtocolNotOffered(
                 f"{client} at {connection.peer} offered none of: {offered} (ALPN)"
             )
-        if self._per_client[client] >= self._most_per_client:
-            raise ResourceLimit(f"{client} has {self._most_per_client} connections already")
+        if self._per_client[client] >= self._max_per_client:
+            raise ResourceLimit(f"{client} has {self._max_per_client} connections already")
         return start
 
     def _reject(self, connection: TlsConnection, error: CipherMQError) -> None:

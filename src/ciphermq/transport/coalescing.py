@@ -1,7 +1,7 @@
 """Joins small buffers into one write.
 
 Each write becomes TLS records of its own, and a record costs 22 bytes and about a microsecond. So
-small pieces are joined; copying a large one would cost more than the record saves.
+small buffers are joined; copying a large one would cost more than the record saves.
 """
 
 from __future__ import annotations
@@ -15,23 +15,23 @@ from ciphermq.transport.tls_pump import CHUNK
 _COPY_BELOW: Final = CHUNK
 
 
-def coalesce(pieces: list[Buffer]) -> Iterable[Buffer]:
-    """The bytes of `pieces` in the same order, in parts of at most `CHUNK` bytes."""
-    if sum(map(len, pieces)) <= CHUNK:
-        return (b"".join(pieces),)
-    return _parts(pieces)
+def coalesce(buffers: list[Buffer]) -> Iterable[Buffer]:
+    """The bytes of `buffers` in the same order, in parts of at most `CHUNK` bytes."""
+    if sum(map(len, buffers)) <= CHUNK:
+        return (b"".join(buffers),)
+    return _parts(buffers)
 
 
-def _parts(pieces: list[Buffer]) -> Iterator[Buffer]:
+def _parts(buffers: list[Buffer]) -> Iterator[Buffer]:
     run: list[Buffer] = []
-    for piece in pieces:
-        if len(piece) < _COPY_BELOW:
-            run.append(piece)
+    for buffer in buffers:
+        if len(buffer) < _COPY_BELOW:
+            run.append(buffer)
             continue
         if run:
             yield from _chunks(b"".join(run))
             run = []
-        yield from _chunks(piece)
+        yield from _chunks(buffer)
     if run:
         yield from _chunks(run[0] if len(run) == 1 else b"".join(run))
 

@@ -28,11 +28,13 @@ from ciphermq.transport import tls_errors
 from ciphermq.transport.address import SCHEME, HostPort, format_address, parse_address, split_url
 from ciphermq.transport.extensions import TRANSPORTS, Transport
 from ciphermq.transport.forking import keep_from_children
-from ciphermq.transport.frame_connection import FrameConnection, OnFrame, OnLost
+from ciphermq.transport.frame_connection import FrameConnection, OnFrame
 from ciphermq.transport.keepalive_thread import keep_alive
+from ciphermq.transport.message_connection import OnLost
 from ciphermq.transport.options import LinkOptions
+from ciphermq.transport.tcp_connection import TcpTlsConnection
 from ciphermq.transport.tls import ALPN
-from ciphermq.transport.tls_connection import TcpTlsConnection, TlsConnection
+from ciphermq.transport.tls_connection import TlsConnection
 
 _NO_SUCH_NAME: Final = frozenset({socket.EAI_NONAME, socket.EAI_NODATA})
 """Other look-up errors, such as a name server that does not answer, may be temporary."""

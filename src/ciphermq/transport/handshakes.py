@@ -31,12 +31,8 @@ from ciphermq.transport import tls_errors
 from ciphermq.transport.acceptor import ConnectionAcceptor
 from ciphermq.transport.client_hello import HelloReader
 from ciphermq.transport.options import LinkOptions
-from ciphermq.transport.tls_connection import (
-    HTTP_STARTS,
-    ReadBuffers,
-    TcpTlsConnection,
-    TlsConnection,
-)
+from ciphermq.transport.tcp_connection import TcpTlsConnection
+from ciphermq.transport.tls_connection import HTTP_STARTS, ReadBuffers, TlsConnection
 
 STALL: Final = 1.0
 """Seconds after which a handshake counts as stalled: three round trips to the other side of the
@@ -47,7 +43,7 @@ GRACE_PER_PEER: Final = 0.0005
 needs a moment for its ClientHello; and however few places are left, 2,000 peers a second pass
 through them, so that the kernel's queue keeps moving."""
 
-_MOST_STARTS: Final = 4
+_MAX_STARTS: Final = 4
 """Handshakes begun in one iteration of the event loop: each holds up messages for a signature."""
 
 
@@ -178,7 +174,7 @@ class PendingHandshakes:
         self._starting = False
         if self._stall_timer is not None:
             self._stall_timer.cancel()
-        for _ in range(_MOST_STARTS):
+        for _ in range(_MAX_STARTS):
             if not self._queued:
                 return
             if len(self._active) >= limits.MAX_HANDSHAKES and not self._displace_stalled():

@@ -33,7 +33,7 @@ KEEPALIVE_COUNT: Final = 3  # limit
 """Unanswered keepalives until the connection counts as lost."""
 
 
-_MOST_ACCEPTS: Final = 64
+_MAX_ACCEPTS: Final = 64
 _ACCEPT_PAUSE: Final = 1.0
 """Seconds until the next attempt to accept after descriptors ran out."""
 
@@ -102,7 +102,7 @@ class TcpListener:
 
     def _accept(self) -> None:
         self.acceptor.accept_failure = None
-        for _ in range(_MOST_ACCEPTS):
+        for _ in range(_MAX_ACCEPTS):
             if self._socket is None:
                 return
             if seconds := self._handshakes.backpressure():

@@ -21,7 +21,7 @@ WRITE_HIGH_WATER: Final = 4 * limits.MIB  # limit
 """Unsent bytes above which a connection gets no more deliveries. A few batches keep a fast network
 busy."""
 
-MAX_UNTAKEN: Final = 16 * limits.MIB
+MAX_UNSENT: Final = 16 * limits.MIB
 """Unsent bytes above which the broker reads nothing more from a client. A request has twenty bytes
 and its answer may have a million, so a client that doesn't read could otherwise take any amount of
 memory."""
@@ -40,7 +40,7 @@ class LinkOptions:
     write_stall_timeout: float = WRITE_STALL_TIMEOUT
     linger: float = limits.LINGER
     write_high_water: int = WRITE_HIGH_WATER
-    most_untaken: int = MAX_UNTAKEN
+    max_unsent: int = MAX_UNSENT
     tls_records: int = limits.TLS_RECORDS_BEFORE_RECONNECT
     """Records in one direction after which the connection should be replaced."""
 

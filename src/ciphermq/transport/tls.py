@@ -85,25 +85,6 @@ def client_context(
     return context
 
 
-def v1_client_context(
-    *, certificate: Path, key: Path, authority: Path, check_name: bool, only_1_2: bool = False
-) -> ssl.SSLContext:
-    """The context of a client of CipherMQ 1.x, for TLS 1.2 or 1.3. It always checks the server's
-    CA, the server's name only with `check_name`, and no revocation, which 1.x lacks.
-
-    Raises as `server_context` does.
-    """
-    context = _context(ssl.PROTOCOL_TLS_CLIENT, authority, None, ())
-    context.check_hostname = check_name
-    context.minimum_version = ssl.TLSVersion.TLSv1_2
-    if only_1_2:
-        context.maximum_version = ssl.TLSVersion.TLSv1_2
-    context.set_ciphers(_TLS_1_2_CIPHERS)
-    context.options |= ssl.OP_NO_RENEGOTIATION
-    _load_own(context, certificate, key, None)
-    return context
-
-
 def check_issuer(context: ssl.SSLContext, certificate: bytes) -> None:
     """Raise `CertificateError` for a client's certificate (DER) whose issuer is neither one of the
     CAs of `context`, a server's, nor an issuer of the server's own certificate.

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from ciphermq.errors import CipherMQError, ConnectionLost
-from ciphermq.transport.frame_connection import MessageConnection, OnLost, ignore
+from ciphermq.transport.message_connection import MessageConnection, OnLost, ignore
 from ciphermq.transport.tls_connection import TlsConnection
 from ciphermq.v1.protocol.codec import encode_reply
 from ciphermq.v1.protocol.machine import V1ServerMachine

@@ -28,8 +28,8 @@ from ciphermq.protocol.cmq2.frames import (
     Ping,
     Reconnect,
 )
+from ciphermq.server.backpressure import Backpressure, ReadPause
 from ciphermq.server.catalog import AtRestKey, SqliteCatalog
-from ciphermq.server.context import Backpressure, ReadPause
 from ciphermq.server.engine.embedded import EmbeddedEngine, EmbeddedOptions
 from ciphermq.server.engine.embedded.journal_store import StoreOptions
 from ciphermq.server.journal import Buffer, OsFiles
@@ -209,7 +209,7 @@ class SlowDisk:
 
 def test_publishers_are_held_until_relief() -> None:
     disk, calls = SlowDisk(), []
-    flow = Backpressure(disk, most=100)  # type: ignore[arg-type]
+    flow = Backpressure(disk, high_water=100)  # type: ignore[arg-type]
     first = ReadPause(lambda: calls.append("stop 1"), lambda: calls.append("go 1"))
     second = ReadPause(lambda: calls.append("stop 2"), lambda: calls.append("go 2"))
     disk.pending_bytes = 100
@@ -248,7 +248,7 @@ async def test_a_flood_is_held_back_and_loses_nothing(
     start: Callable, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rig = await start()
-    monkeypatch.setattr(rig.broker.server.context.backpressure, "_most", 300_000)
+    monkeypatch.setattr(rig.broker.server.context.backpressure, "_high_water", 300_000)
     alice, _ = await rig.client("alice"), await rig.registered("bob")
     sent = [batch(to="bob", size=100_000) for _ in range(60)]
     for sealed in sent:
@@ -261,7 +261,7 @@ async def test_a_flood_is_held_back_and_loses_nothing(
 async def test_too_many_requests_at_once_are_answered_all(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ciphermq.server.session.MAX_REQUESTS_IN_WORK", 4)
+    monkeypatch.setattr("ciphermq.server.session.MAX_REQUESTS_IN_FLIGHT", 4)
     alice = await rig.client("alice")
     asked = [alice.asking(List, what="queues") for _ in range(200)]
     assert await asyncio.gather(*asked) == [[]] * 200
@@ -348,7 +348,7 @@ async def test_a_slow_reader_is_given_no_more_than_the_connection_holds(rig: Rig
 
 
 async def test_who_asks_and_does_not_read_is_not_asked_for_more(start) -> None:
-    options = LinkOptions(linger=0.3, write_high_water=100_000, most_untaken=500_000)
+    options = LinkOptions(linger=0.3, write_high_water=100_000, max_unsent=500_000)
     rig = await start(options)
     alice = await rig.client("alice")
     for number in range(200):
@@ -373,7 +373,7 @@ async def test_who_asks_and_does_not_read_is_not_asked_for_more(start) -> None:
 
 
 async def test_who_asks_without_reading_and_leaves_is_forgotten(start) -> None:
-    options = LinkOptions(linger=0.3, write_high_water=10_000, most_untaken=50_000)
+    options = LinkOptions(linger=0.3, write_high_water=10_000, max_unsent=50_000)
     rig = await start(options)
     alice = await rig.client("alice")
     for number in range(100):

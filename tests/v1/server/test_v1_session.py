@@ -535,7 +535,7 @@ async def test_a_connection_ends_before_its_keys_wear_out(begin: Callable[..., A
 
 
 async def test_large_messages_again_and_again_with_little_room(begin: Callable[..., Any]) -> None:
-    rig: V1Rig = await begin(LinkOptions(linger=0.3, write_high_water=10_000, most_untaken=10_000))
+    rig: V1Rig = await begin(LinkOptions(linger=0.3, write_high_water=10_000, max_unsent=10_000))
     peer = await rig.peer()
     await peer.set_up()
     await peer.publish("m", padding="x" * 500_000)

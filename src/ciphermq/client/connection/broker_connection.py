@@ -291,7 +291,7 @@ class BrokerConnection:
         `patience`: how many seconds it may wait for another frame."""
         if self._error is None and self.transport is not None:
             self._acks_sent += 1
-            self.transport.send(AckFrame(self._acks_sent, tag, bitmap), patience=patience)
+            self.transport.send(AckFrame(self._acks_sent, tag, bitmap), linger=patience)
 
     def nack(self, tag: int, bitmap: bytes, *, requeue: bool, reason: str, detail: str) -> None:
         """Return messages of a delivery to the queue, or dead-letter them."""

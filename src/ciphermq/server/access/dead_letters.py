@@ -18,7 +18,7 @@ from ciphermq.protocol.ids import DEAD_PREFIX
 from ciphermq.protocol.topology import QueueSpec
 from ciphermq.server.access.policy import Access, Action, Resource, ResourceKind
 
-_MOST_REPORTED: Final = 1024
+_MAX_REPORTED: Final = 1024
 """So many routes are remembered as reported: each dead letter would repeat the warning."""
 _ALLOWED: Final = (
     "dead letters go into another client's queue without a rule that allows it: add the rule, "
@@ -42,7 +42,7 @@ class DeadLetterPolicy:
     def __init__(self, access: Access, audit: AuditTrail) -> None:
         self._access = access
         self._audit = audit
-        self._report_once = lru_cache(_MOST_REPORTED)(self._report)
+        self._report_once = lru_cache(_MAX_REPORTED)(self._report)
 
     def allows(self, source: QueueSpec, target: QueueSpec) -> bool:
         """Whether the dead letters of `source` may go into `target`.

@@ -79,7 +79,7 @@ async def refusals(context: ServerContext, _: Mapping[str, str]) -> PageView:
 
 
 async def identities(
-    certificates: ClientCertificates, trust: TlsReloader, query: Mapping[str, str]
+    certificates: ClientCertificates, tls: TlsReloader, query: Mapping[str, str]
 ) -> PageView:
     """Show when certificates and keys expire, the earliest first."""
     part = query.get("filter", "")
@@ -103,7 +103,7 @@ async def identities(
     own = Table(
         "The broker",
         [Column("what"), Column("expires", "until")],
-        [[_OWN[what], end_ms] for what, end_ms in trust.current.ends_ms().items()],
+        [[_OWN[what], end_ms] for what, end_ms in tls.current.expiries_ms().items()],
     )
     return PageView("Identities", tables=[replace(clients, note=_KNOWN), own], filter=True)
 

@@ -29,11 +29,11 @@ _RATES: Final = {
     "dead": "dead_messages",
 }
 _LENGTHS: Final = {"all": "messages", "unacked": "messages_unacked", "delayed": "messages_delayed"}
-_LITTLE: Final = 0.1
+_LOW_DISK: Final = 0.1
 """The part of its disk that must be free, or the page warns, as the alert rules do."""
-_LONG_MS: Final = 15 * 60 * 1000
+_ABANDONED_AFTER_MS: Final = 15 * 60 * 1000
 """How long messages may wait without a receiver before the page warns, as the alert rules do."""
-_MOST_NAMED: Final = 5
+_MAX_NAMED: Final = 5
 
 
 class BrokerPage:
@@ -42,8 +42,8 @@ class BrokerPage:
     def __init__(
         self,
         context: ServerContext,
-        reception: ConnectionAcceptor,
-        trust: TlsReloader,
+        acceptor: ConnectionAcceptor,
+        tls: TlsReloader,
         certificates: ClientCertificates,
         disk: Callable[[], Awaitable[Disk | None]],
         not_ready: Callable[[], Awaitable[str | None]],
@@ -51,13 +51,13 @@ class BrokerPage:
     ) -> None:
         """`disk` returns the disk's state, `not_ready` why clients are not served."""
         self._context = context
-        self._reception = reception
-        self._trust = trust
+        self._acceptor = acceptor
+        self._tls = tls
         self._certificates = certificates
         self._disk = disk
         self._not_ready = not_ready
         self._cluster = cluster
-        self.history = History(self._look)
+        self.history = History(self._sample)
         self._queues = queues = QueueViews(context, self.history)
         self.views: Mapping[str, tuple[str, MakeView]] = {
             "overview": ("Overview", self._overview),
@@ -66,13 +66,13 @@ class BrokerPage:
             "dead": ("Dead letters", queues.dead),
             "connections": ("Connections", partial(clients.connections, context)),
             "refusals": ("Refusals", partial(clients.refusals, context)),
-            "identities": ("Identities", partial(clients.identities, certificates, trust)),
+            "identities": ("Identities", partial(clients.identities, certificates, tls)),
             "queue": ("", queues.queue),
             "exchange": ("", partial(exchanges.exchange, context.engine)),
         }
         self.actions: Mapping[str, Act] = {"redrive": queues.redrive, "purge": queues.purge}
 
-    async def _look(self) -> Mapping[str, float]:
+    async def _sample(self) -> Mapping[str, float]:
         await self._queues.samples.sample()
         engine = self._context.engine
         stats = engine.stats()
@@ -96,7 +96,7 @@ class BrokerPage:
             Figure("dead letters", dead, warn=dead > 0),
             Figure("queues", stats["queues"]),
             Figure("consumers", stats["consumers"]),
-            Figure("connections", self._reception.connections),
+            Figure("connections", self._acceptor.connections),
             Figure("journal", stats.get("journal_size", 0), "bytes"),
         ]
         if payloads := stats.get("payload_bytes", 0):
@@ -111,21 +111,23 @@ class BrokerPage:
         why = await self._not_ready()
         warnings = [f"Not ready: {why}."] if why else []
         await self._certificates.refresh()
-        expiring = [*self._trust.current.warnings(now_ms), *self._certificates.warnings()]
+        expiring = [*self._tls.current.warnings(now_ms), *self._certificates.warnings()]
         warnings += [f"{each[0].upper()}{each[1:]}." for each in expiring]
         if self._cluster is not None:
             warnings += [f"{each}." for each in self._cluster.warnings()]
         faults = store_warnings(self._context.catalog.stats())
         warnings += [f"{each}." for each in faults]
-        if disk is not None and not disk.full and disk.free < disk.size * _LITTLE:
+        if disk is not None and not disk.full and disk.free < disk.size * _LOW_DISK:
             warnings.append(f"{disk.free / disk.size:.0%} of the journal's disk is free.")
         abandoned = [
-            info for info in queues if not info.consumers and 0 < info.oldest_ms < now_ms - _LONG_MS
+            info
+            for info in queues
+            if not info.consumers and 0 < info.oldest_ms < now_ms - _ABANDONED_AFTER_MS
         ]
         return warnings + [
             f"Messages in {info.spec.name} have waited for over 15 minutes, and no receiver is "
             "connected."
-            for info in heapq.nlargest(_MOST_NAMED, abandoned, key=lambda info: info.messages_ready)
+            for info in heapq.nlargest(_MAX_NAMED, abandoned, key=lambda info: info.messages_ready)
         ]
 
     def _charts(self) -> list[Chart]:

@@ -24,7 +24,7 @@ MAX_SAMPLES: Final = 360_000
 """Samples of all queues together, 20 MB: an hour of 1,000 busy queues. With more busy queues, each
 has a shorter history."""
 
-FIGURES: Final = (
+COLUMNS: Final = (
     "messages_ready",
     "messages_unacked",
     "messages_delayed",
@@ -34,7 +34,7 @@ FIGURES: Final = (
 )
 """The members of `QueueInfo` in a sample, after the number of its step."""
 
-_WIDTH: Final = 1 + len(FIGURES)
+_WIDTH: Final = 1 + len(COLUMNS)
 
 
 class QueueHistory:
@@ -69,7 +69,7 @@ class QueueHistory:
                 if name in kept or (info := self._engine.queue(name)) is None:
                     continue
                 samples = kept[name] = self._samples.get(name) or array("q")
-                figures = array("q", [getattr(info, figure) for figure in FIGURES])
+                figures = array("q", [getattr(info, figure) for figure in COLUMNS])
                 if samples[1 - _WIDTH :] != figures:
                     samples.append(step)
                     samples.extend(figures)
@@ -82,7 +82,7 @@ class QueueHistory:
     ) -> list[float | None]:
         """Return a figure of a queue at each of the last `steps` steps that is known, the oldest
         first."""
-        samples, column = self._samples.get(name, array("q")), 1 + FIGURES.index(figure)
+        samples, column = self._samples.get(name, array("q")), 1 + COLUMNS.index(figure)
         found: list[float | None] = []
         step, at = self._step, len(samples) - _WIDTH
         while at >= 0 and len(found) < steps:

@@ -15,13 +15,13 @@ from ciphermq.errors import CipherMQError, NotFound
 from ciphermq.protocol.cmq2.frames import Purge, Redrive, Request
 from ciphermq.protocol.ids import DEAD_PREFIX, message_id
 from ciphermq.protocol.topology import QueueInfo, QueueSpec
-from ciphermq.server import requests
 from ciphermq.server.context import ServerContext
 from ciphermq.server.engine.interface import QueueState
 from ciphermq.server.page.exchanges import bindings_of
 from ciphermq.server.page.queue_history import QueueHistory
 from ciphermq.server.page.scanning import find_queues
 from ciphermq.server.recording import record_request
+from ciphermq.server.requests import messages
 
 HTTP_FIRST: Final = 20  # limit
 """Batches of a queue that the page shows, the oldest ones."""
@@ -193,13 +193,13 @@ class QueueViews:
     async def redrive(self, client: str, name: str) -> str:
         """Put a queue's dead letters back, in the name of the administrator `client`."""
         command = Redrive(request=0, queue=name)
-        work = requests.redrive(self._context, client, command)
+        work = messages.redrive(self._context, client, command)
         return f"{await self._recorded(client, command, work)} of {name} put back."
 
     async def purge(self, client: str, name: str) -> str:
         """Delete a queue's waiting messages, in the name of the administrator `client`."""
         command = Purge(request=0, queue=name)
-        work = requests.purge(self._context, client, command)
+        work = messages.purge(self._context, client, command)
         return f"{await self._recorded(client, command, work)} of {name} deleted."
 
     async def _recorded(self, client: str, command: Request, work: Awaitable[int]) -> str:

@@ -18,7 +18,6 @@ from ciphermq.crypto.keystore import formats
 from ciphermq.crypto.pki import names
 from ciphermq.errors import ConfigError, IdentityError, PinnedKeyChanged
 from ciphermq.protocol.v1_format import PayloadCipher, SessionSeal
-from ciphermq.transport.tls import v1_client_context
 from ciphermq.v1 import keys
 from ciphermq.v1.client.connection import V1ClientConnection
 from ciphermq.v1.client_settings import BindingPart, ClientFile, Generation
@@ -27,6 +26,7 @@ from ciphermq.v1.message import Dialect
 from ciphermq.v1.protocol import messages
 from ciphermq.v1.protocol.codec import encode_reply
 from ciphermq.v1.protocol.messages import Command, Reply, UnknownReply
+from ciphermq.v1.tls import v1_client_context
 
 LOCALHOST: Final = "localhost"
 """The server name for TLS, whatever the address, as in 1.x."""

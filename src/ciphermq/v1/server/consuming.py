@@ -18,9 +18,9 @@ from ciphermq._common.telemetry.message_log import MessageDelivered
 from ciphermq.errors import AccessRefused, BatchError, ResourceLimit, Unavailable, refusal
 from ciphermq.server.access.policy import Action
 from ciphermq.server.client_session import ListedConsumer
-from ciphermq.server.confirms import ignore_outcome, when_done
 from ciphermq.server.context import ServerContext
 from ciphermq.server.engine.interface import Delivery
+from ciphermq.server.outcomes import ignore_outcome, when_done
 from ciphermq.v1 import message as v1
 from ciphermq.v1.connection import V1Connection
 from ciphermq.v1.protocol.messages import FixedReply, MessageReply

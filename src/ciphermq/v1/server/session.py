@@ -32,11 +32,11 @@ from ciphermq.protocol.cmq2 import frames
 from ciphermq.protocol.envelope import Header
 from ciphermq.protocol.ids import is_client_id
 from ciphermq.protocol.topology import QueueSpec
-from ciphermq.server import requests
 from ciphermq.server.access.policy import Action, Resource, ResourceKind
-from ciphermq.server.confirms import failure, to_refusal, when_done
-from ciphermq.server.context import ReadPause, ServerContext
+from ciphermq.server.backpressure import ReadPause
+from ciphermq.server.context import ServerContext
 from ciphermq.server.engine.interface import Published, PublishRequest
+from ciphermq.server.outcomes import failure, to_refusal, when_done
 from ciphermq.server.recording import (
     already_there,
     record_connection,
@@ -44,6 +44,8 @@ from ciphermq.server.recording import (
     record_refusal,
     record_request,
 )
+from ciphermq.server.requests import topology
+from ciphermq.server.requests.handlers import RequestHandler
 from ciphermq.v1 import keys
 from ciphermq.v1 import message as v1
 from ciphermq.v1.connection import V1Connection
@@ -104,7 +106,7 @@ class ReplyQueue:
             first.set_result(None)
         self._on_fewer()
 
-    async def wait_turn(self, pending: PendingReply) -> None:
+    async def wait_until_next(self, pending: PendingReply) -> None:
         """Wait until all earlier replies are sent."""
         if self._owed[0] is not pending:
             pending.first = asyncio.get_running_loop().create_future()
@@ -214,11 +216,11 @@ class V1Session:
                 return (FixedReply.QUEUE_DECLARED,)
             case protocol.V1DeclareExchange(exchange):
                 frame = frames.Declare(request=0, exchange={"name": exchange})
-                await self._recorded(requests.declare, frame)
+                await self._recorded(topology.declare, frame)
                 return (FixedReply.EXCHANGE_DECLARED,)
             case protocol.V1Bind(queue, exchange, key):
                 bind = frames.Bind(request=0, exchange=exchange, queue=queue, routing_key=key)
-                await self._recorded(requests.bind, bind)
+                await self._recorded(topology.bind, bind)
                 return (FixedReply.QUEUE_BOUND,)
             case protocol.V1PublishBatch(exchange, key, data):
                 return await self._publish_batch(exchange, key, data)
@@ -227,12 +229,12 @@ class V1Session:
                 if context.engine.queue(queue) is None:
                     await self._declare(queue)
                 # All earlier replies must be sent before the first pushed message.
-                await self._replies.wait_turn(pending)
+                await self._replies.wait_until_next(pending)
                 await self.consuming.consume(queue)
                 return (FixedReply.SUBSCRIBED,)
             case protocol.V1Fetch(queue):
                 # Earlier publishes are durable then, and can be fetched.
-                await self._replies.wait_turn(pending)
+                await self._replies.wait_until_next(pending)
                 return (await self.consuming.fetch(queue),)
             case protocol.V1Resend(message_id):
                 return (await self._resend(message_id),)
@@ -251,7 +253,7 @@ class V1Session:
 
     # --- topology and keys ------------------------------------------------------------------
 
-    async def _recorded(self, handler: requests.RequestHandler, frame: frames.Request) -> None:
+    async def _recorded(self, handler: RequestHandler, frame: frames.Request) -> None:
         """Run a request of `cmq/2`, and record the change in the audit trail."""
         old = already_there(self._context, frame)
         await handler(self._context, self.client, frame)
@@ -272,7 +274,7 @@ class V1Session:
         else:
             try:
                 frame = frames.Declare(request=0, queue={"name": queue})
-                await self._recorded(requests.declare, frame)
+                await self._recorded(topology.declare, frame)
             except PreconditionFailed:
                 if there is None:
                     raise

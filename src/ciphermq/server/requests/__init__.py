@@ -1,0 +1,1 @@
+"""Handles the requests that don't depend on the connection; `handlers` lists them."""

@@ -1,0 +1,86 @@
+"""The CHECK_ACCESS request: whether a client may do something, and why."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from ciphermq.errors import AccessRefused, BadRequest, UsageError
+from ciphermq.protocol.cmq2.frames import (
+    CheckAccess,
+)
+from ciphermq.protocol.ids import check_client_id
+from ciphermq.server.access.policy import (
+    BROKER,
+    DEFAULT_EXCHANGE,
+    Action,
+    Decision,
+    Resource,
+    ResourceKind,
+    format_rule,
+)
+from ciphermq.server.context import ServerContext
+from ciphermq.server.settings.access_rules import ObjectPattern, parse_question
+
+_NEEDED: Final = {
+    ("exchange", "publish"): (Action.PUBLISH,),
+    ("exchange", "consume"): (Action.BIND,),
+    ("exchange", "configure"): (Action.BIND, Action.DELETE),
+    ("exchange", "administer"): (Action.PUBLISH, Action.BIND, Action.DELETE),
+    ("queue", "publish"): (Action.PUBLISH,),
+    ("queue", "consume"): (Action.CONSUME,),
+    ("queue", "configure"): (Action.BIND, Action.DELETE),
+    ("queue", "purge"): (Action.PURGE,),
+    ("queue", "peek"): (Action.PEEK,),
+    ("queue", "dead-letter"): (Action.DEAD_LETTER,),
+    ("queue", "administer"): (Action.PURGE, Action.PEEK, Action.BIND, Action.DELETE),
+}
+"""What must be allowed for each action of a rule, on an object that exists."""
+
+
+async def check_access(context: ServerContext, client: str, frame: CheckAccess) -> dict[str, Any]:
+    """Return whether a client may do something, and why.
+
+    Clients may ask about themselves, administrators about every client.
+    """
+    context.access.require(
+        client, Action.SEE, Resource(ResourceKind.CLIENT, frame.client, frame.client)
+    )
+    try:
+        check_client_id(frame.client)
+        wanted = parse_question(frame.action, frame.object)
+    except (UsageError, ValueError) as error:
+        raise BadRequest(str(error)) from error
+    decision = await _decide(context, frame.client, frame.action, wanted)
+    if decision.rule:
+        rule = format_rule((frame.client,), (frame.action,), (str(wanted),))
+        decision = decision._replace(rule=rule)
+    return decision._asdict()
+
+
+async def _decide(
+    context: ServerContext, client: str, action: str, wanted: ObjectPattern
+) -> Decision:
+    """Return the first refusal among the needed actions; if there is none, why they are allowed."""
+    try:
+        needed, resource = await _meant(context, client, action, wanted)
+    except AccessRefused as error:
+        return Decision(False, str(error))
+    decisions = [context.access.explain(client, each, resource) for each in needed]
+    return next((each for each in decisions if not each.allowed), decisions[0])
+
+
+async def _meant(
+    context: ServerContext, client: str, action: str, wanted: ObjectPattern
+) -> tuple[tuple[Action, ...], Resource]:
+    if wanted.kind == "broker":
+        return (Action.SEE,), BROKER
+    needed = _NEEDED[wanted.kind, action]
+    if wanted.kind == "exchange":
+        if action == "configure" and context.engine.exchange(wanted.name) is None:
+            needed = (Action.DECLARE,)
+        return needed, context.exchange(wanted.name)
+    if action == "publish" and context.access.default_exchange_open:
+        return needed, DEFAULT_EXCHANGE
+    if action == "configure" and context.engine.queue(wanted.name) is None:
+        return (Action.DECLARE,), await context.queue_to_declare(wanted.name, client)
+    return needed, context.queue(wanted.name)

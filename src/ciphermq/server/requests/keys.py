@@ -1,0 +1,61 @@
+"""Requests for key records, group records and CRLs."""
+
+from __future__ import annotations
+
+from ciphermq.errors import BadRequest, NotFound
+from ciphermq.protocol.cmq2.frames import (
+    CrlGet,
+    CrlPut,
+    KeyGet,
+    KeyPut,
+)
+from ciphermq.protocol.ids import group_owner
+from ciphermq.server.access.policy import (
+    REVOCATION_LIST,
+    Action,
+    Resource,
+    ResourceKind,
+)
+from ciphermq.server.context import ServerContext
+
+
+async def key_put(context: ServerContext, client: str, frame: KeyPut) -> None:
+    """Register the client's own key, or the record of a group that it owns."""
+    if frame.group:
+        owner = group_owner(frame.group) or ""
+        resource = Resource(ResourceKind.GROUP, frame.group, owner)
+        context.access.require(client, Action.REGISTER_KEY, resource)
+        now_ms = context.now_ms()
+        if await context.keys.put_group(frame.group, frame.record, frame.replaces, now_ms):
+            await context.end_forbidden_consumers()
+        return
+    context.access.require(
+        client, Action.REGISTER_KEY, Resource(ResourceKind.CLIENT, client, client)
+    )
+    await context.keys.put(client, frame.record, context.now_ms())
+
+
+async def key_get(context: ServerContext, client: str, frame: KeyGet) -> bytes:
+    """Return any client's newest key record, since every client may seal for every other."""
+    context.access.require(
+        client, Action.READ, Resource(ResourceKind.KEY_RECORD, frame.client, frame.client)
+    )
+    record = await context.keys.get(frame.client)
+    if frame.client == client and context.engine.queue(client) is None:
+        # A client that hears this registers its record again, which makes a new inbox.
+        raise NotFound(f"the inbox of {client!r} was deleted: register its key again")
+    return record
+
+
+async def crl_get(context: ServerContext, client: str, frame: CrlGet) -> bytes:
+    """Return the newest revocation list."""
+    context.access.require(client, Action.READ, REVOCATION_LIST)
+    return context.keys.crl()
+
+
+async def crl_put(context: ServerContext, client: str, frame: CrlPut) -> bool:
+    """Use a client's CRL if it is newer; return whether it was."""
+    context.access.require(client, Action.READ, REVOCATION_LIST)
+    if context.crls is None:
+        raise BadRequest("this broker takes no CRLs from clients")
+    return await context.crls.take(client, frame.crl)

@@ -1,0 +1,108 @@
+"""The LIST request: queues, exchanges, bindings, consumers and connections, page by page."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
+from itertools import chain
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from ciphermq._common import limits
+from ciphermq.errors import BadRequest
+from ciphermq.protocol.cmq2.frames import (
+    List,
+)
+from ciphermq.protocol.topology import QueueInfo
+from ciphermq.server.access.policy import (
+    Action,
+    Resource,
+    ResourceKind,
+)
+from ciphermq.server.context import ServerContext, exchange_resource
+
+Row = dict[str, Any]
+
+
+class Listed(NamedTuple):
+    """An item of a list. Its row is made only if it is on the requested page."""
+
+    name: str
+    """The name to which `prefix` applies, and by which the list is sorted."""
+    resource: Resource
+    row: Callable[[], Row]
+
+
+def _queues(context: ServerContext) -> Iterable[Listed]:
+    return _listed(context, context.engine.queues())
+
+
+def _listed(context: ServerContext, queues: Iterable[QueueInfo]) -> Iterable[Listed]:
+    for info in queues:
+        yield Listed(info.spec.name, context.resource(info.spec), partial(_queue_row, info))
+
+
+def _queue_row(info: QueueInfo) -> Row:
+    row: Row = msgspec.to_builtins(info)
+    spec = row.pop("spec")
+    spec.pop("declared", None)
+    defaults = {"owner": info.spec.owner, "inbox": info.spec.inbox}
+    return {**defaults, **spec, **row}
+
+
+def _exchanges(context: ServerContext) -> Iterable[Listed]:
+    for spec in context.engine.exchanges():
+        row = {"name": spec.name, "type": spec.type.value, "owner": spec.owner}
+        yield Listed(spec.name, exchange_resource(spec), row.copy)
+
+
+def _bindings(context: ServerContext) -> Iterable[Listed]:
+    for binding in context.engine.bindings():
+        row = partial(msgspec.to_builtins, binding)
+        yield Listed(binding.queue, context.queue(binding.queue), row)
+
+
+def _consumers(context: ServerContext) -> Iterable[Listed]:
+    for session in context.sessions:
+        for number, consumer in session.consuming.consumers.items():
+            row = {
+                "consumer": number,
+                "client": session.client,
+                "peer": session.connection.peer,
+                "queue": consumer.queue,
+                "name": consumer.name,
+            }
+            yield Listed(consumer.queue, context.queue(consumer.queue), row.copy)
+
+
+def _connections(context: ServerContext) -> Iterable[Listed]:
+    for session in context.sessions:
+        resource = Resource(ResourceKind.CLIENT, session.client, session.client)
+        yield Listed(session.client, resource, session.describe)
+
+
+_LISTS: Final[Mapping[str, Callable[[ServerContext], Iterable[Listed]]]] = {
+    "queues": _queues,
+    "exchanges": _exchanges,
+    "bindings": _bindings,
+    "consumers": _consumers,
+    "connections": _connections,
+}
+
+
+async def list_rows(context: ServerContext, client: str, frame: List) -> list[Row]:
+    """Return a page of the items that the client may see, sorted by name."""
+    source = _LISTS.get(frame.what)
+    if source is None:
+        raise BadRequest(f"can't list {frame.what!r}; there are: {', '.join(_LISTS)}")
+    payloads = await context.engine.payloads(frame.prefix) if frame.what == "queues" else []
+    found = [
+        listed
+        for listed in chain(source(context), _listed(context, payloads))
+        if listed.name.startswith(frame.prefix)
+        and context.access.decide(client, Action.SEE, listed.resource)
+    ]
+    found.sort(key=lambda listed: listed.name)
+    first = max(0, frame.offset)
+    return [listed.row() for listed in found[first : first + limits.MAX_LISTING]]

@@ -1,0 +1,85 @@
+"""Requests that purge, peek at and redrive a queue's messages."""
+
+from __future__ import annotations
+
+from itertools import chain, islice
+
+import msgspec
+
+from ciphermq._common import limits
+from ciphermq.errors import BadRequest
+from ciphermq.protocol import bitmap
+from ciphermq.protocol.cmq2.frames import (
+    Peek,
+    Purge,
+    Redrive,
+)
+from ciphermq.protocol.topology import QueueSpec
+from ciphermq.server.access.policy import (
+    Action,
+)
+from ciphermq.server.broker.merging import split_reasons
+from ciphermq.server.context import ServerContext
+from ciphermq.server.engine.interface import Peeked
+from ciphermq.server.requests.listings import Row
+
+
+async def purge(context: ServerContext, client: str, frame: Purge) -> int:
+    """Remove all waiting messages of a queue; return how many."""
+    context.access.require(client, Action.PURGE, context.queue(frame.queue))
+    return await context.engine.purge(frame.queue)
+
+
+async def peek(context: ServerContext, client: str, frame: Peek) -> list[Row]:
+    """Return what the broker can read of a queue's first batches, which it has no keys for."""
+    context.access.require(client, Action.PEEK, context.queue(frame.queue))
+    if not 1 <= frame.batches <= limits.MAX_PEEK:
+        raise BadRequest(f"can't peek {frame.batches} batches; 1 to {limits.MAX_PEEK} are allowed")
+    found = await context.engine.peek(frame.queue, batches=frame.batches)
+    parts = chain.from_iterable(map(_by_reason, found))
+    return [_peeked(each) for each in islice(parts, frame.batches)]
+
+
+def _by_reason(found: Peeked) -> list[Peeked]:
+    """Return a batch once for each reason for which messages of it are dead letters."""
+    if found.dead is None:
+        return [found]
+    parts = split_reasons(found.dead, found.live)
+    return [msgspec.structs.replace(found, dead=dead, live=live) for dead, live in parts]
+
+
+def _peeked(found: Peeked) -> Row:
+    header = found.header
+    return {
+        "batch_id": found.batch_id,
+        "sender": header.sender,
+        "exchange": header.exchange,
+        "routing_key": header.routing_key,
+        "receivers": [receiver.client for receiver in header.receivers],
+        "messages": found.live.bit_count(),
+        "count": header.count,
+        "bitmap": bitmap.encode(found.live, header.count),
+        "size": found.size,
+        "created_ms": header.created_ms,
+        "expires_ms": header.expires_ms,
+        "published_ms": found.published_ms,
+        "redeliveries": found.redeliveries,
+        "unacked": found.unacked,
+        "due_ms": found.due_ms,
+        "dead": None if found.dead is None else msgspec.to_builtins(found.dead),
+    }
+
+
+async def redrive(context: ServerContext, client: str, frame: Redrive) -> int:
+    """Move dead letters back to their original queues; return how many messages."""
+    dead = context.queue(frame.queue)
+    context.access.require(client, Action.REDRIVE, dead)
+    if frame.messages is not None and frame.messages < 1:
+        raise BadRequest(f"can't redrive {frame.messages} messages; at least one, or all")
+
+    def check(target: QueueSpec) -> None:
+        # A dead letter knows its queue by name only, and another client may have that name by now.
+        if target.owner != dead.owner:
+            context.dead_letters.require(client, frame.queue, target)
+
+    return await context.engine.redrive(frame.queue, messages=frame.messages, check=check)

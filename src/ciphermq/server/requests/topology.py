@@ -1,0 +1,196 @@
+"""Requests that declare, update, delete and bind queues and exchanges."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import msgspec
+
+from ciphermq.errors import AccessRefused, BadRequest, NotFound
+from ciphermq.protocol.cmq2.frames import (
+    Bind,
+    Declare,
+    Delete,
+    MessageRoute,
+    Unbind,
+    Update,
+)
+from ciphermq.protocol.envelope import Header, ReceiverRef
+from ciphermq.protocol.ids import DEAD_PREFIX
+from ciphermq.protocol.payload import parse_queue
+from ciphermq.protocol.suites import Suite
+from ciphermq.protocol.topology import QUEUE_PROPERTIES, Binding, ExchangeSpec, QueueSpec
+from ciphermq.server.access.policy import (
+    Action,
+)
+from ciphermq.server.context import ServerContext, exchange_resource
+
+
+async def declare(context: ServerContext, client: str, frame: Declare) -> None:
+    """Create a queue or an exchange, which the client will own."""
+    if (frame.queue is None) == (frame.exchange is None):
+        raise BadRequest("a declaration is of one queue or of one exchange")
+    if frame.queue is not None:
+        if frame.route is not None:
+            await _check_route(context, client, frame.route)
+        await _declare_queue(context, client, frame.queue)
+    elif frame.exchange is not None:
+        spec = _spec(ExchangeSpec, "exchange", frame.exchange, client, frozenset({"owner"}))
+        context.access.require(client, Action.DECLARE, exchange_resource(spec))
+        await context.engine.declare_exchange(spec)
+
+
+async def _check_route(context: ServerContext, client: str, route: MessageRoute) -> None:
+    """Raise what would be raised for a message of the client that takes this route."""
+    header = Header(
+        sender=client,
+        certificate_sha256=b"",
+        batch_id=b"",
+        created_ms=0,
+        expires_ms=0,
+        exchange=route.exchange,
+        routing_key=route.routing_key,
+        count=1,
+        commitment=b"",
+        receivers=tuple(ReceiverRef(name, b"", Suite.P256) for name in route.receivers),
+    )
+    context.require_publish(client, header)
+    await context.engine.check_route(header, route.size)
+
+
+async def _declare_queue(context: ServerContext, client: str, members: dict[str, Any]) -> None:
+    spec = _spec(QueueSpec, "queue", members, client, frozenset({"owner", "inbox"}))
+    if parse_queue(spec.name) is not None and len(members) > 1:
+        raise BadRequest(f"{spec.name!r} is for the pieces of a payload, and has no properties")
+    context.access.require(
+        client, Action.DECLARE, await context.queue_to_declare(spec.name, client)
+    )
+    if spec.dead_letter_exchange is not None:
+        _check_dead_letters(context, client, spec)
+    if context.engine.queue(spec.name) is None:
+        # An earlier queue of this name may have left its dead-letter queue, with its own owner.
+        left = context.engine.queue(DEAD_PREFIX + spec.name)
+        if left is not None:
+            context.dead_letters.require(client, spec.name, left.spec)
+    await context.engine.declare_queue(spec)
+    context.reply_queues.note(spec.name)
+
+
+def _check_dead_letters(context: ServerContext, client: str, spec: QueueSpec) -> None:
+    """Check that the client may publish where its queue's dead letters go.
+
+    The broker publishes them there on the client's behalf. `DeadLetterPolicy` decides later which
+    queues take them.
+    """
+    name = spec.dead_letter_exchange or ""
+    if name or context.access.default_exchange_open:
+        context.access.require(client, Action.PUBLISH, context.exchange(name))
+        return
+    if not spec.dead_letter_key:
+        # The routing key of each dead letter would select its queue, and senders choose that key.
+        raise AccessRefused(
+            f"queue {spec.name!r} can't have its dead letters go through the default exchange, "
+            "which is closed here, without a dead_letter_key that names their queue"
+        )
+    context.access.require(client, Action.PUBLISH, context.queue(spec.dead_letter_key))
+
+
+_MEMBERS: Final = {
+    kind: frozenset(field.name for field in msgspec.structs.fields(kind))
+    for kind in (QueueSpec, ExchangeSpec)
+}
+
+
+def _spec(
+    kind: type[Any], what: str, members: dict[str, Any], client: str, decided: frozenset[str]
+) -> Any:
+    """Return the specification in a DECLARE.
+
+    Unlike in frames, an unknown member is an error: a misspelt limit must not be ignored.
+    """
+    known = _MEMBERS[kind] - decided - {"declared"}
+    unknown = sorted(set(members) - known)
+    if unknown:
+        raise BadRequest(f"a {what} has no {unknown[0]!r}; it has: {', '.join(sorted(known))}")
+    try:
+        spec = msgspec.convert({**members, "owner": client}, kind)
+    except msgspec.ValidationError as error:
+        raise BadRequest(f"this {what} can't be declared: {error}") from error
+    return spec
+
+
+async def update(context: ServerContext, client: str, frame: Update) -> None:
+    """Change properties of a queue or an inbox."""
+    context.access.require(client, Action.UPDATE, context.queue(frame.queue))
+    properties = frame.properties or {}
+    if unknown := sorted(set(properties) - set(QUEUE_PROPERTIES)):
+        raise BadRequest(
+            f"{unknown[0]!r} of a queue can't be updated; these can: {', '.join(QUEUE_PROPERTIES)}"
+        )
+    given = {name: value for name, value in properties.items() if value is not None}
+    try:
+        wanted = msgspec.convert({**given, "name": frame.queue}, QueueSpec)
+    except msgspec.ValidationError as error:
+        raise BadRequest(f"this queue can't be updated: {error}") from error
+    changes = {name: getattr(wanted, name) for name in properties}
+    info = context.engine.queue(frame.queue)
+    if info is not None:
+        spec = msgspec.structs.replace(info.spec, **changes)
+        if _dead_letter_route(spec) != _dead_letter_route(info.spec):
+            _check_new_route(context, client, spec)
+    elif changes.keys() & {"dead_letter_exchange", "dead_letter_key"}:
+        raise NotFound(f"there is no queue {frame.queue!r}; declare it first")
+    await context.engine.update_queue(frame.queue, changes)
+
+
+def _dead_letter_route(spec: QueueSpec) -> tuple[str | None, str | None]:
+    return spec.dead_letter_exchange, spec.dead_letter_key
+
+
+def _check_new_route(context: ServerContext, client: str, spec: QueueSpec) -> None:
+    """Check that the client may change where a queue's dead letters go."""
+    # They go with the rights of the queue's owner, which nobody else may borrow.
+    if client != spec.owner and not context.access.is_administrator(client):
+        raise AccessRefused(
+            f"{client!r} may not change where the dead letters of {spec.name!r} go: only its "
+            "owner or an administrator may"
+        )
+    if spec.dead_letter_exchange is not None:
+        _check_dead_letters(context, client, spec)
+
+
+async def delete(context: ServerContext, client: str, frame: Delete) -> int:
+    """Delete a queue or an exchange; return how many messages were in it."""
+    if (frame.queue is None) == (frame.exchange is None):
+        raise BadRequest("a deletion is of one queue or of one exchange")
+    if frame.queue is not None:
+        context.access.require(client, Action.DELETE, context.queue(frame.queue))
+        # A group's record goes first: if the broker ends in between, the client can repeat this.
+        if not (frame.if_empty or frame.if_unused):
+            await context.keys.delete_group(frame.queue)
+        lost = await context.engine.delete_queue(
+            frame.queue, if_empty=frame.if_empty, if_unused=frame.if_unused
+        )
+        await context.keys.delete_group(frame.queue)
+        return lost
+    if frame.exchange is not None:
+        context.access.require(client, Action.DELETE, context.exchange(frame.exchange))
+        await context.engine.delete_exchange(frame.exchange, if_unused=frame.if_unused)
+    return 0
+
+
+async def bind(context: ServerContext, client: str, frame: Bind) -> None:
+    """Bind a queue to an exchange."""
+    # The client needs rights to both: a binding adds messages to the queue, and shows its owner
+    # what goes through the exchange.
+    context.access.require(client, Action.BIND, context.exchange(frame.exchange))
+    context.access.require(client, Action.BIND, context.queue(frame.queue))
+    await context.engine.bind(Binding(frame.exchange, frame.queue, frame.routing_key))
+
+
+async def unbind(context: ServerContext, client: str, frame: Unbind) -> None:
+    """Remove a binding."""
+    # The right to the queue is enough: a client that lost its right to the exchange may still stop
+    # messages to its queue.
+    context.access.require(client, Action.BIND, context.queue(frame.queue))
+    await context.engine.unbind(Binding(frame.exchange, frame.queue, frame.routing_key))

@@ -1,0 +1,228 @@
+"""The part of a connection that all protocols share: write coalescing, backpressure, timeouts.
+
+Everything sent in one iteration of the event loop is written together, so that small frames share
+TLS records and packets. A frame that may linger is written with the next one that may not. While
+too much waits for a peer that does not read, nothing is read from it either. One timer checks all
+timeouts, and `on_lost` is called once, with the reason.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable
+from typing import Final, Protocol
+
+from ciphermq.errors import CipherMQError
+from ciphermq.protocol.cmq2.codec import Buffer
+from ciphermq.transport.coalescing import coalesce
+from ciphermq.transport.heartbeats import Keepalive
+from ciphermq.transport.options import LinkOptions
+from ciphermq.transport.tls_connection import TlsConnection
+
+_SMALL: Final = 16 * 1024
+"""A socket that is ready for writing accepts this much at once."""
+
+OnLost = Callable[[CipherMQError | None], None]
+
+
+def ignore(*_: object) -> None:
+    """The callback until a session attaches its own."""
+
+
+class _FrameParser(Protocol):
+    """Parses a stream of bytes."""
+
+    @property
+    def mid_frame(self) -> bool:
+        """Whether a frame is incomplete."""
+
+    def get_buffer(self) -> memoryview:
+        """Buffer for the next bytes."""
+
+    def buffer_updated(self, nbytes: int) -> None:
+        """`nbytes` bytes were written into the buffer."""
+
+
+class MessageConnection(ABC):
+    """A `ProtocolHandler` on a `TlsConnection`, for any protocol. Only the event loop's thread may
+    use it.
+
+    A subclass calls `tls.attach(self)` at the end of its `__init__`.
+    """
+
+    def __init__(self, tls: TlsConnection, machine: _FrameParser, options: LinkOptions) -> None:
+        self.options = options
+        self.peer = tls.peer
+        """The peer's ``host:port``."""
+        self.peer_certificate = tls.peer_certificate
+        """In DER."""
+        self._tls = tls
+        self.get_buffer = machine.get_buffer
+        self.buffer_updated = machine.buffer_updated
+        self._on_lost: OnLost = ignore
+        self._on_writable: Callable[[], None] = ignore
+        self._loop = asyncio.get_running_loop()
+        self._keepalive = Keepalive(options, tls.peer_name, self._loop.time())
+        self._ticker = self._loop.call_later(options.tick, self._tick)
+        self._closer: asyncio.TimerHandle | None = None
+        self._reason: CipherMQError | None = None
+        self._lost = False
+        self._unwritten: list[Buffer] = []
+        self._queued = 0
+        self._flush_due = False
+        self._flush_timer: asyncio.TimerHandle | None = None
+        """For what may wait."""
+        self._paused = False
+        self._stopped = False
+
+    # --- for subclasses ---------------------------------------------------------------------
+
+    @abstractmethod
+    def received(self) -> None:
+        """All received bytes are processed: give the session the complete frames."""
+
+    @abstractmethod
+    def close(self, reason: str = "", code: str = "") -> None:
+        """End the connection in order."""
+
+    @abstractmethod
+    def _key_limit_reached(self, records: int) -> None:
+        """Replace or end the connection: its TLS keys have encrypted `options.tls_records` or more,
+        and AES-GCM does not allow many more."""
+
+    @abstractmethod
+    def _end_reason(self, error: BaseException | None) -> CipherMQError | None:
+        """Why the connection ended; `error` is the TLS connection's reason."""
+
+    @abstractmethod
+    def _tick(self) -> None:
+        """Check the timeouts, then call `_tick_again`."""
+
+    # --- sending ----------------------------------------------------------------------------
+
+    @property
+    def writable(self) -> bool:
+        """Whether less than the high-water mark waits to be written."""
+        return self._tls.writable and self._queued < self.options.write_high_water
+
+    @property
+    def behind(self) -> bool:
+        """Whether so much waits to be written that this side should answer no more requests."""
+        if self.writable or self._lost:
+            return False
+        return self._queued + self._tls.unsent > self.options.max_unsent
+
+    def _write(self, buffers: Iterable[Buffer], size: int, linger: float = 0.0) -> None:
+        """Write `buffers`, of `size` bytes in all, together with the others of this iteration of the
+        loop, or with the next ones within `linger` seconds."""
+        with self._tls.lock:
+            self._unwritten += buffers
+            self._queued += size
+        if self._flush_due:
+            return
+        if not linger:
+            self._flush_due = True
+            self._loop.call_soon(self._flush)
+        elif self._flush_timer is None:
+            self._flush_timer = self._loop.call_later(linger, self._flush)
+
+    def _flush(self) -> None:
+        self._flush_due = False
+        if self._flush_timer is not None:
+            self._flush_timer.cancel()
+            self._flush_timer = None
+        if self._lost or not self._unwritten:
+            return
+        tls = self._tls
+        was_full = self._queued >= self.options.write_high_water
+        with tls.lock:
+            buffers, self._unwritten, self._queued = self._unwritten, [], 0
+            tls.write(coalesce(buffers))
+        if tls.records >= self.options.tls_records:
+            self._key_limit_reached(tls.records)
+        if was_full and tls.writable:
+            self._drained()
+
+    # --- while the event loop is blocked ----------------------------------------------------
+
+    def _send_from_thread(self, data: Buffer) -> None:
+        """From another thread: send `data`, after the waiting bytes if they are few."""
+        tls = self._tls
+        with tls.lock:
+            waiting = self._unwritten if self._queued <= _SMALL else []
+            if tls.exchange(b"".join([*waiting, data])) and waiting:
+                self._unwritten, self._queued = [], 0
+
+    # --- the end ----------------------------------------------------------------------------
+
+    def fail(self, error: CipherMQError) -> None:
+        """End the connection because of `error`. `on_lost` gets the error, and so does the peer if
+        its protocol has errors."""
+        if self._reason is None:
+            self._reason = error
+        self.close(str(error), error.code)
+
+    def abort(self, error: CipherMQError | None = None) -> None:
+        """End the connection now, without sending the rest; `on_lost` gets `error`."""
+        self._tls.abort(error)
+
+    def _abort_later(self, error: CipherMQError) -> None:
+        """`abort` after `options.linger`, unless the connection has ended by then."""
+        self._closer = self._loop.call_later(self.options.linger, self.abort, error)
+
+    # --- receiving --------------------------------------------------------------------------
+
+    def pause_reading(self) -> None:
+        """Stop reading; TCP then slows the peer down."""
+        self._read(paused=True, stopped=self._stopped)
+
+    def resume_reading(self) -> None:
+        """The reverse of `pause_reading`."""
+        self._read(paused=False, stopped=self._stopped)
+
+    def _read(self, *, paused: bool, stopped: bool) -> None:
+        """Read, unless the session has `paused` the connection or it has `stopped` itself."""
+        before = self._paused or self._stopped
+        self._paused, self._stopped = paused, stopped
+        if (paused or stopped) == before:
+            return
+        if before:
+            self._tls.resume_reading()
+        else:
+            self._tls.pause_reading()
+        self._keepalive.reading(self._loop.time(), on=before)
+
+    # --- called by the TLS connection -------------------------------------------------------
+
+    def resume_writing(self) -> None:
+        if self.writable:
+            self._drained()
+
+    def _drained(self) -> None:
+        """`writable` has become True."""
+        self._read(paused=self._paused, stopped=False)
+        self._on_writable()
+
+    def lost(self, error: BaseException | None) -> None:
+        for timer in (self._ticker, self._closer, self._flush_timer):
+            if timer is not None:
+                timer.cancel()
+        self._lost = True
+        self._unwritten = []
+        self._on_lost(self._end_reason(error))
+
+    # --- time-outs --------------------------------------------------------------------------
+
+    def _check_timeouts(self, *, hello_received: bool) -> bool:
+        """Check the timeouts; returns False after ending the connection because of one."""
+        tls = self._tls
+        error = self._keepalive.check(
+            self._loop.time(), hello_received=hello_received, sent=tls.sent, unsent=tls.unsent
+        )
+        if error is not None:
+            self.abort(error)
+        return error is None
+
+    def _tick_again(self) -> None:
+        self._ticker = self._loop.call_later(self.options.tick, self._tick)

@@ -1,0 +1,243 @@
+"""TLS with a peer over TCP."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import select
+import ssl
+from collections import deque
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from typing import Any, Final
+
+from ciphermq.errors import CipherMQError
+from ciphermq.protocol.cmq2.rules import Role
+from ciphermq.transport import address
+from ciphermq.transport.options import LinkOptions
+from ciphermq.transport.tls_connection import (
+    ReadBuffers,
+    TlsConnection,
+)
+from ciphermq.transport.tls_pump import CHUNK, Buffer, TlsPump
+
+_MAX_READ_AHEAD: Final = 1024
+"""Most reads of `CHUNK` while the event loop is blocked: 64 MiB, twice what a client holds at
+once."""
+
+
+class TcpTlsConnection(TlsConnection, asyncio.BufferedProtocol):
+    """A `TlsConnection` over TCP."""
+
+    def __init__(
+        self,
+        context: ssl.SSLContext,
+        on_secure: Callable[[TlsConnection], None],
+        on_failed: Callable[[CipherMQError], None],
+        *,
+        server_name: str | None = None,
+        options: LinkOptions | None = None,
+        buffers: ReadBuffers | None = None,
+    ) -> None:
+        """With a `server_name` this is a client.
+
+        Calls either `on_secure`, which must `attach` a handler or `abort`, or `on_failed`.
+        """
+        role = Role.SERVER if server_name is None else Role.CLIENT
+        pump = TlsPump(context, server_name=server_name)
+        super().__init__(pump, role, on_secure, on_failed, options, buffers)
+        self._transport: Any = None  # uvloop's transports and asyncio's share no base class
+        self._written = 0
+        self._inode = 0
+        """Identifies the socket, since its descriptor may be reused."""
+        self._filling = False
+        """Whether the transport is reading into the buffer now."""
+        self._reading_paused = False
+        """Whether the handler has paused reading."""
+        self._early: deque[bytes] = deque()
+        """Data read while the event loop was blocked."""
+
+    # --- for the handler --------------------------------------------------------------------
+
+    @property
+    def unsent(self) -> int:
+        return int(self._transport.get_write_buffer_size())
+
+    @property
+    def sent(self) -> int:
+        return self._written - self.unsent
+
+    def write(self, parts: Iterable[Buffer]) -> None:
+        pump, encrypted, high_water = self._pump, list[bytes](), self.options.write_high_water
+        # The handler may answer data from before a bad record until its `lost` is called.
+        if self._discarding or pump.error is not None:
+            return
+        with self.lock:
+            for part in parts:
+                pump.write(part)
+                encrypted.append(pump.outgoing())
+            self._written += sum(map(len, encrypted))
+            self._transport.writelines(encrypted)
+        if self.writable and self._transport.get_write_buffer_size() > high_water:
+            # Before Python 3.12.9 and 3.13.2, asyncio's writelines does not check the high-water
+            # mark (CVE-2024-12254). Setting the limits does.
+            self._transport.set_write_buffer_limits(high=high_water)
+
+    def pause_reading(self) -> None:
+        self._reading_paused = True
+        if not self._ended.done():
+            self._transport.pause_reading()
+
+    def resume_reading(self) -> None:
+        self._reading_paused = False
+        if not self._ended.done():
+            self._transport.resume_reading()
+
+    def close(self) -> None:
+        with self.lock:
+            self._pump.end()
+            self._write_alert()
+            self._transport.close()
+
+    def abort(self, error: CipherMQError | None = None) -> None:
+        if self._reason is None:
+            self._reason = error
+        with self.lock:
+            self._discarding = True
+            if self._transport is not None:
+                self._transport.abort()
+
+    # --- while the event loop is blocked ----------------------------------------------------
+
+    def exchange(self, data: Buffer) -> bool:
+        """From another thread: send `data` directly if the transport has nothing to send, and read
+        what has come. Without reading, a server that can't write for long would end the connection
+        too."""
+        with self.lock:
+            if self._discarding or self._ended.done() or self._loop.is_closed():
+                return False
+            # A duplicate: the loop may close the transport's descriptor at any moment, and another
+            # file may then get its number.
+            fd = os.dup(self._transport.get_extra_info("socket").fileno())
+            try:
+                if os.fstat(fd).st_ino != self._inode:
+                    return False
+                self._read_ahead(fd)
+                return self._send_directly(fd, data)
+            finally:
+                os.close(fd)
+
+    def _send_directly(self, fd: int, data: Buffer) -> bool:
+        if self.unsent or self._pump.error is not None or not _accepts_data(fd):
+            return False
+        self._pump.write(data)
+        encrypted = self._pump.outgoing()
+        self._written += len(encrypted)
+        with suppress(OSError):  # the connection is lost, which the loop will notice
+            os.write(fd, encrypted)
+        return True
+
+    def _read_ahead(self, fd: int) -> None:
+        if self._filling or self._reading_paused:
+            return
+        before = len(self._early)
+        with suppress(OSError):  # nothing to read, or the connection is lost
+            while len(self._early) < _MAX_READ_AHEAD and (data := os.read(fd, CHUNK)):
+                self._early.append(data)
+        if len(self._early) > before:
+            self._loop.call_soon_threadsafe(self._catch_up)
+
+    def _catch_up(self) -> None:
+        """In the event loop: process the early data before any other."""
+        with self.lock:
+            while self._early:
+                self._receive(memoryview(self._early.popleft()))
+
+    # --- TLS --------------------------------------------------------------------------------
+
+    def _write_alert(self) -> bool:
+        data = self._pump.outgoing()
+        if data:
+            self._written += len(data)
+            self._transport.write(data)
+        return bool(data)
+
+    def _failed(self, error: ssl.SSLError) -> None:
+        """Send the alert, if there is one, before the connection ends."""
+        self._set_reason(error)
+        if not self._write_alert():
+            self._transport.close()
+            return
+        # Closing a socket with unread bytes resets the connection, and the alert would be lost. So
+        # end this side only, and discard what comes until the peer ends its side.
+        self._transport.write_eof()
+        self._set_timer(self.options.linger)
+
+    # --- asyncio.BufferedProtocol -----------------------------------------------------------
+
+    def connection_made(self, transport: Any) -> None:
+        self._transport = transport
+        self.peer = address.format_address(transport.get_extra_info("peername"))
+        self._inode = os.fstat(transport.get_extra_info("socket").fileno()).st_ino
+        transport.set_write_buffer_limits(high=self.options.write_high_water)
+        self._set_timer(self.options.handshake_timeout)
+        if self.role is Role.CLIENT:
+            self._handshake()
+
+    def get_buffer(self, sizehint: int) -> memoryview:
+        with self.lock:
+            self._filling = True
+        return self.buffers.network
+
+    def buffer_updated(self, nbytes: int) -> None:
+        with self.lock:
+            self._filling = False
+            if self._early:
+                self._catch_up()
+            if nbytes:
+                self._receive(self.buffers.network[:nbytes])
+
+    def _receive(self, data: memoryview) -> None:
+        pump = self._pump
+        try:
+            while data and not (pump.established or self._discarding):
+                pump.receive(data[:CHUNK])
+                data = data[CHUNK:]
+                self._handshake()
+            if self._handler is not None and not self._discarding:
+                pump.unread = data
+                self._decrypt(self._handler)
+        except ssl.SSLError as error:
+            self._failed(error)
+
+    def eof_received(self) -> None:
+        """The peer has ended its side; the transport then ends this one."""
+        self._catch_up()
+        if not self._discarding and not self._pump.established:
+            try:
+                self._pump.receive_eof()
+                self._pump.handshake()
+            except ssl.SSLError as error:
+                self._failed(error)
+
+    def pause_writing(self) -> None:
+        """The transport's buffer has exceeded its high-water mark."""
+        self.writable = False
+
+    def resume_writing(self) -> None:
+        """The transport's buffer has drained."""
+        self.writable = True
+        if self._handler is not None:
+            self._handler.resume_writing()
+
+    def connection_lost(self, exc: BaseException | None) -> None:
+        with self.lock:
+            self._catch_up()
+            self._end(exc)
+
+
+def _accepts_data(fd: int) -> bool:
+    """Whether a socket accepts a few bytes at once."""
+    poll = select.poll()
+    poll.register(fd, select.POLLOUT)
+    return any(event & select.POLLOUT for _, event in poll.poll(0))
