@@ -633,8 +633,8 @@ def test_empty_messages_can_not_fill_the_memory(certificates: Certificates) -> N
     net.dealer.send([b"first"])
     net.settle()
     assert net.received() == [[b"first"]]
-    full = blocks.small([[b""]] * blocks.SMALL_MOST)
-    hostile(net, *[full] * (ZMQ_PACKET_MESSAGES // blocks.SMALL_MOST))
+    full = blocks.small([[b""]] * blocks.MAX_BLOCK_MESSAGES)
+    hostile(net, *[full] * (ZMQ_PACKET_MESSAGES // blocks.MAX_BLOCK_MESSAGES))
     assert len(net.received()) == ZMQ_PACKET_MESSAGES
     hostile(net, *[full] * 80)
     assert net.received() == []
@@ -654,13 +654,13 @@ def test_as_many_empty_messages_as_can_wait_are_sent(certificates: Certificates)
 
 def test_more_messages_wait_than_a_block_may_have(certificates: Certificates) -> None:
     net = Network(certificates)
-    for number in range(blocks.SMALL_MOST + 3):
+    for number in range(blocks.MAX_BLOCK_MESSAGES + 3):
         net.dealer.send([b"%d" % number])
     found = []
     for _ in range(8):
         net.settle()
         found += net.received()
-    assert found == [[b"%d" % number] for number in range(blocks.SMALL_MOST + 3)]
+    assert found == [[b"%d" % number] for number in range(blocks.MAX_BLOCK_MESSAGES + 3)]
 
 
 def test_a_session_that_has_said_something_takes_no_other_s_place(

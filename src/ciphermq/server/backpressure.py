@@ -10,7 +10,7 @@ from ciphermq.server.engine.interface import Engine
 
 MAX_PENDING_BYTES: Final = 64 * limits.MIB
 """Published bytes that are not yet on disk, of all connections. Above it the broker doesn't read
-from publishers. This is eight groups, and a fast disk needs about 10 ms for each."""
+from publishers. This is eight journal writes, and a fast disk needs about 10 ms for each."""
 
 
 class ReadPause:

@@ -112,7 +112,7 @@ class MonitoredClient(NamedTuple):
 
     name: str
     certificate: CertificateDates | None
-    """Of the certificates that it uses, the one that expires first."""
+    """The first to expire among the certificates that it uses."""
     revoked: bool
     connections: int
     connected_ms: int | None
@@ -157,7 +157,7 @@ class ClientCertificates:
         self._presented: dict[str, dict[bytes, _Presented]] = {}
         """By client: the certificates of its open connections, and that of its last one."""
         self._offline: dict[str, None] = {}
-        """Those of these clients that have no connection, the longest disconnected first."""
+        """The clients in `_presented` without a connection, the longest disconnected first."""
         self._keys: dict[str, KeyDates] = {}
         self._reading: asyncio.Task[None] | None = None
         self._watcher: asyncio.Task[None] | None = None
@@ -167,7 +167,7 @@ class ClientCertificates:
         self._watcher = asyncio.get_running_loop().create_task(self._watch())
 
     async def stop(self) -> None:
-        """Stop that. Idempotent."""
+        """Stop reading key records. Idempotent."""
         tasks = [task for task in (self._watcher, self._reading) if task is not None]
         for task in tasks:
             task.cancel()
@@ -206,7 +206,7 @@ class ClientCertificates:
         await asyncio.wait([self._reading], timeout=_CATALOG_WAIT)
 
     async def _read_keys(self) -> None:
-        """While the catalog fails, the known records stay."""
+        """Read the changed key records; keep the known ones if the catalog fails."""
         with suppress(CipherMQError):
             for count, entry in enumerate(await self._context.catalog.keys(), 1):
                 name, known = entry.client, self._keys.get(entry.client)

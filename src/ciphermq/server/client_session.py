@@ -1,4 +1,4 @@
-"""The interface of a client's session, for the present protocol and that of 1.x."""
+"""The interface of a client's session, whatever its protocol."""
 
 from __future__ import annotations
 

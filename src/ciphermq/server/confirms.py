@@ -26,7 +26,7 @@ class ConfirmBatcher:
         held: Collection[object] = (),
     ) -> None:
         """`on_idle` is called whenever nothing waits any more. While `held` is not empty, a CONFIRM
-        may be sent with the next frame, since the client does not wait for it."""
+        may linger until the next frame, since the client does not wait for it."""
         self._connection = connection
         self._kind = kind
         self._on_idle = on_idle

@@ -69,7 +69,8 @@ class ConsumerHandler:
         self._client = client
         self._on_failure = on_failure
         self._held: dict[int, SentDelivery] = {}
-        # Only a receiver that is closed waits for its acks, and it gives back what it holds.
+        # A client waits for the CONFIRM of its acks only when it closes a receiver. By then it has
+        # requeued its unacked deliveries, so the CONFIRM doesn't linger.
         self._confirms = ConfirmBatcher(connection, ConfirmKind.ACK, on_idle, self._held)
         self._early: defaultdict[int, list[Delivery | Cancelled]] = defaultdict(list)
         self._full = False
@@ -206,7 +207,7 @@ class ConsumerHandler:
         return self._context.access.decide(self._client, Action.CONSUME, self._context.queue(queue))
 
     async def end_forbidden(self) -> None:
-        """End the consumers of queues that the client may not consume any more, and take back the
+        """End the consumers of queues that the client may not consume any more, and requeue the
         messages that it has fetched from them."""
         for consumer in self.consumers.values():
             if self._is_undecided(consumer.queue):
@@ -296,7 +297,7 @@ class ConsumerHandler:
         return fetched
 
     async def read(self, frame: ReadPiece) -> Sealed:
-        """Return a piece of the payload that one of this connection's deliveries announces."""
+        """Return a chunk of the payload whose manifest was delivered on this connection."""
         owner = self._client if frame.tag in self._held else ""
         self._context.access.require(
             self._client, Action.READ, Resource(ResourceKind.DELIVERY, owner=owner)
@@ -357,7 +358,7 @@ class ConsumerHandler:
         return held._replace(bits=held.bits & ~left)
 
     def _forget_deliveries_of(self, consumer: int) -> None:
-        """The engine has taken back what an ended consumer had not settled."""
+        """Forget an ended consumer's unacked deliveries, which the engine has requeued."""
         self._forget(*[tag for tag, held in self._held.items() if held.consumer == consumer])
 
     def _forget(self, *tags: int) -> None:

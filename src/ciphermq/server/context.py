@@ -37,7 +37,7 @@ from ciphermq.transport.tls_connection import TlsConnection
 
 RECHECK_SLICE: Final = 64  # limit
 """Connections that are checked against new certificate files before the event loop goes on. Each
-takes 2 µs, or 0.4 ms when the authority was replaced."""
+takes 2 µs, or 0.4 ms when the CA was replaced."""
 
 
 class ProtocolExtension(Protocol):
@@ -84,7 +84,7 @@ class ServerContext:
     status: Callable[[], dict[str, dict[str, int | float | str]]]
     max_publish_window: int
     max_payload: int = 0
-    """The largest payload that clients may send in pieces, in bytes."""
+    """The largest payload that clients may send in chunks, in bytes."""
     v1: ProtocolExtension | None = None
     """None unless the settings enable CipherMQ 1.x."""
     counters: Counters = field(
@@ -116,8 +116,8 @@ class ServerContext:
         info = self.engine.queue(name)
         if info is not None:
             return self.resource(info.spec)
-        # A dead-letter queue is made with its first dead letter. Its future owner is told so,
-        # instead of being refused.
+        # A dead-letter queue is made with its first dead letter. Its future owner gets `NotFound`,
+        # not `AccessRefused`.
         source = self.engine.queue(name.removeprefix(DEAD_PREFIX))
         return Resource(ResourceKind.QUEUE, name, "" if source is None else source.spec.owner)
 

@@ -36,4 +36,4 @@ def use_cached_crls(verifier: ChainVerifier, cache: Path) -> None:
     try:
         verifier.use_newer(crl_file.read(cache, verifier.authorities))
     except IdentityError as error:
-        _log.error("the revocation lists of the last run are lost", reason=str(error))
+        _log.error("the cached CRLs can't be read", reason=str(error))

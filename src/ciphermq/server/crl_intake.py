@@ -1,7 +1,7 @@
 """Takes newer CRLs from clients.
 
 A broker that was restored from a backup has an old CRL, and admits clients that were revoked since.
-Other clients have the newer one. Any of them may hand it over, since it needs no trust: a CRL
+Other clients have the newer one. Any of them may forward it, since it needs no trust: a CRL
 counts only if one of the broker's CAs has signed it, it is current, and its number is higher.
 """
 
@@ -30,7 +30,7 @@ class CrlIntake:
         now_ms: Callable[[], int],
         changed: Callable[[], Awaitable[None]],
     ) -> None:
-        """`store`: the file that keeps them for the next start. `changed` is called when a newer
+        """`store`: the file that caches them for the next start. `changed` is called when a newer
         CRL is in use."""
         self._tls = tls
         self._store = store

@@ -22,7 +22,7 @@ class UnreadChanges:
 
     def __init__(self) -> None:
         self._unread: dict[str, int] = {}
-        """Each with the number of its last notice."""
+        """The number of the last notice, by name."""
         self._failed: set[str] = set()
         self._notices = 0
         self._any = asyncio.Event()
@@ -56,7 +56,7 @@ class UnreadChanges:
             del self._unread[name]
 
     def failed(self, name: str) -> bool:
-        """Note that a record could not be read; return whether that is news."""
+        """Note that a record could not be read; return whether this is the first failure."""
         # It goes to the end, so that a damaged record doesn't keep the others from being read.
         if (number := self._unread.pop(name, None)) is None:
             number = self._notices = self._notices + 1

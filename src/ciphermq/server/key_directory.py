@@ -48,8 +48,8 @@ _DELETED: Final = b""
 """Stored in the place of a deleted group's record. Its version remains: no earlier record of that
 name is accepted again, and nobody else can declare its queue."""
 
-# Notices to other servers that are no group's name. Older servers find no such group, and ignore
-# them.
+# A notice to other servers is a group's name, or begins with one of these prefixes. Older servers
+# find no such group, and ignore the notice.
 _KEY_NOTICE: Final = "key "
 """Followed by the name of a client that has registered a record."""
 _CRL_NOTICE: Final = "crl "
@@ -71,7 +71,7 @@ class _Registered(NamedTuple):
 
 
 class KeyDirectory:
-    """Key records, groups and the revocation list, for clients."""
+    """Key records, groups and the CRL, for clients."""
 
     def __init__(
         self, engine: Engine, catalog: Catalog, verifier: Callable[[], ChainVerifier]
@@ -88,14 +88,14 @@ class KeyDirectory:
 
     @property
     def crl_number(self) -> int:
-        """The newest revocation list's number."""
+        """The newest CRL's number."""
         return self._verifier().crl_number
 
     def crl(self) -> bytes:
-        """Return the newest revocation list (DER); raise `NotFound` if there is none."""
+        """Return the newest CRL (DER); raise `NotFound` if there is none."""
         newest = max(self._verifier().revocation_lists, key=lambda crl: crl.number, default=None)
         if newest is None:
-            raise NotFound("this broker has no revocation list")
+            raise NotFound("this broker has no CRL")
         return newest.der
 
     async def put(self, client: str, record: bytes, now_ms: int) -> None:
@@ -231,7 +231,7 @@ class KeyDirectory:
             await self._record(name)  # the catalog caches it
 
     def _unreadable(self, name: str, error: CatalogError) -> bool:
-        """Note that a record can't be read; return whether that is news."""
+        """Note that a record can't be read; return whether this is the first failure."""
         if news := self._unread.failed(name):
             _log.error(
                 "a record may have changed and can't be read: it is not used for now",
@@ -253,7 +253,7 @@ class KeyDirectory:
                     self._unreadable(group, error)
 
     async def _load_group(self, group: str) -> bytes | None:
-        """Read who a group's members are; return what the catalog has in the place of a record."""
+        """Read who a group's members are; return its stored record, or the mark of its deletion."""
         record = await self._catalog.get_key(group)
         self._groups.pop(group, None)
         if record:
@@ -300,7 +300,8 @@ class KeyDirectory:
             if verified.version != (stored.version if stored else 0):
                 self._check_replaces(group, replaces)
             await self._make_inbox(group, verified.owner, "the group")
-            # Of two records that are made from the same one, only one is stored, by any server.
+            # Compare and swap: if two records replace the same one, only one is stored, by any
+            # server.
             with _refusing("the group's record"), self._writing(group):
                 replaced = await self._catalog.replace_key(
                     group, verified.version, record, expected=expected

@@ -37,7 +37,8 @@ LOG_QUEUE: Final = 10_000  # limit
 """Log lines that wait for a slow disk or terminal. More are dropped and counted."""
 
 LOG_NOTES: Final = 65_536  # limit
-"""The same for lines about single messages: one second at full speed, 30 MB at most."""
+"""Waiting log lines about single messages. More are dropped and counted. This is one second at full
+speed, 30 MB at most."""
 
 
 _PERIODS: Final = {"never": 0, "hourly": 3600, "daily": 86_400}
@@ -90,7 +91,7 @@ class _BoundedQueueHandler(QueueHandler):
         return self._notes_put - self.notes_written
 
     def admit(self) -> None:
-        """Log how many lines were dropped, once there is room again."""
+        """Log how many lines were dropped, once the queue has capacity again."""
         missing = self.dropped - self._admitted
         if not missing:
             return
@@ -139,7 +140,7 @@ class _QuietRotatingFile(RotatingFileHandler):
         self.failures += 1
 
     def close(self) -> None:
-        """Close the file. What a full disk still has no room for is lost."""
+        """Close the file. Buffered lines are lost if the disk is still full."""
         with contextlib.suppress(OSError):
             super().close()
 
@@ -155,7 +156,7 @@ class _Listener(QueueListener):
         self.front.notes_written += len(getattr(record, NOTES, ()))
 
     def enqueue_sentinel(self) -> None:
-        # This waits for room: with a slow disk the queue may be full at first.
+        # This blocks: with a slow disk the queue may be full at first.
         self.queue.put(None)
 
 
@@ -184,8 +185,7 @@ class Logging:
         return self._front.dropped
 
     def stats(self) -> dict[str, int]:
-        """The figures for the status: lines dropped, lines that a file could not take, lines
-        waiting."""
+        """Return the status counters: lines dropped, failed writes, lines waiting."""
         files = [handler for handler in self._handlers if isinstance(handler, _QuietRotatingFile)]
         return {
             "lines_dropped": self.dropped,

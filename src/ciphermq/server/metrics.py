@@ -44,7 +44,7 @@ every series for weeks."""
 FAMILIES: Final[tuple[Family, ...]] = (
     Family("info", "gauge", "1, labelled with the version that runs", ("version",)),
     Family("ready", "gauge", "1 when /health/ready says so, 0 otherwise"),
-    Family("uptime_seconds", "gauge", "Since the start"),
+    Family("uptime_seconds", "gauge", "Time since the broker's start"),
     Family("expiry_paused", "gauge", "1 from the start until a client's clock has not disagreed"),
     Family("clock_steps", "counter", "Jumps of the system's clock"),
     Family(
@@ -53,15 +53,15 @@ FAMILIES: Final[tuple[Family, ...]] = (
         "Size of a jump forwards that no client's clock has confirmed; nothing expires by it",
     ),
     Family("messages_published", "counter", "Messages that are stored and confirmed"),
-    Family("messages_delivered", "counter", "Messages given to consumers, each time counted"),
-    Family("messages_redelivered", "counter", "Those that may have been given out before"),
-    Family("messages_acked", "counter", "Messages that their receivers are done with"),
+    Family("messages_delivered", "counter", "Messages delivered, redeliveries included"),
+    Family("messages_redelivered", "counter", "Messages that may have been delivered before"),
+    Family("messages_acked", "counter", "Messages that were acknowledged"),
     Family("messages_dead", "counter", "Messages that went to the dead letters", ("reason",)),
     Family("messages_ready", "gauge", "Messages that can be delivered now, without dead letters"),
     Family("messages_delayed", "gauge", "Messages that were sent with a delay and are not due"),
-    Family("messages_unacked", "gauge", "Messages in the hands of consumers"),
+    Family("messages_unacked", "gauge", "Messages delivered and not acknowledged"),
     Family("dead_letters", "gauge", "Messages in dead-letter queues (`dead.…`)"),
-    Family("oldest_ready_seconds", "gauge", "How long the first in any queue waits; 0: none does"),
+    Family("oldest_ready_seconds", "gauge", "Age of the oldest ready message; 0 if there is none"),
     Family("batches_confirmed", "counter", "Publishes that were confirmed"),
     Family("batches_refused", "counter", "Publishes that were refused"),
     Family("batches_unconfirmed", "gauge", "Publishes that wait for the disk, or for RabbitMQ"),
@@ -71,7 +71,7 @@ FAMILIES: Final[tuple[Family, ...]] = (
     Family("refusals", "counter", "Connections and requests that were refused", ("code",)),
     Family("tls_failures", "counter", "TLS handshakes that failed"),
     Family("handshakes", "gauge", "Connections that have not finished their TLS handshake"),
-    Family("handshakes_displaced", "counter", "Silent or stalled ones that were ended for others"),
+    Family("handshakes_displaced", "counter", "Silent or stalled handshakes ended for newer ones"),
     Family(
         "certificate_remaining_seconds",
         "gauge",
@@ -95,13 +95,13 @@ FAMILIES: Final[tuple[Family, ...]] = (
         ("client",),
     ),
     Family("queues", "gauge", "Queues, whether or not they are named here"),
-    Family("payloads", "gauge", "Large payloads of which the broker has pieces"),
-    Family("payload_bytes", "gauge", "Their sealed bytes"),
+    Family("payloads", "gauge", "Large payloads of which the broker has chunks"),
+    Family("payload_bytes", "gauge", "Sealed bytes of large payloads"),
     Family("payloads_abandoned", "counter", "Payloads deleted since nobody finished them"),
     Family("journal_sync_seconds", "histogram", "How long the disk took for each fdatasync"),
     Family("journal_bytes", "gauge", "Size of the journal"),
-    Family("journal_live_bytes", "gauge", "What of it is still needed"),
-    Family("journal_pending_bytes", "gauge", "Accepted, and not yet on disk"),
+    Family("journal_live_bytes", "gauge", "Bytes of the journal that are still needed"),
+    Family("journal_pending_bytes", "gauge", "Bytes accepted and not yet on disk"),
     Family(
         "silent_replicas",
         "counter",
@@ -123,7 +123,7 @@ FAMILIES: Final[tuple[Family, ...]] = (
     Family(
         "rabbitmq_policies_readable",
         "gauge",
-        "1 if the last attempt to read them succeeded; absent without `engine.management_urls`",
+        "1 if the last read of the policies succeeded; absent without `engine.management_urls`",
     ),
     Family(
         "rabbitmq_policy_hazard",
@@ -133,25 +133,25 @@ FAMILIES: Final[tuple[Family, ...]] = (
     ),
     Family("database_available", "gauge", "0 while PostgreSQL is unreachable or read-only"),
     Family("disk_bytes", "gauge", "Size of the journal's file system"),
-    Family("disk_free_bytes", "gauge", "What of it is free"),
+    Family("disk_free_bytes", "gauge", "Free space of the journal's file system"),
     Family("resident_bytes", "gauge", "Memory of the process"),
     Family("cpu_seconds", "counter", "CPU time of the process", ("mode",)),
-    Family("open_descriptors", "gauge", "Its open files and connections"),
+    Family("open_descriptors", "gauge", "Open files and connections of the process"),
     Family("log_lines_dropped", "counter", "Log lines the disk was too slow for"),
 )
 
 QUEUE_FAMILIES: Final[tuple[Family, ...]] = (
     Family("queue_messages_ready", "gauge", "Messages that can be delivered now", ("queue",)),
     Family("queue_messages_delayed", "gauge", "Messages that are not due yet", ("queue",)),
-    Family("queue_messages_unacked", "gauge", "Messages in the hands of consumers", ("queue",)),
     Family(
-        "queue_bytes", "gauge", "Sealed bytes of all of them, with their large payloads", ("queue",)
+        "queue_messages_unacked", "gauge", "Messages delivered and not acknowledged", ("queue",)
     ),
-    Family("queue_consumers", "gauge", "Its consumers", ("queue",)),
-    Family("queue_oldest_ready_seconds", "gauge", "How long the first one waits", ("queue",)),
+    Family("queue_bytes", "gauge", "Sealed bytes of a queue, with large payloads", ("queue",)),
+    Family("queue_consumers", "gauge", "Consumers of a queue", ("queue",)),
+    Family("queue_oldest_ready_seconds", "gauge", "Age of the oldest ready message", ("queue",)),
     Family("queue_messages_received", "counter", "Messages that came in", ("queue",)),
-    Family("queue_messages_delivered", "counter", "Messages given to its consumers", ("queue",)),
-    Family("queue_messages_acked", "counter", "Messages that are done with", ("queue",)),
+    Family("queue_messages_delivered", "counter", "Messages that were delivered", ("queue",)),
+    Family("queue_messages_acked", "counter", "Messages that were acknowledged", ("queue",)),
 )
 """Metrics by queue name, for the first `HTTP_METRIC_QUEUES` queues."""
 
@@ -162,7 +162,7 @@ class MetricSources(NamedTuple):
     context: ServerContext
     acceptor: ConnectionAcceptor
     expiries_ms: Mapping[str, int]
-    """When the server's certificate, the authority's and the revocation list expire."""
+    """When the server's certificate, the CA's and the CRL expire."""
     clients: list[MonitoredClient]
     disk: Disk | None
     lines_dropped: int
@@ -209,7 +209,7 @@ class _Queues:
     def add(self, queues: list[QueueInfo]) -> None:
         """Count the queues, and write the lines of as many as may be named.
 
-        Queues with the pieces of a payload are left out: nobody waits for them.
+        Queues with the chunks of a payload are left out: nobody waits for them.
         """
         queues = [info for info in queues if parse_queue(info.spec.name) is None]
         self._count += len(queues)

@@ -164,7 +164,7 @@ class PublishHandler:
         )
         if context.message_log.wanted:
             context.message_log.note(BatchPublished, batch_id.hex(), client, exchange, key, count)
-        if parse_queue(key) is None:  # otherwise it is a piece of a payload: nobody traces it
+        if parse_queue(key) is None:  # otherwise it is a chunk of a payload: nobody traces it
             context.catalog.note_published(
                 Publication(batch_id, client, exchange, key, count, len(sealed), context.now_ms())
             )
@@ -194,7 +194,7 @@ def _check_times(header: Header, now_ms: int, unconfirmed_ms: int) -> None:
     if -ahead_ms - unconfirmed_ms > _MAX_AGE_MS:
         raise BadRequest(
             f"this batch was made {-ahead_ms / 1000 / limits.DAY:.0f} days ago by the "
-            "broker's clock, which is longer than an authority is valid: one of the two "
+            "broker's clock, which is longer than a CA is valid: one of the two "
             "clocks is wrong"
         )
     if 0 < header.expires_ms <= now_ms - unconfirmed_ms:

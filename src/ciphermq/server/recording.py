@@ -1,6 +1,6 @@
 """Writes audit entries: connections, refusals, changes, and all commands of administrators.
 
-Messages are not recorded, nor are the queues for the pieces of large ones.
+Messages are not recorded, nor are the queues for the chunks of large payloads.
 """
 
 from __future__ import annotations
@@ -97,7 +97,7 @@ def record_request(
 
 
 def _is_own_payload(client: str, frame: Request) -> bool:
-    """Whether a client makes or deletes the queue for the pieces of its own message."""
+    """Whether a client makes or deletes the queue for the chunks of its own payload."""
     if isinstance(frame, Declare):
         name = str((frame.queue or {}).get("name"))
     else:

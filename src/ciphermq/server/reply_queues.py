@@ -66,7 +66,7 @@ class ReplyQueues:
 async def _delete(engine: Engine, name: str) -> bool:
     """Delete a queue unless it has consumers; return whether it is gone.
 
-    The engine decides that anew: a cluster's figures are old, and 0 while a queue is slow.
+    The engine checks again: a cluster's consumer counts are stale, and 0 while a queue is slow.
     """
     try:
         await engine.delete_queue(name, if_unused=True)

@@ -89,7 +89,7 @@ class Server:
         `log_stats`: the logs' counters, for the status.
         `message_log`: logs each message.
         `config`: the file of `settings`, from which changed access rules are reloaded.
-        `takes_crls`: whether clients may hand it a newer CRL.
+        `takes_crls`: whether clients may forward a newer CRL.
         `cluster`: the parts that the cluster extension adds.
 
         Raises `NotInstalled` if a setting needs an extension that is missing.
@@ -247,11 +247,11 @@ class Server:
             await self.context.keys.load_groups()
             await in_thread(self.audit.open)
             if self._sharing is not None:
-                # Another server's list may replace an expired one, so dates are checked only now.
+                # Another server's CRL may replace an expired one, so dates are checked only now.
                 await self._sharing.compare()
                 self._tls.current.check_dates(self._settings.tls.cert_path, self._now_ms())
             else:
-                await self._tls.cache_crls()  # those that it had from other servers, if any
+                await self._tls.cache_crls()  # those from other servers, if any
             await engine.start()
             if move is not None:
                 await move.start(self._failed)
@@ -401,7 +401,7 @@ class Server:
     # --- reloading files ----------------------------------------------------------------------
 
     def reread(self) -> None:
-        """Reload certificate, key, authority, revocation list and access rules, as for SIGHUP."""
+        """Reload certificate, key, CA, CRL and access rules, as for SIGHUP."""
         self._tls.reload_soon()
         self._access_rules.reload_soon()
 
@@ -411,7 +411,7 @@ class Server:
             self.context.keys.broadcast_crl_number()
         self.web.end_logins()
         before, now = self._tls.previous, self._tls.current
-        # Check issuers only if an authority was removed: verifying a signature takes many times as
+        # Check issuers only if a CA was removed: verifying a signature takes many times as
         # long as looking up a serial number.
         gone = bool({*before.verifier.authorities} - {*now.verifier.authorities})
         for count, session in enumerate(list(self.context.sessions), 1):

@@ -42,8 +42,8 @@ from ciphermq.transport.frame_connection import FrameConnection
 from ciphermq.version import SOFTWARE
 
 MAX_REQUESTS_IN_FLIGHT: Final = 256
-"""Requests of one connection in work. Above it the broker reads nothing more from the connection
-until half of them are answered."""
+"""Maximum requests in flight on one connection. Above it the broker reads nothing more from the
+connection until half of them are answered."""
 
 
 _MAX_MESSAGE: Final = 4096
@@ -74,7 +74,7 @@ class Session:
         self._writable = asyncio.Event()
         self._closing = False
         self._other_clock_ms: int | None = None
-        """The client's time less the steady one, if it disagreed with the broker's HELLO."""
+        """The client's time minus the steady clock's, if it disagreed with the broker's HELLO."""
         self.publishing = PublishHandler(
             context, connection, client, self._read_pause, self._close_if_done, self._fail
         )
@@ -164,8 +164,8 @@ class Session:
     def follow_clock(self) -> None:
         """Have the client reconnect if the broker's clock was corrected since its HELLO.
 
-        A client keeps the time of that HELLO, and refuses to send while its own is another. Other
-        clients are left alone: a clock that has become wrong would stop them.
+        A client keeps the time of that HELLO, and refuses to send while its own clock differs.
+        Other clients are left alone: a clock that has become wrong would stop them.
         """
         if self._other_clock_ms is None or not self.connection.open:
             return

@@ -10,8 +10,8 @@ because an `SSLContext` can't remove a CA.
 A newer CRL is the exception. It takes effect even if other files are wrong, since a revoked
 client must not stay connected because of them.
 
-A server that shares CRLs with others (`crl_sharing.py`) may use newer ones than `crl_path` has,
-which it can't write. It keeps the CRLs in use in a file of its data directory, for the next start
+A server that shares CRLs with others (`CrlSharing`) may use newer ones than `crl_path` has,
+which it can't write. It caches the CRLs in use (`crl_cache`), for the next start
 and for the context: OpenSSL reads CRLs from files only. While that fails, the verifier alone has
 them, and a revoked client is refused just after its handshake.
 """
@@ -109,14 +109,14 @@ class TlsReloader(Reloader):
         # connections were checked again. Also, a newer CRL may be in use that no context has.
         current.recheck(certificate, issuer=context is not current.context)
 
-    # --- lists of other servers and of clients ------------------------------------------------
+    # --- CRLs from other servers and from clients ---------------------------------------------
 
     async def adopt(
         self, crls: Iterable[RevocationList], *, client: str = "", store: Path | None = None
     ) -> bool:
         """Use those of `crls` that are newer than the ones in use; return whether any were.
 
-        `client`: who sent them; empty: another server. `store`: the file that keeps them, if there
+        `client`: who sent them; empty: another server. `store`: the file that caches them, if there
         is none yet.
         """
         async with self._changing:
@@ -129,7 +129,7 @@ class TlsReloader(Reloader):
         if client:
             self._audit.note("new revocation list", revocation_list=number, by=client)
         else:
-            _log.info("a newer revocation list of another server is in use", number=number)
+            _log.info("a newer CRL of another server is in use", number=number)
             self._audit.note("new revocation list", revocation_list=number)
         await self.cache_crls()
         return True
@@ -162,7 +162,7 @@ class TlsReloader(Reloader):
                     state = state._replace(context=context, in_context=crls)
         except CipherMQError as error:
             if str(error) != self._cache_failure:
-                _log.error("the revocation lists in use can't be kept", reason=str(error))
+                _log.error("the CRLs in use can't be cached", reason=str(error))
             self._cache_failure = str(error)
         else:
             self._cache_failure = None
@@ -219,7 +219,7 @@ class TlsReloader(Reloader):
             verifier.use(crl)
         if newer:
             number = verifier.crl_number
-            _log.warning("the newer revocation list is used anyway", number=number)
+            _log.warning("the newer CRL is used anyway", number=number)
             self._audit.note("new revocation list", revocation_list=number)
         return bool(newer)
 
@@ -237,7 +237,7 @@ class TlsReloader(Reloader):
                 crl = RevocationList(der, verifier.authorities)
                 crl.check_current(self._now_ms())
             except ReceiverFault:
-                continue  # not a list of these authorities, or an expired one
+                continue  # expired, or not signed by these CAs
             before = in_use.get(crl.issuer)
             if before is None or (crl.number >= before.number and crl.der != before.der):
                 in_use[crl.issuer] = crl

@@ -58,16 +58,16 @@ class TlsState(NamedTuple):
         `path` is the certificate's. Without `lists`, CRLs are not checked. Raises `ClockWrong`,
         `CertificateError` or `RevocationListStale`.
         """
-        not_before_ms = dates.to_ms(self.certificate.not_valid_before_utc)
-        not_after_ms = dates.to_ms(self.certificate.not_valid_after_utc)
-        if now_ms < not_before_ms - limits.CLOCK_SKEW * 1000:
+        start_ms = dates.to_ms(self.certificate.not_valid_before_utc)
+        expiry_ms = dates.to_ms(self.certificate.not_valid_after_utc)
+        if now_ms < start_ms - limits.CLOCK_SKEW * 1000:
             raise ClockWrong(
-                f"{path} is valid from {dates.to_text(not_before_ms)}, but this machine's clock says "
+                f"{path} is valid from {dates.to_text(start_ms)}, but this machine's clock says "
                 f"{dates.to_text(now_ms)}: set the clock"
             )
-        if now_ms > not_after_ms:
+        if now_ms > expiry_ms:
             raise CertificateError(
-                f"{path} expired on {dates.to_text(not_after_ms)} (this machine's clock says "
+                f"{path} expired on {dates.to_text(expiry_ms)} (this machine's clock says "
                 f"{dates.to_text(now_ms)}): renew it with {_command('server', path)}"
             )
         for crl in self.verifier.revocation_lists if lists else ():
@@ -75,7 +75,7 @@ class TlsState(NamedTuple):
                 crl.check_current(now_ms)
             except RevocationListStale:
                 raise RevocationListStale(
-                    f"revocation list {crl.number} expired on {dates.to_text(crl.next_update_ms)}, "
+                    f"CRL {crl.number} expired on {dates.to_text(crl.next_update_ms)}, "
                     f"so no client could connect: run {_command('crl', path)}"
                 ) from None
 
@@ -108,7 +108,7 @@ class TlsState(NamedTuple):
         """Return warnings for the operator about everything that expires soon or is revoked."""
         own = dates.certificate_warning(self.certificate, "the server's certificate", now_ms)
         found = [
-            own and f"{own}: run `ciphermq ca server` where the authority is",
+            own and f"{own}: run `ciphermq ca server` where the CA is",
             *[crl.warning(now_ms) for crl in self.verifier.revocation_lists],
             *[dates.ca_warning(each, now_ms) for each in self.verifier.authorities],
         ]
@@ -128,9 +128,7 @@ def _command(name: str, certificate: Path) -> str:
     home = certificate.absolute().parent.parent
     if (home / "ca" / authority.CERTIFICATE).is_file():
         return f"`ciphermq ca {name} --home {shlex.quote(str(home))}`"
-    return (
-        f"`ciphermq ca {name}` where the authority is, and put what it makes beside {certificate}"
-    )
+    return f"`ciphermq ca {name}` where the CA is, and put what it makes beside {certificate}"
 
 
 def load(files: TlsSection, *, tls_1_2: bool = False) -> TlsState:
@@ -147,11 +145,11 @@ def load(files: TlsSection, *, tls_1_2: bool = False) -> TlsState:
         try:
             lists = pem.blocks("X509 CRL", files.crl_path.read_bytes())
             if not lists:
-                raise RevocationListStale("there is no list in it")
+                raise RevocationListStale("it contains no CRL")
             for der in lists:
                 verifier.use_crl(der)
         except (OSError, RevocationListStale, IdentityError) as error:
-            raise IdentityError(f"the revocation list {files.crl_path}: {error}") from error
+            raise IdentityError(f"the CRL {files.crl_path}: {error}") from error
     certificate = _certificates(files.cert_path)[0]
     return TlsState(context, verifier, certificate, stray_key, verifier.revocation_lists)
 
@@ -195,8 +193,8 @@ def _look_for_ca_key(files: TlsSection) -> str | None:
         if found is None:
             continue
         danger = (
-            f"the authority's private key {found} is in the server's own directory: move the "
-            "authority's directory to another machine, or at least elsewhere"
+            f"the CA's private key {found} is in the server's own directory: move the "
+            "CA's directory to another machine, or at least elsewhere"
         )
         if not files.allow_authority_key:
             raise ConfigError(danger)

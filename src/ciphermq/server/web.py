@@ -131,7 +131,7 @@ class Web:
         return {"address": format_address(self.where), "token": self._logins.make_token(client)}
 
     def end_logins(self) -> None:
-        """Make all administrators log in again, because one of them may have been shut out."""
+        """Make all administrators log in again, because one of them may have been revoked."""
         self._logins.end_all()
 
     async def close(self) -> None:
@@ -159,7 +159,7 @@ class Web:
             case _:
                 why = self._not_serving()
                 if why is not None and not self._context.sessions and "/view/" in request.path:
-                    return text(HTTPStatus.SERVICE_UNAVAILABLE, f"No figures now: {why}")
+                    return text(HTTPStatus.SERVICE_UNAVAILABLE, f"No metrics now: {why}")
                 return await self._site.answer(request)
         return replace(answer, headers=((BROKER_HEADER, format_address(self._broker())),))
 

@@ -1,7 +1,7 @@
 """Waits for the ClientHello of a new connection, without any TLS state.
 
 A peer that sends nothing, or a part of its ClientHello, costs a descriptor and the bytes that it
-sent. So thousands of them can wait, and none takes the place of a TLS handshake.
+sent. So thousands of them can wait, and none takes the slot of a TLS handshake.
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ class HelloReader:
         self._watched = True
 
     def unwatch(self) -> None:
-        """Stop that. Idempotent."""
+        """Undo `watch`. Idempotent."""
         if self._watched:
             asyncio.get_running_loop().remove_reader(self.socket)
             self._watched = False

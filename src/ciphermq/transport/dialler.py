@@ -117,8 +117,10 @@ async def _over_extension(
     name: str,
     options: LinkOptions,
 ) -> FrameConnection:
-    """If nothing listens, ZeroMQ retries for ever without an error. So the caller first makes a TCP
-    connection, the `probe`, which fails with a reason, and finds the address that answers."""
+    """Connect with `transport` to the address that the TCP connection `probe` has reached.
+
+    If nothing listens, ZeroMQ retries for ever without an error. The probe fails with a reason.
+    """
     where: HostPort = probe.getpeername()[:2]
     probe.close()
     tls = transport.connect(

@@ -6,7 +6,7 @@ A connection passes three stages, all within one handshake timeout:
 1. *Silent*: its ClientHello is not complete. It has no TLS state, so only the limit on connections
    bounds this stage. At that limit, the oldest silent connection is displaced by each new one,
    after a grace period in which new ones wait in the kernel.
-2. *Queued*: its ClientHello waits for one of `limits.MAX_HANDSHAKES` places. When many clients
+2. *Queued*: its ClientHello waits for one of `limits.MAX_HANDSHAKES` slots. When many clients
    reconnect at once they wait here, and each handshake that has begun can finish. Hosts are served
    round-robin: answering a ClientHello costs a signature, and one host can send thousands.
 3. *Active*: TLS runs. Anybody can replay a ClientHello and then stall, so if no handshake has
@@ -40,7 +40,7 @@ earth."""
 
 GRACE_PER_PEER: Final = 0.0005
 """Seconds for which a new connection can't be displaced, times the number of silent ones. A client
-needs a moment for its ClientHello; and however few places are left, 2,000 peers a second pass
+needs a moment for its ClientHello; and however few slots are left, 2,000 peers a second pass
 through them, so that the kernel's queue keeps moving."""
 
 _MAX_STARTS: Final = 4
@@ -280,7 +280,7 @@ class PendingHandshakes:
             pending.connection.abort(error)
 
     def _forget(self, pending: _Pending) -> None:
-        """Free the connection's place. Idempotent."""
+        """Free the connection's slot. Idempotent."""
         for stage in (self._silent, self._queued, self._active):
             if pending in stage:
                 del stage[pending]

@@ -23,8 +23,8 @@ from ciphermq.transport.tls_connection import TlsConnection
 __all__ = ["ConnectionAcceptor", "StartSession", "TcpListener"]
 
 KEEPALIVE_IDLE: Final = 30  # limit
-"""Silence until TCP sends a keepalive on a 1.x connection. The 1.x protocol has no heartbeat, and
-what a dead client holds must return to its queue."""
+"""Idle time before TCP sends a keepalive. The 1.x protocol has no heartbeat, and a dead client's
+unacked messages must be requeued."""
 
 KEEPALIVE_INTERVAL: Final = 10  # limit
 """Time between two such keepalives."""

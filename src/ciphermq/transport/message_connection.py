@@ -56,7 +56,7 @@ class MessageConnection(ABC):
         self.peer = tls.peer
         """The peer's ``host:port``."""
         self.peer_certificate = tls.peer_certificate
-        """In DER."""
+        """The peer's certificate in DER."""
         self._tls = tls
         self.get_buffer = machine.get_buffer
         self.buffer_updated = machine.buffer_updated
@@ -72,7 +72,7 @@ class MessageConnection(ABC):
         self._queued = 0
         self._flush_due = False
         self._flush_timer: asyncio.TimerHandle | None = None
-        """For what may wait."""
+        """Flushes the frames that linger."""
         self._paused = False
         self._stopped = False
 
@@ -114,8 +114,8 @@ class MessageConnection(ABC):
         return self._queued + self._tls.unsent > self.options.max_unsent
 
     def _write(self, buffers: Iterable[Buffer], size: int, linger: float = 0.0) -> None:
-        """Write `buffers`, of `size` bytes in all, together with the others of this iteration of the
-        loop, or with the next ones within `linger` seconds."""
+        """Write `buffers`, of `size` bytes in all, together with the others of this iteration of
+        the loop, or with the next ones within `linger` seconds."""
         with self._tls.lock:
             self._unwritten += buffers
             self._queued += size
@@ -212,7 +212,7 @@ class MessageConnection(ABC):
         self._unwritten = []
         self._on_lost(self._end_reason(error))
 
-    # --- time-outs --------------------------------------------------------------------------
+    # --- timeouts ---------------------------------------------------------------------------
 
     def _check_timeouts(self, *, hello_received: bool) -> bool:
         """Check the timeouts; returns False after ending the connection because of one."""

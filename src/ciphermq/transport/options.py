@@ -8,7 +8,8 @@ from typing import Final
 from ciphermq._common import limits
 
 FRAME_TIMEOUT: Final = 60.0
-"""From a frame's first byte to its last. A peer that sends one byte a second is disconnected."""
+"""Maximum time from a frame's first byte to its last. A peer that sends one byte a second is
+disconnected."""
 
 HEARTBEAT: Final = 20.0  # limit
 """Silence until a side sends PING. After three times as much it closes the connection."""
@@ -32,9 +33,9 @@ class LinkOptions:
     """Times in seconds, sizes in bytes. Tests make them short."""
 
     connect_timeout: float = limits.CONNECT_TIMEOUT
-    """For the name look-up and TCP."""
+    """The timeout of the name look-up and the TCP connect."""
     handshake_timeout: float = limits.HANDSHAKE_TIMEOUT
-    """For TLS, and then again for the peer's HELLO."""
+    """The timeout of the TLS handshake, and then again of the peer's HELLO."""
     frame_timeout: float = FRAME_TIMEOUT
     heartbeat: float = HEARTBEAT
     write_stall_timeout: float = WRITE_STALL_TIMEOUT

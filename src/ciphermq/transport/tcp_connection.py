@@ -22,7 +22,7 @@ from ciphermq.transport.tls_connection import (
 from ciphermq.transport.tls_pump import CHUNK, Buffer, TlsPump
 
 _MAX_READ_AHEAD: Final = 1024
-"""Most reads of `CHUNK` while the event loop is blocked: 64 MiB, twice what a client holds at
+"""Maximum reads of `CHUNK` while the event loop is blocked: 64 MiB, twice what a client holds at
 once."""
 
 

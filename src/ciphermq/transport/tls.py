@@ -1,4 +1,4 @@
-"""TLS contexts for both sides: each shows a certificate, and CRLs are checked.
+"""TLS contexts for both sides: each presents a certificate, and CRLs are checked.
 
 TLS 1.3 only, except for clients of CipherMQ 1.x, which may use 1.2.
 
@@ -29,7 +29,7 @@ _TLS_1_2_CIPHERS: Final = "ECDHE+AESGCM:ECDHE+CHACHA20"
 
 
 _issuers: Final[WeakKeyDictionary[ssl.SSLContext, tuple[Path, Path]]] = WeakKeyDictionary()
-"""For each server's context: the files with its CAs and with its own chain."""
+"""The files with a server's CAs and with its own chain, by its context."""
 
 
 def server_context(
@@ -122,16 +122,16 @@ def _context(
     # Without this, only root CAs could be trusted; a company's root has more clients than are meant
     # here.
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
-    _trust(context, authority, "authority's certificate")
+    _trust(context, authority, "CA's certificate")
     if revocations is not None:
         trusted = context.cert_store_stats()["x509"]
-        _trust(context, revocations, "revocation list")
+        _trust(context, revocations, "CRL")
         # OpenSSL trusts every certificate in this file. CRLs are public and downloaded unprotected,
         # so an attacker who changed one could add a CA.
         if context.cert_store_stats()["x509"] != trusted:
             raise IdentityError(
-                f"the revocation list {revocations} holds a certificate, which would make its "
-                "owner an authority: the file may have only lists"
+                f"the CRL file {revocations} holds a certificate, which would make its "
+                "owner a CA: the file may have only CRLs"
             )
         context.verify_flags |= ssl.VERIFY_CRL_CHECK_LEAF
     return context
@@ -168,7 +168,7 @@ def _load_own(
             if formats.is_behind_another(certificate, key, passphrase):
                 raise CertificateError(
                     f"{certificate} begins with another certificate than that of {key}: put its "
-                    "own first, and those that lead to its authority after it"
+                    "own first, and those that lead to its CA after it"
                 ) from error
             raise CertificateError(f"the private key {key} is not that of {certificate}") from error
         for path in (certificate, key):

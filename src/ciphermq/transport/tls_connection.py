@@ -94,7 +94,7 @@ class TlsConnection(ABC):
 
     @property
     def peer_certificate(self) -> bytes:
-        """In DER."""
+        """The peer's certificate in DER."""
         return self._pump.peer_certificate
 
     @property

@@ -16,32 +16,32 @@ from typing import Final
 from ciphermq.errors import TlsFailed
 from ciphermq.protocol.cmq2.rules import Role
 
-_WRONG_AUTHORITY: Final = "was not issued by the authority this side trusts: wrong CA?"
+_WRONG_CA: Final = "was not issued by the CA that this side trusts"
 _SLOW: Final = (
     "is not valid yet by this machine's clock. The clock is probably wrong, since certificates "
-    "and lists are valid from when they are made: set it"
+    "and CRLs are valid from when they are made: set it"
 )
 _FAST: Final = "has expired, by this machine's clock"
-_CRL: Final = "fetch a new one from the authority"
+_FETCH_CRL: Final = "fetch a new one from the CA"
 
 _CHECKS: Final[Mapping[int, str]] = {
     # X509_V_ERR_* of OpenSSL's x509_vfy.h
-    2: f"certificate {_WRONG_AUTHORITY}",
-    7: f"certificate {_WRONG_AUTHORITY}",
-    18: f"certificate {_WRONG_AUTHORITY}",
-    19: f"certificate {_WRONG_AUTHORITY}",
-    20: f"certificate {_WRONG_AUTHORITY}",
-    21: f"certificate {_WRONG_AUTHORITY}",
+    2: f"certificate {_WRONG_CA}",
+    7: f"certificate {_WRONG_CA}",
+    18: f"certificate {_WRONG_CA}",
+    19: f"certificate {_WRONG_CA}",
+    20: f"certificate {_WRONG_CA}",
+    21: f"certificate {_WRONG_CA}",
     9: f"certificate {_SLOW}",
     10: f"certificate {_FAST}: it must be renewed, or the clock set if that is ahead",
     23: "certificate has been revoked",
     26: "certificate is not made for this side of a connection",
-    3: f"certificate can't be checked: there is no revocation list of its authority; {_CRL}",
-    8: "certificate can't be checked: the revocation list is not signed by its authority",
-    11: f"certificate can't be checked: the revocation list {_SLOW}",
-    44: "certificate can't be checked: the revocation list is only for certificates that name its "
+    3: f"certificate can't be checked: there is no CRL of its CA; {_FETCH_CRL}",
+    8: "certificate can't be checked: the CRL is not signed by its CA",
+    11: f"certificate can't be checked: the CRL {_SLOW}",
+    44: "certificate can't be checked: the CRL is only for certificates that name its "
     "address, and this one doesn't",
-    12: f"certificate can't be checked: the revocation list has expired; {_CRL}",
+    12: f"certificate can't be checked: the CRL has expired; {_FETCH_CRL}",
 }
 """This side's check of the peer's certificate failed: OpenSSL's code to "the peer's ..."."""
 
@@ -49,9 +49,9 @@ _NAME_MISMATCH: Final = frozenset({62, 64})
 
 _ALERTS: Final[Mapping[str, str]] = {
     "CERTIFICATE_REQUIRED": "demands a certificate, and none was sent",
-    "UNKNOWN_CA": "doesn't trust the authority that issued this side's certificate: wrong CA?",
-    "CERTIFICATE_EXPIRED": "says that this side's certificate has expired, or can't judge it "
-    "because its own revocation list has",
+    "UNKNOWN_CA": "doesn't trust the CA that issued this side's certificate",
+    "CERTIFICATE_EXPIRED": "says that this side's certificate has expired, or can't check it "
+    "because its own CRL has",
     "CERTIFICATE_REVOKED": "says that this side's certificate has been revoked",
     "BAD_CERTIFICATE": "refuses this side's certificate: not valid yet, or damaged",
     "UNSUPPORTED_CERTIFICATE": "refuses this side's certificate: not made for this use",
@@ -108,7 +108,7 @@ def _sentence(error: BaseException, peer: Role) -> str:
         found = _CHECKS.get(error.verify_code)
         return f"{who}'s {found}" if found else f"{who}'s certificate: {error.verify_message}"
     if isinstance(error, ssl.SSLError):
-        return _of_library(error, peer)
+        return _explain_ssl_error(error, peer)
     if isinstance(error, TimeoutError | ConnectionAbortedError):
         ours = str(error) if error.errno is None else ""  # the time limit
         return f"{who} did not finish the handshake {ours or 'in time'}"
@@ -123,7 +123,7 @@ def where_to_look(peer: Role) -> str:
     return "; its log says why" if peer is Role.SERVER else ""
 
 
-def _of_library(error: ssl.SSLError, peer: Role) -> str:
+def _explain_ssl_error(error: ssl.SSLError, peer: Role) -> str:
     who, reason = f"the {peer.value}", error.reason or ""
     alert = reason.partition("_ALERT_")[2]
     if alert:

@@ -21,7 +21,7 @@ The caller has the transport and the clock, and drives the connection:
 After a TLS 1.3 handshake OpenSSL sends nothing by itself (there is no renegotiation, and this
 module requests no key update), so reading never waits for writing, nor writing for reading. A cut
 or changed record raises an `ssl.SSLError`, now and at every later call; OpenSSL itself reports it
-only once. `wire.tls_errors.explain` turns the error into a sentence that says which side is at
+only once. `tls_errors.explain` turns the error into a sentence that says which side is at
 fault.
 
 In TLS 1.3 the server checks the client's certificate after the client has finished its handshake,
@@ -40,7 +40,7 @@ from ciphermq.transport.tls_errors import note_start
 Buffer = bytes | bytearray | memoryview
 
 RECORD: Final = 16 * 1024
-"""Most plaintext in one record (RFC 8446 section 5.1)."""
+"""Maximum plaintext in one record (RFC 8446 section 5.1)."""
 
 _START: Final = 2
 """Bytes that identify a TLS record: its type and the first byte of its version."""
@@ -50,7 +50,7 @@ CHUNK: Final = 4 * RECORD
 never shrink while the connection lives."""
 
 _LARGEST_RECORD: Final = 5 + RECORD + 256
-"""With its header and what encryption adds (RFC 8446 section 5.2)."""
+"""A record's maximum size with its header and what encryption adds (RFC 8446 section 5.2)."""
 NOTHING: Final = memoryview(b"")
 
 
@@ -74,7 +74,8 @@ class TlsPump:
         self.unread = NOTHING
         """More bytes from the network, of any size, which `fill` takes as it needs them. That is
         faster than `receive` for each `CHUNK`, after which OpenSSL fails at an incomplete record.
-        The caller calls `fill` until it leaves room, and may then use their memory again."""
+        The caller calls `fill` until that no longer fills its buffer, and may then use their memory
+        again."""
         self.established = False
         """Whether this side has finished its handshake. In TLS 1.3 a server may still refuse the
         client then: its alert comes with the first `fill`."""
@@ -116,8 +117,8 @@ class TlsPump:
         self.established = True
         return True
 
-    def fill(self, room: memoryview) -> int:
-        """Decrypt into `room` until it is full or nothing is left; returns the number of bytes.
+    def fill(self, buffer: memoryview) -> int:
+        """Decrypt into `buffer` until it is full or nothing is left; returns the number of bytes.
 
         An error after valid data is raised by the next call.
         """
@@ -125,7 +126,7 @@ class TlsPump:
             raise self.error
         read: Callable[[int, memoryview], int] = self._ssl.read  # type: ignore[assignment]
         incoming, undecrypted = self._incoming, self._ssl.pending
-        at, size = 0, len(room)
+        at, size = 0, len(buffer)
         try:
             # Ask OpenSSL only if it can have more: a useless call costs as much as reading a
             # record, and nearly all reads are of one record.
@@ -135,7 +136,7 @@ class TlsPump:
                 elif not (waiting or undecrypted() or incoming.eof):
                     break
                 try:
-                    got = read(size - at, room[at:] if at else room)
+                    got = read(size - at, buffer[at:] if at else buffer)
                 except ssl.SSLWantReadError:
                     if self.unread:  # the records so far had no data: key updates, say
                         continue

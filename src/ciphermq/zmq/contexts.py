@@ -1,4 +1,4 @@
-"""TLS contexts for ZeroMQ: those of `net.tls`, with the protocol's name (ALPN).
+"""TLS contexts for ZeroMQ: those of `transport.tls`, with the protocol's name (ALPN).
 
 A faulty certificate is otherwise reported by the *other* side, in few words. So the faults that can
 be seen here are logged here first, to the logger ``ciphermq.zmq``.
@@ -119,12 +119,11 @@ def client_context(
     if identity is not None:
         if (authority, certificate, key, revocations) != (None, None, None, None):
             raise UsageError(
-                "an identity has its own certificate, key, authority and revocation list: give "
-                "either it or them"
+                "an identity has its own certificate, key, CA and CRL: give either it or them"
             )
         return _of_identity(identity, passphrase, tls_1_2=tls_1_2)
     if authority is None:
-        raise UsageError("the client has no authority to trust: give an identity or an authority")
+        raise UsageError("the client has no CA to trust: give an identity or an authority")
     if (certificate is None) is not (key is None):
         raise UsageError("give a certificate and its key together, or none of them")
     context = tls.client_context(
@@ -211,7 +210,7 @@ def _follow_crl(context: ssl.SSLContext, path: Path | None, authority: Path) -> 
         for der in pem.blocks("X509 CRL", path.read_bytes()):
             crl = x509.load_der_x509_crl(der)
             if (end := crl.next_update_utc) is not None:
-                what, end_ms = f"the revocation list in {path}", dates.to_ms(end)
+                what, end_ms = f"the CRL in {path}", dates.to_ms(end)
                 notice_ms = dates.crl_notice_ms(dates.to_ms(crl.last_update_utc), end_ms)
                 said = dates.ending(what, end_ms, notice_ms, clock.now_ms())
                 _warn(said and f"{said}: with an expired one no client can connect")

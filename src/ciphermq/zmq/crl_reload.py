@@ -67,7 +67,7 @@ class CrlReloadingContext(ssl.SSLContext):
             if self._seen != before:
                 self._take(self._path.read_bytes())
         except (OSError, CipherMQError) as error:
-            _log.warning(f"{self._path} was not loaded, and the old list stays in use: {error}")
+            _log.warning(f"{self._path} was not loaded, and the old CRL stays in use: {error}")
         if now >= self._next_warning:
             self._next_warning = now + limits.DAY
             self._warn()
@@ -78,7 +78,7 @@ class CrlReloadingContext(ssl.SSLContext):
             try:
                 new = RevocationList(der, self._authorities)
             except RevocationListStale as error:
-                _log.warning(f"a list in {self._path} will not be replaced automatically: {error}")
+                _log.warning(f"a CRL in {self._path} will not be replaced automatically: {error}")
                 continue
             old = self._crls.get(new.issuer)
             if old is None or new.number > old.number:
@@ -96,7 +96,7 @@ class CrlReloadingContext(ssl.SSLContext):
         now_ms = clock.now_ms()
         for crl in self._crls.values():
             if (said := crl.warning(now_ms)) is not None:
-                _log.warning(f"{said}. With an expired list no client can connect")
+                _log.warning(f"{said}. With an expired CRL no client can connect")
 
 
 def follow_crls(context: ssl.SSLContext, path: Path, authority: Path) -> None:

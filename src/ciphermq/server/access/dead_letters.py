@@ -19,7 +19,7 @@ from ciphermq.protocol.topology import QueueSpec
 from ciphermq.server.access.policy import Access, Action, Resource, ResourceKind
 
 _MAX_REPORTED: Final = 1024
-"""So many routes are remembered as reported: each dead letter would repeat the warning."""
+"""Maximum routes remembered as reported. Otherwise each dead letter would repeat the warning."""
 _ALLOWED: Final = (
     "dead letters go into another client's queue without a rule that allows it: add the rule, "
     'and set access.foreign_dead_letters = "refuse"'

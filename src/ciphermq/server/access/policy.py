@@ -34,7 +34,7 @@ from ciphermq.server.settings.access_rules import (
 )
 
 MAX_ACCESS_DECISIONS: Final = 16_384
-"""Answers of the access rules that are remembered: what clients do, they do again."""
+"""Size of the cache of access decisions. Clients repeat the same few actions."""
 
 
 class Action(Enum):
@@ -64,14 +64,14 @@ class ResourceKind(Enum):
     QUEUE = "queue"
     INBOX = "inbox"
     PAYLOAD = "payload"
-    """The queue for the pieces of a large payload."""
+    """The queue for the chunks of a large payload."""
     DELIVERY = "the payload of a delivery"
     """Its owner is the client that has the delivery unacked on this connection."""
     GROUP = "the queue of the group"
     BATCH = "batch"
     CLIENT = "client"
     KEY_RECORD = "the key record of"
-    REVOCATION_LIST = "the revocation list"
+    REVOCATION_LIST = "the CRL"
     AUDIT_HEAD = "the audit trail's head"
     BROKER = "the broker's status"
 
@@ -83,7 +83,7 @@ class Resource(NamedTuple):
     name: str = ""
     owner: str = ""
     members: frozenset[str] = frozenset()
-    """Of a group: the clients that share its queue."""
+    """The clients that share a group's queue."""
 
     def __str__(self) -> str:
         return f"{self.kind.value} {self.name!r}" if self.name else self.kind.value

@@ -18,7 +18,8 @@ MAX_QUEUES: Final = 10_000
 """Queues that are sampled without being asked for: sampling them all takes about 1 % of a core."""
 
 MAX_OPENED: Final = 100
-"""Further queues that are sampled since somebody has opened their page; the latest count."""
+"""Further queues that are sampled since somebody has opened their page; the max_samples recently
+opened are kept."""
 
 MAX_SAMPLES: Final = 360_000
 """Samples of all queues together, 20 MB: an hour of 1,000 busy queues. With more busy queues, each
@@ -61,7 +62,7 @@ class QueueHistory:
         """Take the next step. Deleted queues are forgotten."""
         step = self._step + 1
         kept: dict[str, array[int]] = {}
-        most = max(2, MAX_SAMPLES // max(1, self._busy))
+        max_samples = max(2, MAX_SAMPLES // max(1, self._busy))
         names = (name for name in self._engine.queue_names() if parse_queue(name) is None)
         busy = 0
         async for some in slices(chain(islice(names, MAX_QUEUES), list(self._opened))):
@@ -69,20 +70,19 @@ class QueueHistory:
                 if name in kept or (info := self._engine.queue(name)) is None:
                     continue
                 samples = kept[name] = self._samples.get(name) or array("q")
-                figures = array("q", [getattr(info, figure) for figure in COLUMNS])
-                if samples[1 - _WIDTH :] != figures:
+                sample = array("q", [getattr(info, metric) for metric in COLUMNS])
+                if samples[1 - _WIDTH :] != sample:
                     samples.append(step)
-                    samples.extend(figures)
-                _trim(samples, step - limits.HTTP_HISTORY, most)
+                    samples.extend(sample)
+                _trim(samples, step - limits.HTTP_HISTORY, max_samples)
                 busy += len(samples) > _WIDTH
         self._samples, self._step, self._busy = kept, step, busy
 
     def values(
-        self, name: str, figure: str, steps: int = limits.HTTP_HISTORY
+        self, name: str, metric: str, steps: int = limits.HTTP_HISTORY
     ) -> list[float | None]:
-        """Return a figure of a queue at each of the last `steps` steps that is known, the oldest
-        first."""
-        samples, column = self._samples.get(name, array("q")), 1 + COLUMNS.index(figure)
+        """Return a queue's known values of one metric in the last `steps` steps, oldest first."""
+        samples, column = self._samples.get(name, array("q")), 1 + COLUMNS.index(metric)
         found: list[float | None] = []
         step, at = self._step, len(samples) - _WIDTH
         while at >= 0 and len(found) < steps:
@@ -93,23 +93,24 @@ class QueueHistory:
                 step -= 1
         return found[::-1]
 
-    def rates(self, name: str, figure: str, steps: int = limits.HTTP_HISTORY) -> list[float | None]:
+    def rates(self, name: str, metric: str, steps: int = limits.HTTP_HISTORY) -> list[float | None]:
         """Return by how much a total rose per second in each of these steps."""
-        totals = self.values(name, figure, steps + 1)
+        totals = self.values(name, metric, steps + 1)
         # A total falls when its queue is deleted and declared again.
         return [
             max(0, (after or 0) - (before or 0)) / self._seconds
             for before, after in pairwise(totals)
         ]
 
-    def rate(self, name: str, figure: str) -> float | None:
+    def rate(self, name: str, metric: str) -> float | None:
         """Return a total's rate in the last step; None if it is not known yet."""
-        return next(iter(self.rates(name, figure, 1)), None)
+        return next(iter(self.rates(name, metric, 1)), None)
 
 
-def _trim(samples: array[int], first_step: int, most: int) -> None:
-    """Drop what exceeds `most` samples, and those that no step from `first_step` on needs."""
-    at = max(0, len(samples) - most * _WIDTH)
+def _trim(samples: array[int], first_step: int, max_samples: int) -> None:
+    """Drop what exceeds `max_samples` samples, and those that no step from `first_step` on
+    needs."""
+    at = max(0, len(samples) - max_samples * _WIDTH)
     while at + _WIDTH < len(samples) and samples[at + _WIDTH] <= first_step:
         at += _WIDTH
     del samples[:at]

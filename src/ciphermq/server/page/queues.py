@@ -24,7 +24,7 @@ from ciphermq.server.recording import record_request
 from ciphermq.server.requests import messages
 
 HTTP_FIRST: Final = 20  # limit
-"""Batches of a queue that the page shows, the oldest ones."""
+"""How many of a queue's oldest batches the page shows."""
 
 
 _SEALED: Final = (
@@ -54,7 +54,7 @@ class QueueViews:
     """Creates the views of one broker's queues."""
 
     def __init__(self, context: ServerContext, history: History) -> None:
-        """`history`: the broker's, at each of whose steps `samples` must be taken."""
+        """`history`: the broker's history. The caller updates `samples` at each of its steps."""
         self._context = context
         self._engine = context.engine
         self._history = history

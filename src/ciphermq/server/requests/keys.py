@@ -48,7 +48,7 @@ async def key_get(context: ServerContext, client: str, frame: KeyGet) -> bytes:
 
 
 async def crl_get(context: ServerContext, client: str, frame: CrlGet) -> bytes:
-    """Return the newest revocation list."""
+    """Return the newest CRL."""
     context.access.require(client, Action.READ, REVOCATION_LIST)
     return context.keys.crl()
 

@@ -61,7 +61,7 @@ async def _check_route(context: ServerContext, client: str, route: MessageRoute)
 async def _declare_queue(context: ServerContext, client: str, members: dict[str, Any]) -> None:
     spec = _spec(QueueSpec, "queue", members, client, frozenset({"owner", "inbox"}))
     if parse_queue(spec.name) is not None and len(members) > 1:
-        raise BadRequest(f"{spec.name!r} is for the pieces of a payload, and has no properties")
+        raise BadRequest(f"{spec.name!r} is for the chunks of a payload, and has no properties")
     context.access.require(
         client, Action.DECLARE, await context.queue_to_declare(spec.name, client)
     )

@@ -1,4 +1,4 @@
-"""What is said in the 1.x protocol: UTF-8, one command or reply a line, ``\\n`` at its end.
+"""The commands and replies of 1.x: UTF-8, one command or reply a line, ``\\n`` at its end.
 
 Words are separated by one space, and the last takes the rest of the line::
 
@@ -16,9 +16,9 @@ Words are separated by one space, and the last takes the rest of the line::
     register_public_key B64     Public key registered · Missing public key
     get_public_key CLIENT       Public key: B64 · Public key not found · Missing client ID
 
-Each may be answered with ``Error: …``; what is none of them with ``Unknown command``. Older
+Each may be answered with ``Error: …``; any other line with ``Unknown command``. Older
 clients say ``register_key [CLIENT] B64`` and ``get_key CLIENT``. After `consume` the server sends
-``Message: ID JSON`` for each message, between its replies. A `\\r` before the `\\n` is let pass.
+``Message: ID JSON`` for each message, between its replies. A `\\r` before the `\\n` is ignored.
 """
 
 from __future__ import annotations

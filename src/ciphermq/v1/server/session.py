@@ -58,13 +58,13 @@ from ciphermq.v1.server.publishing import note_message
 _SOFTWARE = "CipherMQ 1.x"
 _COMMANDS = "its commands"
 _SLICE = 100
-"""Messages of a batch before other sessions get their turn."""
+"""Messages of a batch that are published before yielding to other sessions."""
 
 _log = get_logger("server")
 
 
 class PendingReply:
-    """The reply to one command: outstanding, or waiting for its turn."""
+    """The reply to one command: outstanding, or waiting behind earlier replies."""
 
     __slots__ = ("first", "replies")
 
@@ -84,7 +84,7 @@ class ReplyQueue:
         self._owed: deque[PendingReply] = deque()
 
     def __len__(self) -> int:
-        """The number of outstanding replies, including those that wait for their turn."""
+        """The number of outstanding replies, including those that wait behind earlier ones."""
         return len(self._owed)
 
     def open(self) -> PendingReply:
@@ -93,7 +93,7 @@ class ReplyQueue:
         return pending
 
     def settle(self, pending: PendingReply, *replies: Reply) -> None:
-        """Set the replies to a command; they are sent when it is their turn."""
+        """Set the replies to a command; they are sent after all earlier replies."""
         pending.replies = replies
         owed = self._owed
         if owed[0] is not pending:
@@ -420,8 +420,10 @@ class V1Session:
     async def _explain_no_resend(
         self, message_id: str, waits: Reply = FixedReply.MESSAGE_NOT_FOUND
     ) -> Reply:
-        """Return the reply for a message that this server doesn't have; `waits`: that for one which
-        nobody has acknowledged."""
+        """Return the reply to a resend of a message that this server doesn't have.
+
+        `waits`: the reply if the message is known and not acknowledged.
+        """
         row = await self._context.catalog.trace_message(message_id)
         if row is None:
             return FixedReply.MESSAGE_NOT_FOUND

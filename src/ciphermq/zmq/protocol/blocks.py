@@ -51,8 +51,8 @@ _BLOCK: Final = struct.Struct(">IB")
 _REPLACED: Final = struct.Struct(f">{TOKEN_SIZE}sQ")
 _ENCODER: Final = msgspec.msgpack.Encoder()
 
-SMALL_MOST: Final = 65_536
-"""Most messages in one block. An empty message has 3 bytes, and takes some 100 in memory, so the
+MAX_BLOCK_MESSAGES: Final = 65_536
+"""Maximum messages in one block. An empty message has 3 bytes, and takes some 100 in memory, so the
 number must be limited as well as the size."""
 
 # The decoder checks these limits as it reads: a block of empty arrays has one byte for each, which
@@ -60,7 +60,7 @@ number must be limited as well as the size."""
 _DECODER: Final[msgspec.msgpack.Decoder[list[Parts]]] = msgspec.msgpack.Decoder(
     Annotated[
         list[Annotated[Parts, msgspec.Meta(min_length=1, max_length=limits.MAX_PARTS)]],
-        msgspec.Meta(max_length=SMALL_MOST),
+        msgspec.Meta(max_length=MAX_BLOCK_MESSAGES),
     ]
 )
 

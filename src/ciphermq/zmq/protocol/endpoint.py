@@ -83,7 +83,7 @@ class SendQueue:
         """Remove all messages, and yield them as blocks, in chunks of one TLS write each."""
         large = self._large
         messages = self.take()
-        if not large and len(messages) <= blocks.SMALL_MOST:
+        if not large and len(messages) <= blocks.MAX_BLOCK_MESSAGES:
             yield from _cut(blocks.small(messages))
             return
         for _, chunks in _blocks(messages):
@@ -132,8 +132,8 @@ def _blocks(messages: list[Message]) -> Iterator[tuple[list[Message], Iterator[B
 def _small_blocks(
     messages: list[Message],
 ) -> Iterator[tuple[list[Message], Iterator[Buffer]]]:
-    for at in range(0, len(messages), blocks.SMALL_MOST):
-        block = messages[at : at + blocks.SMALL_MOST]
+    for at in range(0, len(messages), blocks.MAX_BLOCK_MESSAGES):
+        block = messages[at : at + blocks.MAX_BLOCK_MESSAGES]
         yield block, _cut(blocks.small(block))
 
 

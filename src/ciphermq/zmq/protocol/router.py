@@ -451,7 +451,7 @@ class RouterMachine:
         elif size and self._large[client] > self._bounds.large:
             who = client or "clients without a certificate"
             raise ResourceLimit(
-                f"{who} may have {self._bounds.large} bytes of large messages under way, not "
+                f"{who} may have {self._bounds.large} bytes of large messages in flight, not "
                 f"{self._large[client]}"
             )
 

@@ -1,5 +1,5 @@
 """TLS over ZeroMQ: the sockets.
 
-`socket_io` joins a state machine of `wire.tlszmq` to a ZeroMQ socket. Programs use the sockets in
-`blocking` and, on an event loop, `aio`.
+`socket_io` joins a state machine of `ciphermq.zmq.protocol` to a ZeroMQ socket. Programs use the
+sockets in `blocking` and, on an event loop, `aio`.
 """
