@@ -57,7 +57,7 @@ async def test_a_broker_whose_certificate_was_revoked_meanwhile_gains_nothing(
         verifier = stolen.server.context.keys._verifier()
         old = RevocationList(ended, verifier.authorities)
         verifier._lists, verifier.revocation_lists = {old.issuer: old}, (old,)
-        with pytest.raises(TlsFailed, match="revocation list has expired"):
+        with pytest.raises(TlsFailed, match="CRL has expired"):
             await connect(stolen.url, identity=deployment.load("alice"))
         # Shown the newest, the client believes that, and stays away all the more.
         verifier.use(newest)
@@ -75,6 +75,6 @@ async def test_an_older_list_is_refused(deployment: Deployment) -> None:
     enrol.install_crl(alice.path, deployment.authority.revocation_list())
     (deployment.server_dir / REVOCATION_LIST).write_bytes(old)
     async with running_broker(deployment) as broker:
-        with pytest.raises(TlsFailed, match="revocation list has expired"):
+        with pytest.raises(TlsFailed, match="CRL has expired"):
             await connect(broker.url, identity=deployment.load("alice"))
     assert list_of(alice.path) == 4

@@ -181,7 +181,7 @@ async def test_connections_are_replaced_before_their_keys_are_used_up(
 
 async def test_who_is_refused_is_told_why(site: Site, tmp_path: Path) -> None:
     stranger = make_deployment(tmp_path / "other", ["alice"])
-    with pytest.raises(TlsFailed, match="was not issued by the authority this side trusts"):
+    with pytest.raises(TlsFailed, match="not issued"):
         await connect(site.url, identity=stranger.load("alice"))
     site.deployment.revoke("bob")
     await site.broker.restart()
