@@ -161,7 +161,7 @@ def postgres() -> Iterator[Postgres]:
 async def fleet(
     postgres: Postgres, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[Fleet]:
-    monkeypatch.setattr("ciphermq.cluster.crl_sharing.SHARED_LIST_POLL", 0.05)
+    monkeypatch.setattr("ciphermq.cluster.crl_sharing.SHARED_CRL_POLL", 0.05)
     # Made in the past, so that a test can issue a list that has expired.
     deployment = make_deployment(tmp_path, ["alice", "bob"], at_ms=now_ms() - 60 * DAY_MS)
     made = Fleet(deployment, postgres)
@@ -193,7 +193,7 @@ async def test_a_list_at_one_server_counts_at_the_other(
 async def test_a_server_that_was_down_has_the_list_from_its_start_and_keeps_it(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ciphermq.cluster.crl_sharing.SHARED_LIST_POLL", 3600.0)
+    monkeypatch.setattr("ciphermq.cluster.crl_sharing.SHARED_CRL_POLL", 3600.0)
     first, late = fleet.add(), fleet.add()
     old = fleet.deployment.authority.revocation_list()
     first.give(crl := fleet.revoke_alice())

@@ -38,13 +38,13 @@ __all__ = [
 @pytest.fixture
 def no_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     """Refusals come without waiting for consumers to go."""
-    monkeypatch.setattr(deletion, "_RELEASE", 0.0)
+    monkeypatch.setattr(deletion, "_RELEASE_TIMEOUT", 0.0)
 
 
 @pytest.fixture
 def long_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     """Consumers that are about to go are waited for, however slow the machine is."""
-    monkeypatch.setattr(deletion, "_RELEASE", 90.0)
+    monkeypatch.setattr(deletion, "_RELEASE_TIMEOUT", 90.0)
 
 
 @asynccontextmanager
@@ -183,7 +183,7 @@ async def test_a_batch_that_is_confirmed_after_the_check_keeps_its_queue(
 async def test_senders_are_refused_during_a_deletion_and_go_on_if_it_fails(
     first: RabbitEngine, second: RabbitEngine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ciphermq.cluster.engine.fence._LONGEST", 3600.0)
+    monkeypatch.setattr("ciphermq.cluster.engine.fence._FENCE_TIMEOUT", 3600.0)
     await first.declare_queue(QueueSpec("q"))
     await second._topology.learn()
 

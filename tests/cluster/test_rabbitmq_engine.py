@@ -518,7 +518,7 @@ async def test_batches_that_are_sent_again_do_not_wait_for_each_other(
     vhost: Vhost, topology: PostgresTopology, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """None names a later one as the one before it."""
-    monkeypatch.setattr("ciphermq.cluster.engine.deliveries.intake._HELD", 3600.0)
+    monkeypatch.setattr("ciphermq.cluster.engine.deliveries.intake._REORDER_TIMEOUT", 3600.0)
     async with engine(vhost, topology) as found:
         found._declarations.on_missing = lambda _: None  # the batches are to find it gone
         await found.declare_queue(QueueSpec("q"))
@@ -538,7 +538,7 @@ async def test_batches_that_are_sent_again_do_not_wait_for_each_other(
 async def test_a_batch_is_held_back_for_its_time_and_only_for_an_open_reader(
     vhost: Vhost, topology: PostgresTopology, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ciphermq.cluster.engine.deliveries.intake._HELD", 3600.0)
+    monkeypatch.setattr("ciphermq.cluster.engine.deliveries.intake._REORDER_TIMEOUT", 3600.0)
     async with engine(vhost, topology) as found:
         await found.declare_queue(QueueSpec("q"))
         _, consumer = await consume(found)
@@ -547,24 +547,24 @@ async def test_a_batch_is_held_back_for_its_time_and_only_for_an_open_reader(
         async def hold() -> ArrivalOrder[object]:
             order = reader.order = ArrivalOrder()
             order.add(None, "earlier", sender="sender", after="", now=0)
-            found._publishes._last["sender", "q"] = "one that never comes"
+            found._ingress._last["sender", "q"] = "one that never comes"
             await publish(found, batch())
             await until(lambda: len(order) == 1, "a batch that is held back")
             return order
 
         order = await hold()
-        found._intake._look_at_held(reader, order)  # by the timer of an earlier one
+        found._intake._check_held(reader, order)  # by the timer of an earlier one
         assert len(order) == 1
-        monkeypatch.setattr("ciphermq.cluster.engine.deliveries.intake._HELD", 0.0)
-        found._intake._look_at_held(reader, order)
+        monkeypatch.setattr("ciphermq.cluster.engine.deliveries.intake._REORDER_TIMEOUT", 0.0)
+        found._intake._check_held(reader, order)
         await until(lambda: len(consumer.got) == 1, "the batch")
         await found.ack(consumer, consumer.got[0].tag, None)
 
-        monkeypatch.setattr("ciphermq.cluster.engine.deliveries.intake._HELD", 3600.0)
+        monkeypatch.setattr("ciphermq.cluster.engine.deliveries.intake._REORDER_TIMEOUT", 3600.0)
         order = await hold()
         await found.delete_queue("q")
-        monkeypatch.setattr("ciphermq.cluster.engine.deliveries.intake._HELD", 0.0)
-        found._intake._look_at_held(reader, order)
+        monkeypatch.setattr("ciphermq.cluster.engine.deliveries.intake._REORDER_TIMEOUT", 0.0)
+        found._intake._check_held(reader, order)
         assert reader.closed
         assert found._store.size == 0
 
@@ -609,7 +609,7 @@ async def test_a_connection_that_ends_between_two_frames_is_made_again(
 async def test_a_node_that_confirms_nothing_is_left(
     vhost: Vhost, topology: PostgresTopology, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(publisher, "_SILENCE", 0.2)
+    monkeypatch.setattr(publisher, "_FAILOVER_TIMEOUT", 0.2)
     monkeypatch.setattr(connections.random, "randrange", lambda _: 1)
     async with LossyProxy(vhost.node.port) as proxy:
         nodes = (("127.0.0.1", proxy.port), ("127.0.0.1", vhost.node.port))

@@ -52,8 +52,8 @@ async def engine(
 ) -> AsyncIterator[RabbitEngine]:
     """An engine with another client, whose channels and connections the test must not close."""
     # A slow machine would make the publisher change its node.
-    first._publisher._patience = 3600.0
-    monkeypatch.setattr("ciphermq.cluster.engine.publisher._SILENCE", 3600.0)
+    first._publisher._failover_timeout = 3600.0
+    monkeypatch.setattr("ciphermq.cluster.engine.publisher._FAILOVER_TIMEOUT", 3600.0)
     await first.declare_queue(QueueSpec("bystander"))
     _, consumer = await consume(first, "bystander", client="other")
     sent = [batch("bystander", client="other") for _ in range(2)]
@@ -186,8 +186,8 @@ async def test_more_queue_names_than_fit_a_header_are_refused(engine: RabbitEngi
     many = ["q", *(f"{number:0250}" for number in range(MAX_TARGETS - 1))]
     for due_ms in 0, now_ms() + YEAR_MS:
         with pytest.raises(ResourceLimit):
-            await engine._publishes.publish(batch(due_ms=due_ms), many)
-        await engine._publishes.publish(batch(due_ms=due_ms), many[: names._MAX_LISTED // 255])
+            await engine._ingress.publish(batch(due_ms=due_ms), many)
+        await engine._ingress.publish(batch(due_ms=due_ms), many[: names._MAX_LISTED // 255])
 
 
 async def test_a_move_names_what_a_cluster_cannot_take_before_it_begins(

@@ -66,14 +66,14 @@ async def test_no_batch_overtakes_one_for_which_a_queue_was_full(engine: RabbitE
             await asyncio.sleep(0.01)
     await until(lambda: len(consumer.got) == len(sent), "all of them")
     assert consumer.ids() == [each.header.batch_id for each in sent]
-    assert not engine._publishes._refused
+    assert not engine._ingress._refused
 
 
 async def test_a_queue_without_a_limit_is_never_full(
     engine: RabbitEngine, vhost: Vhost, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """RabbitMQ refuses in the same way while it has no leader. Here a policy makes it do so."""
-    monkeypatch.setattr(publisher, "_ELECTION", 0.0)
+    monkeypatch.setattr(publisher, "_ELECTION_TIMEOUT", 0.0)
     policy = {"pattern": "^q$", "definition": {"max-length": 1}, "apply-to": "queues"}
     vhost.node.api("PUT", f"policies/{vhost.quoted}/short", policy)
     await engine.declare_queue(QueueSpec("q"))
@@ -154,7 +154,7 @@ async def test_batches_wait_for_those_that_a_former_consumer_has(
     engine: RabbitEngine, vhost: Vhost, monkeypatch: pytest.MonkeyPatch, count: int
 ) -> None:
     """With 700, those that wait are all that RabbitMQ gives to the reader."""
-    monkeypatch.setattr(intake, "_HELD", 0.5)
+    monkeypatch.setattr(intake, "_REORDER_TIMEOUT", 0.5)
     consumer, reader = await lose_channel(engine, 1000)
     former = await aiormq.connect(vhost.node.url(vhost.name))
     channel, kept = await former.channel(), []
@@ -173,7 +173,7 @@ async def test_a_batch_that_its_client_sends_again_waits_for_the_confirmed_ones(
     engine: RabbitEngine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """So it is when a queue has no majority for longer than a publish may take."""
-    monkeypatch.setattr(intake, "_HELD", 3600.0)
+    monkeypatch.setattr(intake, "_REORDER_TIMEOUT", 3600.0)
     consumer, reader = await lose_channel(engine, 10)
     take, came = reader._on_message, []
     reader._on_message = lambda _, each: came.append(each)
@@ -197,29 +197,29 @@ async def test_a_batch_that_its_client_sends_again_waits_for_the_confirmed_ones(
 
 async def test_a_batch_does_not_wait_long_for_one_that_nobody_has(engine: RabbitEngine) -> None:
     consumer, reader = await lose_channel(engine, 10)
-    engine._publishes._last["sender", "q"] = "one that has expired"
+    engine._ingress._last["sender", "q"] = "one that has expired"
     await publish(engine, batch())
     await until(lambda: len(consumer.got) == 2, "the batch")
-    assert reader.is_wary()
+    assert reader.is_recovering()
 
 
 async def test_a_gap_that_closes_just_at_the_time_out_leaves_the_next_one_watched(
     engine: RabbitEngine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(intake, "_HELD", 0.3)
+    monkeypatch.setattr(intake, "_REORDER_TIMEOUT", 0.3)
     consumer, reader = await lose_channel(engine, 10)
     take, start, late = reader._on_message, engine._tasks.start, []
     reader._on_message = lambda _, each: take(reader, each) if late else late.append(each)
 
     def start_and_deliver(work: Coroutine[Any, Any, None]) -> None:
         start(work)
-        if work.__name__ == "_outlast_former_consumer" and len(consumer.got) == 1:
+        if work.__name__ == "_wait_for_former_consumer" and len(consumer.got) == 1:
             take(reader, late[0])
 
     monkeypatch.setattr(engine._tasks, "start", start_and_deliver)
     await publish(engine, batch(), batch())
     await until(lambda: len(consumer.got) == 3, "both batches")
-    engine._publishes._last["sender", "q"] = "one that has expired"
+    engine._ingress._last["sender", "q"] = "one that has expired"
     await publish(engine, batch())
     await until(lambda: len(consumer.got) == 4, "the one behind a gap")
 
@@ -228,7 +228,7 @@ async def test_batches_whose_acks_were_lost_wait_for_nothing(
     engine: RabbitEngine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A node that is cut off from the others reads acks, and can't pass them on."""
-    monkeypatch.setattr(intake, "_HELD", 3600.0)
+    monkeypatch.setattr(intake, "_REORDER_TIMEOUT", 3600.0)
     await engine.declare_queue(QueueSpec("q"))
     _, consumer = await consume(engine)
     (reader,) = engine._readers.of("q")
@@ -253,7 +253,7 @@ async def test_nothing_is_taken_from_a_node_that_has_held_batches_back(
     engine: RabbitEngine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its replica may be damaged, and give other batches than those that an ack settles."""
-    monkeypatch.setattr("ciphermq.cluster.engine.reader._SURE", 0.1)
+    monkeypatch.setattr("ciphermq.cluster.engine.reader._DELIVERY_TIMEOUT", 0.1)
     await engine.declare_queue(QueueSpec("q"))
     _, consumer = await consume(engine)
     (reader,) = engine._readers.of("q")
@@ -267,7 +267,7 @@ async def test_nothing_is_taken_from_a_node_that_has_held_batches_back(
     reader.channel.consumers.update(dict.fromkeys(reader.channel.consumers, keep))
     await publish(engine, *(sent := [batch() for _ in range(3)]))
     await until(lambda: len(kept) == 3, "deliveries that the reader doesn't get")
-    reader._patience = 0.0
+    reader._idle_timeout = 0.0
     await until(lambda: len(consumer.got) == 3, "all of them")
     assert consumer.ids() == [each.header.batch_id for each in sent]
     assert silent not in through

@@ -34,9 +34,9 @@ __all__ = [
 
 @pytest.fixture(autouse=True)
 def frequent_checks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(declarations, "_ROUND", 0.2)
-    monkeypatch.setattr(notices, "_CHECK", 0.2)
-    monkeypatch.setattr(repair, "_ROUND", 3600.0)  # tests ask for these themselves
+    monkeypatch.setattr(declarations, "_COUNT_INTERVAL", 0.2)
+    monkeypatch.setattr(notices, "_CHECK_INTERVAL", 0.2)
+    monkeypatch.setattr(repair, "_CHECK_INTERVAL", 3600.0)  # tests ask for these themselves
 
 
 def recreated(*engines: RabbitEngine) -> int:

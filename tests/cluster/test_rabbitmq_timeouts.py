@@ -71,11 +71,11 @@ class TwoEngines:
 async def two(
     vhost: Vhost, topology: PostgresTopology, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[TwoEngines]:
-    monkeypatch.setattr(claims, "_BEAT", 0.05)
-    monkeypatch.setattr(claims, "_MISSED", 10**6)
+    monkeypatch.setattr(claims, "_REPORT_INTERVAL", 0.05)
+    monkeypatch.setattr(claims, "_MAX_MISSED", 10**6)
     monkeypatch.setattr(claims, "_ANSWER_TIMEOUT", 600.0)
-    monkeypatch.setattr(intake, "_HELD", 0.1)
-    monkeypatch.setattr("ciphermq.cluster.engine.reader._WARY", 0.0)
+    monkeypatch.setattr(intake, "_REORDER_TIMEOUT", 0.1)
+    monkeypatch.setattr("ciphermq.cluster.engine.reader._RECOVERY_PERIOD", 0.0)
     async with AsyncExitStack() as stack:
         engines = [RabbitEngine(options(vhost), topology) for _ in range(2)]
         for each in engines:
@@ -215,7 +215,7 @@ async def test_nothing_is_lost_when_the_keeper_dies(
     await two.first._notices.stop()
     for each in two.first._pool, two.first._reading, two.first._writing:
         await each.close()
-    monkeypatch.setattr(claims, "_MISSED", 2)
+    monkeypatch.setattr(claims, "_MAX_MISSED", 2)
     await until(lambda: bool(other.got), "the batch")
     assert [each.live for each in other.got] == [0b111]
 

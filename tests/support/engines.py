@@ -74,8 +74,8 @@ def engine(request: pytest.FixtureRequest) -> Iterator[Engine]:
 
     monkeypatch = request.getfixturevalue("monkeypatch")
     # `peek`, `purge` and `redrive` wait a second for RabbitMQ, which a stalled machine can miss.
-    monkeypatch.setattr("ciphermq.cluster.engine.browser._SILENCE", TIMEOUT)
-    monkeypatch.setattr("ciphermq.cluster.engine.browser._PAUSES", 1000)
+    monkeypatch.setattr("ciphermq.cluster.engine.browser._IDLE_TIMEOUT", TIMEOUT)
+    monkeypatch.setattr("ciphermq.cluster.engine.browser._POLLS", 1000)
     postgres = request.getfixturevalue("cluster_database")
     with request.getfixturevalue("blue").vhost() as vhost:
         yield partial(ClusterBroker, vhost, postgres)

@@ -318,11 +318,11 @@ def disable_republishing(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep a stalled machine from causing duplicates, here and in servers that the test starts.
 
     The cluster engine publishes again at another node if it gets no confirm for 2 seconds. A test
-    of that sets ``publisher._SILENCE`` itself. The fixtures of all nodes call this.
+    of that sets ``publisher._FAILOVER_TIMEOUT`` itself. The fixtures of all nodes call this.
     """
     if not parts.is_installed("cluster"):
         return
-    monkeypatch.setattr("ciphermq.cluster.engine.publisher._SILENCE", _SILENCE)
+    monkeypatch.setattr("ciphermq.cluster.engine.publisher._FAILOVER_TIMEOUT", _SILENCE)
     monkeypatch.setenv("PUBLISHER_SILENCE", str(_SILENCE))
     monkeypatch.setenv(
         "PYTHONPATH", str(Path(__file__).with_name("no_republishing")), prepend=os.pathsep

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from ciphermq._common.installed import needing
 from ciphermq._common.telemetry import get_logger
-from ciphermq.cluster.crl_sharing import ListSharing
+from ciphermq.cluster.crl_sharing import SharedCrls
 from ciphermq.cluster.move.contents import count_messages, is_empty
 from ciphermq.crypto.pki.tls import client_context
 from ciphermq.errors import ClusterError, ConfigError, JournalError
@@ -72,7 +72,7 @@ class ClusterAssembly:
 
     def crl_sharing(self, catalog: PostgresCatalog) -> MakeCrlSharing:
         """Return what shares CRLs with the other servers of this catalog."""
-        return partial(ListSharing, catalog.revocations)
+        return partial(SharedCrls, catalog.revocations)
 
     async def check_config(self, section: EngineSection) -> PolicyCheck:
         """Check RabbitMQ's policies; raise `ConfigError` if a server couldn't use `section`."""

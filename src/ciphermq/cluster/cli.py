@@ -17,15 +17,15 @@ if TYPE_CHECKING:
     from ciphermq.server.settings import ServerSettings
     from ciphermq.server.storage.move_note import EngineKind, MoveFile, MoveNote
 
-_LOOK: Final = 0.2
-_NOTICED: Final = 5.0
+_POLL_INTERVAL: Final = 0.2
+_NOTICE_TIMEOUT: Final = 5.0
 """Seconds within which a running server notices the move."""
-_RESTART: Final = 15.0
+_RESTART_TIMEOUT: Final = 15.0
 """Seconds within which a server that has ended during the move may be started again."""
-_EVERY: Final = 2.0
+_PROGRESS_INTERVAL: Final = 2.0
 """Seconds between two lines of progress."""
-_STILL: Final = 15.0
-"""Seconds without any change after which the move may be stuck."""
+_STALL_TIMEOUT: Final = 15.0
+"""Seconds without progress after which the command warns that the move may be stuck."""
 
 group = typer.Typer(
     name="engine",
@@ -96,8 +96,7 @@ def _must_ask_again(note: MoveNote | None, *, absent: bool) -> bool:
 
 
 def _check(settings: ServerSettings, path: Path) -> bool:
-    """Return whether there is anything to move; raise an error that names what keeps it from
-    that."""
+    """Return whether there is anything to move; raise an error that names any obstacle."""
     from ciphermq.cli.common.options import run
     from ciphermq.cluster.assembly import cluster_options
     from ciphermq.cluster.move.contents import is_empty, read_topology
@@ -127,7 +126,7 @@ def _follow(file: MoveFile, target: EngineKind, *, as_json: bool, vhost: str) ->
 
     began, shown, said = time.monotonic(), 0.0, ""
     before, changed = None, began
-    wait_until = began + _NOTICED
+    wait_until = began + _NOTICE_TIMEOUT
     while True:
         note = file.read()
         if note is None or note.step is MoveStep.REFUSED:
@@ -136,15 +135,15 @@ def _follow(file: MoveFile, target: EngineKind, *, as_json: bool, vhost: str) ->
                 f"nothing has moved, and the server goes on as before: {reason}"
             )
         if note.target != target:
-            raise PreconditionFailed(_not_turned(note))
+            raise PreconditionFailed(_not_reversed(note))
         now = time.monotonic()
         if note.under_way and is_server_absent(file.path.parent):
             if now >= wait_until:
                 raise Unfinished(_without_server(note))
-            time.sleep(_LOOK)
+            time.sleep(_POLL_INTERVAL)
             continue
-        wait_until = now + _RESTART
-        if note.interrupted or (note.step is MoveStep.ASKED and now - began > _NOTICED):
+        wait_until = now + _RESTART_TIMEOUT
+        if note.interrupted or (note.step is MoveStep.ASKED and now - began > _NOTICE_TIMEOUT):
             raise Unfinished(describe(note))
         if note.step is MoveStep.DONE or (
             note.step is MoveStep.MOVING and 0 < note.left == note.delayed
@@ -153,18 +152,18 @@ def _follow(file: MoveFile, target: EngineKind, *, as_json: bool, vhost: str) ->
             return
         if note != before:
             before, changed = note, now
-        elif now - changed > _STILL:
+        elif now - changed > _STALL_TIMEOUT:
             changed = now
             print(
-                f"nothing has changed for {_STILL:.0f} s: the server's log may say why",
+                f"nothing has changed for {_STALL_TIMEOUT:.0f} s: the server's log may say why",
                 file=sys.stderr,
                 flush=True,
             )
         sentence = said if note.step is MoveStep.ASKED else describe(note)
-        if not as_json and sentence != said and now - shown >= _EVERY:
+        if not as_json and sentence != said and now - shown >= _PROGRESS_INTERVAL:
             print(printable(sentence), file=sys.stderr, flush=True)
             shown, said = now, sentence
-        time.sleep(_LOOK)
+        time.sleep(_POLL_INTERVAL)
 
 
 def _show_status(note: MoveNote | None, *, absent: bool, as_json: bool, vhost: str) -> None:
@@ -177,12 +176,12 @@ def _show_status(note: MoveNote | None, *, absent: bool, as_json: bool, vhost: s
     raise Unfinished(_without_server(note) if absent else describe(note))
 
 
-def _not_turned(note: MoveNote) -> str:
+def _not_reversed(note: MoveNote) -> str:
     """Return why the note is that of a move in the other direction."""
     if not note.not_turned:
         return f'another command has asked for a move to engine.kind = "{note.target}"'
     return (
-        f"the move under way can't be turned round: {note.not_turned}. Correct that and run this "
+        f"the move under way can't be reversed: {note.not_turned}. Correct that and run this "
         f'command again, or write engine.kind = "{note.target}" into config.toml again'
     )
 

@@ -1,8 +1,8 @@
-"""Shares the newest revocation lists with the other servers of the same database.
+"""Shares the newest CRLs with the other servers of the same database.
 
-Each server compares, for each authority that it trusts, the database's list with its own. It takes
-a newer one. It overwrites an older one, and whatever is no list of that authority. So the database
-only carries lists and decides nothing: a row that was damaged, deleted or restored from a backup is
+Each server compares, for each CA that it trusts, the database's CRL with its own. It adopts a newer
+one. It overwrites an older one, and anything that is not a CRL of that CA. So the database only
+carries CRLs and decides nothing: a row that was damaged, deleted or restored from a backup is
 repaired at the next comparison.
 """
 
@@ -23,8 +23,8 @@ from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.errors import CatalogError, ReceiverFault, RevocationListStale
 from ciphermq.server.tls_reload import TlsReloader
 
-SHARED_LIST_POLL: Final = 1.0  # limit
-"""How often a broker compares its revocation lists with those in PostgreSQL. That costs one
+SHARED_CRL_POLL: Final = 1.0  # limit
+"""How often a broker compares its CRLs with those in PostgreSQL. That costs one
 statement, which returns no row while nothing changes."""
 
 
@@ -32,15 +32,15 @@ _log = get_logger("server")
 
 
 class _CheckedRow(NamedTuple):
-    """An authority's row when it was last read."""
+    """A CA's row when it was last read."""
 
     digest: bytes
     crl: RevocationList | None
-    """None if the row holds no list of this authority."""
+    """None if the row holds no CRL of this CA."""
 
 
-class ListSharing:
-    """Keeps a server's revocation lists and the database's at the newest of both."""
+class SharedCrls:
+    """Keeps a server's CRLs and the database's at the newest of both."""
 
     def __init__(
         self,
@@ -49,7 +49,7 @@ class ListSharing:
         now_ms: Callable[[], int],
         changed: Callable[[], Awaitable[None]],
     ) -> None:
-        """`changed` is called when a newer list is in use."""
+        """`changed` is called when a newer CRL is in use."""
         self._table = table
         self._tls = tls
         self._now_ms = now_ms
@@ -58,15 +58,15 @@ class ListSharing:
         self._failing = False
 
     async def watch(self) -> None:
-        """Compare every `SHARED_LIST_POLL` seconds, until cancelled."""
+        """Compare every `SHARED_CRL_POLL` seconds, until cancelled."""
         task = asyncio.current_task()
         # If a connection breaks while it is cancelled, the pool raises that error instead.
         while task is not None and not task.cancelling():
-            await asyncio.sleep(SHARED_LIST_POLL)
+            await asyncio.sleep(SHARED_CRL_POLL)
             await self.compare()
 
     async def compare(self) -> None:
-        """Take the database's newer lists, and give it ours. Failures are only logged."""
+        """Adopt the database's newer CRLs, and store this server's. Failures are only logged."""
         try:
             await self._tls.cache_crls()  # also while the database is down
             await self._read()
@@ -74,27 +74,27 @@ class ListSharing:
             if await self._tls.adopt(newer):
                 await self._changed()
             await self._write()
-        except Exception as error:  # noqa: BLE001  (whatever it is, the lists in use work)
+        except Exception as error:  # noqa: BLE001  (whatever it is, the CRLs in use work)
             if not self._failing:
                 _log.warning(
-                    "revocation lists can't be shared with other servers now",
+                    "CRLs can't be shared with other servers now",
                     reason=str(error),
                     exc_info=not isinstance(error, CatalogError),
                 )
             self._failing = True
         else:
             if self._failing:
-                _log.info("revocation lists are shared again")
+                _log.info("CRLs are shared again")
             self._failing = False
 
     async def _read(self) -> None:
-        authorities = self._tls.verifier().authorities
-        rows = {each: self._rows.get(each, _CheckedRow(b"", None)) for each in authorities}
+        cas = self._tls.verifier().authorities
+        rows = {each: self._rows.get(each, _CheckedRow(b"", None)) for each in cas}
         found = await self._table.changed({_row_key(each): rows[each].digest for each in rows})
-        for authority in authorities:
-            if (stored := found.get(_row_key(authority))) is not None:
-                crl = await in_thread(_verified, stored.der, [authority]) if stored.der else None
-                rows[authority] = _CheckedRow(stored.digest, crl)
+        for ca in cas:
+            if (stored := found.get(_row_key(ca))) is not None:
+                crl = await in_thread(_verified, stored.der, [ca]) if stored.der else None
+                rows[ca] = _CheckedRow(stored.digest, crl)
         self._rows = rows
 
     async def _write(self) -> None:
@@ -102,7 +102,7 @@ class ListSharing:
             row = self._rows.get(own.issuer)
             if row is None or not self._current(own):
                 continue
-            # An expired list gives way, since no server takes it. One with a date in the future
+            # An expired CRL is replaced, since no server adopts it. One with a date in the future
             # stays: this machine's clock may be wrong.
             there = row.crl
             if there is None or there.number < own.number or there.next_update_ms < self._now_ms():
@@ -116,15 +116,15 @@ class ListSharing:
         return True
 
 
-def _row_key(authority: x509.Certificate) -> bytes:
-    """Identify an authority by name and key, which stay when its certificate is issued again."""
-    key = authority.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
-    return sha256(authority.subject.public_bytes() + key).digest()
+def _row_key(ca: x509.Certificate) -> bytes:
+    """Identify a CA by name and key, which stay when its certificate is issued again."""
+    key = ca.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
+    return sha256(ca.subject.public_bytes() + key).digest()
 
 
-def _verified(der: bytes, authorities: Sequence[x509.Certificate]) -> RevocationList | None:
+def _verified(der: bytes, cas: Sequence[x509.Certificate]) -> RevocationList | None:
     try:
-        return RevocationList(der, authorities)
+        return RevocationList(der, cas)
     except RevocationListStale as error:
-        _log.warning("the database's revocation list is refused", reason=str(error))
+        _log.warning("the database's CRL is refused", reason=str(error))
         return None

@@ -37,7 +37,7 @@ def test_what_waits_in_vain_is_given_out_as_it_came() -> None:
     order: ArrivalOrder[int] = ArrivalOrder()
     add(order, 1)
     assert add(order, 5) == add(order, 3) == []
-    assert order.give_up() == [5, 3]
+    assert order.flush() == [5, 3]
     assert not order
 
 
@@ -45,7 +45,7 @@ def test_what_waits_in_vain_stays_behind_what_it_follows() -> None:
     order: ArrivalOrder[int] = ArrivalOrder()
     add(order, 1)
     assert add(order, 9) == add(order, 5) == add(order, 6) == add(order, 4) == []
-    assert order.give_up() == [9, 4, 5, 6]
+    assert order.flush() == [9, 4, 5, 6]
     assert not order
 
 
@@ -54,7 +54,7 @@ def test_batches_that_wait_for_each_other_are_given_out_too() -> None:
     add(order, 1)
     for number, after in ((5, "7"), (6, "5"), (7, "6")):
         assert order.add(number, str(number), sender="ann", after=after, now=0) == []
-    assert order.give_up() == [5, 6, 7]
+    assert order.flush() == [5, 6, 7]
     assert not order
 
 

@@ -38,7 +38,7 @@ class NotesInTurn(MoveFile):
 def test_a_move_that_stands_still_is_noticed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(engine, "_STILL", 0.0)
+    monkeypatch.setattr(engine, "_STALL_TIMEOUT", 0.0)
     moving = MoveNote(target="rabbitmq", step=MoveStep.MOVING, moved=1, left=5)
     done = MoveNote(target="rabbitmq", step=MoveStep.DONE, moved=6)
     with server_present(tmp_path):
@@ -64,7 +64,7 @@ def test_a_move_back_says_that_queues_stay(
 def test_a_move_that_no_server_notices_is_not_done(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(engine, "_NOTICED", 0.0)
+    monkeypatch.setattr(engine, "_NOTICE_TIMEOUT", 0.0)
     file = MoveFile(tmp_path / "note")
     file.write(MoveNote(target="rabbitmq"))
     with server_present(tmp_path), pytest.raises(Unfinished, match="no running server has noticed"):
@@ -73,7 +73,7 @@ def test_a_move_that_no_server_notices_is_not_done(
 
 def test_a_move_that_cannot_be_turned_round_is_not_taken_for_the_one_asked(tmp_path: Path) -> None:
     done = MoveNote(target="rabbitmq", step=MoveStep.DONE, not_turned="the port is in use")
-    with pytest.raises(PreconditionFailed, match="can't be turned round: the port is in use"):
+    with pytest.raises(PreconditionFailed, match="the port is in use"):
         engine._follow(NotesInTurn(tmp_path, done), "embedded", as_json=False, vhost="/")
 
 
@@ -133,7 +133,7 @@ def test_without_a_server_the_command_says_so(
     capsys: pytest.CaptureFixture[str],
     step: MoveStep,
 ) -> None:
-    monkeypatch.setattr(engine, "_NOTICED", 0.0)
+    monkeypatch.setattr(engine, "_NOTICE_TIMEOUT", 0.0)
     stopped.name_a_cluster()
     stopped.file.write(MoveNote(target="rabbitmq", step=step, left=3))
     for as_json in False, True:
@@ -228,7 +228,7 @@ def test_the_way_back_counts_batches() -> None:
 def test_the_command_ends_when_the_server_stays_away(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(engine, "_RESTART", 0.0)
+    monkeypatch.setattr(engine, "_RESTART_TIMEOUT", 0.0)
     monkeypatch.setattr(presence, "is_server_absent", Mock(side_effect=[False, True]))
     file = MoveFile(tmp_path / "note")
     file.write(MoveNote(target="rabbitmq", step=MoveStep.MOVING, moved=2, left=1))

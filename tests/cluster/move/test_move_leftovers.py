@@ -159,7 +159,7 @@ async def engines(
     topology: PostgresTopology,
     monkeypatch: pytest.MonkeyPatch,
 ) -> Engines:
-    monkeypatch.setattr(to_journal, "_SETTLE", 0.0)
+    monkeypatch.setattr(to_journal, "_SETTLE_TIME", 0.0)
     name = await topology._pool.ask(lambda each: each.fetchval("SELECT current_database()"))
     where = {"host": "127.0.0.1", "port": postgres.port, "user": USER, "password": PASSWORD}
     database = DatabaseSection.model_validate({**where, "dbname": name})

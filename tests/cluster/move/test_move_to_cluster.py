@@ -92,7 +92,7 @@ def moves(
     tmp_path: Path, vhost: Vhost, topology: PostgresTopology, monkeypatch: pytest.MonkeyPatch
 ) -> Moves:
     # A node that a busy machine stalls would count as lost, and batches in flight would go twice.
-    monkeypatch.setattr("ciphermq.cluster.engine.publisher._SILENCE", 60.0)
+    monkeypatch.setattr("ciphermq.cluster.engine.publisher._FAILOVER_TIMEOUT", 60.0)
     return Moves(tmp_path, vhost, topology)
 
 
@@ -233,7 +233,7 @@ async def test_a_queue_with_few_bytes_moves_on_together_after_a_restart(moves: M
     before = moves.note.moved
     async with moves.moving() as engine:
         await until(lambda: moves.note.moved > before, "some more")
-        assert await engine.incoming.room(spec, 256) == 256
+        assert await engine.incoming.capacity(spec, 256) == 256
         assert (await moves.done()).roomy == []
 
 
@@ -241,7 +241,7 @@ async def test_a_move_is_turned_round_between_queues(
     moves: Moves, vhost: Vhost, topology: PostgresTopology, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # On a busy machine the node may confirm so late that batches are published again.
-    monkeypatch.setattr("ciphermq.cluster.engine.publisher._SILENCE", 30.0)
+    monkeypatch.setattr("ciphermq.cluster.engine.publisher._FAILOVER_TIMEOUT", 30.0)
     names = [f"q{number:02}" for number in range(12)]
     sent = {name: [batch(name) for _ in range(300)] for name in names}
     async with moves.filled() as engine:

@@ -90,7 +90,7 @@ def moves(
     tmp_path: Path, vhost: Vhost, topology: PostgresTopology, monkeypatch: pytest.MonkeyPatch
 ) -> Moves:
     # A node that a busy machine stalls would count as lost, and batches in flight would go twice.
-    monkeypatch.setattr("ciphermq.cluster.engine.publisher._SILENCE", 60.0)
+    monkeypatch.setattr("ciphermq.cluster.engine.publisher._FAILOVER_TIMEOUT", 60.0)
     return Moves(tmp_path, vhost, topology)
 
 
@@ -197,7 +197,7 @@ async def test_what_expires_meanwhile_is_not_lost(moves: Moves) -> None:
 async def test_other_servers_must_have_stopped(
     moves: Moves, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(to_journal, "_GONE", 0.1)
+    monkeypatch.setattr(to_journal, "_DISCONNECT_TIMEOUT", 0.1)
     async with moves.cluster() as engine:
         await engine.declare_queue(QueueSpec("q"))
         with pytest.raises(PreconditionFailed, match="1 other servers use the cluster"):
@@ -221,7 +221,7 @@ async def test_a_queue_may_change_before_a_move_back_is_taken_up_again(moves: Mo
 async def test_a_move_that_has_begun_waits_for_other_servers(
     moves: Moves, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(to_journal, "_GONE", 0.1)
+    monkeypatch.setattr(to_journal, "_DISCONNECT_TIMEOUT", 0.1)
     moves.file.write(MoveNote(target="embedded", step=MoveStep.MOVING))
     async with moves.cluster() as other:
         await other.declare_queue(QueueSpec("q"))
@@ -236,8 +236,8 @@ async def test_a_move_that_has_begun_waits_for_other_servers(
 async def test_a_server_that_is_started_meanwhile_loses_nothing(
     moves: Moves, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(to_journal, "_GONE", 0.1)
-    monkeypatch.setattr(to_journal, "_SETTLE", 3.0)
+    monkeypatch.setattr(to_journal, "_DISCONNECT_TIMEOUT", 0.1)
+    monkeypatch.setattr(to_journal, "_SETTLE_TIME", 3.0)
     async with moves.cluster() as engine:
         await engine.declare_queue(QueueSpec("q"))
     async with moves.embedded() as engine:

@@ -8,4 +8,4 @@ if "server" in sys.orig_argv and (silence := os.environ.get("PUBLISHER_SILENCE")
     with suppress(ImportError):  # an older release
         from ciphermq.cluster.engine import publisher
 
-        publisher._SILENCE = float(silence)
+        publisher._FAILOVER_TIMEOUT = float(silence)

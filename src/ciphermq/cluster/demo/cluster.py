@@ -153,7 +153,7 @@ class LocalCluster:
             time.sleep(0.1)
 
     def is_spare(self, node: RabbitNode) -> bool:
-        """Whether every queue has a majority of its replicas without this node, which runs."""
+        """Whether this node runs, and every queue has a majority of its replicas without it."""
         try:
             node.api("GET", "health/checks/node-is-quorum-critical")
         except (Unfinished, OSError):  # the first is its answer when some queue needs it

@@ -17,11 +17,11 @@ from ciphermq.cluster.demo.traffic import Traffic
 if TYPE_CHECKING:
     from rich.console import Console
 
-_AWAY: Final = 1.0
+_DOWNTIME: Final = 1.0
 """Seconds until what was killed is started again."""
-_FEWEST: Final = 2
+_MIN_KILLS: Final = 2
 """Kills in any run, however slow the machine is: a server and a node."""
-_BETWEEN: Final = 100
+_MESSAGES_BETWEEN_KILLS: Final = 100
 """Messages that come between a restart and the next kill."""
 
 
@@ -74,16 +74,16 @@ class ClusterRun:
             cluster = LocalCluster(self._directory, stack)
             self._say("alice sends to bob; both know the addresses of both servers")
             with Traffic(cluster, self._directory / "inbox.sqlite") as traffic:
-                traffic.wait_for(_BETWEEN)
+                traffic.wait_for(_MESSAGES_BETWEEN_KILLS)
                 for name, kill, start in _victims(cluster):
-                    if self._kills >= _FEWEST and time.monotonic() > self._until:
+                    if self._kills >= _MIN_KILLS and time.monotonic() > self._until:
                         break
                     kill()
                     self._kills += 1
                     self._say(f"{name} is killed with SIGKILL, and started again")
-                    time.sleep(_AWAY)
+                    time.sleep(_DOWNTIME)
                     start()
-                    traffic.wait_for(_BETWEEN)
+                    traffic.wait_for(_MESSAGES_BETWEEN_KILLS)
                     self._say(f"{name} serves again; bob has {len(traffic.received):,} messages")
                 self._say("alice stops, and bob receives what is left")
             return ClusterResult.of(traffic, self._kills)

@@ -17,9 +17,9 @@ import ciphermq
 from ciphermq.cluster.demo.cluster import RECEIVER, SENDER, LocalCluster
 from ciphermq.errors import WaitTimeout
 
-_PAUSE: Final = 0.002
+_SEND_INTERVAL: Final = 0.002
 """Seconds between two messages, which leave the nodes some of the processor."""
-_TICK: Final = 0.05
+_POLL_INTERVAL: Final = 0.05
 _TIMEOUT: Final = 60.0
 """Seconds without a message after which those that are missing are lost."""
 _CANCEL_TIMEOUT: Final = 5.0
@@ -49,7 +49,7 @@ class Traffic:
         sender: str = SENDER,
         receiver: str = RECEIVER,
         window: int = 1,
-        pause: float = _PAUSE,
+        pause: float = _SEND_INTERVAL,
     ) -> None:
         """`inbox`: the receiver's Inbox, a new file or the one of an earlier block.
 
@@ -62,7 +62,7 @@ class Traffic:
         self._window = window
         self._pause = pause
         self._numbers: dict[str, int] = {}
-        """Of all messages that were sent, in their order."""
+        """The position of each message that was sent."""
         self._latest = -1
         self.confirmed: dict[str, Confirmation] = {}
         self.received: dict[str, float] = {}
@@ -115,7 +115,7 @@ class Traffic:
         return self.longest_pause_after(0)
 
     def longest_pause_after(self, count: int) -> float:
-        """The same, without the first `count` messages."""
+        """Return the longest pause after the first `count` messages."""
         times = pairwise(list(self.received.values())[count:])
         return max((later - earlier for earlier, later in times), default=0.0)
 
@@ -140,7 +140,7 @@ class Traffic:
                 raise WaitTimeout(
                     f"{self.receiver} has not got {messages} messages within {timeout:g} s"
                 )
-            time.sleep(_TICK)
+            time.sleep(_POLL_INTERVAL)
 
     @contextmanager
     def paused(self) -> Iterator[None]:
@@ -158,7 +158,7 @@ class Traffic:
         while left and time.monotonic() - changed < timeout:
             if self._error is not None:
                 raise self._error
-            time.sleep(_TICK)
+            time.sleep(_POLL_INTERVAL)
             before, left = left, [text for text in left if text not in self.received]
             if left != before:
                 changed = time.monotonic()
@@ -175,7 +175,7 @@ class Traffic:
     async def _run(self) -> None:
         passing = asyncio.create_task(self._pass_messages())
         while not passing.done():
-            await asyncio.wait({passing}, timeout=_TICK)
+            await asyncio.wait({passing}, timeout=_POLL_INTERVAL)
             if self._cancelled.is_set():
                 passing.cancel()
         await passing
@@ -222,7 +222,7 @@ class Traffic:
         """Return when everything has come, or nothing has for a long time."""
         count, changed = len(self.received), time.monotonic()
         while self.missing and time.monotonic() - changed < _TIMEOUT:
-            await asyncio.wait({receiving}, timeout=_TICK)
+            await asyncio.wait({receiving}, timeout=_POLL_INTERVAL)
             if receiving.done():
                 receiving.result()
             if len(self.received) != count:

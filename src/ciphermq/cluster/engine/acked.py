@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from typing import Final
 
-_MOST_SENDERS: Final = 1000
+_MAX_SENDERS: Final = 1000
 
 
 class AckedBatches:
@@ -15,14 +15,14 @@ class AckedBatches:
         """`latest`: how many come again at most, if their node was cut off from the others."""
         self._latest: deque[tuple[str, str]] = deque(maxlen=latest)
         self._last: dict[str, str] = {}
-        """By sender, whose next batch names this one. The longest silent is first."""
+        """The last batch of each sender, which its next one names. The oldest is first."""
 
     def add(self, batch: str, sender: str) -> None:
         """Note a batch by its id."""
         self._latest.append((batch, sender))
         self._last.pop(sender, None)
         self._last[sender] = batch
-        if len(self._last) > _MOST_SENDERS:
+        if len(self._last) > _MAX_SENDERS:
             del self._last[next(iter(self._last))]
 
     def senders(self) -> dict[str, str]:

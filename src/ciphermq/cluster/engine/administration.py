@@ -19,7 +19,7 @@ from ciphermq.cluster.engine.reader import QueueReaders, ready_entries
 from ciphermq.cluster.engine.repair import TopologyRepair
 from ciphermq.cluster.engine.tasks import EngineTasks
 from ciphermq.cluster.engine.topology import ClusterTopology
-from ciphermq.cluster.payloads.delivery import AnnouncedPayloads
+from ciphermq.cluster.payloads.delivery import PayloadDelivery
 from ciphermq.server.broker import Broker
 from ciphermq.server.broker.dead_letters import RedriveCheck
 from ciphermq.server.broker.queues import Queue
@@ -45,7 +45,7 @@ class QueueAdministration:
         returns: Returns,
         deletion: ConditionalDeletion,
         browser: QueueBrowser,
-        payloads: AnnouncedPayloads,
+        payloads: PayloadDelivery,
         arrivals: Arrivals,
         backlog: Backlog,
         tasks: EngineTasks,
@@ -84,7 +84,7 @@ class QueueAdministration:
         await self._repaired(queue)
         self._arrivals.require(queue)
         here = sum(self._broker.purge(reader.key) for reader in self._readers.of(queue))
-        if await self._payloads.announces(queue):
+        if await self._payloads.has_manifest(queue):
             waiting, _ = await self._declarations.exact_counts(queue)
             there = await self._browser.purge(queue, waiting, self._payloads.purged)
         else:
@@ -113,7 +113,7 @@ class QueueAdministration:
         returned = 0
         for reader in self._readers.of(queue):
             returned += len(ready_entries(reader.queue))
-            await self._returns.return_ready(reader)
+            await self._returns.requeue_ready(reader)
         waiting, _ = await self._declarations.exact_counts(queue)
         return await self._browser.redrive(
             found, messages, waiting=waiting, at_least=returned, check=check

@@ -1,4 +1,4 @@
-"""Looks at what waits in RabbitMQ, and moves dead letters back.
+"""Peeks at, purges and redrives the batches that wait in RabbitMQ.
 
 RabbitMQ shows a message only by delivering it. What is returned afterwards keeps its place, and
 counts as redelivered from then on.
@@ -35,11 +35,11 @@ from ciphermq.server.broker.queues import Queue, QueueEntry, StoredBatch
 from ciphermq.server.engine.interface import Peeked
 from ciphermq.server.engine.queue_state import peeked
 
-_PAUSE: Final = 0.05
-_PAUSES: Final = 20
-_TOGETHER: Final = 32
+_POLL_INTERVAL: Final = 0.05
+_POLLS: Final = 20
+_PURGE_PREFETCH: Final = 32
 """Batches that are removed together: each may have a megabyte."""
-_SILENCE: Final = 1.0
+_IDLE_TIMEOUT: Final = 1.0
 """Seconds without a message after which none is left."""
 
 
@@ -52,18 +52,18 @@ class QueueBrowser:
         publisher: ConfirmedPublisher,
         queues: Mapping[str, Queue],
         clock: Callable[[], int],
-        on_back: Callable[[BatchState, str, str, int], Awaitable[None]],
+        on_redrive: Callable[[BatchState, str, str, int], Awaitable[None]],
     ) -> None:
         """`queues`: all that exist, by name.
 
-        `on_back`: is awaited when a dead letter is in its queue again, before it leaves that for
-        dead letters, with its state there, both queues, and the time.
+        `on_redrive` is awaited when a dead letter is in its original queue again, before it leaves
+        the dead-letter queue. It gets the dead letter's state, both queues, and the time.
         """
         self._connection = connection
         self._publisher = publisher
         self._queues = queues
         self._clock = clock
-        self._on_back = on_back
+        self._on_redrive = on_redrive
         self._moved = 0
 
     @asynccontextmanager
@@ -99,10 +99,10 @@ class QueueBrowser:
         This doesn't wait for long: a consumer may take them at once.
         """
         async with self._channel() as channel:
-            for _ in range(_PAUSES):
+            for _ in range(_POLLS):
                 if ((await channel.queue_declare(name, passive=True)).message_count or 0) >= ready:
                     return
-                await asyncio.sleep(_PAUSE)
+                await asyncio.sleep(_POLL_INTERVAL)
 
     async def purge(
         self,
@@ -117,11 +117,11 @@ class QueueBrowser:
         arrived: asyncio.Queue[DeliveredMessage] = asyncio.Queue()
         removed = 0
         async with self._channel() as channel:
-            await channel.basic_qos(prefetch_count=_TOGETHER)
+            await channel.basic_qos(prefetch_count=_PURGE_PREFETCH)
             await channel.basic_consume(name, arrived.put)
             while removed < waiting:
                 try:
-                    async with asyncio.timeout(_SILENCE):
+                    async with asyncio.timeout(_IDLE_TIMEOUT):
                         some = [await arrived.get()]
                 except TimeoutError:  # others have taken the rest
                     break
@@ -148,20 +148,20 @@ class QueueBrowser:
         `at_least`: how many batches are there for certain, though RabbitMQ may still be putting
         them back.
         """
-        moved = seen = pauses = 0
+        moved = seen = polls = 0
         problem: Refused | None = None
         async with self._channel() as channel:
             while seen < max(waiting, at_least) and (most is None or moved < most):
                 message = await channel.basic_get(queue.spec.name)
                 if message.delivery_tag is None:
-                    pauses += 1
-                    if seen >= at_least or pauses > _PAUSES:
+                    polls += 1
+                    if seen >= at_least or polls > _POLLS:
                         break
-                    await asyncio.sleep(_PAUSE)
+                    await asyncio.sleep(_POLL_INTERVAL)
                     continue
                 seen += 1
                 try:
-                    moved += await self._bring_back(queue, message, most and most - moved, check)
+                    moved += await self._redrive_one(queue, message, most and most - moved, check)
                 except (AccessRefused, NotFound, QueueFull, Unroutable) as error:
                     problem = error
                 else:
@@ -175,7 +175,7 @@ class QueueBrowser:
             )
         return moved
 
-    async def _bring_back(
+    async def _redrive_one(
         self, queue: Queue, message: DeliveredMessage, most: int | None, check: RedriveCheck | None
     ) -> int:
         """Publish a dead letter to its original queue; return how many messages it has."""
@@ -201,7 +201,7 @@ class QueueBrowser:
             dead=None,
         )
         await self._publish(message.body, fresh, target)
-        await self._on_back(state, queue.spec.name, target, fresh.placed_ms)
+        await self._on_redrive(state, queue.spec.name, target, fresh.placed_ms)
         if rest := live & ~bits:
             left = bitmap.encode(rest, state.messages)
             await self._publish(
@@ -218,7 +218,7 @@ class QueueBrowser:
 
 
 def _peeked(message: DeliveredMessage, state: BatchState, queue: Queue) -> Peeked:
-    batch = StoredBatch(0, *messages.facts_of(state, len(message.body)))
+    batch = StoredBatch(0, *messages.stored_fields(state, len(message.body)))
     history = messages.history_of(state, redelivered=messages.was_delivered(message))
     live = bitmap.decode(state.live, state.messages)
     return peeked(QueueEntry(batch, queue, 0, live, 0, history), message.body)

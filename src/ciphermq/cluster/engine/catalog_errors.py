@@ -20,7 +20,7 @@ _log = get_logger("engine")
 
 T = TypeVar("T")
 
-_SILENT: Final = 10.0
+_LOG_INTERVAL: Final = 10.0
 """Seconds in which the same failure of the database is logged once."""
 
 
@@ -30,7 +30,7 @@ async def available(work: Awaitable[T]) -> T:
         return await work
     except CatalogError as error:
         # Clients must not learn the database's address and user name.
-        _tell(str(error), time.monotonic() // _SILENT)
+        _log_failure(str(error), time.monotonic() // _LOG_INTERVAL)
         if isinstance(error.__cause__, DiskFullError):
             raise NoSpace("the disk of the broker's database is full") from error
         raise Unavailable(
@@ -39,6 +39,6 @@ async def available(work: Awaitable[T]) -> T:
 
 
 @lru_cache(maxsize=1)
-def _tell(reason: str, _when: float) -> None:
+def _log_failure(reason: str, _when: float) -> None:
     """Log why the database can't be used, once in a while."""
     _log.error("the database can't be used", reason=reason)

@@ -25,8 +25,8 @@ _CONNECT_TIMEOUT: Final = 10.0
 _HEAD_START: Final = 1.0
 """Seconds that a node has to answer before the next one is tried, too."""
 _CLOSE_TIMEOUT: Final = 5.0
-_CANCEL_AGAIN: Final = 0.2
-_PAUSE: Final = 0.2
+_CANCEL_INTERVAL: Final = 0.2
+_RETRY_DELAY: Final = 0.2
 """Seconds between two rounds through all nodes."""
 _NONE: Final[Mapping[HostPort, float]] = {}
 
@@ -60,7 +60,7 @@ async def end_tasks(*tasks: asyncio.Task[Any]) -> None:
     while left:
         for task in left:
             task.cancel()
-        _, left = await asyncio.wait(left, timeout=_CANCEL_AGAIN)
+        _, left = await asyncio.wait(left, timeout=_CANCEL_INTERVAL)
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
@@ -79,8 +79,8 @@ class ClusterConnection:
     def __init__(
         self, options: ClusterOptions, purpose: str, *, avoided: Mapping[HostPort, float] = _NONE
     ) -> None:
-        """`purpose` is shown on RabbitMQ's management page. `avoided`: nodes that are tried last
-        until some time of the loop."""
+        """`purpose` is shown on RabbitMQ's management page. `avoided`: nodes that are tried last,
+        each until a time of the event loop."""
         self._options = options
         self._purpose = purpose
         self._avoided = avoided
@@ -195,7 +195,7 @@ class ClusterConnection:
                         return cast("Channel", channel)
                     except (ClusterError, *FAILURES) as error:
                         problem = error
-                    await asyncio.sleep(_PAUSE)
+                    await asyncio.sleep(_RETRY_DELAY)
         except TimeoutError:
             pass
         if self._closed:

@@ -49,7 +49,7 @@ FOREIGN: Final = "ciphermq.foreign"
 _QUORUM: Final = {"x-queue-type": "quorum", "x-overflow": "reject-publish"}
 _NO_DELIVERY_LIMIT: Final = {"x-delivery-limit": 2**31 - 1}
 """RabbitMQ 4 drops a message after 20 deliveries unless a queue says otherwise, and 3 doesn't know
-its -1. The servers count the tries."""
+its -1. The servers count the delivery attempts."""
 _EXPIRES: Final = {
     "x-dead-letter-exchange": "",
     "x-dead-letter-routing-key": EXPIRED,
@@ -58,12 +58,12 @@ _EXPIRES: Final = {
 _PROMPT_RETURN: Final = "x-consumer-disconnected-timeout"
 """RabbitMQ 4.3 keeps a lost node's deliveries for so many ms, by default for longer than `order`
 waits for them. Older versions return them at once, and ignore this argument."""
-_FRESH: Final = 0.25
+_COUNT_TTL: Final = 0.25
 """Seconds for which a queue's counts are not asked again."""
-_ROUND: Final = 5.0
-"""Seconds between two counts of all queues, or more if a count takes long:"""
-_SHARE: Final = 10
-"""so many times as long as it takes."""
+_COUNT_INTERVAL: Final = 5.0
+"""Seconds between two counts of all queues, at least."""
+_INTERVAL_FACTOR: Final = 10
+"""The interval is also at least this multiple of the time that a count takes."""
 _DEFAULTS: Final = QueueSpec("")
 
 # RabbitMQ's reasons are told apart by their beginnings: a client's name follows, which could
@@ -78,7 +78,7 @@ class _Counts(NamedTuple):
     at: float
     batches: int
     consumers: int
-    """Those of other servers."""
+    """The consumers of other servers."""
 
 
 def has_limit(spec: QueueSpec) -> bool:
@@ -276,7 +276,7 @@ class Declarations:
         Old numbers are asked again, for the next call.
         """
         found = self._counts.get(name, _Counts(0, 0, 0))
-        if time.monotonic() - found.at > _FRESH:
+        if time.monotonic() - found.at > _COUNT_TTL:
             self._asked.add(name)
             self._wake.set()
         return found.batches, found.consumers
@@ -303,7 +303,7 @@ class Declarations:
             await self._count_these(asked, here)
             if began >= all_at:
                 took = loop.time() - began
-                all_at = loop.time() + max(_ROUND, _SHARE * took)
+                all_at = loop.time() + max(_COUNT_INTERVAL, _INTERVAL_FACTOR * took)
 
     async def _count_these(self, names: set[str], here: Callable[[str], int]) -> None:
         """Count on one channel; a queue that is gone closes it."""

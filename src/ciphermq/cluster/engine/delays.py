@@ -41,10 +41,10 @@ QUEUES: Final = tuple(
     QueueSpec(f"{DELAY}{1 << level}", ttl_ms=_SECOND << level) for level in range(_LEVELS)
 )
 """The queues with a time each, the shortest first."""
-_AGAIN_MS: Final = 1500
-"""After which a batch is sent again whose queue is full."""
-_MOST_KNOWN: Final = 10_000
-"""Messages that were sent on last, and are recognised if RabbitMQ delivers them again."""
+_RETRY_DELAY_MS: Final = 1500
+"""The further delay of a batch whose queue is full."""
+_MAX_KNOWN: Final = 10_000
+"""How many forwarded messages are remembered, to deduplicate RabbitMQ's redeliveries."""
 
 _log = get_logger("engine")
 
@@ -64,11 +64,11 @@ class DelayedBatches:
         self._publisher = publisher
         self._repair = repair
         self._clock = clock
-        self._doubted: set[str] = set()
+        self._refusing: set[str] = set()
         """The queues that have refused their last batch."""
         self._sent = 0
         self._server = secrets.token_hex(4)
-        """In the ids of messages: no two of a batch may have the same one."""
+        """Goes into the ids of messages, since no two of a batch may have the same one."""
         self._sent_on: dict[str, asyncio.Task[None]] = {}
 
     async def send(self, sealed: Sealed, state: BatchState, names: list[str]) -> None:
@@ -89,13 +89,13 @@ class DelayedBatches:
         properties = messages.properties(state, message_id, expires_in_ms=None, copies=[], to=names)
         try:
             await self._repair.declare_own(waits)
-            if waits.name in self._doubted:
+            if waits.name in self._refusing:
                 await self._repair.queue(waits.name)
-                self._doubted.discard(waits.name)
+                self._refusing.discard(waits.name)
             await self._publisher.publish(sealed, properties, exchange="", key=waits.name)
         except (BadRequest, NotFound, PreconditionFailed, QueueFull, Unroutable) as error:
             # The queue has no leader, or somebody has deleted it: the next attempt declares it.
-            self._doubted.add(waits.name)
+            self._refusing.add(waits.name)
             raise Unavailable(f"no batch can be delayed now: {error}") from error
 
     async def send_on(
@@ -112,7 +112,7 @@ class DelayedBatches:
         if sending is None:
             sending = asyncio.create_task(self._send_on(message_id, sealed, state, names))
             self._sent_on[message_id] = sending
-            if len(self._sent_on) > _MOST_KNOWN:
+            if len(self._sent_on) > _MAX_KNOWN:
                 del self._sent_on[next(iter(self._sent_on))]
         await asyncio.shield(sending)
 
@@ -123,7 +123,9 @@ class DelayedBatches:
             try:
                 await self.send(sealed, state, names)
             except QueueFull:
-                again = msgspec.structs.replace(state, due_ms=self._clock.time_of_day() + _AGAIN_MS)
+                again = msgspec.structs.replace(
+                    state, due_ms=self._clock.time_of_day() + _RETRY_DELAY_MS
+                )
                 await self.send(sealed, again, names)
             except (Unroutable, NotFound) as error:
                 if any([await self._repair.queue(name) for name in names]):

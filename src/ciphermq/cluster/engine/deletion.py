@@ -36,9 +36,9 @@ from ciphermq.protocol.topology import QueueSpec
 from ciphermq.server.broker.queues import Queue
 from ciphermq.server.engine.clock import BrokerClock
 
-_RELEASE: Final = 3.0
+_RELEASE_TIMEOUT: Final = 3.0
 """Seconds to wait for consumers to go: a server keeps its own for a second after its client's."""
-_PAUSE: Final = 0.1
+_POLL_INTERVAL: Final = 0.1
 
 _log = get_logger("engine")
 
@@ -112,21 +112,21 @@ class ConditionalDeletion:
             for reader in readers:
                 with suppress(Refused, *FAILURES):  # a lost channel has returned everything
                     await reader.stop()
-                await self._returns.return_ready(reader)
+                await self._returns.requeue_ready(reader)
                 await reader.flush()
             yield
         finally:
             for reader in readers:
-                reader.go_on()
+                reader.resume()
 
     async def _wait_for_consumers(self, name: str, *, if_empty: bool) -> None:
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + _RELEASE
+        deadline = loop.time() + _RELEASE_TIMEOUT
         while loop.time() < deadline:
             waiting, consumers = await self._declarations.counts(name)
             if not consumers or (if_empty and waiting):
                 return
-            await asyncio.sleep(_PAUSE)
+            await asyncio.sleep(_POLL_INTERVAL)
 
     async def _delete_empty(self, queue: Queue, *, if_unused: bool) -> None:
         name = queue.spec.name

@@ -7,9 +7,9 @@ The path of a batch::
                                           └── dead letters, the rest ─┘    ack: when all is settled
 
 `publish` goes straight to RabbitMQ. What RabbitMQ delivers goes through the same `Broker` as in the
-embedded engine, which decides about credit, tries, time-outs and dead letters. It has a `Queue` for
-each queue that exists, by which it knows settings and routes, and one for each `QueueReader`, with
-what RabbitMQ has delivered.
+embedded engine, which decides about credit, attempts, timeouts and dead letters. It has a `Queue`
+for each queue that exists, by which it knows settings and routes, and one for each `QueueReader`,
+with what RabbitMQ has delivered.
 
 This module builds the parts, and passes each request to the one that handles it: `topology` for
 declarations, `ingress` for publishes, `reader_manager` and `deliveries` for what RabbitMQ delivers,
@@ -39,7 +39,7 @@ from ciphermq.cluster.engine.deliveries.intake import DeliveryIntake
 from ciphermq.cluster.engine.deliveries.returns import Returns
 from ciphermq.cluster.engine.deliveries.settlements import Settlements
 from ciphermq.cluster.engine.fence import DeletionFence
-from ciphermq.cluster.engine.ingress import ClientPublishes
+from ciphermq.cluster.engine.ingress import ClientIngress
 from ciphermq.cluster.engine.notices import (
     CHANGES,
     EVERYTHING,
@@ -58,8 +58,8 @@ from ciphermq.cluster.engine.topology import READER, ClusterTopology
 from ciphermq.cluster.engine.updated_limits import UpdatedLimits
 from ciphermq.cluster.engine.v1_support import EngineAccess, v1_support
 from ciphermq.cluster.move.incoming import IncomingQueues
-from ciphermq.cluster.payloads.delivery import AnnouncedPayloads
-from ciphermq.cluster.payloads.uploads import PayloadPublishes
+from ciphermq.cluster.payloads.delivery import PayloadDelivery
+from ciphermq.cluster.payloads.uploads import PayloadUploads
 from ciphermq.errors import (
     ClusterError,
     NotFound,
@@ -131,14 +131,14 @@ class RabbitEngine:
         self.shared_payloads = topology.payloads
         self._store = DeliveredBatches(self.clock.time_of_day)
         bounds = limits or BrokerLimits()
-        self._most_queues = bounds.max_queues
+        self._max_queues = bounds.max_queues
         # The broker has queues of readers, too, which don't count.
         self._broker = Broker(self._store, msgspec.structs.replace(bounds, max_queues=2**62))
         self._readers = QueueReaders()
         self._tasks = EngineTasks()
         self._on_group_change: list[Callable[[str], None]] = []
         self.arrivals = Arrivals()
-        """What is to come from another engine."""
+        """The messages that a move has yet to bring from another engine."""
         self.backlog = Backlog(self.clock.time_of_day)
         """What waits in RabbitMQ, for monitoring."""
 
@@ -192,7 +192,7 @@ class RabbitEngine:
             raise ClusterError(str(error)) from error
 
     async def _check_moved_back(self) -> None:
-        """Keep out a server that was left over from a move back, and that a reboot has started."""
+        """Refuse to start after another server has moved the queues back to its journal."""
         if not await self._shared.has_moved_back():
             return
         if not self._may_return:
@@ -205,13 +205,13 @@ class RabbitEngine:
         await self._shared.set_moved_back(moved=False)
 
     async def stop(self) -> None:
-        """Confirm what was accepted, and return to RabbitMQ what is not settled."""
+        """Confirm what was accepted, and requeue what is not settled."""
         if not self._tasks.running:
             return
         self._tasks.running = False
         self._dispatch.stop()
         self._returns.publish_waiting()
-        await asyncio.gather(self._publishes.stop(), self._tasks.finish())
+        await asyncio.gather(self._ingress.stop(), self._tasks.finish())
         try:
             async with asyncio.timeout(_STOP_TIMEOUT):
                 await self._manager.stop()
@@ -227,12 +227,12 @@ class RabbitEngine:
         await self._pool.close()
         await self._reading.close()
 
-    def recognise(self, key: bytes, published: Iterable[DedupRecord]) -> None:
-        """Recognise repeats of what was published at another engine, with its fingerprints' key.
+    def deduplicate_with(self, key: bytes, published: Iterable[DedupRecord]) -> None:
+        """Deduplicate what was published at another engine, whose fingerprints have this key.
 
         Call this before anything is published here.
         """
-        self._publishes.recognise(key)
+        self._ingress.deduplicate_with(key)
         self.incoming.remember(published)
 
     # --- building the parts -------------------------------------------------------------------
@@ -250,7 +250,7 @@ class RabbitEngine:
             self._shared,
             self._declarations,
             self._notices,
-            max_queues=self._most_queues,
+            max_queues=self._max_queues,
             on_delete=self._on_delete,
             on_update=lambda: self._dispatch.wake(),  # noqa: PLW0108  (it is made later)
         )
@@ -277,7 +277,7 @@ class RabbitEngine:
         self._dispatch = Dispatch(self._broker, self._store, self._store, loop, self.clock)
         self._silent = SilentNodes(self._readers, self._pool)
         self._delayed = DelayedBatches(self._publisher, self._repair, self.clock)
-        self._payloads = AnnouncedPayloads(
+        self._payloads = PayloadDelivery(
             self._shared.payloads,
             self._broker,
             self._store,
@@ -294,7 +294,7 @@ class RabbitEngine:
             self._delayed,
             self._clock,
             self._tasks,
-            is_repeat=self._payloads.is_repeat,
+            is_duplicate=self._payloads.is_duplicate,
             wake=self._dispatch.wake,
         )
         self._returns = Returns(
@@ -333,7 +333,7 @@ class RabbitEngine:
         )
 
     def _build_publishing(self) -> None:
-        self._publishes = ClientPublishes(
+        self._ingress = ClientIngress(
             self._broker,
             self._topology,
             self._repair,
@@ -352,17 +352,17 @@ class RabbitEngine:
             publisher=self._publisher,
             readers=self._readers,
             clock=self.clock,
-            publish=self._publishes.publish,
+            publish=self._ingress.publish,
             wake=self._dispatch.wake,
             is_shared=self._manager.is_shared,
-            requeue_sealed=partial(self._returns.return_ready, sealed=True),
+            requeue_sealed=partial(self._returns.requeue_ready, sealed=True),
         )
         self._v1 = v1_support(access)
-        self._publishing = PayloadPublishes(
+        self._uploads = PayloadUploads(
             self._shared,
             self._broker,
             self._topology,
-            self._publishes,
+            self._ingress,
             self._v1,
             self._publisher,
             self.clock,
@@ -387,7 +387,7 @@ class RabbitEngine:
             self._publisher,
             self._broker.state.queues,
             self.clock.time_of_day,
-            on_back=self._payloads.brought_back,
+            on_redrive=self._payloads.redriven,
         )
         self._admin = QueueAdministration(
             broker=self._broker,
@@ -427,7 +427,7 @@ class RabbitEngine:
         """Create a queue for all servers, or check that the existing one is the same."""
         self._tasks.require_running()
         if parse_queue(spec.name) is not None:
-            return await self._publishing.declare(spec)
+            return await self._uploads.declare(spec)
         return self._info(await self._topology.declare_queue(spec))
 
     async def update_queue(self, name: str, changes: Mapping[str, Any]) -> None:
@@ -455,7 +455,7 @@ class RabbitEngine:
     ) -> int:
         """Delete a queue for all servers; return how many messages were lost with it."""
         if parse_queue(name) is not None:
-            return await self._publishing.delete(name)
+            return await self._uploads.delete(name)
         return await self._admin.delete_queue(name, if_empty=if_empty, if_unused=if_unused)
 
     async def delete_exchange(self, name: str, *, if_unused: bool = False) -> None:
@@ -473,10 +473,10 @@ class RabbitEngine:
         self._tasks.require_running()
         await self._topology.unbind(binding)
 
-    # --- figures ------------------------------------------------------------------------------
+    # --- metrics ------------------------------------------------------------------------------
 
     def _info(self, queue: Queue) -> QueueInfo:
-        """Return a queue's figures: exact for this server, a moment old for RabbitMQ."""
+        """Return a queue's counts: exact for this server, a moment old for RabbitMQ."""
         name = queue.spec.name
         here = [reader.queue.info for reader in self._readers.of(name)]
         waiting, consumers = self._declarations.recent_counts(name)
@@ -508,9 +508,9 @@ class RabbitEngine:
         ]
 
     async def payloads(self, prefix: str) -> list[QueueInfo]:
-        """Return the queues with pieces of payloads whose names begin so."""
+        """Return the queues with chunks of payloads whose names begin so."""
         # No name has such characters, and PostgreSQL fails on a NUL.
-        return await self._publishing.begun(prefix) if prefix.isprintable() else []
+        return await self._uploads.begun(prefix) if prefix.isprintable() else []
 
     def exchange(self, name: str) -> ExchangeSpec | None:
         """Return the declared exchange of that name, or None."""
@@ -529,12 +529,13 @@ class RabbitEngine:
     def publish(self, publish: PublishRequest) -> Awaitable[Published]:
         """Publish a batch to RabbitMQ; the result comes with its confirm.
 
-        A repeat is recognised if this server has had the first one confirmed, or is about to.
+        A duplicate is dropped if RabbitMQ has confirmed the original to this server, or is about
+        to.
         """
-        return self._publishing.publish(publish)
+        return self._uploads.publish(publish)
 
     def _on_published(self, header: Header) -> None:
-        self._dispatch.wake()  # it sets the timer by which a repeat is forgotten
+        self._dispatch.wake()  # it sets the timer after which the batch is no longer deduplicated
         self._store.emit("published", header.batch_id, header.count)
 
     # --- delivering ---------------------------------------------------------------------------
@@ -623,9 +624,9 @@ class RabbitEngine:
         await self._topology.targets(header)
         self._broker.check_route(header, size)
 
-    async def read(self, owner: object, tag: int, piece: int) -> Sealed:
-        """Return a piece of the payload that an unacked message announces."""
-        return await self._payloads.read(owner, tag, piece)
+    async def read(self, owner: object, tag: int, chunk: int) -> Sealed:
+        """Return a chunk of the payload of an unacked manifest."""
+        return await self._payloads.read(owner, tag, chunk)
 
     async def requeue(self, batch_id: bytes, *, client: str) -> bool:
         """Deliver an unacked 1.x message again, or ask the servers that may have it."""
@@ -634,7 +635,7 @@ class RabbitEngine:
     # --- settling -----------------------------------------------------------------------------
 
     def ack(self, owner: object, tag: int, bits: Bitmap | None) -> Awaitable[None]:
-        """Acknowledge messages. A crash before the whole batch is settled may repeat them."""
+        """Acknowledge messages. A crash before the whole batch is settled may duplicate them."""
         return self._settlements.ack(owner, tag, bits)
 
     def nack(
@@ -693,7 +694,7 @@ class RabbitEngine:
         self._publisher.on_low_water(callback)
 
     def on_failure(self, callback: Callable[[Exception], None]) -> None:
-        """Do nothing: a lost cluster is waited for."""
+        """Do nothing: the engine waits for a lost cluster, and never fails."""
 
     def on_event(self, callback: Event, *, published: bool = True) -> None:
         """Call `callback` for each event of a batch, see `Engine.on_event`."""
@@ -718,7 +719,7 @@ class RabbitEngine:
 
     @property
     def sync_times(self) -> Histogram | None:
-        """None: RabbitMQ syncs."""
+        """None, since RabbitMQ does the syncing."""
         return None
 
     def unavailable(self) -> str | None:
@@ -733,7 +734,7 @@ class RabbitEngine:
 
     def stats(self) -> dict[str, int | float | str]:
         """Return totals since the start, and present counts."""
-        counters = self._publishes.counters
+        counters = self._ingress.counters
         return {
             "kind": "rabbitmq",
             "published_batches": counters["published_batches"],
@@ -745,7 +746,7 @@ class RabbitEngine:
             "acked_messages": self._store.acked,
             "dead_messages": self._store.dead,
             "payloads_in_memory_bytes": self._store.size,
-            "unconfirmed": len(self._publishes),
+            "unconfirmed": len(self._ingress),
             "queues_recreated": self._repair.queues_recreated,
             "repairs_refused": self._repair.refused,
             "notices_refused": int(self._notices.refused),

@@ -1,8 +1,8 @@
-"""Keeps senders away from a queue that is being deleted because it is empty.
+"""Refuses batches for a queue that is being deleted because it is empty.
 
-RabbitMQ confirms a message that is on its way to a queue when the queue is deleted, and stores it
+RabbitMQ confirms a message that is in flight to a queue when the queue is deleted, and stores it
 nowhere. So the deleting server first tells all servers. Until it has finished, they refuse batches
-for that queue, and hold back the confirms of those under way. The outcome then tells whether such a
+for that queue, and hold back the confirms of those in flight. The outcome then tells whether such a
 confirm is true.
 """
 
@@ -22,12 +22,12 @@ from ciphermq.errors import Unavailable
 _BEGINS: Final = "deletion begins "
 _ENDS: Final = "deletion ends "
 """The outcome and the queue's name follow."""
-_LONGEST: Final = 60.0
+_FENCE_TIMEOUT: Final = 60.0
 """Seconds after which a queue is open again, if the deleting server has crashed. That is more than
 the timeouts of a deletion's notice and probe together."""
 _NOTICE_TIMEOUT: Final = 5.0
 """RabbitMQ takes no notice during an alarm. It takes no batch then, either."""
-_REMEMBERED: Final = 600.0
+_OUTCOME_TTL: Final = 600.0
 """Seconds for which an outcome is kept: longer than a publish waits for its confirm."""
 
 
@@ -61,7 +61,7 @@ class DeletionFence:
 
     @asynccontextmanager
     async def around(self, name: str) -> AsyncIterator[FencedDeletion]:
-        """Keep all servers' senders away from a queue. The caller keeps the outcome up to date."""
+        """Have all servers refuse batches for a queue. The caller keeps the outcome up to date."""
         deletion = self._begin(name)
         try:
             await self._notices.send_and_wait(_BEGINS + name, _NOTICE_TIMEOUT)
@@ -81,7 +81,7 @@ class DeletionFence:
 
     def _begin(self, name: str) -> FencedDeletion:
         deletion = self._running.setdefault(name, FencedDeletion(0.0))
-        deletion.deadline = time.monotonic() + _LONGEST
+        deletion.deadline = time.monotonic() + _FENCE_TIMEOUT
         return deletion
 
     def _end(self, name: str, outcome: DeletionOutcome) -> None:
@@ -92,7 +92,7 @@ class DeletionFence:
             now, ended = time.monotonic(), self._ended
             ended.pop(name, None)
             ended[name] = now, outcome
-            while ended[oldest := next(iter(ended))][0] < now - _REMEMBERED:
+            while ended[oldest := next(iter(ended))][0] < now - _OUTCOME_TTL:
                 del ended[oldest]
 
     def _under_way(self, name: str) -> FencedDeletion | None:

@@ -1,4 +1,4 @@
-"""Publishes what clients send, and recognises repeats."""
+"""Publishes what clients send, and drops duplicates."""
 
 from __future__ import annotations
 
@@ -38,15 +38,15 @@ from ciphermq.server.engine.clock import BrokerClock
 from ciphermq.server.engine.fingerprints import Fingerprints, new_key
 from ciphermq.server.engine.interface import Published, PublishRequest
 
-_MOST_ROUTES: Final = 10_000
-_FOR_NOW: Final = (QueueFull, Unavailable)
+_MAX_ROUTES: Final = 10_000
+_RETRYABLE: Final = (QueueFull, Unavailable)
 """Refusals after which a client sends the batch again."""
 
 _Key = tuple[str, bytes]
 """A client and the id of its batch."""
 
 
-class ClientPublishes:
+class ClientIngress:
     """The batches that clients send to this server."""
 
     def __init__(
@@ -75,24 +75,24 @@ class ClientPublishes:
         self._on_published = on_published
         self._fingerprint = Fingerprints(new_key()).of
         self._running: dict[_Key, tuple[bytes, asyncio.Task[Published]]] = {}
-        """In the order in which they came."""
+        """The publishes in flight, in the order of their arrival."""
         self._refused: dict[_Key, dict[str, str]] = {}
-        """For those behind a refused batch, or refused themselves: its queues, and the reason."""
+        """The queues that have refused a batch or an earlier one of its client, and why."""
         self._sends = 0
         self._last_confirmed: dict[tuple[str, ...], tuple[int, str]] = {}
-        """For the routes in `_last`: the number of the latest confirmed send, and its batch."""
+        """The number and the batch of the latest confirmed send on each route in `_last`."""
         self._last: dict[tuple[str, ...], str] = {}
         """The id of the last batch from each client to the same queues."""
-        self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
-        """For the clients that have a batch whose queues are being looked up."""
+        self._lookup_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        """A lock for each client that has a batch whose queues are being looked up."""
         self._stopping = False
         self.counters: Counter[str] = Counter()
 
     def __len__(self) -> int:
         return len(self._running)
 
-    def recognise(self, key: bytes) -> None:
-        """Recognise repeats by another engine's key for fingerprints."""
+    def deduplicate_with(self, key: bytes) -> None:
+        """Make fingerprints with another engine's key, so that its batches are deduplicated."""
         self._fingerprint = Fingerprints(key).of
 
     async def stop(self) -> None:
@@ -113,7 +113,7 @@ class ClientPublishes:
         key = (publish.client, publish.header.batch_id)
         before = self._running.get(key)
         if before is not None:
-            return loop.create_task(self._repeat(publish, mark, *before))
+            return loop.create_task(self._duplicate(publish, mark, *before))
         task = loop.create_task(self._publish(publish, mark, to))
         self._running[key] = mark, task
         size = len(publish.sealed)
@@ -121,16 +121,16 @@ class ClientPublishes:
 
         def done(_: object) -> None:
             queues = self._refused.get(key)
-            if queues and not task.cancelled() and isinstance(task.exception(), _FOR_NOW):
+            if queues and not task.cancelled() and isinstance(task.exception(), _RETRYABLE):
                 self._refuse_behind(key, queues)  # more may have come before its session hears it
             self._refused.pop(key, None)
             del self._running[key]
-            self._publisher.relieve(size)
+            self._publisher.release(size)
 
         task.add_done_callback(done)
         return task
 
-    async def _repeat(
+    async def _duplicate(
         self, publish: PublishRequest, mark: bytes, first: bytes, task: asyncio.Task[Published]
     ) -> Published:
         _check_same(publish, mark == first)
@@ -173,7 +173,7 @@ class ClientPublishes:
     async def _repair_route(
         self, publish: PublishRequest, names: list[str], error: Refused
     ) -> NoReturn:
-        """Repair what RabbitMQ lacks of a batch's way, and have the client send it again."""
+        """Repair what RabbitMQ lacks of a batch's route, and have the client send it again."""
         header = publish.header
         self._refuse_behind((publish.client, header.batch_id), dict.fromkeys(names, str(error)))
         await self._repair.route(header.exchange, names)
@@ -193,7 +193,7 @@ class ClientPublishes:
         route, batch = (client, *names), header.batch_id.hex()
         after = self._last.pop(route, "")
         self._last[route] = batch
-        if len(self._last) > _MOST_ROUTES:
+        if len(self._last) > _MAX_ROUTES:
             del self._last[oldest := next(iter(self._last))]
             self._last_confirmed.pop(oldest, None)
         number = self._sends = self._sends + 1
@@ -219,14 +219,14 @@ class ClientPublishes:
                 key=names[0] if exactly else header.routing_key,
                 sender=client,
                 limited=any(name not in queues or has_limit(queues[name].spec) for name in names),
-                check=partial(self._check_turn, key, [*names, _route_of(header)]),
+                check=partial(self._check_order, key, [*names, _route_of(header)]),
                 admit=partial(self._limits.admit, updated, len(publish.sealed))
                 if updated
                 else None,
             )
             await self._fence.check_confirm(names, began, needs_all=not header.exchange)
         except Refused as error:
-            if isinstance(error, _FOR_NOW):
+            if isinstance(error, _RETRYABLE):
                 self._refuse_behind(key, dict.fromkeys(names, str(error)))
             # The client sends it again, and perhaps earlier ones before it. Those must not name it,
             # but they must still wait for what was confirmed before.
@@ -243,7 +243,7 @@ class ClientPublishes:
             if each[0] == key[0]:
                 self._refused.setdefault(each, {}).update(queues)
 
-    def _check_turn(self, key: _Key, names: list[str]) -> None:
+    def _check_order(self, key: _Key, names: list[str]) -> None:
         self._fence.check(names)
         refused = self._refused.get(key, {})
         for name in refused.keys() & names:
@@ -251,8 +251,8 @@ class ClientPublishes:
 
     async def _targets(self, client: str, header: Header) -> tuple[Queue, ...]:
         """Return the queues that a batch goes to, those of other servers included."""
-        # In turns, or a later batch finds what this one has looked up and overtakes those between.
-        async with self._turns.setdefault(client, asyncio.Lock()):
+        # Without the lock, a later batch could use this look-up and overtake those in between.
+        async with self._lookup_locks.setdefault(client, asyncio.Lock()):
             with suppress(NotFound, Unroutable):
                 return self._broker.targets(header)
             try:

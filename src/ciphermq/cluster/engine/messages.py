@@ -34,8 +34,8 @@ _TO: Final = "ciphermq-to"
 """The queues to which a delayed batch goes when it is due."""
 _PERSISTENT: Final = 2
 _MAX_EXPIRATION_MS: Final = 315_360_000_000
-"""Ten years. For more, RabbitMQ closes the channel that all senders share. A batch that lives
-longer expires when a server reads it."""
+"""Ten years. With a longer one, RabbitMQ closes the channel that all senders share. A batch that
+lives longer expires when a server reads it."""
 _ROUTES: Final = frozenset({"CC", "BCC"})
 
 
@@ -53,9 +53,9 @@ class BatchState(msgspec.Struct, frozen=True, omit_defaults=True):
     placed_ms: int = 0
     """When it came into the queue; 0: when it was published."""
     tries: dict[int, bytes] = {}
-    """The messages by how often a delivery of them failed."""
+    """The messages by their number of failed delivery attempts."""
     losses: dict[int, bytes] = {}
-    """The messages by how often their consumers were lost."""
+    """The messages by their number of consumer crashes."""
     dead: DeadInfo | None = None
     due_ms: int = 0
     """When its messages may be delivered again; 0: at once."""
@@ -141,7 +141,7 @@ def _decoded(encoded: dict[int, bytes], count: int) -> Levels:
     return {times: bitmap.decode(bits, count) for times, bits in encoded.items()}
 
 
-def facts_of(state: BatchState, size: int) -> tuple[int, str, str, int, int, int]:
+def stored_fields(state: BatchState, size: int) -> tuple[int, str, str, int, int, int]:
     """Return what a `StoredBatch` consists of, after its seq."""
     return (
         int(state.id, 16),

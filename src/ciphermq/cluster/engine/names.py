@@ -65,7 +65,7 @@ def is_costly(exchange: ExchangeSpec | None, key: str) -> bool:
 
 
 def check_listed(queues: Sequence[str]) -> None:
-    """Raise `ResourceLimit` if a message's header has no room for the names of its queues."""
+    """Raise `ResourceLimit` if a message's header can't hold the names of its queues."""
     size = sum(map(len, queues)) + _LIST_OVERHEAD * len(queues)
     if size > _MAX_LISTED:
         raise ResourceLimit(

@@ -34,8 +34,8 @@ HEARTBEAT: Final = 5  # limit
 """Seconds, the fewest that RabbitMQ recommends. When a server and a node don't reach each other any
 more, the node notices after two to three times as many, and puts the server's messages back into
 their queues. The server notices a little later. So its next consumer gets them in order."""
-_SILENCE: Final = (HEARTBEAT + 1) * Connection.HEARTBEAT_GRACE_MULTIPLIER
-"""Seconds without a byte from a node after which it is given up."""
+_READ_TIMEOUT: Final = (HEARTBEAT + 1) * Connection.HEARTBEAT_GRACE_MULTIPLIER
+"""Seconds without a byte from a node after which its connection counts as lost."""
 _ABORT_DELAY: Final = 0.05
 _HEAD: Final = struct.Struct(">BHI")
 """What a frame begins with: its type, its channel, and the size of what it carries. One more byte
@@ -67,7 +67,7 @@ class NodeSocket(asyncio.StreamReaderProtocol):
         self._begun = b""
         """The beginning of a frame of which more must come."""
         self._deliveries: dict[int, _PartialMessage] = {}
-        """By their channels."""
+        """The deliveries that have come in part, by channel."""
         self._left = 0
         """Bytes that are still to come of the present frame."""
         self._of: _PartialMessage | None = None
@@ -79,7 +79,7 @@ class NodeSocket(asyncio.StreamReaderProtocol):
         rest = memoryview(self._begun + data if self._begun else data)
         self._begun = b""
         while rest:
-            taken = self._go_on(rest) if self._left else self._begin(rest)
+            taken = self._continue_frame(rest) if self._left else self._begin(rest)
             if not taken:
                 self._begun = bytes(rest)
                 return
@@ -107,9 +107,9 @@ class NodeSocket(asyncio.StreamReaderProtocol):
                 self._deliveries[channel] = _PartialMessage(channel, _read(data[:whole]))
                 return whole
         self._of, self._left = None, whole
-        return self._go_on(data)
+        return self._continue_frame(data)
 
-    def _go_on(self, data: memoryview) -> int:
+    def _continue_frame(self, data: memoryview) -> int:
         """Take more of the present frame; return how many bytes."""
         part = data[: self._left]
         self._left -= len(part)
@@ -169,9 +169,9 @@ class _Opener(TransportFactory):
 
 
 class NodeConnection(Connection):
-    """A connection whose callers never wait for room in its buffer.
+    """A connection whose callers never wait for space in its buffer.
 
-    When aiormq loses a connection, those that wait for room would wait for ever. What is in the
+    When aiormq loses a connection, callers that wait for space would wait for ever. What is in the
     buffer is bounded by what clients may have unconfirmed and unacknowledged.
     """
 
@@ -201,7 +201,7 @@ class NodeConnection(Connection):
     @property
     def is_connection_was_stuck(self) -> bool:
         """Whether nothing has come for long. aiormq would not count deliveries."""
-        return self.loop.time() - self.heard > _SILENCE
+        return self.loop.time() - self.heard > _READ_TIMEOUT
 
     async def close(self, exc: Any = asyncio.CancelledError, timeout: Any = None) -> None:  # noqa: ASYNC109
         """Close it; whoever waits gets `exc`.

@@ -40,8 +40,8 @@ RESEND: Final = "resend "
 
 CHANGES: Final = "ciphermq.changes"
 """The exchange of all notices."""
-_PAUSE: Final = 0.5
-_CHECK: Final = 5.0
+_RETRY_DELAY: Final = 0.5
+_CHECK_INTERVAL: Final = 5.0
 """Seconds between two checks that RabbitMQ still has the exchange, the queue and their binding."""
 _WHAT: Final = "this server's queue for notices"
 
@@ -79,7 +79,7 @@ class ServerNotices:
             raise self._connection.lacks_permission(error) from error
         except ChannelPreconditionFailed as error:
             raise ClusterError(str(explain(_WHAT, error))) from error
-        self._task = asyncio.get_running_loop().create_task(self._keep(channel))
+        self._task = asyncio.get_running_loop().create_task(self._keep_listening(channel))
 
     async def _listen(self) -> Channel:
         channel = await self._connection.channel()
@@ -90,7 +90,7 @@ class ServerNotices:
         await channel.basic_consume(self._queue, self._receive, no_ack=True)
         return channel
 
-    async def _keep(self, channel: Channel) -> None:
+    async def _keep_listening(self, channel: Channel) -> None:
         while True:
             was_removed = await self._watch(channel)
             await close_channel(channel)
@@ -98,15 +98,15 @@ class ServerNotices:
             self._on_notice(EVERYTHING)
             if was_removed:
                 # A server that finds the new exchange binds its queue without noticing the gap.
-                self._start(self._send(EVERYTHING, after=2 * _CHECK))
+                self._start(self._send(EVERYTHING, after=2 * _CHECK_INTERVAL))
 
     async def _watch(self, channel: Channel) -> bool:
         """Wait until notices can't arrive; return whether RabbitMQ lacks something for them."""
         try:
-            while not (await asyncio.wait([channel.closing], timeout=_CHECK))[0]:
+            while not (await asyncio.wait([channel.closing], timeout=_CHECK_INTERVAL))[0]:
                 await channel.queue_bind(self._queue, CHANGES)
         except ChannelNotFoundEntity as error:
-            _log.error("the way for notices was gone from RabbitMQ", reason=str(error))
+            _log.error("the route for notices was gone from RabbitMQ", reason=str(error))
             return True
         except FAILURES:
             pass
@@ -127,7 +127,7 @@ class ServerNotices:
                     _log.info("this server gets notices again")
                 self.refused = False
                 return channel
-            await asyncio.sleep(_PAUSE)
+            await asyncio.sleep(_RETRY_DELAY)
 
     async def _receive(self, message: DeliveredMessage) -> None:
         self._on_notice(message.body.decode(errors="replace"))

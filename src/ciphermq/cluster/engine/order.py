@@ -9,7 +9,7 @@ publishes to a queue in that order. So these rules are enough:
 * a message to a queue with a limit goes alone, too. That may be full for it, and not for the next.
 
 `ArrivalOrder`: when a node is back after a crash, RabbitMQ takes the consumers that it had there
-for alive, until it finds out that they are gone. For that moment it assigns batches to them, and
+for alive, until it finds out that they are gone. Until then it assigns batches to them, and
 later ones to the present consumer. So a reader that has lost its node uses this: a batch names the
 one that its sender has sent before, and waits for that.
 """
@@ -26,7 +26,7 @@ from aiormq import Channel
 
 T = TypeVar("T")
 
-_MOST_KNOWN: Final = 10_000
+_MAX_KNOWN: Final = 10_000
 _NOTHING: Final[Mapping[str, str]] = {}
 
 
@@ -52,7 +52,7 @@ class SendingOrder:
         self._unconfirmed[self._last], self._unsent[self._last] = alone, None
         return self._last
 
-    async def turn(self, number: int, channel: Channel) -> bool:
+    async def wait_until_next(self, number: int, channel: Channel) -> bool:
         """Return True when this message is the next one on the channel.
 
         It then counts as sent: the caller sends it without waiting for anything else before. False:
@@ -117,10 +117,10 @@ class ArrivalOrder(Generic[T]):
     def __init__(self, before: Mapping[str, str] = _NOTHING) -> None:
         """`before`: the last batches that clients have had already, by id, and who sent each."""
         self.known = dict(before)
-        """What has gone on."""
+        """The sender of each batch that was passed on, by its id."""
         self._senders = set(before.values())
         self._held: dict[str, list[_Held[T]]] = {}
-        """By the id of the one that they wait for."""
+        """The batches that are held back, by the id of the one that they wait for."""
         self._older_came: dict[str, float] = {}
         """When a batch of each sender has last come that is older than one that waits."""
         self.watched = False
@@ -138,9 +138,9 @@ class ArrivalOrder(Generic[T]):
 
     @property
     def since(self) -> float:
-        """Since when a batch has waited in vain.
+        """Since when a batch has waited without progress.
 
-        It doesn't while older ones of its sender come: RabbitMQ may have put hundreds behind it.
+        An older batch of its sender counts as progress: RabbitMQ may have put hundreds behind it.
         """
         return min(max(each.since, self._older_came.get(each.sender, 0)) for each in self._all())
 
@@ -160,7 +160,7 @@ class ArrivalOrder(Generic[T]):
         self._senders.add(sender)
         ready = [this, *self._take_behind(batch_id)]
         self.known.update((each.batch_id, sender) for each in ready)
-        while len(self.known) > _MOST_KNOWN:
+        while len(self.known) > _MAX_KNOWN:
             del self.known[next(iter(self.known))]
         return [each.batch for each in ready]
 
@@ -172,8 +172,8 @@ class ArrivalOrder(Generic[T]):
             left += self._held.pop(found[-1].batch_id, [])
         return found
 
-    def give_up(self) -> list[T]:
-        """Return all that wait: as they came, but none before one that it waits for."""
+    def flush(self) -> list[T]:
+        """Return all that wait: in the order of arrival, but none before one that it waits for."""
         here = set(self.held())
         firsts = sorted(self._held, key=here.__contains__)  # first what waits for one not here
         return [each.batch for first in firsts for each in self._take_behind(first)]

@@ -11,7 +11,7 @@ from ciphermq.transport.address import HostPort
 MAX_CHANNELS: Final = 1000
 """Channels of readers on one connection. Those that are just closing count for RabbitMQ, too."""
 
-_AVOIDED: Final = 600.0
+_COOL_DOWN: Final = 600.0
 """Seconds for which readers avoid a node that did not deliver."""
 
 
@@ -32,16 +32,16 @@ class ConnectionPool:
         return len(self._users)
 
     def take(self) -> ClusterConnection:
-        """Return a connection that has room for one more channel."""
+        """Return a connection that can take one more channel."""
         now = asyncio.get_running_loop().time()
         allowed = [max(1, each.channel_max // 2) for each in self._users if each.channel_max]
         most = min([MAX_CHANNELS, *allowed])
-        room = (
+        usable = (
             each
             for each, users in self._users.items()
             if users < most and self._avoided.get(each.node, 0) <= now
         )
-        connection = next(room, None) or ClusterConnection(
+        connection = next(usable, None) or ClusterConnection(
             self._options, self._purpose, avoided=self._avoided
         )
         self._users[connection] = self._users.get(connection, 0) + 1
@@ -49,9 +49,9 @@ class ConnectionPool:
 
     def avoid(self, node: HostPort) -> None:
         """Take connections to other nodes for a while."""
-        self._avoided[node] = asyncio.get_running_loop().time() + _AVOIDED
+        self._avoided[node] = asyncio.get_running_loop().time() + _COOL_DOWN
 
-    def give_back(self, connection: ClusterConnection) -> None:
+    def release(self, connection: ClusterConnection) -> None:
         """Note that a channel is not needed any more."""
         self._users[connection] -= 1
 

@@ -24,7 +24,7 @@ from ciphermq.errors import Unavailable
 
 _TIMEOUT: Final = 20.0
 """Seconds that a queue has to answer, which is enough for an election."""
-_PAUSE: Final = 0.05
+_POLL_INTERVAL: Final = 0.05
 _PREFETCH: Final = 2000
 """Batches that can arrive in the milliseconds for which a probe consumes an empty queue."""
 
@@ -39,7 +39,8 @@ class ExactCounts(NamedTuple):
 
 
 class QueueProbe:
-    """One look at a queue. What it receives returns to the queue when the channel is closed."""
+    """One inspection of a queue. What it receives returns to the queue when the channel is
+    closed."""
 
     def __init__(self, channel: Channel, name: str) -> None:
         self._channel = channel
@@ -61,7 +62,7 @@ class QueueProbe:
                     own = int(self._consumer is not None or bool(self.received))
                     if consumers or (ready and not own):
                         return ExactCounts(ready + len(self.received), consumers - own)
-                    await (asyncio.sleep(_PAUSE) if own else self._join())
+                    await (asyncio.sleep(_POLL_INTERVAL) if own else self._join())
         except TimeoutError:
             raise Unavailable(
                 f"queue {self._name!r} does not answer within {_TIMEOUT:g} s: most of its RabbitMQ "

@@ -21,26 +21,26 @@ from ciphermq.server.engine.interface import Sealed
 _TOO_LARGE: Final = re.compile(
     r"PRECONDITION_FAILED - message size \d+ is larger than (?:configured )?max size (\d+)"
 )
-_PAUSE: Final = 0.02
-_SILENCE: Final = 2.0
+_RETRY_DELAY: Final = 0.02
+_FAILOVER_TIMEOUT: Final = 2.0
 """Seconds without a confirm after which another node is tried. An election takes less."""
-_CALM: Final = 60.0
-"""Seconds after such a change until the next one may come as soon again."""
-_LOOK: Final = 0.25
-_ELECTION: Final = 3.0
+_FAILOVER_RESET: Final = 60.0
+"""Seconds after a failover at which the doubled timeout is reset."""
+_POLL_INTERVAL: Final = 0.25
+_ELECTION_TIMEOUT: Final = 3.0
 """Seconds for which RabbitMQ may refuse messages because a queue has no leader."""
-_ELECTION_PAUSE: Final = 0.1
-_ALARM_PAUSE: Final = 0.1
-_MOST_ACCEPTED: Final = 10_000
-_MOST_FAILURES: Final = 3
-"""How often a message may be on a channel that RabbitMQ closes for a fault of some message."""
+_ELECTION_RETRY_DELAY: Final = 0.1
+_ALARM_RETRY_DELAY: Final = 0.1
+_MAX_ACCEPTED: Final = 10_000
+_MAX_FAILURES: Final = 3
+"""Attempts of a message whose channel RabbitMQ keeps closing because of some message."""
 _NO_EXCHANGE: Final = "NOT_FOUND - no exchange '{}'"
 
 _log = get_logger("engine")
 
 
-class _Silence:
-    """Messages that go the same way, and since when none of them was answered."""
+class _Unconfirmed:
+    """The unconfirmed messages of one route, and when RabbitMQ last answered one."""
 
     __slots__ = ("messages", "since")
 
@@ -53,7 +53,7 @@ class ConfirmedPublisher:
     """Sends messages over one channel; each is done when RabbitMQ has confirmed it.
 
     A node that is cut off from most others takes messages, and never confirms them. So the
-    publisher changes to another node when one confirms nothing for a while.
+    publisher fails over to another node when one confirms nothing for a while.
     """
 
     def __init__(self, connection: ClusterConnection, timeout: float) -> None:
@@ -65,15 +65,14 @@ class ConfirmedPublisher:
         self._orders: dict[str, SendingOrder] = {}
         self._accepted: set[tuple[str, str]] = set()
         """Exchanges and keys by which the channel's messages have reached their queues."""
-        self._waiting: dict[tuple[str, str], _Silence] = {}
+        self._waiting: dict[tuple[str, str], _Unconfirmed] = {}
         """The exchanges and keys by which messages are not confirmed yet."""
-        self._moved = 0.0
-        """When the publisher last changed to another node because of its silence."""
-        self._patience = _SILENCE
+        self._failed_over_at = 0.0
+        self._failover_timeout = _FAILOVER_TIMEOUT
         self._watch: asyncio.TimerHandle | None = None
         self._largest: int | None = None
         """The largest message that RabbitMQ takes, once it has refused one."""
-        self._relief: list[tuple[int, Callable[[], None]]] = []
+        self._low_water_marks: list[tuple[int, Callable[[], None]]] = []
         self.pending_bytes = 0
         """Bytes of clients that are not confirmed yet."""
 
@@ -93,9 +92,9 @@ class ConfirmedPublisher:
 
         Tasks that are created one after the other publish in this order. With a `sender`, its
         messages keep their order also when a connection is lost and they are published again.
-        `limited`: whether any of its queues can be full; None: not known. `check` is called before
-        each attempt, and raises why there must be none; so is `admit`, for a message that is
-        `limited`, which no later one overtakes meanwhile.
+        `limited`: whether any of its queues can be full; None: not known. `check` and `admit` are
+        called before each attempt, and raise an error to prevent it. `admit` is only for a
+        `limited` message, which no later one overtakes meanwhile.
 
         Raises `Unroutable`, `NotFound` for an exchange that is gone, `QueueFull`, `ResourceLimit`
         for a message that is too large, and `Unavailable`. After the last, the message may be
@@ -104,7 +103,7 @@ class ConfirmedPublisher:
         order = self._orders.setdefault(sender, SendingOrder()) if sender else SendingOrder()
         number, confirmed_on = order.add(alone=bool(limited)), None
         loop, way = asyncio.get_running_loop(), (exchange, key)
-        silence = self._waiting.setdefault(way, _Silence(loop.time()))
+        silence = self._waiting.setdefault(way, _Unconfirmed(loop.time()))
         silence.messages += 1
         self._watch_node()
         try:
@@ -149,10 +148,10 @@ class ConfirmedPublisher:
             self._check_size(body)
             if self._connection.blocked():
                 # What is written now waits in a buffer, and is stored even after its time-out.
-                await asyncio.sleep(_ALARM_PAUSE)
+                await asyncio.sleep(_ALARM_RETRY_DELAY)
                 continue
             channel = await self._open()
-            if not await order.turn(number, channel):
+            if not await order.wait_until_next(number, channel):
                 continue
             if check is not None:
                 check()
@@ -168,28 +167,28 @@ class ConfirmedPublisher:
             except DeliveryError as error:
                 # It refuses the first message of a channel to a queue also when that has no leader.
                 now = asyncio.get_running_loop().time()
-                leaderless_until = leaderless_until or now + _ELECTION
+                leaderless_until = leaderless_until or now + _ELECTION_TIMEOUT
                 if limited is not False and (way in self._accepted or now > leaderless_until):
                     raise QueueFull(
                         f"RabbitMQ refused the batch: a queue for {key!r} is full"
                     ) from error
                 order.refused(number, channel)
-                await asyncio.sleep(_ELECTION_PAUSE)
+                await asyncio.sleep(_ELECTION_RETRY_DELAY)
             except FAILURES as error:
                 # The channel is closed, with all that waits on it. One of them may be the reason;
                 # the others are published again.
-                self._blame(str(error), exchange)
+                self._raise_if_cause(str(error), exchange)
                 failures += str(error).startswith("PRECONDITION_FAILED")
-                if failures >= _MOST_FAILURES:
+                if failures >= _MAX_FAILURES:
                     raise Unavailable(f"RabbitMQ refuses to publish: {error}") from error
-                await asyncio.sleep(_PAUSE)
+                await asyncio.sleep(_RETRY_DELAY)
             else:
                 self._confirmed(channel, exchange, key)
                 return channel
 
     def _confirmed(self, channel: Channel, exchange: str, key: str) -> None:
         if channel is self._channel:
-            if len(self._accepted) >= _MOST_ACCEPTED:
+            if len(self._accepted) >= _MAX_ACCEPTED:
                 self._accepted.clear()
             self._accepted.add((exchange, key))
 
@@ -207,25 +206,25 @@ class ConfirmedPublisher:
 
     def _watch_node(self) -> None:
         if self._watch is None and self._waiting:
-            self._watch = asyncio.get_running_loop().call_later(_LOOK, self._look)
+            self._watch = asyncio.get_running_loop().call_later(_POLL_INTERVAL, self._check_node)
 
-    def _look(self) -> None:
-        """Leave a node that confirms nothing of what goes some way."""
+    def _check_node(self) -> None:
+        """Fail over if the node confirms nothing on some route."""
         self._watch = None
         now = asyncio.get_running_loop().time()
-        if now - self._moved > _CALM:
-            self._patience = _SILENCE
+        if now - self._failed_over_at > _FAILOVER_RESET:
+            self._failover_timeout = _FAILOVER_TIMEOUT
         if self._connection.blocked():  # no node takes any batch then
-            self._moved = now
+            self._failed_over_at = now
         since = min((silence.since for silence in self._waiting.values()), default=now)
-        if now - max(since, self._moved) > self._patience:
+        if now - max(since, self._failed_over_at) > self._failover_timeout:
             _log.warning("RabbitMQ does not confirm a batch: trying another node")
             # Perhaps it is not the node's fault: the next one gets more time.
-            self._moved, self._patience = now, 2 * self._patience
+            self._failed_over_at, self._failover_timeout = now, 2 * self._failover_timeout
             self._connection.leave()
         self._watch_node()
 
-    def _blame(self, reason: str, exchange: str) -> None:
+    def _raise_if_cause(self, reason: str, exchange: str) -> None:
         """Raise the error if this message is why RabbitMQ closed the channel."""
         # Only the beginning is RabbitMQ's own: the rest has names that clients have chosen.
         if found := _TOO_LARGE.match(reason):
@@ -259,15 +258,15 @@ class ConfirmedPublisher:
     def on_low_water(self, callback: Callable[[], None]) -> None:
         """Call `callback` once, soon after `pending_bytes` has halved."""
         if self.pending_bytes:
-            self._relief.append((self.pending_bytes // 2, callback))
+            self._low_water_marks.append((self.pending_bytes // 2, callback))
         else:
             asyncio.get_running_loop().call_soon(callback)
 
-    def relieve(self, size: int) -> None:
+    def release(self, size: int) -> None:
         """Note that so many bytes are not pending any more."""
         self.pending_bytes -= size
         pending = self.pending_bytes
-        ready = [callback for bound, callback in self._relief if pending <= bound]
-        self._relief = [each for each in self._relief if pending > each[0]]
+        ready = [callback for bound, callback in self._low_water_marks if pending <= bound]
+        self._low_water_marks = [each for each in self._low_water_marks if pending > each[0]]
         for callback in ready:
             callback()

@@ -6,8 +6,8 @@ waits too long (30 minutes, by default). Then only that client's messages are de
 
 What the channel delivers goes into a `Queue` of the broker's, by which consumers of the client
 share it. RabbitMQ gives no more than the consumers could take, so that other clients and other
-servers get their part. A reader without consumers gives back what it has after `_LINGER`, since the
-client may be about to come back, or to fetch again.
+servers get their part. A reader without consumers requeues its batches only after `_LINGER`, since
+the client may be about to reconnect, or to fetch again.
 """
 
 from __future__ import annotations
@@ -31,29 +31,29 @@ from ciphermq.cluster.engine.order import ArrivalOrder
 from ciphermq.errors import NotFound, Refused, Unavailable
 from ciphermq.server.broker.queues import Queue, QueueEntry
 
-_MOST_PREFETCHED: Final = 256
-_PREFETCHED_BYTES: Final = 32 * MIB
-"""The most batches, and about the most bytes, that a client gets before it settles any."""
-_LEAST_PREFETCHED: Final = 4
+_MAX_PREFETCH: Final = 256
+_MAX_PREFETCH_BYTES: Final = 32 * MIB
+"""A client's prefetch is limited in batches, and approximately in bytes."""
+_MIN_PREFETCH: Final = 4
 _LINGER: Final = 1.0
-_PAUSE: Final = 0.5
+_RETRY_DELAY: Final = 0.5
 _CLOSE_TIMEOUT: Final = 5.0
-_RETURNED: Final = 16
-"""How many messages are returned at the same time. Of more than 32, RabbitMQ loses the order."""
-_SILENCE: Final = 20.0
-"""Seconds without a delivery after which a reader checks that its node delivers,"""
-_LONG_SILENCE: Final = 640.0
-"""and the most until it checks again. Each check without a result doubles the time."""
-_SURE: Final = 2.0
-"""Seconds that the node has to deliver what waits, before it is given up."""
-_RETURN_LOOK: Final = 0.05
-_RETURN_LOOKS: Final = 20
-"""How often to look whether RabbitMQ has put the messages of the last channel back."""
-_WARY: Final = 60.0
-"""Seconds after a loss in which a new consumer of the queue may be one of the lost channel."""
-_LOOK: Final = 0.005
-_LOOKS: Final = 20
-"""How often to look whether they are back: another consumer may have them at once."""
+_REQUEUE_GROUP: Final = 16
+"""How many messages are requeued at once. RabbitMQ loses the order of more than 32."""
+_IDLE_TIMEOUT: Final = 20.0
+"""Seconds without a delivery after which a reader checks that its node delivers."""
+_MAX_IDLE_TIMEOUT: Final = 640.0
+"""Each check that finds nothing doubles the idle timeout, up to this."""
+_DELIVERY_TIMEOUT: Final = 2.0
+"""Seconds that a node has to deliver waiting batches before the reader fails over."""
+_CHANNEL_POLL_INTERVAL: Final = 0.05
+_CHANNEL_POLLS: Final = 20
+"""How many times to check that RabbitMQ has requeued the messages of the last channel."""
+_RECOVERY_PERIOD: Final = 60.0
+"""Seconds after a channel is lost in which RabbitMQ may still count its consumers."""
+_REQUEUE_POLL_INTERVAL: Final = 0.005
+_REQUEUE_POLLS: Final = 20
+"""How many times to check that requeued messages are back. Another consumer may take them."""
 _UNKNOWN: Final = "", ""
 _TIMED_OUT: Final = re.compile(
     r"PRECONDITION_FAILED - delivery acknowledgement on channel \d+ timed"
@@ -89,7 +89,7 @@ class QueueReader:
         on_lost: Callable[[QueueReader], set[str]],
         on_forgotten: Callable[[QueueReader, list[DeliveredMessage]], None],
         on_gone: Callable[[str], None],
-        give_back: Callable[[QueueReader], Awaitable[bool]],
+        on_idle: Callable[[QueueReader], Awaitable[bool]],
         is_shared: Callable[[QueueReader], bool],
         prefetch: int = 0,
     ) -> None:
@@ -99,7 +99,7 @@ class QueueReader:
         the batches that no client had.
         `on_forgotten`: the channel is lost, and RabbitMQ may not deliver these messages again.
         `on_gone`: RabbitMQ has no queue of that name any more.
-        `give_back`: returns ready messages to RabbitMQ; whether nothing is left.
+        `on_idle`: requeues the undelivered messages; returns whether nothing is left.
         `is_shared`: whether other clients consume the queue, too.
         `prefetch`: how many batches are wanted even without consumers.
         """
@@ -111,11 +111,11 @@ class QueueReader:
         self._on_lost = on_lost
         self._on_forgotten = on_forgotten
         self._on_gone = on_gone
-        self._give_back = give_back
+        self._on_idle = on_idle
         self._is_shared = is_shared
         self._was_alone = False
         """Whether no other client consumed the queue when a channel was lost."""
-        self._wary_until = 0.0
+        self._recovering_until = 0.0
         self._channel: Channel | None = None
         self._busy = asyncio.Lock()
         self._consumers: list[str] = []
@@ -131,7 +131,7 @@ class QueueReader:
         """The id and the sender of each delivery's batch."""
         self._unsettled: dict[int, DeliveredMessage] = {}
         """What consumers have brought, until it is settled, or RabbitMQ has read its return."""
-        self._acked = AckedBatches(2 * _MOST_PREFETCHED)
+        self._acked = AckedBatches(2 * _MAX_PREFETCH)
         self._before: dict[str, str] = {}
         """The last batches that clients have had by a lost channel, and who sent each."""
         self._acks: set[int] = set()
@@ -143,9 +143,9 @@ class QueueReader:
         self._largest = 1
         """The size of the largest batch so far, rounded up to a power of two."""
         self._used = self._heard = 0.0
-        self._patience = _SILENCE
-        self._suspects = False
-        """Whether messages wait that should have come."""
+        self._idle_timeout = _IDLE_TIMEOUT
+        self._overdue = False
+        """Whether the queue has ready messages that the node should have delivered."""
         self._distrusts = False
         """Whether the node has held some of them back, so that nothing more is taken from it."""
         self.closed = False
@@ -158,11 +158,12 @@ class QueueReader:
         self.holds_unreadable = False
         """Whether it has got a message whose extension is not installed."""
         self.checking: asyncio.Event | None = None
-        """Is set when it is known whether the last deliveries are such; None: it is known."""
+        """Set once it is known whether the last deliveries must be parked; None if that is
+        known."""
 
     @property
     def consumers(self) -> int:
-        """By how many consumers RabbitMQ delivers without being asked."""
+        """How many consumers this reader has in RabbitMQ."""
         return len(self._consumers)
 
     def _start(self, work: Awaitable[Any]) -> None:
@@ -203,28 +204,28 @@ class QueueReader:
         return channel
 
     async def _wait_for_return(self, channel: Channel) -> None:
-        """Wait until RabbitMQ has put back what the reader's last channel had.
+        """Wait until RabbitMQ has requeued what the reader's last channel had.
 
         A consumer that begins earlier would get newer messages first. This does not wait for long:
         RabbitMQ counts other clients' consumers, too, and those of a node that is down.
         """
-        looks = 0
-        while self._has_consumed and looks < _RETURN_LOOKS:
+        polls = 0
+        while self._has_consumed and polls < _CHANNEL_POLLS:
             found = await channel.queue_declare(self.name, passive=True)
             if (found.consumer_count or 0) <= self._others:
                 self._has_consumed = False
             else:
-                looks += 1
-                await asyncio.sleep(_RETURN_LOOK)
+                polls += 1
+                await asyncio.sleep(_CHANNEL_POLL_INTERVAL)
         if self._has_consumed or self._was_lost:
             self._has_consumed = self._was_lost = False
             self.order = ArrivalOrder(self._before)
             if self._was_alone:
-                self._wary_until = asyncio.get_running_loop().time() + _WARY
+                self._recovering_until = asyncio.get_running_loop().time() + _RECOVERY_PERIOD
         self._others = 0
 
     def _cancelled(self, channel: Channel) -> None:
-        """Give up a channel whose consumer RabbitMQ has ended: the queue is deleted."""
+        """Drop a channel whose consumer RabbitMQ has ended: the queue is deleted."""
         if channel is self._channel:
             self._unsettled.clear()
             self._lost(channel)
@@ -235,7 +236,9 @@ class QueueReader:
             return
         # Its node may be back after minutes, and RabbitMQ then takes that consumer for alive.
         self._was_lost = self._has_consumed or self.order is not None
-        if self._consumers and not self.is_wary():  # otherwise the other one may be a former one
+        if (
+            self._consumers and not self.is_recovering()
+        ):  # otherwise the other one may be a former one
             self._was_alone = not self._is_shared(self)
         before = self._acked.senders() | dict(self._unacked.values())
         unread: set[str] = set()
@@ -249,7 +252,7 @@ class QueueReader:
             if message.consumer_tag not in self._consumers
         ]
         self._channel = self.order = None
-        self._suspects = self._distrusts = False  # the next channel gets these messages again
+        self._overdue = self._distrusts = False  # the next channel gets these messages again
         self._consumers, self._prefetch = [], 0
         self._unsettled.clear()
         self._unacked.clear()
@@ -265,18 +268,18 @@ class QueueReader:
             self.adjust()
 
     async def _failed(self, channel: Channel) -> None:
-        """Give up a channel on which a call has failed. aiormq tells why a moment later."""
-        await asyncio.wait([channel.closing], timeout=_PAUSE)
+        """Drop a channel on which a call has failed. aiormq reports why a moment later."""
+        await asyncio.wait([channel.closing], timeout=_RETRY_DELAY)
         self._lost(channel)
 
-    def is_wary(self) -> bool:
+    def is_recovering(self) -> bool:
         """Whether the reader has just lost a channel, before which it had the queue for itself."""
-        return asyncio.get_running_loop().time() < self._wary_until
+        return asyncio.get_running_loop().time() < self._recovering_until
 
     async def has_former_consumer(self) -> bool:
         """Whether RabbitMQ still seems to give batches to a consumer of a lost channel."""
         async with self._busy:
-            if self._channel is None or not self.is_wary():
+            if self._channel is None or not self.is_recovering():
                 return False
             found = await self._channel.queue_declare(self.name, passive=True)
             return (found.consumer_count or 0) > len(self._consumers)
@@ -302,13 +305,13 @@ class QueueReader:
                 if not logged:  # once: it can take hours
                     _log.warning("a queue can't be read now", queue=self.name, reason=str(error))
                 logged = self._adjusting = True
-                await asyncio.sleep(_PAUSE)
+                await asyncio.sleep(_RETRY_DELAY)
 
     def _wanted(self) -> int:
         """Return how many batches the consumers could have, if each had one message."""
         if self._stopped:
             return 0
-        consumers, most = self.queue.consumers, _MOST_PREFETCHED
+        consumers, most = self.queue.consumers, _MAX_PREFETCH
         # A client may grant credit before it acknowledges, as one with an Inbox does.
         credit = sum(max(each.most_credit, each.credit + len(each.held)) for each in consumers)
         waiting = len(self.queue.parked) + (0 if self.order is None else len(self.order))
@@ -318,9 +321,9 @@ class QueueReader:
             waiting += self.queue.messages - self.queue.foreign_messages
             credit, most = 1 << credit.bit_length(), 4 * V1_WINDOW
         if credit and waiting:
-            # What waits for another try must not keep the others away.
+            # Batches that wait for a retry must not use up the prefetch.
             credit += 1 << (waiting - 1).bit_length()
-        fit = max(_PREFETCHED_BYTES // self._largest, _LEAST_PREFETCHED)
+        fit = max(_MAX_PREFETCH_BYTES // self._largest, _MIN_PREFETCH)
         wanted = min(max(credit, self._least), fit, most)
         return wanted and wanted + self.parked
 
@@ -328,14 +331,14 @@ class QueueReader:
         """Whether RabbitMQ delivers enough, or nothing if nothing is wanted."""
         if not wanted:
             return not self._consumers
-        has_room = len(self._unacked) < self._prefetch
-        return bool(self._consumers) and (has_room or wanted <= self._prefetch)
+        has_capacity = len(self._unacked) < self._prefetch
+        return bool(self._consumers) and (has_capacity or wanted <= self._prefetch)
 
     async def _set_prefetch(self, wanted: int) -> None:
         """Let RabbitMQ deliver so many batches before any is acknowledged, or nothing more.
 
-        For more, there is a further consumer. None is cancelled for less: RabbitMQ would deliver
-        again what is on its way to it, behind newer batches.
+        A further consumer raises the prefetch. None is cancelled to lower it: RabbitMQ would
+        deliver again what is on its way to it, behind newer batches.
         """
         if self._is_right(wanted):
             return
@@ -354,12 +357,12 @@ class QueueReader:
         self._prefetch += more
 
     async def stop(self) -> None:
-        """Have RabbitMQ deliver nothing more, unless it is asked, until `go_on`."""
+        """Cancel RabbitMQ's consumers until `resume`."""
         self._stopped = True
         async with self._busy:
             await self._set_prefetch(0)
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         """Let RabbitMQ deliver again, if there are consumers."""
         self._stopped = False
         self.adjust()
@@ -376,11 +379,11 @@ class QueueReader:
         if message.channel is self._channel and message.delivery_tag is not None:
             # A replica that a full disk has damaged can deliver old batches under the numbers of
             # new ones. Their acks would remove the new ones from the queue.
-            self._distrusts |= self._suspects and bool(message.redelivered)
+            self._distrusts |= self._overdue and bool(message.redelivered)
             if self._distrusts:
                 return
-            self._heard, self._patience = asyncio.get_running_loop().time(), _SILENCE
-            self._suspects = False
+            self._heard, self._idle_timeout = asyncio.get_running_loop().time(), _IDLE_TIMEOUT
+            self._overdue = False
             self._unacked[message.delivery_tag] = _UNKNOWN
             if message.consumer_tag is not None:
                 self._unsettled[message.delivery_tag] = message
@@ -424,7 +427,7 @@ class QueueReader:
     def is_silent(self) -> bool:
         """Whether nothing has come for so long that the node may not deliver."""
         idle = asyncio.get_running_loop().time() - self._heard
-        return bool(self._consumers) and not self._unacked and idle > self._patience
+        return bool(self._consumers) and not self._unacked and idle > self._idle_timeout
 
     async def delivers(self) -> bool:
         """Return whether the node of a silent reader delivers; consume anew if it does.
@@ -443,26 +446,28 @@ class QueueReader:
             await close_channel(before)
             channel = await self._open()
             waits = await self._waiting(channel) > 0  # the queue's leader says so
-            if self._distrusts or (waits and self._suspects):
+            if self._distrusts or (waits and self._overdue):
                 self._channel = None
                 await close_channel(channel)
                 return False
             # They may have come just now.
-            self._suspects = waits
-            self._patience = _SURE if waits else min(2 * self._patience, _LONG_SILENCE)
+            self._overdue = waits
+            self._idle_timeout = (
+                _DELIVERY_TIMEOUT if waits else min(2 * self._idle_timeout, _MAX_IDLE_TIMEOUT)
+            )
             await self._set_prefetch(self._wanted())
             return True
 
     def read_by(self, connection: ClusterConnection) -> None:
         """Go on with another connection; the reader has no channel."""
-        self.connection, self._patience, self._suspects = connection, _SILENCE, False
+        self.connection, self._idle_timeout, self._overdue = connection, _IDLE_TIMEOUT, False
         self._distrusts = False
         self.adjust()
 
     # --- acknowledging ------------------------------------------------------------------------
 
-    # Each channel numbers its deliveries from 1. So what has waited for anything since a delivery
-    # must look at its channel, too: the same number may be another message by now.
+    # Each channel numbers its deliveries from 1. So code that has awaited anything since a delivery
+    # must check its channel, too: the same number may be another message by now.
 
     @property
     def channel(self) -> Channel | None:
@@ -470,7 +475,7 @@ class QueueReader:
         return self._channel
 
     def oldest(self) -> tuple[int, int] | None:
-        """Return what tells the oldest unacknowledged delivery from all others, if there is one."""
+        """Return a key of the oldest unacknowledged delivery that is unique across channels."""
         return (self._taken_before, next(iter(self._unacked))) if self._unacked else None
 
     def has(self, message: DeliveredMessage) -> bool:
@@ -514,13 +519,13 @@ class QueueReader:
             await self._failed(channel)
 
     async def requeue(self, tags: list[int], channel: Channel | None) -> None:
-        """Return deliveries of a channel to the queue, in this order, unless it is lost."""
+        """Requeue deliveries of a channel, in this order, unless it is lost."""
         if channel is None:
             return
         left = tags
         try:
             while left:
-                some, left = left[:_RETURNED], left[_RETURNED:]
+                some, left = left[:_REQUEUE_GROUP], left[_REQUEUE_GROUP:]
                 before = await self._waiting(channel) if left else 0
                 if channel is not self._channel:
                     return
@@ -528,10 +533,14 @@ class QueueReader:
                     # Not earlier: what is neither returned nor here is settled with later ones.
                     if self._unacked.pop(tag, None) is not None:
                         await channel.basic_nack(tag, requeue=True, wait=False)
-                looks = 0
-                while left and looks < _LOOKS and await self._waiting(channel) < before + len(some):
-                    looks += 1
-                    await asyncio.sleep(_LOOK)
+                polls = 0
+                while (
+                    left
+                    and polls < _REQUEUE_POLLS
+                    and await self._waiting(channel) < before + len(some)
+                ):
+                    polls += 1
+                    await asyncio.sleep(_REQUEUE_POLL_INTERVAL)
         except FAILURES:
             await self._failed(channel)
         await self.flush()
@@ -559,7 +568,7 @@ class QueueReader:
     # --- the end ------------------------------------------------------------------------------
 
     def leave_soon(self) -> None:
-        """Give everything back after a while, unless there are consumers again."""
+        """Requeue everything and close after a while, unless there are consumers again."""
         if not self._leaving and not self.closed:
             self._leaving = True
             self._start(self._leave())
@@ -567,13 +576,13 @@ class QueueReader:
     async def _leave(self) -> None:
         loop = asyncio.get_running_loop()
         while not self.closed:
-            await asyncio.sleep(max(_PAUSE, self._used + _LINGER - loop.time()))
+            await asyncio.sleep(max(_RETRY_DELAY, self._used + _LINGER - loop.time()))
             if len(self.queue.consumers):
                 break
             if self._used + _LINGER > loop.time() or self.checking is not None:
                 continue
             try:
-                if await self._give_back(self):
+                if await self._on_idle(self):
                     return
             except (Refused, *FAILURES) as error:
                 _log.warning("a queue can't be left now", queue=self.name, reason=str(error))

@@ -34,9 +34,9 @@ from ciphermq.server.engine.dispatch import Dispatch
 OWN_READERS: Final = (EXPIRED, DUE)
 """The queues that servers themselves consume."""
 _OWN_PREFETCH: Final = 32
-_REPAIR_PAUSE: Final = 5.0
+_REPAIR_RETRY_DELAY: Final = 5.0
 """Seconds between two attempts to declare a queue of the servers that RabbitMQ refuses."""
-_STALE: Final = 600.0
+_STALE_AFTER: Final = 600.0
 """Seconds after which a batch that no client has is requeued."""
 
 
@@ -118,7 +118,7 @@ class ReaderManager:
             on_lost=self._intake.lose_channel,
             on_forgotten=self._returns.publish_forgotten,
             on_gone=self._on_gone,
-            give_back=self.requeue_and_close,
+            on_idle=self.requeue_and_close,
             is_shared=self.is_shared,
             prefetch=prefetch,
         )
@@ -142,7 +142,7 @@ class ReaderManager:
                 if name not in OWN_READERS or not self._tasks.running:
                     self.end(name, f"queue {name!r} is gone from RabbitMQ: {error}")
                     return
-                await asyncio.sleep(_REPAIR_PAUSE)
+                await asyncio.sleep(_REPAIR_RETRY_DELAY)
         for reader in self._readers.of(name):  # none if a client has deleted the queue
             reader.adjust()
 
@@ -166,7 +166,8 @@ class ReaderManager:
                 reader.leave_soon()
 
     async def requeue_and_close(self, reader: QueueReader) -> bool:
-        """Return a reader's messages that no client has; close it when none is left."""
+        """Requeue a reader's undelivered messages; return whether that has emptied and closed
+        it."""
         await self.requeue_ready(reader)
         # A settled batch's ack may still wait for PostgreSQL, or for its dead letter's confirm.
         settling = reader.oldest() is not None and not (reader.parked or reader.holds_unreadable)
@@ -176,31 +177,32 @@ class ReaderManager:
         return True
 
     async def requeue_ready(self, reader: QueueReader) -> None:
-        """Return what no client has, before anything more is delivered: so it keeps its order."""
+        """Requeue undelivered messages. Deliveries pause meanwhile, so that the order is kept."""
         try:
             await reader.stop()
-            await self._returns.return_ready(reader)
+            await self._returns.requeue_ready(reader)
         finally:
-            reader.go_on()
+            reader.resume()
 
     async def requeue_stale(self) -> None:
-        """Return what no client has had for long: RabbitMQ closes channels that wait for it."""
+        """Requeue what stays undelivered for long, or RabbitMQ's timeout would close its
+        channel."""
         while True:
-            await asyncio.sleep(_STALE / 10)
+            await asyncio.sleep(_STALE_AFTER / 10)
             for reader in self._readers:
-                since = self._clock() - int(_STALE * 1000)
+                since = self._clock() - int(_STALE_AFTER * 1000)
                 if reader.key not in OWN_READERS and self._returns.has_waited(reader, since):
                     with suppress(Refused, *FAILURES):  # a lost channel has returned everything
                         await self.requeue_ready(reader)
 
     async def _requeue_all(self, reader: QueueReader) -> None:
-        """Return everything that a reader has to RabbitMQ, for good."""
+        """Requeue everything that a reader has, and abandon it."""
         for held in list(reader.queue.held.values()):
             self._broker.return_undelivered(held, self._clock())
         with suppress(Refused, *FAILURES):  # a lost channel has returned everything
             await reader.stop()
         if reader.key not in OWN_READERS:
-            await self._returns.return_ready(reader)
+            await self._returns.requeue_ready(reader)
         await reader.flush()
         reader.abandon()
 
@@ -216,7 +218,7 @@ class ReaderManager:
         if reader.closed:
             return
         reader.closed = True
-        self._pool.give_back(reader.connection)
+        self._pool.release(reader.connection)
         self._readers.remove(reader)
         self._broker.state.queues.pop(reader.key, None)
         self._broker.state.busy.pop(reader.queue, None)

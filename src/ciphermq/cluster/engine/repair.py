@@ -28,11 +28,11 @@ from ciphermq.server.broker import Broker
 
 T = TypeVar("T")
 
-_ROUND: Final = 30.0
-"""Seconds between two checks of all exchanges and bindings, or more if a check takes long:"""
-_SHARE: Final = 20
-"""so many times as long as it takes."""
-_LOCKED_TOGETHER: Final = 100
+_CHECK_INTERVAL: Final = 30.0
+"""Seconds between two checks of all exchanges and bindings, at least."""
+_INTERVAL_FACTOR: Final = 20
+"""The interval is also at least this multiple of the time that a check takes."""
+_BINDINGS_PER_LOCK: Final = 100
 """Bindings that are added under one lock. A client that removes one of them waits for all."""
 
 _log = get_logger("engine")
@@ -136,7 +136,7 @@ class TopologyRepair:
     # --- exchanges and bindings ---------------------------------------------------------------
 
     async def route(self, exchange: str, queues: Sequence[str]) -> None:
-        """Repair the way to these queues, which RabbitMQ has not found for a batch."""
+        """Repair the route to these queues, which RabbitMQ has not found for a batch."""
         await self._once(("route", exchange, *queues), partial(self._route, exchange, set(queues)))
 
     async def _route(self, exchange: str, queues: set[str]) -> None:
@@ -170,8 +170,8 @@ class TopologyRepair:
         await self._bind(bindings)
 
     async def _bind(self, bindings: list[Binding]) -> None:
-        for first in range(0, len(bindings), _LOCKED_TOGETHER):
-            some = bindings[first : first + _LOCKED_TOGETHER]
+        for first in range(0, len(bindings), _BINDINGS_PER_LOCK):
+            some = bindings[first : first + _BINDINGS_PER_LOCK]
             await available(self._shared.locks.bindings(some, self._bind_locked))
 
     async def _bind_locked(self, bindings: list[Binding]) -> None:
@@ -204,11 +204,13 @@ class TopologyRepair:
                 with suppress(Refused):  # the next count notes them again
                     await self._queues(missing)
             if (began := loop.time()) >= self._check_at:
-                self._check_at = began + _ROUND
+                self._check_at = began + _CHECK_INTERVAL
                 with suppress(Refused):
                     await self._check_all()
                 if self._check_at:
-                    self._check_at = loop.time() + max(_ROUND, _SHARE * (loop.time() - began))
+                    self._check_at = loop.time() + max(
+                        _CHECK_INTERVAL, _INTERVAL_FACTOR * (loop.time() - began)
+                    )
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(self._check_at):
                     await self._wake.wait()

@@ -11,8 +11,7 @@ from ciphermq.protocol.topology import QueueSpec
 
 
 class ForeignMessages:
-    """Keeps messages that no server has published in a queue of their own, where they harm
-    nothing."""
+    """The queue of messages that no server has published."""
 
     def __init__(self, declarations: Declarations, publisher: ConfirmedPublisher) -> None:
         self._declarations = declarations

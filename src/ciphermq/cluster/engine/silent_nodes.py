@@ -18,9 +18,8 @@ from ciphermq.cluster.engine.reader import QueueReader, QueueReaders
 from ciphermq.errors import Refused
 from ciphermq.transport.address import format_address
 
-_LOOK: Final = 2.0
-"""Seconds between two looks for readers that get nothing."""
-_AT_ONCE: Final = 16
+_POLL_INTERVAL: Final = 2.0
+_CONCURRENCY: Final = 16
 
 _log = get_logger("engine")
 
@@ -35,12 +34,12 @@ class SilentNodes:
         """How many times a node did not deliver a queue."""
 
     async def watch(self) -> None:
-        """Look at the readers again and again."""
+        """Check the readers that get nothing, until cancelled."""
         while True:
-            await asyncio.sleep(_LOOK)
+            await asyncio.sleep(_POLL_INTERVAL)
             silent = [reader for reader in self._readers if reader.is_silent()]
-            for at in range(0, len(silent), _AT_ONCE):
-                await asyncio.gather(*map(self._check, silent[at : at + _AT_ONCE]))
+            for at in range(0, len(silent), _CONCURRENCY):
+                await asyncio.gather(*map(self._check, silent[at : at + _CONCURRENCY]))
 
     async def _check(self, reader: QueueReader) -> None:
         node = reader.connection.node
@@ -59,5 +58,5 @@ class SilentNodes:
             queue=reader.name,
         )
         self._pool.avoid(node)
-        self._pool.give_back(reader.connection)
+        self._pool.release(reader.connection)
         reader.read_by(self._pool.take())

@@ -1,4 +1,4 @@
-"""What an engine does in the background."""
+"""The engine's background tasks."""
 
 from __future__ import annotations
 

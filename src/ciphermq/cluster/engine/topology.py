@@ -44,11 +44,11 @@ from ciphermq.server.broker.topology import updated_spec
 
 Spec = TypeVar("Spec", QueueSpec, ExchangeSpec)
 
-_AT_ONCE: Final = 16
+_CONCURRENCY: Final = 16
 """Queues that are declared at the same time: each waits for the disks of RabbitMQ's nodes."""
 
-_TOGETHER: Final = 0.01
-"""Seconds in which several notices lead to one look at everything."""
+_DEBOUNCE: Final = 0.01
+"""Seconds in which several notices lead to one reload of the topology."""
 
 READER: Final = "\x00"
 """Begins the keys of readers' queues in the broker's state. No queue's name can have it."""
@@ -65,7 +65,7 @@ class ClusterTopology:
     """What is declared, by any server."""
 
     repair: Repairs
-    """Is set before the first use: it needs this object itself."""
+    """Set before the first use, since it needs this object to be constructed."""
 
     def __init__(
         self,
@@ -134,7 +134,7 @@ class ClusterTopology:
 
     async def _learn_soon(self) -> None:
         """Learn of everything: once for all notices of a moment."""
-        await asyncio.sleep(_TOGETHER)
+        await asyncio.sleep(_DEBOUNCE)
         self._learning = False
         await self.learn()
 
@@ -303,17 +303,17 @@ class ClusterTopology:
 
         Raises `PreconditionFailed` if anything exists here with another owner or other settings.
         """
-        turns = asyncio.Semaphore(_AT_ONCE)
+        slots = asyncio.Semaphore(_CONCURRENCY)
 
         async def declare(spec: Spec, there: Callable[[Spec], Awaitable[None]]) -> None:
-            async with turns:
+            async with slots:
                 check_declaration(spec)
                 check_adopted(spec, await available(self._shared.find(spec)))
                 await there(spec)
                 check_adopted(spec, await available(self._shared.add(spec)))
 
         async def bind(binding: Binding) -> None:
-            async with turns:
+            async with slots:
                 await self._declarations.bind(binding)
                 await available(self._shared.bind(binding))
 

@@ -16,8 +16,8 @@ from ciphermq.errors import PreconditionFailed, QueueFull
 from ciphermq.protocol.topology import QueueSpec
 from ciphermq.server.broker.queues import Queue
 
-_MOST_AVERAGED: Final = 1024
-"""The mean size of a queue's waiting batches is that of so many at most."""
+_MEAN_WINDOW: Final = 1024
+"""The most batches over which the size of a queue's waiting batches is averaged."""
 
 
 def check_update(before: QueueSpec, spec: QueueSpec) -> None:
@@ -45,7 +45,7 @@ def updated_ttl_ms(queues: Sequence[Queue]) -> int | None:
 
 
 class UpdatedLimits:
-    """Refuses batches for which a queue has no room by its updated limits."""
+    """Refuses batches that would exceed a queue's updated limits."""
 
     def __init__(self, declarations: Declarations) -> None:
         self._declarations = declarations
@@ -74,5 +74,5 @@ class UpdatedLimits:
                 )
             if waiting:
                 queue.check_bytes(round(waiting * mean), size)
-            means.append(mean + (size - mean) / min(waiting + 1, _MOST_AVERAGED))
+            means.append(mean + (size - mean) / min(waiting + 1, _MEAN_WINDOW))
         self._mean_size.update(zip(queues, means, strict=True))

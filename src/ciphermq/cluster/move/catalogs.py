@@ -9,7 +9,7 @@ from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import CatalogError, KeyRecordRolledBack
 from ciphermq.server.catalog import PostgresCatalog, SqliteCatalog
 
-_PAUSE: Final = 5.0
+_RETRY_DELAY: Final = 5.0
 
 _log = get_logger("move")
 
@@ -36,7 +36,7 @@ async def copy_keys(source: SqliteCatalog, target: PostgresCatalog) -> int:
 async def copy_metadata(source: SqliteCatalog, target: PostgresCatalog) -> None:
     """Copy what is recorded of batches, each row once, however often this is called.
 
-    While the database is away, this waits for it.
+    While the database is unavailable, this waits for it.
     """
     group, failed = 0, False
     while True:
@@ -49,6 +49,6 @@ async def copy_metadata(source: SqliteCatalog, target: PostgresCatalog) -> None:
             if not failed:
                 _log.warning("metadata can't be copied for now", reason=str(error))
             failed = True
-            await asyncio.sleep(_PAUSE)
+            await asyncio.sleep(_RETRY_DELAY)
         else:
             return

@@ -1,4 +1,4 @@
-"""Looks at a cluster: whether it can take over a journal's queues, and what it still has itself."""
+"""Inspects a cluster: whether it can take over a journal's queues, and what it still has itself."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ from ciphermq.protocol.topology import Binding, ExchangeSpec, QueueSpec
 from ciphermq.server.catalog.postgres_pool import PostgresPool
 from ciphermq.server.settings import DatabaseSection
 
-_AT_ONCE: Final = 16
-_MOST_NAMED: Final = 10
+_CONCURRENCY: Final = 16
+_MAX_NAMED: Final = 10
 
 
 async def check_cluster(
@@ -54,10 +54,10 @@ async def check_cluster(
         existing: list[QueueSpec | ExchangeSpec] = [*shared.queues, *shared.exchanges]
         there = {(type(spec), spec.name): spec for spec in existing}
         wanted: list[QueueSpec | ExchangeSpec] = [*contents.queues, *contents.exchanges]
-        declarations, turns = Declarations(connection), asyncio.Semaphore(_AT_ONCE)
+        declarations, slots = Declarations(connection), asyncio.Semaphore(_CONCURRENCY)
 
         async def check(spec: QueueSpec | ExchangeSpec) -> None:
-            async with turns:
+            async with slots:
                 check_declaration(spec)
                 check_adopted(spec, there.get((type(spec), spec.name)))
                 await declarations.check(spec)
@@ -116,7 +116,7 @@ async def _check_leftovers(
             elif here[spec.name] != spec:
                 problems.append(f"{spec.name!r} has another owner or other settings here")
             elif await cluster.payloads.announces(spec.name):
-                # Its pieces would go with that message, though other queues here may need them.
+                # Its chunks would go with that message, though other queues here may need them.
                 problems.append(f"{spec.name!r} still has a large payload there")
     if problems:
         raise PreconditionFailed(
@@ -128,8 +128,8 @@ async def _check_leftovers(
 
 
 def _listed(problems: list[str]) -> str:
-    more = len(problems) - _MOST_NAMED
-    return "; ".join(problems[:_MOST_NAMED]) + (f"; and {more} more" if more > 0 else "")
+    more = len(problems) - _MAX_NAMED
+    return "; ".join(problems[:_MAX_NAMED]) + (f"; and {more} more" if more > 0 else "")
 
 
 async def check_alone(options: ClusterOptions, database: DatabaseSection) -> bool:

@@ -1,4 +1,4 @@
-"""Looks at what a journal holds."""
+"""Reads what a journal holds."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class JournalContents(NamedTuple):
     """What is declared in a journal."""
 
     queues: list[QueueSpec]
-    """Without those for pieces of payloads."""
+    """Without those for chunks of payloads."""
     exchanges: list[ExchangeSpec]
     bindings: list[Binding]
 

@@ -18,8 +18,8 @@ from ciphermq.server.engine.clock import BrokerClock
 from ciphermq.server.engine.interface import Sealed
 
 _QUEUE: Final = "\x00"
-"""Begins what the publisher takes for a sender, whose messages keep their order. No client's name
-has it."""
+"""The prefix by which a queue counts as a sender, so that the publisher keeps its order. No
+client's name has it."""
 _DEFAULTS: Final = QueueSpec("")
 
 
@@ -34,14 +34,14 @@ class IncomingQueues:
         published: Dedup,
         clock: BrokerClock,
     ) -> None:
-        """`published`: by which this engine recognises repeats."""
+        """`published`: this engine's index for deduplication."""
         self._topology = topology
         self._declarations = declarations
         self._publisher = publisher
         self._published = published
         self._clock = clock
         self._count = 0
-        self._roomy: set[str] = set()
+        self._cannot_fill_up: set[str] = set()
         """Queues that can't become full by what moves: they were empty, with the same limits."""
 
     def remember(self, published: Iterable[DedupRecord]) -> None:
@@ -64,20 +64,20 @@ class IncomingQueues:
 
     def trust(self, queue: str) -> None:
         """Note that a queue can't become full by what moves."""
-        self._roomy.add(queue)
+        self._cannot_fill_up.add(queue)
 
-    async def has_room(self, spec: QueueSpec) -> bool:
+    async def cannot_fill_up(self, spec: QueueSpec) -> bool:
         """Whether a queue can't become full by what moves."""
-        await self.room(spec, 1)
-        return spec.name in self._roomy
+        await self.capacity(spec, 1)
+        return spec.name in self._cannot_fill_up
 
-    async def room(self, spec: QueueSpec, most: int) -> int:
+    async def capacity(self, spec: QueueSpec, most: int) -> int:
         """Return how many batches, `most` at most, can go to a queue together.
 
         When a queue is full, RabbitMQ refuses one, and may accept the next a moment later. So those
         that may not fit go one after the other.
         """
-        if spec.name in self._roomy:
+        if spec.name in self._cannot_fill_up:
             return most
         few_bytes = spec.max_bytes != _DEFAULTS.max_bytes
         if few_bytes or spec.max_messages != _DEFAULTS.max_messages:
@@ -87,7 +87,7 @@ class IncomingQueues:
                 return 1
             if waiting:
                 return 1 if few_bytes else max(1, min(most, spec.max_messages - waiting))
-        self._roomy.add(spec.name)
+        self._cannot_fill_up.add(spec.name)
         return most
 
     async def put(self, entry: QueueEntry, sealed: Sealed) -> None:

@@ -33,7 +33,7 @@ from ciphermq.cluster.move.queue_reading import QueueReading
 from ciphermq.errors import NotFound, Unavailable
 from ciphermq.protocol.topology import ExchangeSpec
 
-_AT_ONCE: Final = 16
+_CONCURRENCY: Final = 16
 
 OWN_QUEUES: Final = (EXPIRED, DUE, *(spec.name for spec in delays.QUEUES))
 """The servers' own queues, in which batches of any other queue may be."""
@@ -78,10 +78,10 @@ class ClusterQueues:
         """Return how many batches wait in each queue that is there: a guess, which may be 0
         wrongly."""
         found: dict[str, int] = {}
-        turns = asyncio.Semaphore(_AT_ONCE)
+        slots = asyncio.Semaphore(_CONCURRENCY)
 
         async def count(name: str) -> None:
-            async with turns:
+            async with slots:
                 with suppress(NotFound):
                     found[name] = (await self._declarations.counts(name))[0]
 

@@ -1,8 +1,8 @@
-"""Moves the pieces of large payloads between a journal and PostgreSQL.
+"""Moves the chunks of large payloads between a journal and PostgreSQL.
 
-A payload is copied before any message that announces it, piece by piece, and removed where it was
+A payload is copied before any of its manifests, chunk by chunk, and removed where it was
 after the last of them. So a crash at any moment loses nothing, and the next start goes on behind
-the pieces that are there.
+the chunks that are there.
 """
 
 from __future__ import annotations
@@ -42,53 +42,53 @@ class PayloadsToCluster:
         source: OutgoingQueues,
         target: PostgresPayloads,
         clock: Callable[[], int],
-        on_piece: Callable[[], None],
+        on_chunk: Callable[[], None],
     ) -> None:
-        """`on_piece` is called for each piece that has moved."""
+        """`on_chunk` is called for each chunk that has moved."""
         self._source = source
         self._target = target
         self._clock = clock
-        self._on_piece = on_piece
-        self._turns: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._on_chunk = on_chunk
+        self._locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     async def begin(self) -> None:
-        """Have the senders of unfinished payloads wait for them, and keep announced ones."""
+        """Have the senders of unfinished payloads wait for them, and keep those with a manifest."""
         here = self._source.payloads()
         for each in await available(self._target.begun()):
             if each.state == PayloadState.MOVING and each.name not in here:
-                await self._announced(each.name)
+                await self._complete(each.name)
         for name in here:
             if self._source.has_manifest(name):
-                # After a move back was turned round, RabbitMQ may have the message in other queues.
-                # Their last ack must not delete the pieces before the messages here have moved.
+                # After a move back was reversed, RabbitMQ may have the message in other queues.
+                # Their last ack must not delete the chunks before the messages here have moved.
                 await available(self._target.hold(name, self._clock()))
             await available(self._target.declare(name, self._clock(), PayloadState.MOVING))
 
     async def move_unfinished(self) -> None:
-        """Move the payloads that no message has announced, the smallest first."""
+        """Move the payloads that have no manifest yet, the smallest first."""
         for name in sorted(self._source.unfinished_payloads(), key=self._source.chunks):
             await self._copy(name)
             await available(self._target.opened(name, self._clock()))
             self._source.remove_payload(name)
 
     async def before(self, entry: QueueEntry, placed_ms: int) -> None:
-        """Copy the payload that a batch announces, if it does: the batch is about to move."""
+        """Copy the payload of a batch that is about to move, if the batch is a manifest."""
         if (name := self._source.payload_queue(entry)) is not None:
             await self._copy(name)
             await available(self._target.moves_in(name, entry.queue.spec.name, placed_ms))
 
     async def after(self, name: str) -> None:
-        """Remove a payload if all batches that announce it have moved."""
+        """Remove a payload if all its manifests have moved."""
         if not self._source.has_manifest(name):
-            await self._announced(name)
+            await self._complete(name)
             self._source.remove_payload(name)
-            self._turns.pop(name, None)
+            self._locks.pop(name, None)
 
-    async def _announced(self, name: str) -> None:
+    async def _complete(self, name: str) -> None:
         await available(self._target.announced(name, self._clock(), PayloadState.MOVING))
 
     async def _copy(self, name: str) -> None:
-        async with self._turns[name]:
+        async with self._locks[name]:
             found = await available(self._target.find(name))
             if found is None or found.state != PayloadState.MOVING:
                 return
@@ -96,7 +96,7 @@ class PayloadsToCluster:
                 try:
                     sealed = await self._source.load_chunk(name, number)
                 except PayloadDamaged as error:
-                    _log.error("a piece of a payload can't move", queue=name, reason=str(error))
+                    _log.error("a chunk of a payload can't move", queue=name, reason=str(error))
                     return
                 stored = self._target.store(
                     name,
@@ -108,7 +108,7 @@ class PayloadsToCluster:
                 )
                 if not await available(stored):  # its sender has deleted it
                     return
-                self._on_piece()
+                self._on_chunk()
 
 
 class PayloadsToJournal:
@@ -122,15 +122,15 @@ class PayloadsToJournal:
         source: PostgresPayloads,
         target: EmbeddedEngine,
         clock: Callable[[], int],
-        on_piece: Callable[[], None],
+        on_chunk: Callable[[], None],
     ) -> None:
-        """`on_piece` is called for each piece that has moved."""
+        """`on_chunk` is called for each chunk that has moved."""
         self._source = source
         self._target = target
         self._clock = clock
-        self._on_piece = on_piece
+        self._on_chunk = on_chunk
         self._unfinished: list[str] = []
-        self._turns: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     async def begin(self) -> None:
         """Have the senders of unfinished payloads wait for them."""
@@ -141,7 +141,7 @@ class PayloadsToJournal:
                 self._unfinished.append(each.name)
 
     async def move_unfinished(self) -> None:
-        """Move the payloads that no message has announced."""
+        """Move the payloads that have no manifest yet."""
         while self._unfinished:
             name = self._unfinished[0]
             await self._copy(name)
@@ -153,9 +153,9 @@ class PayloadsToJournal:
     async def moving(
         self, queue: str, batches: Sequence[MovedBatch]
     ) -> AsyncIterator[Sequence[MovedBatch]]:
-        """Copy what these batches announce, before they are stored in a queue during the block.
+        """Copy the payloads of the manifests among batches that the block stores in a queue.
 
-        Gives the batches without those that were acknowledged before.
+        Yields the batches without those that were acknowledged before.
         """
         places: list[tuple[str, int]] = []
         left = []
@@ -181,9 +181,9 @@ class PayloadsToJournal:
                 self._target.incoming.release_payload(name)
 
     async def end(self) -> None:
-        """Delete the pieces in PostgreSQL, but not those whose message may still turn up."""
+        """Delete the chunks in PostgreSQL, but not those whose message may still turn up."""
         for each in await available(self._source.begun()):
-            if each.state == PayloadState.MOVING:  # a move to the cluster was turned round
+            if each.state == PayloadState.MOVING:  # a move to the cluster was reversed
                 await available(
                     self._source.announced(each.name, self._clock(), PayloadState.MOVING)
                 )
@@ -198,7 +198,7 @@ class PayloadsToJournal:
             _log.warning("a payload is another client's", reason=str(error))
 
     async def _copy(self, name: str) -> None:
-        async with self._turns[name]:
+        async with self._locks[name]:
             found = await available(self._source.find(name))
             if found is None or not self._target.incoming.has(name):
                 return
@@ -207,7 +207,7 @@ class PayloadsToJournal:
                 if sealed is None or not self._target.incoming.has(name):
                     return
                 header = read_header(sealed)
-                facts = (
+                fields = (
                     int.from_bytes(header.batch_id, "big"),
                     header.sender,
                     header.routing_key,
@@ -215,5 +215,5 @@ class PayloadsToJournal:
                     header.expires_ms,
                     pack(self._clock(), len(sealed)),
                 )
-                await self._target.incoming.put(name, [MovedBatch(facts, 1, None, sealed)])
-                self._on_piece()
+                await self._target.incoming.put(name, [MovedBatch(fields, 1, None, sealed)])
+                self._on_chunk()

@@ -13,22 +13,22 @@ from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_thread
 from ciphermq.server.storage.move_note import MoveFile, MoveNote, MoveStep
 
-_EVERY: Final = 0.5
-_LOOK: Final = 0.05
-_STILL: Final = 15.0
-"""Seconds without a moved message after which queues that are partly moved are given up."""
+_WRITE_INTERVAL: Final = 0.5
+_POLL_INTERVAL: Final = 0.05
+_STALL_TIMEOUT: Final = 15.0
+"""Seconds without a moved message after which `finish` stops waiting for partly moved queues."""
 
 _log = get_logger("move")
 
 
 class LeftMessages(NamedTuple):
-    """The messages that are not over yet."""
+    """The messages that have not moved yet."""
 
     to_move: int
     """All that can move, also those that are not due yet."""
     delayed: int
     kept: Mapping[str, int]
-    """Those that can't, by queue."""
+    """Those that can't move, by queue."""
 
 
 class MoveProgress:
@@ -42,9 +42,9 @@ class MoveProgress:
         self._task: asyncio.Task[None] | None = None
         self.step = note.step
         self.moved = note.moved
-        """Messages that are over."""
-        self.pieces = 0
-        """Pieces of large payloads that are over."""
+        """Messages that have moved."""
+        self.chunks = 0
+        """Chunks of large payloads that have moved."""
         self.problem = ""
         """Why nothing moves now."""
         self.finishing = False
@@ -60,7 +60,7 @@ class MoveProgress:
 
     async def _keep_writing(self) -> None:
         while self.step is not MoveStep.DONE:
-            await asyncio.sleep(_EVERY)
+            await asyncio.sleep(_WRITE_INTERVAL)
             await self._write(MoveStep.MOVING)
 
     async def stop(self) -> None:
@@ -72,16 +72,16 @@ class MoveProgress:
 
     @contextmanager
     def moving(self, queue: str) -> Iterator[None]:
-        """Note that a part of a queue may be over, and a part not, during the block."""
+        """Count a queue as partly moved during the block."""
         self._partly_moved.add(queue)
         try:
             yield
         finally:
             self._partly_moved.discard(queue)
 
-    def piece_moved(self) -> None:
-        """Count a piece of a large payload."""
-        self.pieces += 1
+    def chunk_moved(self) -> None:
+        """Count a chunk of a large payload."""
+        self.chunks += 1
 
     async def finish(self) -> None:
         """Let no further queue begin, and return when none is partly moved.
@@ -90,12 +90,12 @@ class MoveProgress:
         """
         self.finishing = True
         loop = asyncio.get_running_loop()
-        moved, since = (self.moved, self.pieces), loop.time()
+        moved, since = (self.moved, self.chunks), loop.time()
         while self._partly_moved:
-            await asyncio.sleep(_LOOK)
-            if (self.moved, self.pieces) != moved:
-                moved, since = (self.moved, self.pieces), loop.time()
-            elif loop.time() - since > _STILL:
+            await asyncio.sleep(_POLL_INTERVAL)
+            if (self.moved, self.chunks) != moved:
+                moved, since = (self.moved, self.chunks), loop.time()
+            elif loop.time() - since > _STALL_TIMEOUT:
                 _log.warning(
                     "queues are partly moved and don't move on: when they come back, what had "
                     "moved comes after what had not",

@@ -22,8 +22,8 @@ from ciphermq.cluster.engine.publisher import ConfirmedPublisher
 from ciphermq.errors import QueueFull, Unavailable
 
 _PREFETCH: Final = 256
-_PAUSE: Final = 0.1
-_SILENCE: Final = 5.0
+_RETRY_DELAY: Final = 0.1
+_IDLE_TIMEOUT: Final = 5.0
 """Seconds without a message after which another server may have taken the mark."""
 
 _MARK: Final = "ciphermq-mark"
@@ -59,7 +59,7 @@ class QueueReading:
             try:
                 await self._publisher.publish(b"", properties, exchange="", key=self._queue)
             except QueueFull:  # until some of it is read
-                await asyncio.sleep(_PAUSE)
+                await asyncio.sleep(_RETRY_DELAY)
             else:
                 return
 
@@ -95,7 +95,7 @@ class QueueReading:
     async def _wait(self) -> None:
         """Wait for a message, but not for a mark that somebody else has taken."""
         try:
-            async with asyncio.timeout(_SILENCE):
+            async with asyncio.timeout(_IDLE_TIMEOUT):
                 await self._more.wait()
         except TimeoutError:
             if self._marking is None or self._marking.done():

@@ -35,12 +35,11 @@ from ciphermq.server.engine.interface import Sealed
 from ciphermq.server.journal import removal
 from ciphermq.server.storage.move_note import MoveFile, MoveNote, MoveStep
 
-_TOGETHER: Final = 256
-_TOGETHER_BYTES: Final = 8 * MIB
-"""How much of a queue is on its way at the same time."""
-_QUEUES: Final = 4
-"""How many queues move at the same time."""
-_PAUSE: Final = 0.25
+_WINDOW: Final = 256
+_WINDOW_BYTES: Final = 8 * MIB
+"""The batches and bytes of a queue that are in flight at the same time."""
+_CONCURRENT_QUEUES: Final = 4
+_RETRY_DELAY: Final = 0.25
 _STOP_TIMEOUT: Final = 10.0
 
 _log = get_logger("move")
@@ -104,10 +103,10 @@ class MoveToCluster:
         source.on_failure(on_failure)
         await source.start()
         outgoing = self._outgoing = source.outgoing
-        target.recognise(*outgoing.published())
+        target.deduplicate_with(*outgoing.published())
         await self._declare()
         self._payloads = PayloadsToCluster(
-            outgoing, target.shared_payloads, now_ms, self._progress.piece_moved
+            outgoing, target.shared_payloads, now_ms, self._progress.chunk_moved
         )
         await self._payloads.begin()
         for name in outgoing.ready():
@@ -141,7 +140,7 @@ class MoveToCluster:
         await self._progress.finish()
 
     async def stop(self) -> None:
-        """Let what is on its way arrive, and stop; the next start goes on."""
+        """Wait for what is in flight, and stop; the next start goes on."""
         self._stopping = True
         await self._end_copying()
         if self._moving is not None:
@@ -160,7 +159,7 @@ class MoveToCluster:
                 if ready := outgoing.ready():
                     await self._move_queues(deque(ready))
                 elif outgoing.delayed():
-                    await asyncio.sleep(_PAUSE)
+                    await asyncio.sleep(_RETRY_DELAY)
                 else:
                     await unfinished
                     if not self._stopping:
@@ -177,17 +176,17 @@ class MoveToCluster:
                     await self._move_queue(name)
 
         async with asyncio.TaskGroup() as tasks:
-            for _ in range(_QUEUES):
+            for _ in range(_CONCURRENT_QUEUES):
                 tasks.create_task(move_some())
 
     async def _move_queue(self, name: str) -> None:
         spec, incoming = self._outgoing.spec(name), self._target.incoming
         if name in self._progress.roomy:  # it was empty there before this server was started again
             incoming.trust(name)
-        elif await incoming.has_room(spec) and self._could_repeat(spec):
+        elif await incoming.cannot_fill_up(spec) and self._fits_with_duplicates(spec):
             self._progress.roomy.add(name)
         while entries := self._outgoing.take(
-            name, await incoming.room(spec, _TOGETHER), _TOGETHER_BYTES
+            name, await incoming.capacity(spec, _WINDOW), _WINDOW_BYTES
         ):
             await self._move_entries(entries)
             if self._stopping:
@@ -195,12 +194,12 @@ class MoveToCluster:
         self._progress.roomy.discard(name)
         self._target.arrivals.done(name)
 
-    def _could_repeat(self, spec: QueueSpec) -> bool:
-        """Whether a queue has room for all of its messages, and for what a crash would repeat."""
+    def _fits_with_duplicates(self, spec: QueueSpec) -> bool:
+        """Whether a queue can hold all of its messages, and the duplicates of a crash."""
         outgoing, name = self._outgoing, spec.name
         return (
-            outgoing.bytes(name) + 2 * _TOGETHER_BYTES <= spec.max_bytes
-            and outgoing.messages(name) + 2 * _TOGETHER <= spec.max_messages
+            outgoing.bytes(name) + 2 * _WINDOW_BYTES <= spec.max_bytes
+            and outgoing.messages(name) + 2 * _WINDOW <= spec.max_messages
         )
 
     async def _move_entries(self, entries: list[QueueEntry]) -> None:
@@ -240,7 +239,7 @@ class MoveToCluster:
         self._progress.problem = ""
 
     async def _until_done(self, work: Callable[[], Awaitable[None]]) -> None:
-        """Repeat `work` until PostgreSQL lets it succeed, or the server stops."""
+        """Retry `work` until PostgreSQL lets it succeed, or the server stops."""
         while not self._stopping:
             try:
                 await work()
@@ -270,7 +269,7 @@ class MoveToCluster:
         if str(problem) != self._progress.problem:
             _log.warning("messages can't move for now", reason=str(problem))
         self._progress.problem = str(problem)
-        await asyncio.sleep(_PAUSE)
+        await asyncio.sleep(_RETRY_DELAY)
 
     async def _wait_after(self, problem: Refused, entry: QueueEntry) -> None:
         """Wait before a refused batch is tried again: the cluster may be down, the queue full."""

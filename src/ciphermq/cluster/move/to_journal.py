@@ -25,16 +25,15 @@ from ciphermq.server.engine.embedded import EmbeddedEngine
 from ciphermq.server.engine.embedded.intake import MovedBatch
 from ciphermq.server.storage.move_note import MoveFile, MoveNote, MoveStep
 
-_QUEUES: Final = 8
-"""How many queues move at the same time."""
-_PAUSE: Final = 0.25
+_CONCURRENT_QUEUES: Final = 8
+_POLL_INTERVAL: Final = 0.25
 _STOP_TIMEOUT: Final = 10.0
-_SETTLE: Final = 1.0
-"""Seconds without anything new after which nothing more is expected,"""
-_SETTLE_MISSING: Final = 60.0
-"""or so many if fewer messages have come than were counted: RabbitMQ may be slow, and what comes
-later needs another move."""
-_GONE: Final = 5.0
+_SETTLE_TIME: Final = 1.0
+"""Seconds without a new message after which no more are expected."""
+_SETTLE_TIME_IF_MISSING: Final = 60.0
+"""The settle time if fewer messages have come than were counted: RabbitMQ may be slow, and what
+comes later needs another move."""
+_DISCONNECT_TIMEOUT: Final = 5.0
 """Seconds within which RabbitMQ notices that this server's former engine has left."""
 
 _LAST: Final = (EXPIRED, DUE)
@@ -54,7 +53,7 @@ class MoveToJournal:
         self._source = source
         self._target = target
         self._payloads = PayloadsToJournal(
-            source.payloads, target, now_ms, self._progress.piece_moved
+            source.payloads, target, now_ms, self._progress.chunk_moved
         )
         self._shared = SharedTopology([], [], [])
         self._leftovers: set[str] = set()
@@ -91,14 +90,14 @@ class MoveToJournal:
 
     async def _require_alone(self) -> None:
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + _GONE
+        deadline = loop.time() + _DISCONNECT_TIMEOUT
         while servers := await self._source.servers():
             if loop.time() > deadline:
                 raise PreconditionFailed(
                     f"{servers} other servers use the cluster: stop them first, or they would "
                     "take messages that are to move"
                 )
-            await asyncio.sleep(_PAUSE)
+            await asyncio.sleep(_POLL_INTERVAL)
 
     async def _count(self) -> None:
         names = [*_LAST, *(spec.name for spec in self._shared.queues)]
@@ -132,7 +131,7 @@ class MoveToJournal:
         await self._progress.finish()
 
     async def stop(self) -> None:
-        """Let what is on its way arrive, and stop; the next start goes on."""
+        """Wait for what is in flight, and stop; the next start goes on."""
         self._stopping = True
         if self._moving is not None:
             await asyncio.wait({self._moving}, timeout=_STOP_TIMEOUT)
@@ -186,11 +185,11 @@ class MoveToJournal:
                     await self._until_done(partial(work, name))
 
         async with asyncio.TaskGroup() as tasks:
-            for _ in range(_QUEUES):
+            for _ in range(_CONCURRENT_QUEUES):
                 tasks.create_task(do_some())
 
     async def _until_done(self, work: Callable[[], Awaitable[None]]) -> None:
-        """Repeat `work` until the cluster lets it succeed, or the server stops."""
+        """Retry `work` until the cluster lets it succeed, or the server stops."""
         while not self._stopping:
             try:
                 await work()
@@ -198,7 +197,7 @@ class MoveToJournal:
                 if str(problem) != self._progress.problem:
                     _log.warning("messages can't move for now", reason=str(problem))
                 self._progress.problem = str(problem)
-                await asyncio.sleep(_PAUSE)
+                await asyncio.sleep(_POLL_INTERVAL)
             else:
                 self._progress.problem = ""
                 return
@@ -219,11 +218,11 @@ class MoveToJournal:
         since = loop.time()
         while not self._stopping:
             missing = sum(self._batches.values())
-            if loop.time() - since > (_SETTLE_MISSING if missing else _SETTLE):
+            if loop.time() - since > (_SETTLE_TIME_IF_MISSING if missing else _SETTLE_TIME):
                 if missing:
                     _log.warning("RabbitMQ has dropped expired messages", batches=missing)
                 return
-            await asyncio.sleep(_PAUSE)
+            await asyncio.sleep(_POLL_INTERVAL)
             await self._require_alone()
             if sum([await self._empty(name) for name in _LAST]):
                 since = loop.time()
@@ -275,7 +274,7 @@ class MoveToJournal:
                 await self._source.set_aside(message)
                 continue
             batch = MovedBatch(
-                messages.facts_of(state, len(message.body)),
+                messages.stored_fields(state, len(message.body)),
                 bitmap.decode(state.live, state.messages),
                 messages.history_of(state, redelivered=messages.was_delivered(message)),
                 message.body,

@@ -1,4 +1,4 @@
-"""Gives out payloads, and deletes them when no queue has their messages any more."""
+"""Serves the chunks of payloads, and deletes them when no queue has their manifests any more."""
 
 from __future__ import annotations
 
@@ -20,16 +20,16 @@ from ciphermq.server.broker.queues import QueueEntry, StoredBatch
 from ciphermq.server.engine.clock import BrokerClock
 from ciphermq.server.engine.interface import Sealed
 
-_COUNT: Final = 5.0
-"""Seconds between two looks at how much is stored,"""
-_CLEAN: Final = 60.0
-"""and at what can be deleted, unless this server knows of something."""
+_COUNT_INTERVAL: Final = 5.0
+"""Seconds between two counts of the stored payloads."""
+_CLEAN_INTERVAL: Final = 60.0
+"""Seconds between two clean-ups, unless this server causes one earlier."""
 
 _log = get_logger("engine")
 
 
-class AnnouncedPayloads:
-    """The payloads whose messages are in RabbitMQ."""
+class PayloadDelivery:
+    """The payloads whose manifests are in RabbitMQ."""
 
     def __init__(
         self,
@@ -40,7 +40,7 @@ class AnnouncedPayloads:
         until_done: Callable[[Callable[[], Awaitable[Any]]], Awaitable[Any]],
         track: Callable[[Coroutine[Any, Any, None]], object],
     ) -> None:
-        """`until_done` repeats something until PostgreSQL lets it succeed. `track` starts something
+        """`until_done` retries something until PostgreSQL lets it succeed. `track` starts something
         that the engine's end waits for."""
         self._store = store
         self._broker = broker
@@ -51,12 +51,12 @@ class AnnouncedPayloads:
         self._wake = asyncio.Event()
         self._totals = 0, 0
         self._abandoned = 0
-        delivered.on_announcement = self._settled
+        delivered.on_manifest = self._settled
 
     # --- receiving ----------------------------------------------------------------------------
 
     async def read(self, owner: object, tag: int, number: int) -> Sealed:
-        """Return a piece of the payload that an unacked message announces."""
+        """Return a chunk of the payload of an unacked manifest."""
         batch = self._broker.reading(owner, tag, self._clock.steady()).batch
         name = _name(batch)
         sealed = await available(self._store.read(name, number))
@@ -72,8 +72,8 @@ class AnnouncedPayloads:
             raise Unavailable("the message was acknowledged before, and does not come again")
         raise rules.no_such_chunk(found.pieces, number)
 
-    def is_repeat(self, entry: QueueEntry) -> bool:
-        """Whether a message has come that the same client has already.
+    def is_duplicate(self, entry: QueueEntry) -> bool:
+        """Whether a manifest is a duplicate of one that the same client has already.
 
         Its sender has published it again, since it has heard no answer. One of the two is enough,
         so this one is acknowledged.
@@ -91,7 +91,7 @@ class AnnouncedPayloads:
         return True
 
     def _settled(self, batch: StoredBatch, origin: Origin) -> None:
-        """Note that a message which may announce a payload is over here, then acknowledge it."""
+        """Record that a possible manifest has left its queue, then acknowledge it."""
         channel = origin.reader.channel
 
         async def settle() -> None:
@@ -119,7 +119,7 @@ class AnnouncedPayloads:
             # The batch leaves its old place when all copies are made, of which others may be late.
             await self._note(lambda: self._store.place(_name(batch), [place]))
 
-    async def brought_back(self, state: BatchState, before: str, queue: str, at_ms: int) -> None:
+    async def redriven(self, state: BatchState, before: str, queue: str, at_ms: int) -> None:
         """Note that a dead letter is in its queue again, at `at_ms`."""
         batch = int(state.id, 16)
         if state.messages == 1 and naming.may_be_manifest(batch):
@@ -146,18 +146,18 @@ class AnnouncedPayloads:
         self._wake.set()
 
     async def _note(self, work: Callable[[], Awaitable[None]]) -> None:
-        """Repeat `work` until the database lets it succeed, even if its disk is full."""
+        """Retry `work` until the database lets it succeed, even if its disk is full."""
 
-        async def try_it() -> None:
+        async def attempt() -> None:
             try:
                 await available(work())
             except NoSpace as error:
                 raise Unavailable(str(error)) from error
 
-        await self._until_done(try_it)
+        await self._until_done(attempt)
 
-    async def announces(self, queue: str) -> bool:
-        """Whether a queue has a message that announces a payload."""
+    async def has_manifest(self, queue: str) -> bool:
+        """Whether a queue has a manifest."""
         return await available(self._store.announces(queue))
 
     # --- cleaning up --------------------------------------------------------------------------
@@ -174,16 +174,16 @@ class AnnouncedPayloads:
             try:
                 if self._wake.is_set() or loop.time() >= clean_at:
                     self._wake.clear()
-                    clean_at = loop.time() + _CLEAN
+                    clean_at = loop.time() + _CLEAN_INTERVAL
                     await self._clean()
                 self._totals = await available(self._store.totals())
                 logged = False
             except Refused as error:
                 if not logged:  # once: it can take hours
-                    _log.warning("large payloads can't be looked after now", reason=str(error))
+                    _log.warning("large payloads can't be cleaned up now", reason=str(error))
                 logged = True
             with suppress(TimeoutError):
-                async with asyncio.timeout(_COUNT):
+                async with asyncio.timeout(_COUNT_INTERVAL):
                     await self._wake.wait()
 
     async def _clean(self) -> None:
@@ -198,7 +198,7 @@ class AnnouncedPayloads:
         await available(self._store.clean(clock.time_of_day(), before))
 
     def counts(self) -> dict[str, int]:
-        """Return the figures for the status, a moment old."""
+        """Return the counts for the status, a moment old."""
         count, size = self._totals
         return {
             "payloads": count,

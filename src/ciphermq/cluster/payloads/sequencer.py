@@ -11,7 +11,7 @@ from ciphermq.errors import AfterRefusal
 from ciphermq.server.engine.interface import Published, PublishRequest
 
 
-class _Turns:
+class _Sequence:
     """Publishes that go one after the other, and none after one that was refused."""
 
     __slots__ = ("lock", "refused", "waiting")
@@ -22,60 +22,60 @@ class _Turns:
         self.waiting = 0
 
 
-class PublishTurns:
-    """The publishes that wait for their turn, by key."""
+class PublishSequencer:
+    """Runs the publishes of each key one after the other."""
 
     def __init__(self, publisher: ConfirmedPublisher) -> None:
         """`publisher`: counts the bytes that wait."""
         self._publisher = publisher
-        self._turns: dict[str, _Turns] = {}
+        self._sequences: dict[str, _Sequence] = {}
 
     def __contains__(self, key: str) -> bool:
         """Whether any publish waits with this key."""
-        return key in self._turns
+        return key in self._sequences
 
-    def take(
+    def submit(
         self,
         key: str,
         publish: PublishRequest,
         work: Callable[[PublishRequest], Awaitable[Awaitable[Published]]],
     ) -> asyncio.Task[Published]:
-        """Do `work` after what was published before with this key; it returns the rest, for which
-        later ones don't wait."""
-        turns = self._turns.setdefault(key, _Turns())
-        turns.waiting += 1
+        """Run `work` after the earlier publishes with this key. Later ones wait for `work`, but not
+        for the awaitable that it returns."""
+        sequence = self._sequences.setdefault(key, _Sequence())
+        sequence.waiting += 1
         size = len(publish.sealed)
         self._publisher.pending_bytes += size
 
         async def run() -> Published:
             try:
-                async with self._turn(key, turns):
+                async with self._in_order(key, sequence):
                     rest = await work(publish)
             finally:
-                self._publisher.relieve(size)
+                self._publisher.release(size)
             return await rest
 
         return asyncio.get_running_loop().create_task(run())
 
     @asynccontextmanager
-    async def _turn(self, key: str, turns: _Turns) -> AsyncIterator[None]:
+    async def _in_order(self, key: str, sequence: _Sequence) -> AsyncIterator[None]:
         try:
-            async with turns.lock:
-                if turns.refused:
+            async with sequence.lock:
+                if sequence.refused:
                     raise AfterRefusal("an earlier publish was refused; send this again after it")
                 try:
                     yield
                 except BaseException:
-                    turns.refused = True
+                    sequence.refused = True
                     raise
         finally:
-            turns.waiting -= 1
+            sequence.waiting -= 1
             # Not at once: what comes before a refusal is answered must be refused, too.
-            asyncio.get_running_loop().call_soon(self._end_turns, key, turns)
+            asyncio.get_running_loop().call_soon(self._forget, key, sequence)
 
-    def _end_turns(self, key: str, turns: _Turns) -> None:
-        if not turns.waiting and self._turns.get(key) is turns:
-            del self._turns[key]
+    def _forget(self, key: str, sequence: _Sequence) -> None:
+        if not sequence.waiting and self._sequences.get(key) is sequence:
+            del self._sequences[key]
 
 
 async def done(published: Published) -> Published:

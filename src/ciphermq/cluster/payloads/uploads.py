@@ -1,4 +1,4 @@
-"""Takes payloads from their senders: the pieces, and the messages that announce them."""
+"""Takes payloads from their senders: the chunks, and the manifests."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from typing import Final
 from ciphermq.cluster.catalog.payloads import PayloadState, SharedPayload
 from ciphermq.cluster.catalog.topology import PostgresTopology
 from ciphermq.cluster.engine.catalog_errors import available
-from ciphermq.cluster.engine.ingress import ClientPublishes
+from ciphermq.cluster.engine.ingress import ClientIngress
 from ciphermq.cluster.engine.publisher import ConfirmedPublisher
 from ciphermq.cluster.engine.topology import ClusterTopology
 from ciphermq.cluster.engine.v1_support import V1Support
-from ciphermq.cluster.payloads.sequencer import PublishTurns, done
+from ciphermq.cluster.payloads.sequencer import PublishSequencer, done
 from ciphermq.errors import (
     BadRequest,
     ConflictingDuplicate,
@@ -34,35 +34,35 @@ from ciphermq.server.engine.interface import Published, PublishRequest
 _UNLIMITED: Final = QueueSpec("").max_bytes
 
 
-class PayloadPublishes:
-    """What clients publish: pieces go to PostgreSQL, everything else to RabbitMQ."""
+class PayloadUploads:
+    """What clients publish: chunks go to PostgreSQL, everything else to RabbitMQ."""
 
     def __init__(
         self,
         shared: PostgresTopology,
         broker: Broker,
         topology: ClusterTopology,
-        publishes: ClientPublishes,
+        ingress: ClientIngress,
         v1: V1Support,
         publisher: ConfirmedPublisher,
         clock: BrokerClock,
         on_delete: Callable[[], None],
     ) -> None:
-        """`on_delete` is called when there are pieces that nobody needs."""
+        """`on_delete` is called when there are chunks that nobody needs."""
         self._store = shared.payloads
         self._v1 = v1
         self._broker = broker
         self._topology = topology
-        self._publishes = publishes
+        self._ingress = ingress
         self._publisher = publisher
         self._clock = clock.time_of_day
         self._on_delete = on_delete
-        self._turns = PublishTurns(publisher)
-        """By client for messages, by queue for pieces."""
-        self._announcing: dict[str, asyncio.Task[Published]] = {}
-        """The messages on their way to RabbitMQ, by the queue for their pieces."""
+        self._sequencer = PublishSequencer(publisher)
+        """Orders messages by client, and chunks by queue."""
+        self._manifests: dict[str, asyncio.Task[Published]] = {}
+        """The manifests in flight to RabbitMQ, by the queue for their chunks."""
 
-    # --- queues for pieces --------------------------------------------------------------------
+    # --- queues for chunks --------------------------------------------------------------------
 
     async def declare(self, spec: QueueSpec) -> QueueInfo:
         """Begin a payload, or return what there is of it."""
@@ -104,7 +104,7 @@ class PayloadPublishes:
         ]
 
     async def delete(self, name: str) -> int:
-        """Delete a payload; return how many pieces it had."""
+        """Delete a payload; return how many chunks it had."""
         found = await available(self._store.delete(name))
         if found is None:
             raise NotFound(f"there is no queue {name!r}")
@@ -114,29 +114,31 @@ class PayloadPublishes:
     # --- publishing ---------------------------------------------------------------------------
 
     def publish(self, publish: PublishRequest) -> Awaitable[Published]:
-        """Store a piece, or publish a message."""
+        """Store a chunk, or publish a message."""
         header, client = publish.header, publish.client
         if not header.exchange and naming.parse_queue(header.routing_key) is not None:
-            return self._turns.take(header.routing_key, publish, self._store_piece)
+            return self._sequencer.submit(header.routing_key, publish, self._store_chunk)
         if header.count == 1 and is_internal_id(header.batch_id):
             return self._v1.publish(publish)
         if header.count == 1 and naming.may_be_manifest(int.from_bytes(header.batch_id, "big")):
-            return self._turns.take(client, publish, self._announce)
-        if client in self._turns:  # later messages must not overtake one that waits for PostgreSQL
-            return self._turns.take(client, publish, self._pass_on)
-        return self._publishes.publish(publish)
+            return self._sequencer.submit(client, publish, self._publish_manifest)
+        if (
+            client in self._sequencer
+        ):  # later messages must not overtake one that waits for PostgreSQL
+            return self._sequencer.submit(client, publish, self._pass_on)
+        return self._ingress.publish(publish)
 
     async def _pass_on(self, publish: PublishRequest) -> Awaitable[Published]:
-        return self._publishes.publish(publish)
+        return self._ingress.publish(publish)
 
-    async def _store_piece(self, publish: PublishRequest) -> Awaitable[Published]:
+    async def _store_chunk(self, publish: PublishRequest) -> Awaitable[Published]:
         name, most = publish.header.routing_key, self._broker.state.bounds.max_payload
         _, payload = naming.parse_queue(name) or ("", 0)
         number = naming.number_of(payload, int.from_bytes(publish.header.batch_id, "big"))
         stored = await available(
             self._store.store(
                 name,
-                # Any other batch has a huge number, and is never the next piece.
+                # Any other batch has a huge number, and is never the next chunk.
                 number,
                 publish.sealed,
                 self._clock(),
@@ -157,16 +159,16 @@ class PayloadPublishes:
                 raise rules.too_large(most)
         return done(Published(duplicate=not stored, queues=int(stored)))
 
-    async def _announce(self, publish: PublishRequest) -> Awaitable[Published]:
-        """Publish a message that may announce a payload."""
+    async def _publish_manifest(self, publish: PublishRequest) -> Awaitable[Published]:
+        """Publish a message that may be a manifest."""
         header = publish.header
         payload = naming.payload_of_manifest(int.from_bytes(header.batch_id, "big"))
         name = naming.queue_of(publish.client, payload)
-        if (first := self._announcing.get(name)) is not None:
-            return self._repeat(first)
+        if (first := self._manifests.get(name)) is not None:
+            return self._duplicate(first)
         found = await available(self._store.find(name))
         if found is None or found.state == PayloadState.DELETED:
-            return self._publishes.publish(publish)
+            return self._ingress.publish(publish)
         if found.state == PayloadState.MOVING:
             raise _moving(name)
         if found.state == PayloadState.OPEN:
@@ -184,13 +186,13 @@ class PayloadPublishes:
             return done(Published(duplicate=True, queues=0))
         # Exactly to these queues: another would not keep the payload.
         task = asyncio.get_running_loop().create_task(
-            self._confirm(name, self._publishes.publish(publish, names))
+            self._confirm(name, self._ingress.publish(publish, names))
         )
-        self._announcing[name] = task
-        task.add_done_callback(lambda _: self._announcing.pop(name))
+        self._manifests[name] = task
+        task.add_done_callback(lambda _: self._manifests.pop(name))
         return task
 
-    async def _repeat(self, first: asyncio.Task[Published]) -> Published:
+    async def _duplicate(self, first: asyncio.Task[Published]) -> Published:
         await asyncio.wait([first])
         if first.cancelled() or first.exception() is not None:
             raise Unavailable("the same message was published before, and refused; send it again")

@@ -15,7 +15,7 @@ from typing import Final
 from ciphermq._common.telemetry import get_logger
 from ciphermq.cluster.catalog.v1_published import PostgresV1Published, V1Key, V1Mark
 from ciphermq.cluster.engine.publisher import ConfirmedPublisher
-from ciphermq.cluster.payloads.sequencer import PublishTurns, done
+from ciphermq.cluster.payloads.sequencer import PublishSequencer, done
 from ciphermq.errors import CatalogError, ConflictingDuplicate
 from ciphermq.server.engine.interface import Published, PublishRequest, Sealed
 
@@ -40,7 +40,7 @@ class V1Publishes:
         """`publish` sends a message to RabbitMQ. `window_ms`: how long repeats are recognised."""
         self._store = store
         self._publish_new = publish
-        self._turns = PublishTurns(publisher)
+        self._turns = PublishSequencer(publisher)
         self._clock = clock
         self._window_ms = window_ms
         self._asked: dict[V1Key, asyncio.Future[bytes | None]] = {}
@@ -55,7 +55,7 @@ class V1Publishes:
         if known is None:
             known = self._asked[key] = asyncio.get_running_loop().create_future()
             self._start("asking", self._ask)
-        return self._turns.take(publish.client, publish, partial(self._publish, known))
+        return self._turns.submit(publish.client, publish, partial(self._publish, known))
 
     def _start(self, name: str, work: Callable[[], Awaitable[None]]) -> None:
         """Start `work` if it does not run: it takes what comes meanwhile, too."""

@@ -41,4 +41,6 @@ MoveProgress.moved = InterruptingCounter(*os.environ["INTERRUPT_MOVE"].split())
 
 # This module takes the place of the one that `support.rabbitmq.disable_republishing` puts on the
 # PYTHONPATH.
-publisher._SILENCE = float(os.environ.get("PUBLISHER_SILENCE", publisher._SILENCE))
+publisher._FAILOVER_TIMEOUT = float(
+    os.environ.get("PUBLISHER_SILENCE", publisher._FAILOVER_TIMEOUT)
+)

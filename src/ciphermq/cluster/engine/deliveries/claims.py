@@ -1,6 +1,6 @@
 """Tells the other servers which batches this one keeps after RabbitMQ's `consumer_timeout`.
 
-RabbitMQ may deliver such a batch to another server before its keeper has heard of the timeout. So:
+RabbitMQ may deliver such a batch to another server before this one has heard of the timeout. So:
 
 1. A server reports the queues in which it has held a delivery for a second or more: they are
    *slow*. Only there can a timeout come.
@@ -9,7 +9,7 @@ RabbitMQ may deliver such a batch to another server before its keeper has heard 
    timeout. Then they report what they keep, and what their clients have settled since.
 
 Each report has the server's whole state, and is repeated every second, so a lost one does no harm.
-A server that stops reporting is forgotten. Every failure here repeats messages and loses none.
+A server that stops reporting is forgotten. A failure here can duplicate messages, but loses none.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ from ciphermq.errors import Refused
 
 _NOTICE: Final = "claims "
 """Begins a report among the servers' notices. Older servers ignore it."""
-_BEAT: Final = 1.0
+_REPORT_INTERVAL: Final = 1.0
 """Seconds between two reports."""
-_MISSED: Final = 5
-"""Beats without a report after which a server counts as gone. After a crash, the batches of its
+_MAX_MISSED: Final = 5
+"""Intervals without a report after which a server counts as gone. After a crash, the batches of its
 slow queues wait for so long."""
 _ANSWER_TIMEOUT: Final = 30.0
 """Seconds to wait for a server that reports and does not answer: it may get no notices."""
-_MOST_DONE: Final = 50_000
+_MAX_DONE: Final = 50_000
 """Settled batches that are remembered until RabbitMQ delivers them again, in some 7 MB."""
 
 
@@ -50,9 +50,9 @@ class _Report(msgspec.Struct, frozen=True, omit_defaults=True):
     done: tuple[str, ...] = ()
     """What was settled since the last report."""
     question: int = 0
-    """The number of its latest question,"""
+    """The number of its latest question."""
     about: frozenset[str] = frozenset()
-    """and the queues of all that are open."""
+    """The queues of all its open questions."""
     answered: dict[str, int] = {}
     """The latest question of each other server that this report answers."""
 
@@ -68,8 +68,8 @@ class _OtherServer:
 class Claimant(Protocol):
     """This server's deliveries, as its reports need them."""
 
-    def look(self) -> None:
-        """Note which queues are slow. This is called once in each beat."""
+    def tick(self) -> None:
+        """Note which queues are slow. This is called once in each interval."""
 
     def claims(self) -> tuple[frozenset[str], frozenset[str]]:
         """Return the slow queues, and the batches that are kept."""
@@ -98,13 +98,13 @@ class ServerClaims:
         self._sending = asyncio.Lock()
         self._reporting = False
         """Whether the others have a report that is not empty."""
-        self._way: tuple[ClusterConnection, str] | None = None
+        self._destination: tuple[ClusterConnection, str] | None = None
         self._channel: Channel | None = None
 
     def start(self, connection: ClusterConnection, exchange: str) -> None:
         """Begin to report to the exchange of the servers' notices."""
-        self._way = connection, exchange
-        self._tasks.start(self._beat())
+        self._destination = connection, exchange
+        self._tasks.start(self._tick())
         self._tasks.start(self._report_when_due())
 
     # --- what is known ------------------------------------------------------------------------
@@ -144,12 +144,12 @@ class ServerClaims:
         """Note that batches are settled, though RabbitMQ will deliver them again."""
         self._remember(keys)
         self._unreported += keys
-        del self._unreported[:-_MOST_DONE]
+        del self._unreported[:-_MAX_DONE]
         self._due.set()
 
     def _remember(self, done: Collection[str]) -> None:
         self._done.update(dict.fromkeys(done))
-        while len(self._done) > _MOST_DONE:
+        while len(self._done) > _MAX_DONE:
             del self._done[next(iter(self._done))]
 
     # --- the others' reports ------------------------------------------------------------------
@@ -189,14 +189,14 @@ class ServerClaims:
 
     # --- this server's reports ----------------------------------------------------------------
 
-    async def _beat(self) -> None:
+    async def _tick(self) -> None:
         while True:
-            await asyncio.sleep(_BEAT)
-            self._here.look()
-            # Beats are counted, not seconds: if this server was stalled, reports wait for it.
+            await asyncio.sleep(_REPORT_INTERVAL)
+            self._here.tick()
+            # Intervals are counted, not seconds: if this server was stalled, reports wait for it.
             for name, other in list(self._others.items()):
                 other.missed += 1
-                if other.missed > _MISSED:
+                if other.missed > _MAX_MISSED:
                     del self._others[name]
             self._changed()
             self._due.set()
@@ -210,12 +210,12 @@ class ServerClaims:
     async def report(self) -> None:
         """Send a report, if there is anything to say and RabbitMQ takes it."""
         async with self._sending:
-            if self._way is None or not (self._reporting or self._has_news()):
+            if self._destination is None or not (self._reporting or self._has_news()):
                 return
-            connection, exchange = self._way
+            connection, exchange = self._destination
             if connection.blocked():
                 return
-            with suppress(Refused, *FAILURES):  # the next beat tries again
+            with suppress(Refused, *FAILURES):  # the next interval tries again
                 # Without confirms: they wait for the node of each server, and the publisher would
                 # take that for a fault of its own node.
                 if self._channel is None or self._channel.is_closed:

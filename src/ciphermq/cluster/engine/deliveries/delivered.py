@@ -20,7 +20,7 @@ from ciphermq.server.engine.dispatch import Event
 from ciphermq.server.engine.interface import Sealed
 from ciphermq.server.engine.queue_state import log_abandoned
 
-_LATELY: Final = 4096
+_MAX_SETTLED: Final = 4096
 """How many of the last settled batches are remembered, since their acks may be on their way."""
 
 
@@ -56,7 +56,7 @@ class Origin(NamedTuple):
 
 
 def delivery_key(queue: str, message_id: str | None, state: BatchState) -> str:
-    """Return what is the same, at all servers, each time that RabbitMQ delivers a message.
+    """Return a key that is the same at all servers for each delivery of a message.
 
     A batch's id is not enough: its sender chooses it, and the rest of a batch has it, too.
     """
@@ -86,7 +86,7 @@ class KeptBatch:
 
 
 class V1Acks:
-    """Readers of which messages of 1.x are acknowledged at this moment.
+    """The readers that are about to acknowledge messages of 1.x.
 
     A client of 1.x has no Inbox that would drop a message which comes again. So its ack is
     confirmed when RabbitMQ has read it: then a crash of this server can't undo it.
@@ -137,19 +137,19 @@ class DeliveredBatches:
         self._bodies: dict[int, Sealed] = {}
         self._origins: dict[int, Origin] = {}
         self._by_reader: dict[Acknowledger, dict[int, None]] = {}
-        self._settled: deque[Origin] = deque(maxlen=_LATELY)
+        self._settled: deque[Origin] = deque(maxlen=_MAX_SETTLED)
         self.last_lsn = 0
         self.events: list[Event] = []
         self.acked = self.dead = 0
         self.on_move: Callable[[], None] = _ignore
         """Is called when the broker moves messages to other queues."""
-        self.on_announcement: Callable[[StoredBatch, Origin], None] = _acknowledge
-        """Is called when a message is settled that may announce a payload, and acknowledges it."""
+        self.on_manifest: Callable[[StoredBatch, Origin], None] = _acknowledge
+        """Is called when a message that may be a manifest is settled, and acknowledges it."""
         self.v1_acks = V1Acks()
 
     @property
     def failure(self) -> Exception | None:
-        """None: a lost cluster is waited for."""
+        """None, since the engine waits for a lost cluster."""
         return None
 
     @property
@@ -208,7 +208,7 @@ class DeliveredBatches:
         self._origins[kept.seq] = self._origins[kept.seq]._replace(reader=kept.reader, tag=tag)
         self._by_reader.setdefault(kept.reader, {})[kept.seq] = None
 
-    def lately_settled(self, reader: Acknowledger) -> list[str]:
+    def recently_settled(self, reader: Acknowledger) -> list[str]:
         """Return the keys of a reader's last settled batches."""
         return [each.key for each in self._settled if each.reader is reader]
 
@@ -231,8 +231,8 @@ class DeliveredBatches:
         if batch.count == 1 and batch.foreign:
             self.v1_acks.add(origin.reader)
         elif batch.count == 1 and may_be_manifest(batch.id):
-            self.on_announcement(batch, origin)
-            # A kept batch can't wait for the database: another server would give it out meanwhile.
+            self.on_manifest(batch, origin)
+            # A kept batch can't wait for the database: another server would deliver it meanwhile.
             if not isinstance(origin.reader, KeptBatch):
                 return
         origin.reader.ack(origin.tag)
@@ -252,7 +252,7 @@ class DeliveredBatches:
     # --- for the dispatch ---------------------------------------------------------------------
 
     def emit(self, event: str, batch_id: bytes, messages: int) -> None:
-        """Tell who wants to know of an event."""
+        """Pass an event to its listeners."""
         for callback in self.events:
             callback(event, batch_id, messages, self._clock())
 

@@ -28,10 +28,10 @@ from ciphermq.server.broker import Broker
 from ciphermq.server.broker.message_kinds import foreign_kind, is_foreign
 from ciphermq.server.broker.queues import Queue, QueueEntry
 
-_HELD: Final = 2.0
+_REORDER_TIMEOUT: Final = 2.0
 """Seconds that a batch waits for an earlier one of its sender, see `order`."""
-_LOOK: Final = 0.25
-"""Seconds between two looks whether a consumer of a lost channel is still there."""
+_POLL_INTERVAL: Final = 0.25
+"""Seconds between two checks for a consumer of a lost channel."""
 
 _Delivered = tuple[DeliveredMessage, BatchState]
 
@@ -51,10 +51,10 @@ class DeliveryIntake:
         clock: Callable[[], int],
         tasks: EngineTasks,
         *,
-        is_repeat: Callable[[QueueEntry], bool],
+        is_duplicate: Callable[[QueueEntry], bool],
         wake: Callable[[], None],
     ) -> None:
-        """`is_repeat`: whether an announced payload has come before. `wake`: deliver to clients."""
+        """`is_duplicate`: whether a manifest has come before. `wake`: deliver to clients."""
         self._broker = broker
         self._store = store
         self._topology = topology
@@ -62,9 +62,9 @@ class DeliveryIntake:
         self._delayed = delayed
         self._clock = clock
         self._tasks = tasks
-        self._is_repeat = is_repeat
+        self._is_duplicate = is_duplicate
         self._wake = wake
-        self.timeouts = ConsumerTimeouts(store, tasks, self._give_out_later)
+        self.timeouts = ConsumerTimeouts(store, tasks, self._hand_over_admitted)
 
     def take(self, reader: QueueReader, message: DeliveredMessage) -> None:
         """Take a message from the queue that the reader reads."""
@@ -85,7 +85,7 @@ class DeliveryIntake:
             return
         reader.identify(message, state.id, state.sender)
         if (order := reader.order) is None:
-            self._give_out(reader, [(message, state)])
+            self._hand_over(reader, [(message, state)])
             return
         after, now = messages.sent_after(message), asyncio.get_running_loop().time()
         ready = order.add(
@@ -97,63 +97,63 @@ class DeliveryIntake:
             published_ms=state.published_ms,
         )
         if ready:
-            self._give_out(reader, ready)
+            self._hand_over(reader, ready)
             return
         if not order.watched:
-            self._hold_until(now + _HELD, reader, order)
+            self._hold_until(now + _REORDER_TIMEOUT, reader, order)
         reader.adjust()  # what it waits for may not fit otherwise
 
     def _hold_until(self, end: float, reader: QueueReader, order: ArrivalOrder[_Delivered]) -> None:
         order.watched = True
-        asyncio.get_running_loop().call_at(end, self._look_at_held, reader, order)
+        asyncio.get_running_loop().call_at(end, self._check_held, reader, order)
 
-    def _look_at_held(self, reader: QueueReader, order: ArrivalOrder[_Delivered]) -> None:
-        """Give out all that waits if one has waited for long: others may have had the earlier."""
+    def _check_held(self, reader: QueueReader, order: ArrivalOrder[_Delivered]) -> None:
+        """Stop reordering at the timeout: another consumer may have got the missing batch."""
         order.watched = False
         if not order or reader.order is not order or reader.closed:
             return
-        if (end := order.since + _HELD) > asyncio.get_running_loop().time():
+        if (end := order.since + _REORDER_TIMEOUT) > asyncio.get_running_loop().time():
             self._hold_until(end, reader, order)
-        elif reader.is_wary():
+        elif reader.is_recovering():
             order.watched = True
-            self._tasks.start(self._outlast_former_consumer(reader, order, order.since))
+            self._tasks.start(self._wait_for_former_consumer(reader, order, order.since))
         else:
-            self._give_up(reader, order)
+            self._stop_reordering(reader, order)
 
-    async def _outlast_former_consumer(
+    async def _wait_for_former_consumer(
         self, reader: QueueReader, order: ArrivalOrder[_Delivered], since: float
     ) -> None:
         """Hold back for as long as the earlier batch may be with a consumer of a lost channel.
 
         A node that hangs while it stops keeps such consumers for many seconds.
         """
-        patience = _LOOK
+        timeout = _POLL_INTERVAL
 
         def waits() -> bool:
             return bool(order) and order.since == since and reader.order is order
 
         with suppress(Refused, *FAILURES):  # a lost channel has ended this order
             while waits() and await reader.has_former_consumer():
-                patience = _HELD
-                await asyncio.sleep(_LOOK)
+                timeout = _REORDER_TIMEOUT
+                await asyncio.sleep(_POLL_INTERVAL)
             if waits():
                 await reader.get()  # the consumers may have all that they can, so that none comes
-                await asyncio.sleep(patience)
+                await asyncio.sleep(timeout)
         if waits() and not reader.closed:
-            self._give_up(reader, order)
+            self._stop_reordering(reader, order)
         else:
-            self._look_at_held(reader, order)
+            self._check_held(reader, order)
 
-    def _give_up(self, reader: QueueReader, order: ArrivalOrder[_Delivered]) -> None:
+    def _stop_reordering(self, reader: QueueReader, order: ArrivalOrder[_Delivered]) -> None:
         reader.order = None
-        self._give_out(reader, order.give_up())
+        self._hand_over(reader, order.flush())
 
-    def _give_out(self, reader: QueueReader, delivered: list[_Delivered]) -> None:
+    def _hand_over(self, reader: QueueReader, delivered: list[_Delivered]) -> None:
         for message, state in delivered:
             if self.timeouts.admit(reader, message, state, reader.name):
                 self._enqueue(reader, message, state)
 
-    def _give_out_later(
+    def _hand_over_admitted(
         self, reader: QueueReader, message: DeliveredMessage, state: BatchState
     ) -> None:
         if reader.key == EXPIRED:
@@ -165,7 +165,7 @@ class DeliveryIntake:
         if not _can_serve(reader, state):
             return
         entry = self._place(reader, message, state, reader.queue)
-        if entry.batch.count == 1 and self._is_repeat(entry):
+        if entry.batch.count == 1 and self._is_duplicate(entry):
             self.remove(entry)
         self._broker.durable(self._store.last_lsn)
         self._wake()
@@ -177,7 +177,7 @@ class DeliveryIntake:
         seq = self._store.add(
             message.body, Origin(reader, tag, state, queue.spec.name, self._clock(), message_id)
         )
-        batch = self._broker.state.add_batch(seq, *messages.facts_of(state, len(message.body)))
+        batch = self._broker.state.add_batch(seq, *messages.stored_fields(state, len(message.body)))
         history = messages.history_of(state, redelivered=messages.was_delivered(message))
         live = bitmap.decode(state.live, state.messages)
         return self._broker.state.place(batch, queue, seq, live, history)
@@ -258,7 +258,7 @@ class DeliveryIntake:
             self._on_expired(reader, message)
 
     def _on_due(self, reader: QueueReader, message: DeliveredMessage) -> None:
-        """Send a delayed batch on, after a part of its time."""
+        """Send a delayed batch on, after a part of its delay."""
         found = message.header.properties
         state, names = messages.read(found), messages.bound_for(found)
         if state is None or not names:

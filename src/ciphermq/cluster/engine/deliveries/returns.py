@@ -1,4 +1,4 @@
-"""Gives messages back to RabbitMQ: those that the broker has moved, and those no client has.
+"""Republishes the messages that the broker has moved, and requeues those that no client has.
 
 When the broker moves messages to another queue, they wait there until RabbitMQ has confirmed a
 message with them. Only then is the original acknowledged.
@@ -28,7 +28,7 @@ from ciphermq.cluster.engine.publisher import ConfirmedPublisher
 from ciphermq.cluster.engine.reader import QueueReader, ready_entries
 from ciphermq.cluster.engine.tasks import EngineTasks
 from ciphermq.cluster.engine.topology import ClusterTopology
-from ciphermq.cluster.payloads.delivery import AnnouncedPayloads
+from ciphermq.cluster.payloads.delivery import PayloadDelivery
 from ciphermq.errors import NotFound, QueueFull, Refused, Unavailable, Unroutable
 from ciphermq.server.broker import Broker
 from ciphermq.server.broker.merging import merge_siblings
@@ -38,9 +38,8 @@ from ciphermq.server.engine.interface import Sealed
 
 _LINGER: Final = 0.5
 """Seconds for which the first dead letters of a batch wait for further ones. The time doubles with
-each copy of the batch, so that a slow consumer causes few copies, too,"""
-_LONGEST_LINGER: Final = 64.0
-"""up to this."""
+each copy of the batch, so that a slow consumer causes few copies, too."""
+_MAX_LINGER: Final = 64.0
 
 _log = get_logger("engine")
 
@@ -66,7 +65,7 @@ class Returns:
         topology: ClusterTopology,
         publisher: ConfirmedPublisher,
         intake: DeliveryIntake,
-        payloads: AnnouncedPayloads,
+        payloads: PayloadDelivery,
         clock: BrokerClock,
         tasks: EngineTasks,
     ) -> None:
@@ -81,11 +80,11 @@ class Returns:
         self._copies = 0
         self._sending_back: dict[QueueEntry, asyncio.Task[None]] = {}
         self._server = secrets.token_hex(4)
-        """In the ids of copies, so that none is taken for the message that it replaces."""
+        """Goes into the ids of copies, so that none is taken for the message that it replaces."""
         self._moved = False
         """Whether the broker has moved messages that are not published yet."""
         self._partly_dead: dict[int, _PartlyDead] = {}
-        """By the batch's seq."""
+        """The batches that have dead letters and unsettled messages, by seq."""
         store.on_move = self._publish_soon
 
     # --- what the broker has moved ------------------------------------------------------------
@@ -128,7 +127,7 @@ class Returns:
         return self._broker.state.queues.get(entry.queue.spec.name) is entry.queue
 
     def _stop_lingering(self, batch: _PartlyDead) -> None:
-        batch.linger = min(2 * batch.linger, _LONGEST_LINGER)
+        batch.linger = min(2 * batch.linger, _MAX_LINGER)
         self._publish_all(_take_waiting(batch))
 
     def publish_waiting(self, queue: Queue | None = None) -> list[asyncio.Task[None]]:
@@ -204,8 +203,8 @@ class Returns:
         origins = (self._store.origin(entry.batch) for entry in ready_entries(reader.queue))
         return any(origin is not None and origin.at_ms < since for origin in origins)
 
-    async def return_ready(self, reader: QueueReader, *, sealed: bool = False) -> None:
-        """Return the messages that no client has; `sealed`: only those that are not of 1.x."""
+    async def requeue_ready(self, reader: QueueReader, *, sealed: bool = False) -> None:
+        """Requeue the messages that no client has; `sealed`: only those that are not of 1.x."""
         if not sealed:
             # The original is acknowledged only after these, and the reader may be about to close.
             await asyncio.gather(*map(asyncio.shield, self.publish_waiting(reader.queue)))

@@ -43,7 +43,7 @@ class Settlements:
         self._is_shared = is_shared
 
     def ack(self, owner: object, tag: int, bits: Bitmap | None) -> Awaitable[None]:
-        """Acknowledge messages. A crash before the whole batch is settled may repeat them."""
+        """Acknowledge messages. A crash before the whole batch is settled may duplicate them."""
         outcome = self._settle(lambda: self._broker.ack(owner, tag, bits, self._clock()))
         return self._store.v1_acks.read_after(outcome) if self._store.v1_acks else outcome
 

@@ -9,7 +9,7 @@ delivers again is recognised by its `Origin.key`:
 
 * The same reader gets a batch that it keeps: the new delivery takes the place of the former one.
 * Any other reader, at any server, gets it: that one *parks* it. It acknowledges the delivery when
-  the batch is settled, and gives it to its own client if the keeper lets go of it or is gone.
+  the batch is settled, and gives it to its own client if the first reader releases it or is gone.
 
 RabbitMQ has the batch all the time, so a crash loses nothing. `claims` informs the other servers.
 """
@@ -38,11 +38,11 @@ from ciphermq.cluster.engine.reader import QueueReader, QueueReaders
 from ciphermq.cluster.engine.tasks import EngineTasks
 from ciphermq.errors import Refused
 
-_SLOW_BEATS: Final = 3
-"""For how many beats a reader stays slow: its last ack may have crossed the timeout."""
-_LOOK: Final = 0.25
-_LOOKS: Final = 20
-"""How often to look for the batches of a closed channel: RabbitMQ takes a moment to return them."""
+_SLOW_INTERVALS: Final = 3
+"""How many report intervals a reader stays slow: its last ack may have crossed the timeout."""
+_POLL_INTERVAL: Final = 0.25
+_POLLS: Final = 20
+"""How many times to fetch the batches of a closed channel: RabbitMQ requeues them late."""
 
 _log = get_logger("engine")
 
@@ -64,12 +64,12 @@ class ConsumerTimeouts:
         self,
         store: DeliveredBatches,
         tasks: EngineTasks,
-        give_out: Callable[[QueueReader, DeliveredMessage, BatchState], None],
+        hand_over: Callable[[QueueReader, DeliveredMessage, BatchState], None],
     ) -> None:
-        """`give_out` gets a delivery that `admit` has held back."""
+        """`hand_over` gets a delivery that `admit` has held back."""
         self._store = store
         self._tasks = tasks
-        self._give_out = give_out
+        self._hand_over = hand_over
         self._claims = ServerClaims(self, tasks)
         self._readers = QueueReaders()
         self._kept: dict[QueueReader, list[KeptBatch]] = {}
@@ -78,9 +78,9 @@ class ConsumerTimeouts:
         self._unchecked: dict[QueueReader, deque[_Arrival]] = {}
         """What waits for the answers to a question, and all that came behind it."""
         self._oldest: dict[QueueReader, object] = {}
-        """Each reader's oldest delivery at the last beat."""
+        """Each reader's oldest delivery at the last report."""
         self._slow: dict[QueueReader, int] = {}
-        """For how many more beats."""
+        """How many more intervals each reader counts as slow."""
 
     def start(self, readers: QueueReaders, connection: ClusterConnection, exchange: str) -> None:
         """Begin to watch the readers. `exchange`: that of the servers' notices."""
@@ -103,22 +103,22 @@ class ConsumerTimeouts:
         kept = self._store.keep(reader, self._settled)
         self._kept.setdefault(reader, []).extend(kept)
         self._by_key.update((each.key, each) for each in kept)
-        self._slow[reader] = _SLOW_BEATS
+        self._slow[reader] = _SLOW_INTERVALS
         # RabbitMQ has ignored the acks that were on their way.
-        self._claims.settled(self._store.lately_settled(reader))
+        self._claims.settled(self._store.recently_settled(reader))
         _log.warning(
             "RabbitMQ's consumer_timeout has passed: the server keeps what its client works on",
             queue=reader.name,
             batches=len(kept),
         )
         if not len(reader.queue.consumers):
-            self._tasks.start(self._take_back(reader, len(kept)))
+            self._tasks.start(self._fetch_again(reader, len(kept)))
 
-    async def _take_back(self, reader: QueueReader, batches: int) -> None:
+    async def _fetch_again(self, reader: QueueReader, batches: int) -> None:
         """Fetch what no consumer brings. Left in the queue, it would outlast what servers know."""
         with suppress(Refused):
-            for _ in range(_LOOKS):
-                await asyncio.sleep(_LOOK)
+            for _ in range(_POLLS):
+                await asyncio.sleep(_POLL_INTERVAL)
                 while batches and await reader.get():
                     batches -= 1
                 if not batches or len(reader.queue.consumers):
@@ -182,14 +182,15 @@ class ConsumerTimeouts:
         return kept if kept is not None and self._store.holds(kept) else None
 
     async def _check(self, reader: QueueReader, arrivals: deque[_Arrival]) -> None:
-        """Give out deliveries in their order, each after a question that was put since it came."""
+        """Hand over deliveries in order, each after the answer to a question asked since it
+        came."""
         checked = reader.checking
         try:
             while arrivals and self._unchecked.get(reader) is arrivals:
                 count, queues = len(arrivals), {each.queue for each in arrivals if each.key}
                 await asyncio.gather(self.catch_up(queues, reader), *map(self._claims.ask, queues))
                 for _ in range(count):
-                    self._go_on(reader, arrivals.popleft())
+                    self._resume(reader, arrivals.popleft())
         finally:
             if self._unchecked.get(reader) is arrivals:
                 del self._unchecked[reader]
@@ -197,14 +198,14 @@ class ConsumerTimeouts:
             if checked is not None:
                 checked.set()
 
-    def _go_on(self, reader: QueueReader, arrival: _Arrival) -> None:
+    def _resume(self, reader: QueueReader, arrival: _Arrival) -> None:
         has = not reader.closed and reader.has(arrival.message)
         if has and not self._recognise(reader, arrival):
-            self._give_out(reader, arrival.message, arrival.state)
+            self._hand_over(reader, arrival.message, arrival.state)
 
     # --- for `ServerClaims` -------------------------------------------------------------------
 
-    def look(self) -> None:
+    def tick(self) -> None:
         """Note which readers are slow, and forget the batches that are not kept any more."""
         self._kept = {
             reader: left
@@ -221,8 +222,8 @@ class ConsumerTimeouts:
         waiting = [
             reader for reader, oldest in self._oldest.items() if before.get(reader) == oldest
         ]
-        self._slow = {reader: beats - 1 for reader, beats in self._slow.items() if beats > 1}
-        self._slow |= dict.fromkeys([*waiting, *self._kept], _SLOW_BEATS)
+        self._slow = {reader: left - 1 for reader, left in self._slow.items() if left > 1}
+        self._slow |= dict.fromkeys([*waiting, *self._kept], _SLOW_INTERVALS)
 
     def claims(self) -> tuple[frozenset[str], frozenset[str]]:
         """Return the slow queues, and the batches that are kept."""
@@ -242,9 +243,9 @@ class ConsumerTimeouts:
         ]
 
     def review(self) -> None:
-        """Acknowledge parked batches that are settled, and give out those that nobody keeps."""
+        """Acknowledge parked batches that are settled, and hand over those that nobody keeps."""
         for reader, arrivals in list(self._parked.items()):
             del self._parked[reader]
             reader.parked = 0
             for arrival in arrivals:
-                self._go_on(reader, arrival)
+                self._resume(reader, arrival)
