@@ -325,7 +325,7 @@ async def test_a_member_without_a_valid_key_record(
 ) -> None:
     await alice.groups.create(GROUP, ["bob", "carol"])
     forget = "DELETE FROM keys WHERE client = 'bob'"
-    await broker.catalog._call(lambda connection: connection.execute(forget))
+    await broker.catalog.call(lambda connection: connection.execute(forget))
     group = await alice.groups.remove(GROUP, "carol")
     (owner, member) = group.members
     assert (owner.client, member.client, member.secret) == ("alice", "bob", None)

@@ -16,6 +16,7 @@ import ciphermq.kombu  # noqa: F401  (it registers the transport)
 from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
 from ciphermq.client import Client, connect
+from ciphermq.cluster.catalog.topology import PostgresTopology
 from ciphermq.cluster.engine import RabbitEngine
 from ciphermq.crypto import group_records
 from ciphermq.errors import (
@@ -71,7 +72,7 @@ class Site:
             DatabaseSection.model_validate({**login, "dbname": database}),
             AtRestKey.load(broker.settings.storage.at_rest_key_path),
         )
-        broker.engine = RabbitEngine(options(vhost), catalog.topology)
+        broker.engine = RabbitEngine(options(vhost), PostgresTopology(catalog.pool))
         broker.server = Server(broker.settings, broker.engine, catalog)
         await broker.server.start()
         self._stack.push_async_callback(broker.server.stop)

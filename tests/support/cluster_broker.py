@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 
 from ciphermq.cluster.catalog.payloads import PayloadState
+from ciphermq.cluster.catalog.topology import PostgresTopology
 from ciphermq.cluster.engine import ClusterOptions, RabbitEngine
 from ciphermq.cluster.engine.messages import HEADER, BatchState
 from ciphermq.protocol import bitmap
@@ -68,7 +69,7 @@ class ClusterBroker(Broker):
             password=node.password,
         )
         self.catalog = PostgresCatalog(DatabaseSection.model_validate(database), key)
-        self.engine = RabbitEngine(options, self.catalog.topology, limits=bounds)
+        self.engine = RabbitEngine(options, PostgresTopology(self.catalog.pool), limits=bounds)
 
     def stored(self) -> bytes:
         """The server's files, and the node's write-ahead log of all quorum queues."""
@@ -86,7 +87,7 @@ class ClusterBroker(Broker):
             "SELECT payload FROM ciphermq_pieces UNION SELECT name FROM ciphermq_payloads "
             f"WHERE state < {PayloadState.ENDED:d}"
         )
-        return [row[0] for row in await self.catalog.topology._pool.ask(lambda db: db.fetch(query))]
+        return [row[0] for row in await self.catalog.pool.ask(lambda db: db.fetch(query))]
 
     def queue(self, name: str) -> tuple[int, int]:
         raise AssertionError("a cluster's own counts are seconds old: use `holds` or `reaches`")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from ciphermq.client import connect
 from ciphermq.client.connecting import ConnectContext
+from ciphermq.cluster.catalog.topology import PostgresTopology
 from ciphermq.cluster.engine import ClusterOptions, RabbitEngine
 from ciphermq.server.catalog import AtRestKey
 from ciphermq.server.catalog.postgres import PostgresCatalog
@@ -43,7 +44,7 @@ class Cluster(Broker):
         )
         self.settings.storage.directory.mkdir(parents=True, exist_ok=True)
         self.catalog = PostgresCatalog(section, self.at_rest_key)
-        self.engine = RabbitEngine(options, self.catalog.topology)
+        self.engine = RabbitEngine(options, PostgresTopology(self.catalog.pool))
         self.server = Server(self.settings, self.engine, self.catalog)
         await self.server.start()
 

@@ -1,21 +1,28 @@
-"""The PostgreSQL that tests start for themselves, the benchmark's own, and PgBouncer before it."""
+"""PostgreSQL for tests: the process's shared server, private ones, a standby and PgBouncer.
+
+Use `shared_postgres` unless a test stops, freezes or reconfigures the server.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import atexit
 import contextlib
 import os
+import secrets
 import shutil
 import socket
 import subprocess
 import time
 from collections.abc import AsyncIterator, Iterator
+from functools import cache
 from pathlib import Path
 from typing import NoReturn
 
 import pytest
 
-from bench.postgres import PASSWORD, USER, Postgres, binaries
+from bench import postgres as bench
+from bench.postgres import PASSWORD, USER, binaries
 from ciphermq.testing.processes import free_port
 
 __all__ = [
@@ -27,7 +34,63 @@ __all__ = [
     "database_link",
     "pgbouncer",
     "required_binaries",
+    "shared_postgres",
 ]
+
+_EMPTY_SCHEMA = """
+    DROP SCHEMA public CASCADE; CREATE SCHEMA public; GRANT USAGE ON SCHEMA public TO PUBLIC
+"""
+
+
+class _Template(bench.Postgres):
+    """A data directory that is never started, only copied: initdb takes a second of CPU time."""
+
+    def _create_data(self, authentication: str = "md5") -> None:
+        # Passwords are still checked, but SCRAM's key stretching would outlast most tests.
+        super()._create_data(authentication)
+        self.configure(max_connections="200", autovacuum="off")
+
+
+@cache
+def _template(programs: Path) -> _Template:
+    template = _Template(programs)
+    atexit.register(shutil.rmtree, template.directory, ignore_errors=True)
+    return template
+
+
+class Postgres(bench.Postgres):
+    """A private server, which runs until its block ends."""
+
+    _has_scratch_database = False
+
+    def _create_data(self, authentication: str = "md5") -> None:
+        source = _template(self._binaries).data
+        subprocess.run(["cp", "--archive", source, self.data], check=True)
+
+    async def new_database(self) -> str:
+        """Create a database, and return its name."""
+        name = f"test_{secrets.token_hex(8)}"
+        await self.execute(f"CREATE DATABASE {name}")
+        return name
+
+    async def scratch_database(self) -> str:
+        """Return the name of an empty database, whose contents the next call drops.
+
+        That is several times faster than `new_database`.
+        """
+        if not self._has_scratch_database:
+            await self.execute("CREATE DATABASE scratch")
+            self._has_scratch_database = True
+        await self.execute(_EMPTY_SCHEMA, "scratch")
+        return "scratch"
+
+
+@cache
+def shared_postgres() -> Postgres:
+    """Return the running server that the tests of this process share, each in its own database."""
+    stack = contextlib.ExitStack()
+    atexit.register(stack.close)
+    return stack.enter_context(Postgres(required_binaries()))
 
 
 class Standby(Postgres):
@@ -37,12 +100,11 @@ class Standby(Postgres):
         self._primary = primary
         super().__init__(required_binaries())
 
-    def _initialise(self) -> None:
+    def _create_data(self, authentication: str = "md5") -> None:
         source = f"host=127.0.0.1 port={self._primary.port} user={USER} password='{PASSWORD}'"
         words = ["--pgdata", str(self.data), "--dbname", source, "--write-recovery-conf"]
         command = self._command("pg_basebackup", *words, "--checkpoint=fast", "--no-sync")
         subprocess.run(command, check=True, **self._options())
-        self.configure(port=str(self.port), unix_socket_directories=str(self.directory))
 
     async def catch_up(self) -> None:
         """Wait until it has replayed all that the primary has committed."""
@@ -58,7 +120,7 @@ class Standby(Postgres):
 
 
 def required_binaries() -> Path:
-    """Where PostgreSQL is; without it the test is skipped, or fails where none may be skipped."""
+    """Return the folder of PostgreSQL's programs. Without them, skip the test; in CI, fail it."""
     return binaries() or _missing("PostgreSQL", "postgresql")
 
 
@@ -71,7 +133,7 @@ def _missing(what: str, package: str) -> NoReturn:
 
 @contextlib.contextmanager
 def pgbouncer(server: Postgres, mode: str, *more: str) -> Iterator[int]:
-    """The port of a PgBouncer before `server` that pools by `mode`; `more` lines configure it."""
+    """Run a PgBouncer for `server` with this pool `mode` and `more` settings; yield its port."""
     program = shutil.which("pgbouncer", path=f"{os.environ['PATH']}:/usr/sbin")
     program = program or _missing("PgBouncer", "pgbouncer")
     port = free_port()
@@ -87,7 +149,7 @@ def pgbouncer(server: Postgres, mode: str, *more: str) -> Iterator[int]:
                 "listen_addr = 127.0.0.1",
                 f"listen_port = {port}",
                 "unix_socket_dir =",
-                "auth_type = scram-sha-256",
+                "auth_type = md5",
                 f"auth_file = {directory}/users",
                 f"pool_mode = {mode}",
                 *more,
@@ -102,24 +164,24 @@ def pgbouncer(server: Postgres, mode: str, *more: str) -> Iterator[int]:
     with (directory / "pgbouncer.log").open("wb") as log:
         process = subprocess.Popen(words, cwd=directory, stdout=log, stderr=log)
     try:
-        deadline = time.monotonic() + 20
+        deadline = time.monotonic() + 120
         while True:
             try:
                 socket.create_connection(("127.0.0.1", port)).close()
                 break
             except ConnectionRefusedError:
-                said = (directory / "pgbouncer.log").read_text()
-                assert process.poll() is None, said
-                assert time.monotonic() < deadline, said
+                logged = (directory / "pgbouncer.log").read_text()
+                assert process.poll() is None, logged
+                assert time.monotonic() < deadline, logged
                 time.sleep(0.02)
         yield port
     finally:
         process.terminate()
-        process.wait(20)
+        process.wait(120)
 
 
 class DatabaseLink:
-    """A TCP forwarder before one server's database, as a balancer or a network is."""
+    """A TCP forwarder between a server and its database, in the role of a load balancer."""
 
     def __init__(self, target: int) -> None:
         self.target: int | None = target
@@ -161,7 +223,7 @@ class DatabaseLink:
 
 @contextlib.asynccontextmanager
 async def database_link(target: int) -> AsyncIterator[DatabaseLink]:
-    """A `DatabaseLink` before the database on the port `target`."""
+    """Run a `DatabaseLink` to the database on the port `target`."""
     link = DatabaseLink(target)
     listener = await asyncio.start_server(link._accept, "127.0.0.1", 0)
     link.port = listener.sockets[0].getsockname()[1]

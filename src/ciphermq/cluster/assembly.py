@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING, Final
 
 from ciphermq._common.installed import needing
 from ciphermq._common.telemetry import get_logger
+from ciphermq.cluster.catalog.revocations import PostgresRevocations
+from ciphermq.cluster.catalog.topology import PostgresTopology
 from ciphermq.cluster.crl_sharing import SharedCrls
 from ciphermq.cluster.move.contents import count_messages, is_empty
 from ciphermq.crypto.pki.tls import client_context
@@ -29,7 +31,6 @@ from ciphermq.server.settings import EngineSection, ServerSettings
 from ciphermq.server.storage.move_note import MoveFile, MoveNote
 
 if TYPE_CHECKING:
-    from ciphermq.cluster.catalog.topology import PostgresTopology
     from ciphermq.cluster.engine import ClusterOptions, RabbitEngine
     from ciphermq.server.cluster_parts import EngineMove, MakeCrlSharing
 
@@ -72,7 +73,7 @@ class ClusterAssembly:
 
     def crl_sharing(self, catalog: PostgresCatalog) -> MakeCrlSharing:
         """Return what shares CRLs with the other servers of this catalog."""
-        return partial(SharedCrls, catalog.revocations)
+        return partial(SharedCrls, PostgresRevocations(catalog.pool))
 
     async def check_config(self, section: EngineSection) -> PolicyCheck:
         """Check RabbitMQ's policies; raise `ConfigError` if a server couldn't use `section`."""
@@ -137,7 +138,7 @@ def cluster_options(section: EngineSection) -> ClusterOptions:
 def _topology(catalog: Catalog) -> PostgresTopology:
     if not isinstance(catalog, PostgresCatalog):
         raise ConfigError(f"queues in RabbitMQ ({RABBITMQ_ENGINE}) need a [database]")
-    return catalog.topology
+    return PostgresTopology(catalog.pool)
 
 
 def _move_to_cluster(

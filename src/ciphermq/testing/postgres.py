@@ -62,7 +62,7 @@ class PostgresServer:
         self.port = free_port()
         self.directory = Path(tempfile.mkdtemp(prefix="ciphermq-postgres-"))
         try:
-            self._give(self.directory)
+            self._chown(self.directory)
             self._initialise()
         except BaseException:
             shutil.rmtree(self.directory, ignore_errors=True)
@@ -95,7 +95,7 @@ class PostgresServer:
         """Write a file that only the server's user may read."""
         path.write_text(text)
         path.chmod(0o600)
-        self._give(path)
+        self._chown(path)
 
     def start(self) -> None:
         """Serve, and return when it does."""
@@ -105,20 +105,22 @@ class PostgresServer:
             time.sleep(0.1)
 
     def _initialise(self) -> None:
+        self._create_data()
+        self.configure(port=str(self.port), unix_socket_directories=str(self.directory))
+
+    def _create_data(self, authentication: str = "scram-sha-256") -> None:
         password = self.directory / "password"
         self.write(password, self.password)
         words = ["--pgdata", str(self.data), "--username", USER, "--pwfile", str(password)]
-        words += ["--auth", "scram-sha-256", "--encoding", "UTF8", "--no-locale", "--no-sync"]
-        made = subprocess.run(  # noqa: S603 - our own command, no shell
+        words += ["--auth", authentication, "--encoding", "UTF8", "--no-locale", "--no-sync"]
+        result = subprocess.run(  # noqa: S603 - our own command, no shell
             self._command("initdb", *words), check=False, **self._options()
         )
-        if made.returncode:
-            said = made.stdout.decode(errors="replace")
-            raise Unfinished(f"PostgreSQL's initdb could not make a database:\n{said[-2000:]}")
+        if result.returncode:
+            output = result.stdout.decode(errors="replace")
+            raise Unfinished(f"PostgreSQL's initdb could not make a database:\n{output[-2000:]}")
         self.configure(
             listen_addresses="127.0.0.1",
-            port=str(self.port),
-            unix_socket_directories=str(self.directory),
             dynamic_shared_memory_type="mmap",
             shared_buffers="16MB",
             max_connections="40",
@@ -126,7 +128,7 @@ class PostgresServer:
             fsync="off",
         )
 
-    def _give(self, path: Path) -> None:
+    def _chown(self, path: Path) -> None:
         os.chown(path, self._uid, self._gid)
 
     def _command(self, program: str, *words: str) -> list[str]:
@@ -155,9 +157,9 @@ class PostgresServer:
             if self._ready(self._process.pid):
                 return True
             time.sleep(0.02)
-        said = log.read_text()
-        if self._process.poll() is None or "pre-existing shared memory" not in said:
-            raise Unfinished(f"PostgreSQL did not start; it said:\n{said[-2000:]}")
+        logged = log.read_text()
+        if self._process.poll() is None or "pre-existing shared memory" not in logged:
+            raise Unfinished(f"PostgreSQL did not start; its log:\n{logged[-2000:]}")
         return False
 
     def _ready(self, pid: int) -> bool:

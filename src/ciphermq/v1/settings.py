@@ -10,11 +10,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from pydantic import Field
-
-from ciphermq.server.settings.section import Section
-
-MARK: Final = ("server", "connection_type")
+from ciphermq.server.settings.loader import V1_MARK, SettingsConverter
 
 _IMPLIED: Final[dict[str, dict[str, Any]]] = {
     "one_x": {"enabled": True, "tls_1_2": True},
@@ -28,7 +24,7 @@ _IMPLIED_BY_KEY: Final = {"storage": {"at_rest_key_path": ""}}
 """Applies if there is an ``aes_key``, from which the other key is derived."""
 
 
-_NOT_HERE: Final = {
+_UNSUPPORTED: Final = {
     "performance": "[limits] and [server] have the limits of queues and connections",
     "admin": "`ciphermq` administers the broker, with an identity of [access] administrators",
     "rate_limit": "rates are not limited; connections are, in [server]",
@@ -38,21 +34,7 @@ _NOT_HERE: Final = {
 
 _ROTATIONS: Final = frozenset({"hourly", "daily", "never"})
 _LEVELS: Final = frozenset({"trace", "debug", "info", "warn", "warning", "error"})
-_LARGEST_LOG_MB: Final = 10_240
-
-
-class V1Section(Section):
-    """``[one_x]``: clients of CipherMQ 1.x."""
-
-    enabled: bool = Field(
-        default=False,
-        description="true or false: the text protocol of 1.x on the same port; its clients are "
-        "recognised since they offer no protocol in TLS",
-    )
-    tls_1_2: bool = Field(
-        default=False,
-        description="true or false: also accept TLS 1.2 from them; cmq/2 always uses TLS 1.3",
-    )
+_MAX_LOG_MB: Final = 10_240
 
 
 _BEFORE_SECTIONS: Final = {
@@ -71,21 +53,28 @@ _SQLITE_OF_1_3: Final = (
 )
 
 
-def put_into_sections(values: dict[str, Any]) -> None:
+def _convert(values: dict[str, Any]) -> tuple[str, ...]:
+    _move_into_sections(values)
+    server = values.get("server")
+    if not (isinstance(server, dict) and server.get(V1_MARK)):
+        return ()
+    ignored = _remove_unsupported(values)
+    _add_implied(values)
+    return ignored
+
+
+convert: Final[SettingsConverter] = _convert
+
+
+def _move_into_sections(values: dict[str, Any]) -> None:
     """Move the keys of a file up to 1.2 into their later sections."""
-    if isinstance(values.get(MARK[1]), str) and MARK[0] not in values:
+    if isinstance(values.get(V1_MARK), str) and "server" not in values:
         for key, section in _BEFORE_SECTIONS.items():
             if key in values:
                 values.setdefault(section, {})[key] = values.pop(key)
 
 
-def is_v1_config(values: dict[str, Any]) -> bool:
-    """Whether a parsed file is from 1.x."""
-    section = values.get(MARK[0])
-    return isinstance(section, dict) and bool(section.get(MARK[1]))
-
-
-def imply(values: dict[str, Any]) -> None:
+def _add_implied(values: dict[str, Any]) -> None:
     """Add the settings that match the behaviour of 1.x."""
     implied = [_IMPLIED]
     encryption = values.get("encryption")
@@ -97,14 +86,14 @@ def imply(values: dict[str, Any]) -> None:
             if isinstance(section, dict):
                 for key, value in members.items():
                     section.setdefault(key, value)
-    _mend_logging(values.get("logging"))
+    _normalise_logging(values.get("logging"))
 
 
-def set_aside(values: dict[str, Any]) -> tuple[str, ...]:
+def _remove_unsupported(values: dict[str, Any]) -> tuple[str, ...]:
     """Remove the sections without a meaning here; returns a sentence for each. Names that 1.x did
     not have stay, and are refused as mistakes."""
-    found = [name for name in _NOT_HERE if values.pop(name, None) is not None]
-    sentences = [f"[{name}] of 1.x has no effect: {_NOT_HERE[name]}" for name in found]
+    found = [name for name in _UNSUPPORTED if values.pop(name, None) is not None]
+    sentences = [f"[{name}] of 1.x has no effect: {_UNSUPPORTED[name]}" for name in found]
     database = values.get("database")
     if (
         isinstance(database, dict)
@@ -116,7 +105,7 @@ def set_aside(values: dict[str, Any]) -> tuple[str, ...]:
     return tuple(sentences)
 
 
-def _mend_logging(section: Any) -> None:
+def _normalise_logging(section: Any) -> None:
     """Replace values that 1.x accepted: empty ones stood for its defaults, and unknown words for
     `never` and `info`. 1.x read the largest size of a file, but did not apply it."""
     if not isinstance(section, dict):
@@ -128,4 +117,4 @@ def _mend_logging(section: Any) -> None:
         section["level"] = "info"
     size = section.get("max_size_mb")
     if type(size) is int and size >= 0:
-        section["max_size_mb"] = min(size, _LARGEST_LOG_MB) or 10
+        section["max_size_mb"] = min(size, _MAX_LOG_MB) or 10

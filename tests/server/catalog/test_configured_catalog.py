@@ -1,4 +1,4 @@
-"""Which catalog a configuration gets, and with which keys."""
+"""The catalog and the at-rest key that a configuration selects."""
 
 from __future__ import annotations
 
@@ -32,27 +32,25 @@ async def test_without_a_database_it_is_sqlite(tmp_path: Path) -> None:
     assert (tmp_path / "data" / "catalog.db").exists()
 
 
-async def test_a_file_of_1x_without_a_database_needs_no_key_file(tmp_path: Path) -> None:
-    text = f"[server]\nconnection_type = 'tls'\n{ENCRYPTION}"
+async def test_a_configuration_with_an_aes_key_needs_no_key_file(tmp_path: Path) -> None:
+    text = f"[storage]\nat_rest_key_path = ''\n{ENCRYPTION}"
     catalog = configured(tmp_path, text)
     assert isinstance(catalog, SqliteCatalog)
     await catalog.start()
     await catalog.put_key("a", 1, b"record")
-    await catalog.put_v1_key("a", b"a" * 32)
     await catalog.stop()
     again = configured(tmp_path, text)
     await again.start()
     assert await again.get_key("a") == b"record"
-    assert await again.get_v1_key("a") == b"a" * 32
     await again.stop()
 
 
 def test_with_a_database_it_is_postgresql(tmp_path: Path) -> None:
-    catalog = configured(tmp_path, f"[server]\nconnection_type = 'tls'\n[database]\n{ENCRYPTION}")
+    catalog = configured(tmp_path, f"[storage]\nat_rest_key_path = ''\n[database]\n{ENCRYPTION}")
     assert isinstance(catalog, PostgresCatalog)
     assert catalog.stats()["kind"] == "postgresql"
 
 
-def test_a_key_file_that_is_missing_is_said(tmp_path: Path) -> None:
+def test_a_key_file_that_is_missing_is_named(tmp_path: Path) -> None:
     with pytest.raises(CatalogError, match=r"storage\.at_rest_key_path"):
         configured(tmp_path, "[database]\n")

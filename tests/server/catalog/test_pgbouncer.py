@@ -1,18 +1,28 @@
-"""The catalog with PgBouncer before PostgreSQL, which lends its few sessions to many."""
+"""The PostgreSQL catalog behind PgBouncer, which shares a few sessions among its clients."""
 
 from __future__ import annotations
 
 import asyncio
-import secrets
-from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager
+from collections.abc import Iterator
 
 import pytest
-from test_postgres_catalog import make
 
-from ciphermq.server.catalog.postgres import PostgresCatalog
-from support.catalog_conformance import CatalogConformance, Opener
-from support.postgres import Postgres, pgbouncer, required_binaries
+from support.catalog_conformance import CatalogConformance
+from support.catalog_kit import (
+    Opener,
+    database,
+    postgres_opener,
+    server,
+    short_intervals,
+)
+from support.postgres import (
+    Postgres,
+    pgbouncer,
+    shared_postgres,
+)
+
+__all__ = ["database", "server", "short_intervals"]
+
 
 IGNORED = "ignore_startup_parameters = enable_seqscan, enable_hashjoin, enable_mergejoin"
 
@@ -26,40 +36,15 @@ MODES = {
 
 
 @pytest.fixture(scope="module")
-def server() -> Iterator[Postgres]:
-    running = Postgres(required_binaries())
-    running.configure(max_connections="200")  # PgBouncer keeps some to each test's database
-    with running:
-        yield running
-
-
-@pytest.fixture(scope="module")
-def port(request: pytest.FixtureRequest, server: Postgres) -> Iterator[int]:
-    """PgBouncer's."""
-    with pgbouncer(server, *MODES[getattr(request, "param", "transaction")]) as port:
+def port(request: pytest.FixtureRequest) -> Iterator[int]:
+    """The port of PgBouncer."""
+    with pgbouncer(shared_postgres(), *MODES[getattr(request, "param", "transaction")]) as port:
         yield port
 
 
 @pytest.fixture
-async def database(server: Postgres) -> str:
-    """The name of a new database."""
-    name = f"test_{secrets.token_hex(8)}"
-    await server.execute(f"CREATE DATABASE {name}")
-    return name
-
-
-@pytest.fixture
 def open_catalog(server: Postgres, port: int, database: str) -> Opener:
-    @asynccontextmanager
-    async def opened(**options: object) -> AsyncIterator[PostgresCatalog]:
-        catalog = make(server, database, **options, port=port)
-        await catalog.start()
-        try:
-            yield catalog
-        finally:
-            await catalog.stop()
-
-    return opened
+    return postgres_opener(server, database, port=port)
 
 
 class TestBehindPgBouncer(CatalogConformance):
@@ -68,14 +53,14 @@ class TestBehindPgBouncer(CatalogConformance):
 
 @pytest.mark.parametrize("port", MODES, indirect=True)
 async def test_look_ups_together_with_writes(open_catalog: Opener) -> None:
-    """More at once than there are sessions: each meets what others have left there."""
+    """With more requests than sessions, each finds the state that others have left in one."""
     async with open_catalog() as one, open_catalog() as other:
         for number in range(20):
             await one.put_key(f"client-{number}", 1, f"record-{number}".encode())
         for _ in range(5):
             found = await asyncio.gather(
                 *(each.get_key(f"client-{at}") for at in range(20) for each in (one, other)),
-                one.put_v1_key("old", bytes(32)),
+                one.put_key("writer", 1, b"record"),
                 other.keys(),
             )
             assert found[:40] == [f"record-{at}".encode() for at in range(20) for _ in range(2)]
@@ -85,7 +70,7 @@ async def test_look_ups_together_with_writes(open_catalog: Opener) -> None:
 async def test_each_transaction_has_the_settings(open_catalog: Opener) -> None:
     async with open_catalog() as catalog:
         for _ in range(3):
-            async with catalog._pool.connection() as connection:
+            async with catalog.pool.connection() as connection:
                 found = [
                     await connection.fetchval(f"SHOW {name}")
                     for name in ("enable_seqscan", "synchronous_commit")

@@ -83,6 +83,7 @@ def test_postgresql_must_be_verified(tmp_path: Path, keys: str, warns: bool) -> 
     assert ["PGSSLMODE" in each for each in found] == [True] * warns
 
 
+@pytest.mark.needs("v1")
 def test_a_file_of_1x_is_warned_of_too(tmp_path: Path) -> None:
     settings = load(tmp_path, '[server]\nconnection_type = "tls"\n[database]\nhost = "db"')
     assert len(list(postgresql_warnings(settings, {}))) == 1
@@ -139,7 +140,10 @@ def test_an_ineffective_setting_is_named(tmp_path: Path, text: str, named: str) 
         f'{CLUSTER}addresses = ["mq1:5671"]\ntls = true\nca_cert_path = "ca.crt"',
         '[database]\n[engine]\nkind = "embedded"\naddresses = ["mq1"]',
         '[server]\naddress = "127.0.0.1:0"\nmax_connections = 2\n[http]\naddress = "127.0.0.1:0"',
-        '[server]\nconnection_type = "tls"\n[logging]\ndebug_file_path = "debug.log"',
+        pytest.param(
+            '[server]\nconnection_type = "tls"\n[logging]\ndebug_file_path = "debug.log"',
+            marks=pytest.mark.needs("v1"),
+        ),
     ],
     ids=["new", "group", "cluster", "moved back", "any port", "1.x"],
 )
@@ -190,6 +194,7 @@ def test_a_near_miss_is_refused_with_its_cause(tmp_path: Path, text: str, said: 
         load(tmp_path, text)
 
 
+@pytest.mark.needs("cluster")
 def test_config_check_warns_without_connecting(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

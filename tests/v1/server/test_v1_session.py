@@ -15,6 +15,7 @@ from ciphermq._common import limits
 from ciphermq.protocol.cmq2.frames import Consume, Declare, List, Peek, Status
 from ciphermq.server.settings.access_rules import AccessSection
 from ciphermq.transport.options import LinkOptions
+from ciphermq.v1.catalog import v1_catalog
 from ciphermq.v1.protocol.codec import MAX_LINE
 from support.server_rig import Rig, batch
 from support.v1_clients import TLS_1_2, TLS_1_3, encode
@@ -466,7 +467,7 @@ async def test_a_cmq2_client_publishes_to_a_1x_receiver(v1_rig: V1Rig) -> None:
     assert await receiver.message() == "m-2"
     assert await client.send(routed) == ""
     assert await client.send(b"{}") == "bad-request"
-    row = await v1_rig.broker.catalog.trace_message("m-1")
+    row = await v1_catalog(v1_rig.broker.catalog).trace_message("m-1")
     assert row is not None
     assert (row["client"], row["exchange"], row["routing_key"]) == ("carol", "x", "k")
 
@@ -478,7 +479,7 @@ async def test_metadata_of_a_message(v1_rig: V1Rig) -> None:
     await peer.publish("m-1")
     await peer.ask("fetch q")
     await peer.ask("ack m-1")
-    row = await v1_rig.broker.catalog.trace_message("m-1")
+    row = await v1_catalog(v1_rig.broker.catalog).trace_message("m-1")
     assert row is not None
     assert all(row.values())
     assert (row["client"], row["exchange"], row["routing_key"]) == ("alice", "x", "k")

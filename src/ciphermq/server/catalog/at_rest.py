@@ -3,8 +3,7 @@
 AES-256-GCM with a random nonce for each record. The associated data bind the ciphertext to its
 row::
 
-    "CipherMQ/2 at rest" ‖ 0 ‖ u16 length ‖ client id ‖ u64 version       a key record
-    "CipherMQ/2 at rest 1.x" ‖ 0 ‖ u16 length ‖ client id                 a 1.x client's key
+    "CipherMQ/2 at rest" ‖ 0 ‖ u16 length ‖ client id ‖ u64 version
 
 So an attacker who can write to the database, but has no key, can neither read a record nor move one
 to another client or version. A stolen disk without the key file reveals no record.
@@ -23,7 +22,9 @@ from pathlib import Path
 from typing import Final
 
 from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from ciphermq._common import disk, limits, textfile
 from ciphermq.crypto.keystore.files import is_wrapped
@@ -38,7 +39,7 @@ ANOTHER_AES_KEY: Final = (
 )
 
 _LABEL: Final = b"CipherMQ/2 at rest\0"
-_V1_LABEL: Final = b"CipherMQ/2 at rest 1.x\0"
+_DERIVATION_LABEL: Final = b"CipherMQ/2 at rest from a 1.x key\0"
 _CHECK_LABEL: Final = b"CipherMQ/2 at rest check\0"
 _NONCE_SIZE: Final = 12
 _KEY_SIZE: Final = 32
@@ -54,6 +55,16 @@ class AtRestKey:
         if len(key) != _KEY_SIZE:
             raise CatalogError(f"an at-rest key has {_KEY_SIZE} bytes, not {len(key)}")
         self._cipher = AESGCM(key)
+
+    @classmethod
+    def derive(cls, aes_key: bytes) -> AtRestKey:
+        """Derive the key from ``encryption.aes_key``, for a configuration without a key file.
+
+        1.x encrypts its own data with `aes_key`. A separate key keeps either kind of data from
+        being decrypted as the other.
+        """
+        hkdf = HKDF(algorithm=hashes.SHA256(), length=_KEY_SIZE, salt=None, info=_DERIVATION_LABEL)
+        return cls(hkdf.derive(aes_key), derived=True)
 
     @classmethod
     def create(cls, path: Path) -> AtRestKey:
@@ -99,14 +110,14 @@ class AtRestKey:
 
     def seal(self, client: str, version: int, record: bytes) -> bytes:
         """Encrypt `record`; return ``nonce ‖ ciphertext ‖ tag``."""
-        return self._seal(record, _associated(client, version))
+        return self.encrypt(record, _associated(client, version))
 
     def open(self, client: str, version: int, sealed: bytes) -> bytes:
         """Decrypt a record.
 
         Raises `CatalogError` if it was changed, moved or encrypted with another key.
         """
-        return self._open(client, sealed, _associated(client, version))
+        return self.decrypt(client, sealed, _associated(client, version))
 
     def find(self, client: str, version: int, sealed: bytes) -> bytes | None:
         """Decrypt a record as `open` does, but return None if that fails.
@@ -118,19 +129,13 @@ class AtRestKey:
         except CatalogError:
             return None
 
-    def seal_v1(self, client: str, public_key: bytes) -> bytes:
-        """Encrypt a 1.x client's public key, as `seal` does."""
-        return self._seal(public_key, _V1_LABEL + _named(client))
-
-    def open_v1(self, client: str, sealed: bytes) -> bytes:
-        """Decrypt a 1.x client's public key, as `open` does."""
-        return self._open(client, sealed, _V1_LABEL + _named(client))
-
-    def _seal(self, data: bytes, associated: bytes) -> bytes:
+    def encrypt(self, data: bytes, associated: bytes) -> bytes:
+        """Encrypt any data. Each kind of data needs its own label at the start of `associated`."""
         nonce = secrets.token_bytes(_NONCE_SIZE)
         return nonce + self._cipher.encrypt(nonce, data, associated)
 
-    def _open(self, client: str, sealed: bytes, associated: bytes) -> bytes:
+    def decrypt(self, client: str, sealed: bytes, associated: bytes) -> bytes:
+        """Reverse `encrypt`; raise a `CatalogError` that names `client` if that fails."""
         try:
             return self._cipher.decrypt(sealed[:_NONCE_SIZE], sealed[_NONCE_SIZE:], associated)
         except (InvalidTag, ValueError):
@@ -154,9 +159,5 @@ class AtRestKey:
 
 
 def _associated(client: str, version: int) -> bytes:
-    return _LABEL + _named(client) + struct.pack(">Q", version)
-
-
-def _named(client: str) -> bytes:
     name = client.encode()
-    return struct.pack(">H", len(name)) + name
+    return _LABEL + struct.pack(">H", len(name)) + name + struct.pack(">Q", version)

@@ -13,7 +13,6 @@ from ciphermq.server.catalog.postgres import PostgresCatalog
 from ciphermq.server.catalog.sqlite import SqliteCatalog
 from ciphermq.server.settings import ServerSettings
 from ciphermq.server.settings.catalog import TokenSection
-from ciphermq.v1.catalog import V1AtRestKey
 
 
 def configured_catalog(
@@ -31,11 +30,11 @@ def configured_catalog(
     of `TokenError`, or `TokenAway`.
     """
     storage = settings.storage
-    v1_key = V1AtRestKey(settings.encryption.key()) if settings.encryption else None
+    aes_key = settings.encryption.key() if settings.encryption else None
     if storage.at_rest_key_path is not None:
         key = _at_rest_key(settings, storage.at_rest_key_path, make_key)
-    elif v1_key is not None:
-        key = v1_key.own_key()
+    elif aes_key is not None:
+        key = AtRestKey.derive(aes_key)
     else:
         raise ConfigError("neither storage.at_rest_key_path nor encryption.aes_key is given")
     if settings.database is None:
@@ -45,9 +44,9 @@ def configured_catalog(
     return PostgresCatalog(
         settings.database,
         key,
-        v1_key=v1_key,
+        aes_key=aes_key,
         metadata_days=storage.metadata_days,
-        waiting=storage.directory / "metadata-waiting",
+        spool=storage.directory / "metadata-waiting",
     )
 
 

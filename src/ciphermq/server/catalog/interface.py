@@ -20,20 +20,6 @@ class Publication(msgspec.Struct, frozen=True):
     published_ms: int
 
 
-class V1Publication(msgspec.Struct, frozen=True):
-    """What is recorded of a published 1.x message."""
-
-    message_id: str
-    """The sender's own id. Events use `ciphermq.protocol.v1_format.internal_id` instead."""
-    client: str
-    exchange: str
-    routing_key: str
-    published_ms: int
-    again: bool = False
-    """Whether it is a repeated publish of a stored message. A broker that was killed may have
-    stored it without recording it. An existing row stays as it is."""
-
-
 class KeyEntry(msgspec.Struct, frozen=True):
     """A stored key record's client, version and date, without the record."""
 
@@ -42,16 +28,29 @@ class KeyEntry(msgspec.Struct, frozen=True):
     stored_ms: int
 
 
+class CatalogExtension(Protocol):
+    """The part of a catalog that an extension provides: a row for each message of 1.x.
+
+    The tables belong to the catalog's schema, so they exist with or without the extension.
+    """
+
+    def note_event(self, event: str, internal_id: bytes, at_ms: int) -> None:
+        """Record an engine's event of a message. Never blocks."""
+
+
 class Catalog(Protocol):
     """Stores keys and metadata.
 
-    A key is durable once `put_key` returns. Metadata is written later, and a limited number of rows
-    waits for that. There is a row for each batch, and for each message of 1.x. All methods are
-    called on the event loop's thread, and none blocks it.
+    A key record is durable once `put_key` returns. Metadata, one row for each batch, is buffered
+    and written later. All methods are called on the event loop's thread, and none blocks it.
     """
 
     identity: str
-    """What tells this catalog from all others; empty before the start."""
+    """The catalog's unique name; empty before the start."""
+
+    @property
+    def extension(self) -> CatalogExtension | None:
+        """The extension's part of this catalog; None if it is not installed."""
 
     async def start(self) -> None:
         """Open and, if necessary, migrate the catalog; raise `CatalogError` if that fails."""
@@ -88,20 +87,8 @@ class Catalog(Protocol):
     async def group_versions(self) -> dict[str, int]:
         """Return the version of each stored record of a group, whose name has a slash."""
 
-    async def put_v1_key(self, client: str, public_key: bytes) -> None:
-        """Store a 1.x client's public key, durably and encrypted, replacing an earlier one.
-
-        Such a key is not signed and has no version to compare.
-        """
-
-    async def get_v1_key(self, client: str) -> bytes | None:
-        """Return a 1.x client's public key, or None; `CatalogError` if it can't be decrypted."""
-
     def note_published(self, publication: Publication) -> None:
         """Record a stored batch. Never blocks; drops and counts the row if too many wait."""
-
-    def note_message(self, publication: V1Publication) -> None:
-        """Record a stored 1.x message, as `note_published` does."""
 
     def note_event(self, event: str, batch_id: bytes, messages: int, at_ms: int) -> None:
         """Record an engine's event of a batch or 1.x message. Never blocks.
@@ -118,15 +105,6 @@ class Catalog(Protocol):
         ``dead`` there are the number of messages, ``first_…_ms`` and ``last_…_ms`` (None if it
         never happened). ``conflicts`` is above 0 if other clients published with this id too, which
         only a malicious client does.
-        """
-
-    async def trace_message(self, message_id: str) -> dict[str, str | None] | None:
-        """Return everything recorded of a 1.x message, including what waits to be written; or None.
-
-        The values are ``message_id``, ``client``, ``exchange``, ``routing_key``, ``sent_time``
-        (when it was published), ``delivered_time`` (first) and ``acknowledged_time`` (last). Times
-        are in RFC 3339, and None if it has not happened. If two clients used one id, the first
-        one's message counts.
         """
 
     def stats(self) -> dict[str, int | float | str]:

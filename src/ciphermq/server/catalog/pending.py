@@ -1,25 +1,26 @@
-"""Metadata that waits to be written: collected by batch, limited in number, taken in groups.
+"""A bounded buffer of metadata that is not yet written.
 
-The event loop adds to it, the catalog takes from it. All events of a batch or 1.x message within a
-flush interval, which is often its whole life, become one row.
+The event loop adds to it, and the catalog takes groups of rows from it. All events of a batch
+within one flush interval, which is often its whole life, become one row.
 """
 
 from __future__ import annotations
 
 import threading
+from collections.abc import Callable
 from itertools import islice
-from typing import NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
 from ciphermq._common import limits
-from ciphermq.protocol.v1_format import internal_id, is_internal_id
-from ciphermq.server.catalog.interface import Publication, V1Publication
+from ciphermq.protocol.v1_format import is_internal_id
+from ciphermq.server.catalog.interface import CatalogExtension, Publication
 
-Noted = TypeVar("Noted")
+R = TypeVar("R")
 
 
-class Row(msgspec.Struct):
+class BatchRow(msgspec.Struct):
     """Changes to a batch's row; None: no change. The members are in the columns' order."""
 
     batch_id: bytes
@@ -42,31 +43,12 @@ class Row(msgspec.Struct):
     noted_ms: int = 0
 
 
-class MessageRow(msgspec.Struct):
-    """Changes to a 1.x message's row; None: no change. The members are in the columns' order."""
-
-    internal_id: bytes
-    message_id: str | None = None
-    client: str | None = None
-    exchange: str | None = None
-    routing_key: str | None = None
-    sent_ms: int | None = None
-    delivered_ms: int | None = None
-    """The first delivery."""
-    acked_ms: int | None = None
-    """The last ack."""
-    noted_ms: int = 0
-    missed_at: float | None = None
-    """Since when its message has had no row to add this to. Not a column."""
-    again: bool = False
-    """See `V1Publication.again`. Not a column."""
-
-
 class PendingRows(NamedTuple):
-    """Rows taken to be written."""
+    """A group of rows that are written together."""
 
-    batches: list[Row]
-    messages: list[MessageRow]
+    batches: list[BatchRow]
+    messages: list[Any]
+    """The extension's rows, which only it can read."""
 
     @property
     def rows(self) -> int:
@@ -79,22 +61,23 @@ class PendingMetadata:
 
     def __init__(self, capacity: int) -> None:
         self._capacity = capacity
-        self._batches: dict[bytes, Row] = {}
-        self._messages: dict[bytes, MessageRow] = {}
-        self._in_hand = 0
-        self._lock = threading.Lock()
+        self._batches: dict[bytes, BatchRow] = {}
+        self._messages: dict[bytes, Any] = {}
+        self._in_flight = 0
+        self.lock = threading.Lock()
+        """Held while a row is changed, because another thread may take it."""
         self.dropped = 0
 
     def __len__(self) -> int:
-        """The number of rows that wait, or were taken and are not written yet."""
-        return len(self._batches) + len(self._messages) + self._in_hand
+        """The number of rows that are buffered, or taken and not yet written."""
+        return len(self._batches) + len(self._messages) + self._in_flight
 
     def publish(self, publication: Publication) -> None:
         """Record who published a batch; the first client to use a batch id counts.
 
         Another client with the same id, which must be malicious, is counted as a conflict.
         """
-        with self._lock:
+        with self.lock:
             row = self._batch(publication.batch_id, publication.published_ms)
             if row is None:
                 return
@@ -108,28 +91,9 @@ class PendingMetadata:
             row.size = publication.size
             row.published_ms = publication.published_ms
 
-    def publish_message(self, publication: V1Publication) -> bool:
-        """Record who published a 1.x message; return whether its id is new and there is room."""
-        with self._lock:
-            row = self._message(internal_id(publication.message_id), publication.published_ms)
-            if row is None or row.message_id is not None:
-                return False
-            row.message_id = publication.message_id
-            row.client = publication.client
-            row.exchange = publication.exchange
-            row.routing_key = publication.routing_key
-            row.sent_ms = publication.published_ms
-            row.again = publication.again
-            return True
-
-    def event(self, event: str, batch_id: bytes, messages: int, at_ms: int) -> bool:
-        """Record an engine's event; ignore kinds that have no column.
-
-        Returns whether it was recorded for a 1.x message.
-        """
-        with self._lock:
-            if is_internal_id(batch_id):
-                return self._message_event(event, batch_id, at_ms)
+    def event(self, event: str, batch_id: bytes, messages: int, at_ms: int) -> None:
+        """Record an engine's event; ignore kinds that have no column."""
+        with self.lock:
             if event == "delivered":
                 if row := self._batch(batch_id, at_ms):
                     row.delivered += messages
@@ -144,82 +108,84 @@ class PendingMetadata:
                 row.dead += messages
                 row.first_dead_ms = row.first_dead_ms or at_ms
                 row.last_dead_ms = at_ms
-            return False
 
-    def _message_event(self, event: str, message: bytes, at_ms: int) -> bool:
-        if event == "delivered":
-            if row := self._message(message, at_ms):
-                row.delivered_ms = row.delivered_ms or at_ms
-                return True
-        elif event == "acked" and (row := self._message(message, at_ms)):
-            row.acked_ms = at_ms
-            return True
-        return False
+    def message_row(self, internal_id: bytes, new_row: Callable[[bytes], R]) -> R | None:
+        """Return the extension's row, which is added if necessary; None if the buffer is full.
 
-    def take(self, most: int | None = None) -> PendingRows:
-        """Take the oldest rows, at most `most`; the caller must call `done` after writing them."""
-        with self._lock:
-            if most is None or len(self._batches) + len(self._messages) <= most:
-                news = PendingRows(list(self._batches.values()), list(self._messages.values()))
+        The caller holds `lock`.
+        """
+        row: R | None = self._messages.get(internal_id)
+        if row is None and self._admit():
+            row = self._messages[internal_id] = new_row(internal_id)
+        return row
+
+    def restore_message_row(self, internal_id: bytes, taken: R) -> R:
+        """Buffer a taken row again; return it, or the newer row into which the caller must merge
+        it.
+
+        The caller holds `lock`.
+        """
+        self._in_flight -= 1
+        row: R = self._messages.setdefault(internal_id, taken)
+        return row
+
+    def take(self, limit: int | None = None) -> PendingRows:
+        """Take the oldest rows, at most `limit`; the caller must call `done` after writing them."""
+        with self.lock:
+            if limit is None or len(self._batches) + len(self._messages) <= limit:
+                group = PendingRows(list(self._batches.values()), list(self._messages.values()))
                 self._batches, self._messages = {}, {}
             else:
-                batches = _oldest(self._batches, most)
-                news = PendingRows(batches, _oldest(self._messages, most - len(batches)))
-            self._in_hand += news.rows
-        return news
+                batches = _pop_oldest(self._batches, limit)
+                group = PendingRows(batches, _pop_oldest(self._messages, limit - len(batches)))
+            self._in_flight += group.rows
+        return group
 
     def done(self, rows: int) -> None:
-        """Note that `rows` of the taken rows are written or given up."""
-        with self._lock:
-            self._in_hand -= rows
+        """Note that `rows` of the taken rows are written or discarded."""
+        with self.lock:
+            self._in_flight -= rows
 
-    def put_back(self, messages: list[MessageRow]) -> None:
-        """Return taken rows that can't be written until their messages' own rows exist."""
-        with self._lock:
-            self._in_hand -= len(messages)
-            for old in messages:
-                row = self._messages.setdefault(old.internal_id, old)
-                row.delivered_ms = old.delivered_ms or row.delivered_ms
-                row.acked_ms = row.acked_ms or old.acked_ms
-                row.missed_at = old.missed_at
-
-    def _room(self) -> bool:
-        if len(self._batches) + len(self._messages) + self._in_hand < self._capacity:
+    def _admit(self) -> bool:
+        """Return whether another row fits; count it as dropped otherwise."""
+        if len(self._batches) + len(self._messages) + self._in_flight < self._capacity:
             return True
         self.dropped += 1
         return False
 
-    def _batch(self, batch_id: bytes, at_ms: int) -> Row | None:
+    def _batch(self, batch_id: bytes, at_ms: int) -> BatchRow | None:
         row = self._batches.get(batch_id)
         if row is None:
-            if not self._room():
+            if not self._admit():
                 return None
-            row = self._batches[batch_id] = Row(batch_id)
-        row.noted_ms = max(row.noted_ms, at_ms)
-        return row
-
-    def _message(self, message: bytes, at_ms: int) -> MessageRow | None:
-        row = self._messages.get(message)
-        if row is None:
-            if not self._room():
-                return None
-            row = self._messages[message] = MessageRow(message)
+            row = self._batches[batch_id] = BatchRow(batch_id)
         row.noted_ms = max(row.noted_ms, at_ms)
         return row
 
 
 class MetadataNotes:
-    """The part that all catalogs share: they collect metadata, unless they keep it for 0 days."""
+    """The base of all catalogs: it buffers metadata, unless that is kept for 0 days."""
+
+    extension: CatalogExtension | None
 
     def __init__(self, metadata_days: float, max_pending: int) -> None:
-        self._retention_ms = int(metadata_days * limits.DAY * 1000)
-        self._pending = PendingMetadata(max_pending)
+        self.retention_ms = int(metadata_days * limits.DAY * 1000)
+        self.pending = PendingMetadata(max_pending)
 
     def note_published(self, publication: Publication) -> None:
         """Record who published a batch; the row is written later."""
-        if self._retention_ms:
-            self._pending.publish(publication)
+        if self.retention_ms:
+            self.pending.publish(publication)
+
+    def note_event(self, event: str, batch_id: bytes, messages: int, at_ms: int) -> None:
+        """Record an event of a batch, or pass that of a 1.x message to the extension."""
+        if not self.retention_ms:
+            return
+        if not is_internal_id(batch_id):
+            self.pending.event(event, batch_id, messages, at_ms)
+        elif self.extension is not None:
+            self.extension.note_event(event, batch_id, at_ms)
 
 
-def _oldest(rows: dict[bytes, Noted], most: int) -> list[Noted]:
-    return [rows.pop(name) for name in list(islice(rows, most))]
+def _pop_oldest(rows: dict[bytes, R], limit: int) -> list[R]:
+    return [rows.pop(name) for name in list(islice(rows, limit))]

@@ -41,7 +41,6 @@ DATABASE_TIMEOUT: Final = 10.0
 
 T = TypeVar("T")
 
-_TIMEOUT: Final = DATABASE_TIMEOUT
 _BROKEN: Final = (
     ConnectionError,
     asyncpg.PostgresConnectionError,
@@ -126,7 +125,7 @@ class PostgresPool:
         if pool is None:
             return
         try:
-            async with asyncio.timeout(_TIMEOUT):
+            async with asyncio.timeout(DATABASE_TIMEOUT):
                 await pool.close()
         except FAILURES:
             pool.terminate()
@@ -138,7 +137,7 @@ class PostgresPool:
         if pool is None:
             raise CatalogError("the catalog is not open")
         self._require_answers()
-        connection = await pool.acquire(timeout=_TIMEOUT)
+        connection = await pool.acquire(timeout=DATABASE_TIMEOUT)
         try:
             if self._poolers[self._primary.host]:
                 async with connection.transaction():
@@ -155,7 +154,7 @@ class PostgresPool:
                     connection.terminate()
             raise
         finally:
-            await pool.release(connection, timeout=_TIMEOUT)
+            await pool.release(connection, timeout=DATABASE_TIMEOUT)
 
     async def ask(self, work: Callable[[Any], Awaitable[T]], *, repeat: bool = False) -> T:
         """Return what `work` gets from a connection; raise `CatalogError` if the database fails.
@@ -197,8 +196,8 @@ class PostgresPool:
             "password": self._password,
             "database": database.dbname,
             "ssl": self._ssl,
-            "timeout": _TIMEOUT,
-            "command_timeout": _TIMEOUT,
+            "timeout": DATABASE_TIMEOUT,
+            "command_timeout": DATABASE_TIMEOUT,
         }
         if host not in self._poolers:
             self._poolers[host] = await _behind_a_pooler(options)
@@ -304,7 +303,7 @@ def _explain_network(error: OSError) -> str:
         case gaierror():
             return f"the host's name is unknown ({error.strerror}): check database.host"
         case TimeoutError():
-            return f"it did not answer within {_TIMEOUT:g} s"
+            return f"it did not answer within {DATABASE_TIMEOUT:g} s"
         case ConnectionRefusedError():
             return (
                 "nothing listens there (connection refused): start it, or correct database.host "

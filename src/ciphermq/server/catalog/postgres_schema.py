@@ -41,8 +41,8 @@ V1_TABLES: Final = {
 _HASH: Final = (
     f"sha256('\\x{ID_LABEL.hex()}'::bytea || decode(replace({{column}}, '\\', '\\\\'), 'escape'))"
 )
-_HEAD: Final = f"substring({_HASH} from 1 for 6)"
-_TAIL: Final = f"substring({_HASH} from 10 for 7)"
+ID_HEAD: Final = f"substring({_HASH} from 1 for 6)"
+ID_TAIL: Final = f"substring({_HASH} from 10 for 7)"
 
 _STEPS: Final = (
     f"""
@@ -56,7 +56,7 @@ _STEPS: Final = (
         acknowledged_time text
     );
     CREATE INDEX ciphermq_message_metadata_by_id
-        ON message_metadata (({_TAIL.format(column="message_id")}));
+        ON message_metadata (({ID_TAIL.format(column="message_id")}));
     CREATE TABLE IF NOT EXISTS public_keys (
         client_id text PRIMARY KEY,
         public_key_ciphertext text NOT NULL,
@@ -148,17 +148,6 @@ CHANGED_KEYS: Final = """
     WHERE k.version IS DISTINCT FROM known.version
 """
 
-_V1_KEY: Final = "public_key_ciphertext, nonce, tag FROM public_keys"
-GET_V1_KEY: Final = f"SELECT {_V1_KEY} WHERE client_id = $1"
-SOME_V1_KEYS: Final = f"SELECT client_id, {_V1_KEY} LIMIT 20"
-PUT_V1_KEY: Final = """
-    INSERT INTO public_keys (client_id, public_key_ciphertext, nonce, tag) VALUES ($1, $2, $3, $4)
-    ON CONFLICT (client_id) DO UPDATE SET
-        public_key_ciphertext = excluded.public_key_ciphertext,
-        nonce = excluded.nonce,
-        tag = excluded.tag
-"""
-
 # --- metadata ---------------------------------------------------------------------------------
 
 ADVANCE: Final = """
@@ -203,64 +192,9 @@ MERGE_BATCHES: Final = f"""
         noted_ms = GREATEST(b.noted_ms, excluded.noted_ms)
 """  # noqa: S608  (only our own columns are inserted)
 
-_ADD: Final = """
-    INSERT INTO message_metadata AS m (message_id, client_id, exchange_name, routing_key,
-        sent_time, delivered_time, acknowledged_time)
-    SELECT * FROM unnest(
-        $1::text[], $2::text[], $3::text[], $4::text[], $5::text[], $6::text[], $7::text[])
-    ON CONFLICT (message_id) DO UPDATE SET
-"""
-
-ADD_MESSAGES: Final = f"""{_ADD}
-        exchange_name = excluded.exchange_name,
-        routing_key = excluded.routing_key,
-        sent_time = excluded.sent_time,
-        delivered_time = CASE WHEN m.sent_time = excluded.sent_time
-            THEN COALESCE(m.delivered_time, excluded.delivered_time)
-            ELSE excluded.delivered_time END,
-        acknowledged_time = CASE WHEN m.sent_time = excluded.sent_time
-            THEN COALESCE(excluded.acknowledged_time, m.acknowledged_time)
-            ELSE excluded.acknowledged_time END
-        WHERE m.client_id IS NOT DISTINCT FROM excluded.client_id
-"""
-"""If a client uses its own id again, the row is that of the new message from then on, as in 1.x.
-
-The same id with the same time is the same message, recorded twice: by a broker that was killed
-before it knew that the row was committed, and by the next one. The next one may have read only part
-of the message's events.
-"""
-
-ADD_MISSING: Final = f"""{_ADD}
-        delivered_time = COALESCE(m.delivered_time, excluded.delivered_time),
-        acknowledged_time = COALESCE(excluded.acknowledged_time, m.acknowledged_time)
-        WHERE m.client_id IS NOT DISTINCT FROM excluded.client_id
-"""
-"""For messages that were published again: an existing row is kept from the first time."""
-
-UPDATE_MESSAGES: Final = f"""
-    UPDATE message_metadata AS m SET
-        delivered_time = COALESCE(m.delivered_time, e.delivered),
-        acknowledged_time = COALESCE(e.acked, m.acknowledged_time)
-    FROM unnest($1::bytea[], $2::bytea[], $3::text[], $4::text[])
-        AS e (head, tail, delivered, acked)
-    WHERE {_TAIL.format(column="m.message_id")} = e.tail
-        AND {_HEAD.format(column="m.message_id")} = e.head
-    RETURNING e.head, e.tail
-"""  # noqa: S608
-
 TRACE: Final = f"SELECT {', '.join(TRACE_COLUMNS)} FROM ciphermq_batches WHERE batch_id = $1"  # noqa: S608
-TRACE_MESSAGE: Final = """
-    SELECT message_id, client_id AS client, exchange_name AS exchange, routing_key,
-        sent_time, delivered_time, acknowledged_time
-    FROM message_metadata WHERE message_id = $1
-"""
 
 PRUNE: Final = """
     DELETE FROM ciphermq_batches WHERE batch_id IN (
         SELECT batch_id FROM ciphermq_batches WHERE noted_ms < $1 ORDER BY noted_ms LIMIT $2)
 """
-
-
-def parts(internal_id: bytes) -> tuple[bytes, bytes]:
-    """Return the two parts of an internal id by which a row of 1.x's table is found."""
-    return internal_id[:6], internal_id[9:16]

@@ -18,21 +18,20 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from hashlib import sha256
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
 import msgspec
 
 from ciphermq._common import limits
 from ciphermq._common.clock import RetentionClock
+from ciphermq._common.extensions import Seam
 from ciphermq._common.telemetry import Counters, get_logger
 from ciphermq.errors import CatalogError, KeyRecordRolledBack
-from ciphermq.protocol.v1_format import internal_id
 from ciphermq.server.catalog import sqlite_schema
 from ciphermq.server.catalog.at_rest import ANOTHER_AES_KEY, AtRestKey
 from ciphermq.server.catalog.identity import FIRST_CHECK, of_sqlite
-from ciphermq.server.catalog.interface import KeyEntry, V1Publication
+from ciphermq.server.catalog.interface import CatalogExtension, KeyEntry
 from ciphermq.server.catalog.pending import MetadataNotes
-from ciphermq.v1.catalog import timestamp
 
 T = TypeVar("T")
 
@@ -51,6 +50,16 @@ _ROOM_ATTEMPTS: Final = 4
 """How often a key's write asks for room: others may take the space before it is used."""
 
 _log = get_logger("catalog")
+
+
+class SqliteExtension(CatalogExtension, Protocol):
+    """The extension's part of a SQLite catalog."""
+
+    def write(self, connection: sqlite3.Connection, rows: list[Any]) -> None:
+        """Write its buffered rows in the open transaction, on the catalog's thread."""
+
+
+SQLITE_EXTENSIONS: Final = Seam[Callable[["SqliteCatalog"], SqliteExtension]]("sqlite_catalog")
 
 
 class SqliteCatalog(MetadataNotes):
@@ -75,9 +84,9 @@ class SqliteCatalog(MetadataNotes):
         self.identity = ""
         self._make_room = make_room
         self._path = path
-        self._key = key
+        self.key = key
         self._clock = clock
-        self._retention_clock = RetentionClock() if clock is time.time else self._now_ms
+        self._retention_clock = RetentionClock() if clock is time.time else self.now_ms
         self._counters = Counters(
             "metadata_rows_written", "metadata_rows_failed", "metadata_rows_pruned"
         )
@@ -86,6 +95,8 @@ class SqliteCatalog(MetadataNotes):
         self._stopping = False
         self._thread: threading.Thread | None = None
         self._failing = False
+        extend = SQLITE_EXTENSIONS.find("v1", needed_by="the catalog")
+        self.extension: SqliteExtension | None = None if extend is None else extend(self)
 
     # --- start and stop -----------------------------------------------------------------------
 
@@ -111,7 +122,7 @@ class SqliteCatalog(MetadataNotes):
 
     async def put_key(self, client: str, version: int, record: bytes) -> None:
         """Store a client's newest record; it is durable when this returns."""
-        await self._store(lambda connection: self._replace_key(connection, client, version, record))
+        await self.store(lambda connection: self._replace_key(connection, client, version, record))
 
     async def replace_key(
         self, client: str, version: int, record: bytes, *, expected: bytes | None
@@ -122,47 +133,35 @@ class SqliteCatalog(MetadataNotes):
         def replace(connection: sqlite3.Connection) -> None:
             nonlocal stored
             row = _stored(connection, client)
-            found = None if row is None else self._key.open(client, *row)
+            found = None if row is None else self.key.open(client, *row)
             stored = found == expected or (row is not None and (row[0], found) == (version, record))
             if stored:
                 self._replace_key(connection, client, version, record)
 
-        await self._store(replace)
+        await self.store(replace)
         return stored
 
     async def get_key(self, client: str, *, cached: bool = False) -> bytes | None:
         """Return the client's newest record. A local file needs no cache."""
-        found = await self._call(lambda connection: _stored(connection, client))
+        found = await self.call(lambda connection: _stored(connection, client))
         if found is None:
             return None
         version, sealed = found
-        return self._key.open(client, version, sealed)
+        return self.key.open(client, version, sealed)
 
     async def keys(self) -> list[KeyEntry]:
         """Return all stored records."""
         query = "SELECT client, version, stored_ms FROM keys ORDER BY client"
-        rows = await self._call(lambda connection: connection.execute(query).fetchall())
+        rows = await self.call(lambda connection: connection.execute(query).fetchall())
         return [KeyEntry(row[0], int.from_bytes(row[1], "big"), row[2]) for row in rows]
 
     async def group_versions(self) -> dict[str, int]:
         """Return the version of each group's record."""
         query = "SELECT client, version FROM keys WHERE client LIKE '%/%'"
-        rows = await self._call(lambda connection: connection.execute(query).fetchall())
+        rows = await self.call(lambda connection: connection.execute(query).fetchall())
         return {group: int.from_bytes(version, "big") for group, version in rows}
 
-    async def put_v1_key(self, client: str, public_key: bytes) -> None:
-        """Store a 1.x client's only key; it is durable when this returns."""
-        row = (client, self._key.seal_v1(client, public_key), self._now_ms())
-        query = "INSERT OR REPLACE INTO onex_keys VALUES (?, ?, ?)"
-        await self._store(lambda connection: connection.execute(query, row))
-
-    async def get_v1_key(self, client: str) -> bytes | None:
-        """Return the 1.x client's key."""
-        query = "SELECT sealed FROM onex_keys WHERE client = ?"
-        found = await self._call(lambda connection: connection.execute(query, (client,)).fetchone())
-        return None if found is None else self._key.open_v1(client, found[0])
-
-    async def _store(self, write: Callable[[sqlite3.Connection], object]) -> None:
+    async def store(self, write: Callable[[sqlite3.Connection], object]) -> None:
         """Write a key durably, also on a full disk: its receiver may be the one to empty that."""
 
         def store(connection: sqlite3.Connection) -> None:
@@ -176,7 +175,7 @@ class SqliteCatalog(MetadataNotes):
                 else:
                     return
 
-        await self._call(store)
+        await self.call(store)
 
     def _replace_key(
         self, connection: sqlite3.Connection, client: str, version: int, record: bytes
@@ -184,7 +183,7 @@ class SqliteCatalog(MetadataNotes):
         found = _stored(connection, client)
         if found is not None and found[0] >= version:
             # None means that it was changed, or encrypted with another `aes_key`.
-            kept = self._key.find(client, version, found[1]) if found[0] == version else b""
+            kept = self.key.find(client, version, found[1]) if found[0] == version else b""
             if kept == record:
                 return
             if kept is not None:
@@ -192,46 +191,23 @@ class SqliteCatalog(MetadataNotes):
                     f"version {version} of {client!r}'s key record is not newer than the stored "
                     f"version {found[0]}"
                 )
-        sealed = self._key.seal(client, version, record)
+        sealed = self.key.seal(client, version, record)
         connection.execute(
             "INSERT OR REPLACE INTO keys VALUES (?, ?, ?, ?)",
-            (client, version.to_bytes(8, "big"), sealed, self._now_ms()),
+            (client, version.to_bytes(8, "big"), sealed, self.now_ms()),
         )
 
     # --- metadata -------------------------------------------------------------------------------
 
-    def note_message(self, publication: V1Publication) -> None:
-        """Record who published a 1.x message."""
-        if self._retention_ms:
-            self._pending.publish_message(publication)
-
-    def note_event(self, event: str, batch_id: bytes, messages: int, at_ms: int) -> None:
-        """Record an event of a batch."""
-        if self._retention_ms:
-            self._pending.event(event, batch_id, messages, at_ms)
-
     async def trace(self, batch_id: bytes) -> dict[str, Any] | None:
         """Return everything recorded of a batch."""
-        row = await self._look(sqlite_schema.TRACE, batch_id)
+        row = await self.flush_and_fetch(sqlite_schema.TRACE, batch_id)
         return None if row is None else dict(zip(sqlite_schema.TRACE_COLUMNS, row, strict=True))
-
-    async def trace_message(self, message_id: str) -> dict[str, str | None] | None:
-        """Return everything recorded of a 1.x message."""
-        row = await self._look(sqlite_schema.TRACE_MESSAGE, internal_id(message_id))
-        if row is None:
-            return None
-        *names, sent_ms, delivered_ms, acked_ms = row
-        return {
-            **dict(zip(sqlite_schema.MESSAGE_COLUMNS[:4], names, strict=True)),
-            "sent_time": timestamp(sent_ms),
-            "delivered_time": timestamp(delivered_ms),
-            "acknowledged_time": timestamp(acked_ms),
-        }
 
     async def name(self) -> bytes:
         """Return 16 bytes that only this catalog has."""
         query = "SELECT value FROM settings WHERE name = 'at_rest_check'"
-        (check,) = await self._call(lambda connection: connection.execute(query).fetchone())
+        (check,) = await self.call(lambda connection: connection.execute(query).fetchone())
         return sha256(check).digest()[:16]
 
     async def recorded(self, group: int) -> list[tuple[Any, ...]] | None:
@@ -248,29 +224,29 @@ class SqliteCatalog(MetadataNotes):
             query = "SELECT * FROM batches WHERE rowid >= ? AND rowid < ?"
             return connection.execute(query, (first, after)).fetchall()
 
-        return await self._call(read)
+        return await self.call(read)
 
-    async def _look(self, query: str, name: bytes) -> Any:
+    async def flush_and_fetch(self, query: str, name: bytes) -> Any:
         """Write everything that waits, then return the row with that id."""
 
         def look(connection: sqlite3.Connection) -> Any:
             self._flush(connection)
             return connection.execute(query, (name,)).fetchone()
 
-        return await self._call(look)
+        return await self.call(look)
 
     def stats(self) -> dict[str, int | float | str]:
         """Return counters; ``metadata_rows_dropped`` counts rows dropped for lack of memory."""
         return {
             "kind": "sqlite",
-            "metadata_rows_waiting": len(self._pending),
-            "metadata_rows_dropped": self._pending.dropped,
+            "metadata_rows_waiting": len(self.pending),
+            "metadata_rows_dropped": self.pending.dropped,
             **self._counters.snapshot(),
         }
 
     # --- thread -------------------------------------------------------------------------------
 
-    async def _call(self, work: Callable[[sqlite3.Connection], T]) -> T:
+    async def call(self, work: Callable[[sqlite3.Connection], T]) -> T:
         """Run `work` on the catalog's thread; SQLite's errors become `CatalogError`."""
         if self._thread is None or self._stopping:
             raise CatalogError("the catalog is not open")
@@ -329,15 +305,15 @@ class SqliteCatalog(MetadataNotes):
             row = connection.execute(query).fetchone()
             if row is None:
                 connection.execute(
-                    "INSERT INTO settings VALUES ('at_rest_check', ?)", (self._key.check_value(),)
+                    "INSERT INTO settings VALUES ('at_rest_check', ?)", (self.key.check_value(),)
                 )
-            elif not self._key.matches(row[0]) and self._key.derived:
+            elif not self.key.matches(row[0]) and self.key.derived:
                 _log.warning(ANOTHER_AES_KEY, where=str(self._path))
                 query = "INSERT OR IGNORE INTO settings VALUES (?, ?)"
                 connection.execute(query, (FIRST_CHECK, row[0]))
                 query = "UPDATE settings SET value = ? WHERE name = 'at_rest_check'"
-                connection.execute(query, (self._key.check_value(),))
-            elif not self._key.matches(row[0]):
+                connection.execute(query, (self.key.check_value(),))
+            elif not self.key.matches(row[0]):
                 raise CatalogError(
                     f"{self._path}: the at-rest key is not the one this catalog was made with; "
                     "put that key back (storage.at_rest_key_path)"
@@ -365,29 +341,29 @@ class SqliteCatalog(MetadataNotes):
             self._jobs.popleft()(connection)
 
     def _flush(self, connection: sqlite3.Connection) -> None:
-        news = self._pending.take()
-        if not news.rows:
+        group = self.pending.take()
+        if not group.rows:
             return
         astuple = msgspec.structs.astuple
         try:
             with _transaction(connection):
-                connection.executemany(sqlite_schema.MERGE_ROW, map(astuple, news.batches))
-                messages = (astuple(row)[: sqlite_schema.MESSAGE_WIDTH] for row in news.messages)
-                connection.executemany(sqlite_schema.MERGE_MESSAGE, messages)
+                connection.executemany(sqlite_schema.MERGE_ROW, map(astuple, group.batches))
+                if self.extension is not None:
+                    self.extension.write(connection, group.messages)
         except Exception as error:  # noqa: BLE001  (keys must still be served after any error)
-            self._counters.add("metadata_rows_failed", news.rows)
+            self._counters.add("metadata_rows_failed", group.rows)
             if not self._failing:
                 _log.error("metadata can't be written; messages are not affected", why=str(error))
             self._failing = True
         else:
-            self._counters.add("metadata_rows_written", news.rows)
+            self._counters.add("metadata_rows_written", group.rows)
             self._failing = False
         finally:
-            self._pending.done(news.rows)
+            self.pending.done(group.rows)
 
     def _prune(self, connection: sqlite3.Connection) -> bool:
         """Delete some of the expired rows; return whether there may be more."""
-        before = self._retention_clock() - self._retention_ms
+        before = self._retention_clock() - self.retention_ms
         try:
             pruned = [
                 connection.execute(prune, (before, _PRUNE_ROWS)).rowcount
@@ -399,7 +375,7 @@ class SqliteCatalog(MetadataNotes):
         self._counters.add("metadata_rows_pruned", sum(pruned))
         return _PRUNE_ROWS in pruned
 
-    def _now_ms(self) -> int:
+    def now_ms(self) -> int:
         return int(self._clock() * 1000)
 
     def _failed(self, error: sqlite3.Error | OSError) -> CatalogError:

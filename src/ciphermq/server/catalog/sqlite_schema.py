@@ -1,7 +1,8 @@
 """The SQLite catalog's tables, by version, and its statements.
 
 The version is SQLite's ``user_version``. Each step migrates from the version before it. An older
-program refuses a newer catalog.
+program refuses a newer catalog. The tables of 1.x are part of the schema, with or without the
+extension that uses them.
 """
 
 from __future__ import annotations
@@ -96,30 +97,7 @@ MERGE_ROW: Final = f"""
         noted_ms = MAX(noted_ms, excluded.noted_ms)
 """  # noqa: S608  (only our own column count is inserted)
 
-MESSAGE_WIDTH: Final = 9
-MERGE_MESSAGE: Final = f"""
-    INSERT INTO messages VALUES ({", ".join("?" * MESSAGE_WIDTH)})
-    ON CONFLICT (internal_id) DO UPDATE SET
-        message_id = COALESCE(message_id, excluded.message_id),
-        client = COALESCE(client, excluded.client),
-        exchange = COALESCE(exchange, excluded.exchange),
-        routing_key = COALESCE(routing_key, excluded.routing_key),
-        sent_ms = COALESCE(sent_ms, excluded.sent_ms),
-        delivered_ms = COALESCE(delivered_ms, excluded.delivered_ms),
-        acked_ms = COALESCE(excluded.acked_ms, acked_ms),
-        noted_ms = MAX(noted_ms, excluded.noted_ms)
-"""  # noqa: S608  (as above)
-
 TRACE: Final = f"SELECT {', '.join(TRACE_COLUMNS)} FROM batches WHERE batch_id = ?"  # noqa: S608
-
-MESSAGE_COLUMNS: Final = (
-    "message_id", "client", "exchange", "routing_key", "sent_ms", "delivered_ms", "acked_ms",
-)  # fmt: skip
-
-TRACE_MESSAGE: Final = f"""
-    SELECT {", ".join(MESSAGE_COLUMNS)} FROM messages
-    WHERE internal_id = ? AND message_id IS NOT NULL
-"""  # noqa: S608
 
 PRUNE: Final = tuple(
     f"""

@@ -19,9 +19,9 @@ from ciphermq.server.settings.server import (
     ServerSettings,
     StorageSection,
     TlsSection,
+    V1Section,
 )
 from ciphermq.server.settings.values import Address
-from ciphermq.v1.settings import V1Section
 
 __all__ = [
     "AccessRule",

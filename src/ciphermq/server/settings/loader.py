@@ -12,7 +12,7 @@ import json
 import os
 import re
 import tomllib
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final, get_args
 
@@ -22,6 +22,8 @@ from pydantic_core import ErrorDetails
 from pydantic_settings import SettingsError
 
 from ciphermq._common import textfile
+from ciphermq._common.extensions import Seam
+from ciphermq._common.installed import missing_extension
 from ciphermq.errors import ConfigError
 from ciphermq.server.settings.section import Section
 from ciphermq.server.settings.server import (
@@ -32,7 +34,6 @@ from ciphermq.server.settings.server import (
     sections,
 )
 from ciphermq.server.settings.values import Address
-from ciphermq.v1 import settings as v1
 
 _HEADER: Final = re.compile(r"\s*\[\[?\s*(?P<name>[\w.-]+)\s*\]")
 _TABLE: Final = re.compile(r"\s*\[\[\s*(?P<name>[\w.-]+)\s*\]\]")
@@ -43,20 +44,28 @@ _WRITTEN: Final = "logging"
 _SECRET_SECTIONS: Final = frozenset({"database", "encryption", "engine"})
 _LONGEST_SHOWN: Final = 80
 
+V1_MARK: Final = "connection_type"
+"""The key that only a file of 1.x has: in ``[server]``, or outside any section up to 1.2."""
+
+SettingsConverter = Callable[[dict[str, Any]], tuple[str, ...]]
+"""Converts a parsed file in place, and returns a sentence for each setting that it has left out."""
+
+CONVERTERS: Final = Seam[SettingsConverter]("settings")
+
 
 def load_server_settings(path: Path, *, secrets: bool = True) -> ServerSettings:
-    """Load the configuration in `path` with the environment's overrides; `ConfigError` when it is
-    wrong.
+    """Load the configuration in `path` with the environment's overrides.
 
-    Without `secrets`, files with secrets may be missing, since a restore creates them."""
+    Without `secrets`, files with secrets may be missing, since a restore creates them.
+
+    Raises:
+        ConfigError: The configuration is wrong.
+        NotInstalled: It needs the extension for 1.x, which is missing.
+    """
     path = path.absolute()
     text = _read(path)
     values = _with_lower_case_sections(_parse(path, text), path, text)
-    left_out: tuple[str, ...] = ()
-    v1.put_into_sections(values)
-    if v1.is_v1_config(values):
-        left_out = v1.set_aside(values)
-        v1.imply(values)
+    left_out = _convert_v1_file(values, path)
     _check_sections(values, path, text)
     _check_environment(os.environ)
     _resolve_paths(values, path.parent)
@@ -67,9 +76,20 @@ def load_server_settings(path: Path, *, secrets: bool = True) -> ServerSettings:
     except SettingsError as error:
         raise ConfigError(f"the environment's {ENVIRONMENT_PREFIX} settings: {error}") from None
     settings = _with_absolute_paths(settings, path.parent, values).with_left_out(left_out)
+    if settings.one_x.enabled and "v1" not in CONVERTERS:
+        raise missing_extension(f"{path}: one_x.enabled", "v1")
     if secrets:
         _check_secrets(settings, path)
     return settings
+
+
+def _convert_v1_file(values: dict[str, Any], path: Path) -> tuple[str, ...]:
+    """Convert `values` if they are from a file of 1.x; return the sentences on what is left out."""
+    server = values.get("server")
+    if isinstance(values.get(V1_MARK), str) or (isinstance(server, dict) and server.get(V1_MARK)):
+        needed_by = f"{path}: {V1_MARK}, the mark of a configuration of 1.x,"
+        return CONVERTERS.get("v1", needed_by=needed_by, extension="v1")(values)
+    return ()
 
 
 def _check_secrets(settings: ServerSettings, path: Path) -> None:

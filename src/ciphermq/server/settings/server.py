@@ -29,7 +29,6 @@ from ciphermq.server.settings.values import (
     SecondsValue,
     parse_level,
 )
-from ciphermq.v1.settings import V1Section
 
 ENVIRONMENT_PREFIX = "CIPHERMQ_"
 ENVIRONMENT_DELIMITER = "__"
@@ -303,6 +302,20 @@ class DeliverySection(Section):
         le=365,
         description="days after which a payload is deleted whose sender neither finishes nor "
         "continues it, above 0 to 365",
+    )
+
+
+class V1Section(Section):
+    """``[one_x]``: clients of CipherMQ 1.x."""
+
+    enabled: bool = Field(
+        default=False,
+        description="true or false: the text protocol of 1.x on the same port; its clients are "
+        "recognised since they offer no protocol in TLS",
+    )
+    tls_1_2: bool = Field(
+        default=False,
+        description="true or false: also accept TLS 1.2 from them; cmq/2 always uses TLS 1.3",
     )
 
 

@@ -10,6 +10,7 @@ from ciphermq.protocol.envelope import Header
 from ciphermq.server.context import ProtocolExtension, ServerContext
 from ciphermq.transport.tls_connection import TlsConnection
 from ciphermq.v1 import message as v1
+from ciphermq.v1.catalog import v1_catalog
 from ciphermq.v1.connection import V1Connection
 from ciphermq.v1.server.publishing import note_message
 from ciphermq.v1.server.session import V1Session
@@ -53,7 +54,7 @@ class V1Protocol:
         note_message(context, client, header, message_id, duplicate=duplicate)
 
     async def trace(self, context: ServerContext, message_id: str) -> dict[str, Any] | None:
-        return await context.catalog.trace_message(message_id)
+        return await v1_catalog(context.catalog).trace_message(message_id)
 
 
 PROTOCOL: Final[ProtocolExtension] = V1Protocol()

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from ciphermq._common.telemetry.message_log import MessagePublished
 from ciphermq.protocol.envelope import Header
-from ciphermq.server.catalog.interface import V1Publication
 from ciphermq.server.context import ServerContext
+from ciphermq.v1.catalog import V1Publication, v1_catalog
 
 
 def note_message(
@@ -20,7 +20,7 @@ def note_message(
         context.message_log.note(
             MessagePublished, message_id, client, header.exchange, header.routing_key
         )
-    context.catalog.note_message(
+    v1_catalog(context.catalog).note_message(
         V1Publication(
             message_id, client, header.exchange, header.routing_key, context.now_ms(), duplicate
         )

@@ -48,6 +48,7 @@ from ciphermq.server.requests import topology
 from ciphermq.server.requests.handlers import RequestHandler
 from ciphermq.v1 import keys
 from ciphermq.v1 import message as v1
+from ciphermq.v1.catalog import v1_catalog
 from ciphermq.v1.connection import V1Connection
 from ciphermq.v1.limits import MAX_V1_COMMANDS
 from ciphermq.v1.protocol import messages as protocol
@@ -244,7 +245,11 @@ class V1Session:
                 context.access.require(
                     self.client, Action.READ, Resource(ResourceKind.KEY_RECORD, whom, whom)
                 )
-                key_of = await context.catalog.get_v1_key(whom) if is_client_id(whom) else None
+                key_of = (
+                    await v1_catalog(context.catalog).get_v1_key(whom)
+                    if is_client_id(whom)
+                    else None
+                )
                 if key_of is None:
                     return (FixedReply.KEY_NOT_FOUND,)
                 return (protocol.PublicKeyReply(keys.write_public_key(key_of)),)
@@ -291,13 +296,13 @@ class V1Session:
         except KeyRecordMalformed as error:
             raise BadRequest(str(error)) from error
         try:
-            before = await context.catalog.get_v1_key(client)
+            before = await v1_catalog(context.catalog).get_v1_key(client)
         except CatalogError as error:
             # It was stored with another `aes_key`; its owner registers it again.
             _log.warning("the former 1.x key is replaced", client=client, reason=str(error))
             before = None
         if before != key:
-            await context.catalog.put_v1_key(client, key)
+            await v1_catalog(context.catalog).put_v1_key(client, key)
             fingerprint = keys.fingerprint(key)
             context.audit.note_client("1.x key registered", client, fingerprint=fingerprint)
             fields = {"client": client, "fingerprint": keys.fingerprint(key)}
@@ -424,7 +429,7 @@ class V1Session:
 
         `waits`: the reply if the message is known and not acknowledged.
         """
-        row = await self._context.catalog.trace_message(message_id)
+        row = await v1_catalog(self._context.catalog).trace_message(message_id)
         if row is None:
             return FixedReply.MESSAGE_NOT_FOUND
         if row["client"] != self.client:

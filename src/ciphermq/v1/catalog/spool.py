@@ -21,8 +21,8 @@ import msgspec
 from ciphermq._common import limits
 from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import CatalogError
-from ciphermq.server.catalog.interface import V1Publication
-from ciphermq.server.catalog.pending import MessageRow, PendingMetadata
+from ciphermq.v1.catalog.interface import V1Publication
+from ciphermq.v1.catalog.rows import MessageRow, PendingMessages
 
 WAITING_METADATA: Final = 64 * limits.MIB  # limit
 """Notes on 1.x messages in a file, until PostgreSQL has them. `MAX_PENDING_METADATA` rows need
@@ -30,7 +30,7 @@ less."""
 
 
 _LENGTH: Final = 4
-_AT_ONCE: Final = 32
+_MAX_BUFFERED: Final = 32
 """Notes written together at most. The journal syncs acks in another thread: what is not written by
 then has no time of its ack after a kill."""
 _PRIVATE: Final = 0o600
@@ -58,7 +58,7 @@ class SpoolFile:
 
     def __init__(self, path: Path) -> None:
         self._paths = (path.with_name(f"{path.name}.0"), path.with_name(f"{path.name}.1"))
-        self._grows = 0
+        self._current = 0
         """Which of the two files grows."""
         self._descriptor = -1
         self._size = 0
@@ -68,7 +68,7 @@ class SpoolFile:
 
     # --- open and close -----------------------------------------------------------------------
 
-    def open(self, pending: PendingMetadata) -> None:
+    def open(self, pending: PendingMessages) -> None:
         """Add the notes in the files to `pending`, then append further ones.
 
         Raises `CatalogError` if the files can't be read: a start without them would lose their
@@ -81,12 +81,12 @@ class SpoolFile:
                 notes, whole = _read(path.read_bytes())
                 for note in notes:
                     if isinstance(note, SpooledEvent):
-                        pending.event(note.event, note.batch_id, 1, note.at_ms)
+                        pending.event(note.event, note.batch_id, note.at_ms)
                     else:
-                        pending.publish_message(note)
+                        pending.publish(note)
                 os.truncate(path, whole)  # notes after a torn one could never be read
-                self._grows = self._paths.index(path)
-            self._grow()
+                self._current = self._paths.index(path)
+            self._open_current()
         except (OSError, msgspec.MsgspecError) as error:
             raise CatalogError(
                 f"metadata that waits for the database is in {self._paths[0].parent} and can't be "
@@ -102,26 +102,26 @@ class SpoolFile:
 
     # --- notes ----------------------------------------------------------------------------------
 
-    def published(self, publication: V1Publication) -> None:
+    def add_publication(self, publication: V1Publication) -> None:
         """Note that a message was published."""
         self._note(_PUBLISHED + _pack(msgspec.structs.astuple(publication)))
 
-    def happened(self, event: str, batch_id: bytes, at_ms: int) -> None:
+    def add_event(self, event: str, batch_id: bytes, at_ms: int) -> None:
         """Note an event of a message."""
         self._note(_EVENT + _pack(SpooledEvent(event, batch_id, at_ms)))
 
-    def early(self, rows: list[MessageRow]) -> None:
+    def add_deferred(self, rows: list[MessageRow]) -> None:
         """Note events again that still wait for their messages' rows."""
         for row in rows:
             for event, at_ms in (("delivered", row.delivered_ms), ("acked", row.acked_ms)):
                 if at_ms is not None:
-                    self.happened(event, row.internal_id, at_ms)
+                    self.add_event(event, row.internal_id, at_ms)
 
     def _note(self, data: bytes) -> None:
         if self._descriptor < 0 or self._failed or self._size > WAITING_METADATA:
             return
         self._notes += (len(data).to_bytes(_LENGTH, "big"), data)
-        if len(self._notes) >= 2 * _AT_ONCE:
+        if len(self._notes) >= 2 * _MAX_BUFFERED:
             self._write()
         elif not self._writing:
             self._writing = True
@@ -153,35 +153,35 @@ class SpoolFile:
 
     # --- the two files --------------------------------------------------------------------------
 
-    def turn(self) -> None:
+    def rotate(self) -> None:
         """Switch to the other file, because the notes so far are being written to the database.
 
         Does nothing if the other file is still in use, because an earlier switch is not finished.
         """
-        other = self._paths[1 - self._grows]
+        other = self._paths[1 - self._current]
         if self._descriptor < 0 or other.exists() or not self._size:
             return
         self._write()
-        self._grows = 1 - self._grows
-        with self._failing():
-            self._grow()
+        self._current = 1 - self._current
+        with self._logging_errors():
+            self._open_current()
 
-    def turned(self) -> None:
+    def delete_previous(self) -> None:
         """Delete the previous file: its notes are in the database, or were noted again."""
         self._write()  # first write the repeated notes, or a kill in between would lose them
-        with self._failing():
-            self._paths[1 - self._grows].unlink(missing_ok=True)
+        with self._logging_errors():
+            self._paths[1 - self._current].unlink(missing_ok=True)
 
-    def _grow(self) -> None:
+    def _open_current(self) -> None:
         if self._descriptor >= 0:
             os.close(self._descriptor)
             self._descriptor = -1
         flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC
-        self._descriptor = os.open(self._paths[self._grows], flags, _PRIVATE)
+        self._descriptor = os.open(self._paths[self._current], flags, _PRIVATE)
         self._size = os.fstat(self._descriptor).st_size
 
     @contextlib.contextmanager
-    def _failing(self) -> Iterator[None]:
+    def _logging_errors(self) -> Iterator[None]:
         try:
             yield
         except OSError as error:

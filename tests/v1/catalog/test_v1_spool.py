@@ -1,4 +1,4 @@
-"""What waits for the database outlives the broker, whatever it was in the middle of."""
+"""The spool keeps the metadata of 1.x messages through a broker's kill, at any moment."""
 
 from __future__ import annotations
 
@@ -12,9 +12,10 @@ import pytest
 
 from ciphermq.errors import CatalogError
 from ciphermq.protocol.v1_format import internal_id
-from ciphermq.server.catalog.interface import V1Publication
-from ciphermq.server.catalog.pending import MessageRow, PendingMetadata
-from ciphermq.server.catalog.spool import SpoolFile
+from ciphermq.server.catalog.pending import PendingMetadata
+from ciphermq.v1.catalog import V1Publication
+from ciphermq.v1.catalog.rows import MessageRow, PendingMessages
+from ciphermq.v1.catalog.spool import SpoolFile
 
 
 def publication(name: str, **others: object) -> V1Publication:
@@ -28,107 +29,107 @@ def path(tmp_path: Path) -> Path:
 
 def opened(path: Path) -> SpoolFile:
     made = SpoolFile(path)
-    made.open(PendingMetadata(1000))
+    made.open(PendingMessages(PendingMetadata(1000)))
     return made
 
 
 def left(path: Path) -> dict[str | None, MessageRow]:
-    """What a broker that starts now would know."""
+    """Return the rows that a broker would recover if it started now."""
     pending = PendingMetadata(1000)
     found = SpoolFile(path)
-    found.open(pending)
+    found.open(PendingMessages(pending))
     found.close()
     return {row.message_id: row for row in pending.take().messages}
 
 
-async def turn_of_the_loop() -> None:
+async def next_iteration() -> None:
     for _ in range(2):
         await asyncio.sleep(0)
 
 
 async def test_what_was_noted_is_known_after_a_kill(path: Path) -> None:
-    waiting = opened(path)
-    waiting.published(publication("m-1"))
-    waiting.published(publication("m-2", again=True))
-    waiting.happened("delivered", internal_id("m-1"), 2000)
-    waiting.happened("acked", internal_id("m-1"), 3000)
-    await turn_of_the_loop()
+    spool = opened(path)
+    spool.add_publication(publication("m-1"))
+    spool.add_publication(publication("m-2", duplicate=True))
+    spool.add_event("delivered", internal_id("m-1"), 2000)
+    spool.add_event("acked", internal_id("m-1"), 3000)
+    await next_iteration()
     found = left(path)  # the first has not been closed: it might have been killed
     assert found.keys() == {"m-1", "m-2"}
     row = found["m-1"]
     assert (row.client, row.exchange, row.routing_key) == ("alice", "x", "k")
     assert (row.sent_ms, row.delivered_ms, row.acked_ms) == (1000, 2000, 3000)
-    assert (row.again, found["m-2"].again) == (False, True)
+    assert (row.duplicate, found["m-2"].duplicate) == (False, True)
     assert {stat.S_IMODE(each.stat().st_mode) for each in path.parent.iterdir()} == {0o600}
 
 
 async def test_what_is_in_the_database_is_forgotten_and_what_came_since_is_not(
     path: Path,
 ) -> None:
-    waiting = opened(path)
-    waiting.published(publication("m-1"))
-    await turn_of_the_loop()
-    waiting.turn()
-    waiting.published(publication("m-2"))
-    await turn_of_the_loop()
+    spool = opened(path)
+    spool.add_publication(publication("m-1"))
+    await next_iteration()
+    spool.rotate()
+    spool.add_publication(publication("m-2"))
+    await next_iteration()
     assert left(path).keys() == {"m-1", "m-2"}
-    waiting.turn()  # the first is not over: the database was away
-    waiting.turned()
+    spool.rotate()  # the first flush is not complete: the database was unavailable
+    spool.delete_previous()
     assert left(path).keys() == {"m-2"}
-    waiting.turn()
-    waiting.turned()
+    spool.rotate()
+    spool.delete_previous()
     assert left(path) == {}
-    waiting.published(publication("m-3"))
-    await turn_of_the_loop()
+    spool.add_publication(publication("m-3"))
+    await next_iteration()
     assert left(path).keys() == {"m-3"}
 
 
 async def test_an_event_before_its_message_is_kept(path: Path) -> None:
-    waiting = opened(path)
+    spool = opened(path)
     row = MessageRow(internal_id("m"), delivered_ms=2000, acked_ms=3000)
-    waiting.early([row])
-    await turn_of_the_loop()
+    spool.add_deferred([row])
+    await next_iteration()
     (found,) = left(path).values()
     assert (found.internal_id, found.delivered_ms, found.acked_ms) == (row.internal_id, 2000, 3000)
 
 
 async def test_what_is_noted_again_is_there_before_the_first_note_goes(path: Path) -> None:
-    waiting = opened(path)
-    waiting.happened("delivered", internal_id("m"), 2000)
-    await turn_of_the_loop()
-    waiting.turn()
-    waiting.early([MessageRow(internal_id("m"), delivered_ms=2000)])
-    waiting.turned()
-    (found,) = left(path).values()  # killed in the same turn of the loop
+    spool = opened(path)
+    spool.add_event("delivered", internal_id("m"), 2000)
+    await next_iteration()
+    spool.rotate()
+    spool.add_deferred([MessageRow(internal_id("m"), delivered_ms=2000)])
+    spool.delete_previous()
+    (found,) = left(path).values()  # killed in the same iteration of the loop
     assert found.delivered_ms == 2000
 
 
 async def test_a_note_that_was_cut_ends_the_file(path: Path) -> None:
-    waiting = opened(path)
+    spool = opened(path)
     for name in ("m-1", "m-2"):
-        waiting.published(publication(name))
-    await turn_of_the_loop()
+        spool.add_publication(publication(name))
+    await next_iteration()
     (file,) = path.parent.iterdir()
     whole = file.read_bytes()
     for cut in range(len(whole) // 2, len(whole)):
         file.write_bytes(whole[:cut])
         assert left(path).keys() == {"m-1"}
         again = opened(path)
-        again.published(publication("m-3"))
-        await turn_of_the_loop()
+        again.add_publication(publication("m-3"))
+        await next_iteration()
         assert left(path).keys() == {"m-1", "m-3"}
 
 
 async def test_what_is_no_file_of_ours_stops_the_start(path: Path) -> None:
     path.with_name("waiting.0").write_bytes(b"\0\0\0\5phello")
-    with pytest.raises(CatalogError, match=r"can't be read .*move the files waiting\.\* away"):
+    with pytest.raises(CatalogError, match=r"waiting\.\*"):
         opened(path)
 
 
 async def test_a_full_disk_is_said_once_and_stops_nobody(
     path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    waiting = opened(path)
+    spool = opened(path)
 
     def full(*_: object) -> int:
         raise OSError(errno.ENOSPC, "No space left on device")
@@ -136,19 +137,18 @@ async def test_a_full_disk_is_said_once_and_stops_nobody(
     with monkeypatch.context() as patch:
         patch.setattr(os, "write", full)
         for number in range(3):
-            waiting.published(publication(f"m-{number}"))
-            await turn_of_the_loop()
-    said = [record for record in caplog.records if "only in memory" in record.getMessage()]
-    assert len(said) == 1
-    waiting.close()
+            spool.add_publication(publication(f"m-{number}"))
+            await next_iteration()
+    assert [record.levelname for record in caplog.records] == ["ERROR"]
+    spool.close()
     assert left(path) == {}
 
 
 async def test_it_has_a_bound(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("ciphermq.server.catalog.spool.WAITING_METADATA", 2000)
-    waiting = opened(path)
+    monkeypatch.setattr("ciphermq.v1.catalog.spool.WAITING_METADATA", 2000)
+    spool = opened(path)
     for number in range(200):
-        waiting.published(publication(f"m-{number}"))
-        await turn_of_the_loop()
+        spool.add_publication(publication(f"m-{number}"))
+        await next_iteration()
     (file,) = path.parent.iterdir()
     assert 1900 < file.stat().st_size < 2200

@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import base64
+from pathlib import Path
 
 import pytest
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM, ChaCha20Poly1305
 
 from ciphermq.errors import CatalogError
-from ciphermq.v1.catalog import StoredKey, V1AtRestKey, timestamp
+from ciphermq.server.catalog import AtRestKey
+from ciphermq.v1.catalog import v1_catalog
+from ciphermq.v1.catalog.at_rest import StoredKey, V1AtRestKey
+from ciphermq.v1.catalog.rows import timestamp
+from support.catalog_kit import sqlite_opener
 
 KEY = bytes(range(32))
 PUBLIC = bytes(range(100, 132))
@@ -50,7 +55,7 @@ def test_what_was_changed_does_not_open(
     parts = [bytearray(base64.b64decode(each)) for each in stored_by_1x(cipher)]
     parts[part][0] ^= 1
     changed = StoredKey(*(base64.b64encode(each).decode() for each in parts))
-    with pytest.raises(CatalogError, match="'a' can't be decrypted"):
+    with pytest.raises(CatalogError, match="'a'"):
         at_rest.open("a", changed)
 
 
@@ -74,25 +79,21 @@ def test_an_aes_key_has_32_bytes(size: int) -> None:
         V1AtRestKey(bytes(size))
 
 
-def test_what_1x_lacks_has_a_key_of_its_own(at_rest: V1AtRestKey) -> None:
-    own = at_rest.own_key()
-    assert own.open("a", 1, V1AtRestKey(KEY).own_key().seal("a", 1, b"record")) == b"record"
-    assert not own.matches(AESGCM(KEY).encrypt(b"n" * 12, b"", None))
-    assert KEY.hex() not in repr(vars(own))
-
-
-def test_a_1x_key_in_our_own_catalog_is_bound_to_its_client(at_rest: V1AtRestKey) -> None:
-    own = at_rest.own_key()
-    sealed = own.seal_v1("a", PUBLIC)
-    assert own.open_v1("a", sealed) == PUBLIC
-    with pytest.raises(CatalogError):
-        own.open_v1("b", sealed)
-    with pytest.raises(CatalogError):
-        own.open("a", 0, sealed)
-
-
 def test_times_are_as_1x_writes_them_and_sort_as_text() -> None:
     assert timestamp(None) is None
     assert timestamp(1_800_000_000_007) == "2027-01-15T08:00:00.007+00:00"
     times = [timestamp(at_ms) or "" for at_ms in (0, 999, 1000, 10**12, 2 * 10**12)]
     assert times == sorted(times)
+
+
+async def test_a_1x_key_in_sqlite_is_bound_to_its_client_and_its_table(tmp_path: Path) -> None:
+    async with sqlite_opener(tmp_path / "catalog.db", AtRestKey(KEY))() as catalog:
+        await v1_catalog(catalog).put_v1_key("a", PUBLIC)
+        query = "UPDATE onex_keys SET client = 'b' RETURNING sealed"
+        ((sealed,),) = await catalog.call(lambda connection: connection.execute(query).fetchall())
+        associated = b"CipherMQ/2 at rest 1.x\0\0\1a"
+        assert AESGCM(KEY).decrypt(sealed[:12], sealed[12:], associated) == PUBLIC
+        with pytest.raises(CatalogError, match="'b'"):
+            await v1_catalog(catalog).get_v1_key("b")
+        with pytest.raises(CatalogError):
+            catalog.key.open("a", 0, sealed)

@@ -1,0 +1,77 @@
+"""The statements for the PostgreSQL tables of 1.x, ``public_keys`` and ``message_metadata``.
+
+`ciphermq.server.catalog.postgres_schema` creates the tables, and the index on internal ids.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from ciphermq.server.catalog.postgres_schema import ID_HEAD, ID_TAIL
+
+_V1_KEY: Final = "public_key_ciphertext, nonce, tag FROM public_keys"
+GET_V1_KEY: Final = f"SELECT {_V1_KEY} WHERE client_id = $1"
+SOME_V1_KEYS: Final = f"SELECT client_id, {_V1_KEY} LIMIT 20"
+PUT_V1_KEY: Final = """
+    INSERT INTO public_keys (client_id, public_key_ciphertext, nonce, tag) VALUES ($1, $2, $3, $4)
+    ON CONFLICT (client_id) DO UPDATE SET
+        public_key_ciphertext = excluded.public_key_ciphertext,
+        nonce = excluded.nonce,
+        tag = excluded.tag
+"""
+
+_ADD: Final = """
+    INSERT INTO message_metadata AS m (message_id, client_id, exchange_name, routing_key,
+        sent_time, delivered_time, acknowledged_time)
+    SELECT * FROM unnest(
+        $1::text[], $2::text[], $3::text[], $4::text[], $5::text[], $6::text[], $7::text[])
+    ON CONFLICT (message_id) DO UPDATE SET
+"""
+
+ADD_MESSAGES: Final = f"""{_ADD}
+        exchange_name = excluded.exchange_name,
+        routing_key = excluded.routing_key,
+        sent_time = excluded.sent_time,
+        delivered_time = CASE WHEN m.sent_time = excluded.sent_time
+            THEN COALESCE(m.delivered_time, excluded.delivered_time)
+            ELSE excluded.delivered_time END,
+        acknowledged_time = CASE WHEN m.sent_time = excluded.sent_time
+            THEN COALESCE(excluded.acknowledged_time, m.acknowledged_time)
+            ELSE excluded.acknowledged_time END
+        WHERE m.client_id IS NOT DISTINCT FROM excluded.client_id
+"""
+"""If a client uses its own id again, the row is that of the new message from then on, as in 1.x.
+
+The same id with the same time is the same message, recorded twice: by a broker that was killed
+before it knew that the row was committed, and by the next one. The next one may have read only part
+of the message's events.
+"""
+
+ADD_MISSING: Final = f"""{_ADD}
+        delivered_time = COALESCE(m.delivered_time, excluded.delivered_time),
+        acknowledged_time = COALESCE(excluded.acknowledged_time, m.acknowledged_time)
+        WHERE m.client_id IS NOT DISTINCT FROM excluded.client_id
+"""
+"""Adds duplicates that have no row. An existing row keeps the values of the first publish."""
+
+UPDATE_MESSAGES: Final = f"""
+    UPDATE message_metadata AS m SET
+        delivered_time = COALESCE(m.delivered_time, e.delivered),
+        acknowledged_time = COALESCE(e.acked, m.acknowledged_time)
+    FROM unnest($1::bytea[], $2::bytea[], $3::text[], $4::text[])
+        AS e (head, tail, delivered, acked)
+    WHERE {ID_TAIL.format(column="m.message_id")} = e.tail
+        AND {ID_HEAD.format(column="m.message_id")} = e.head
+    RETURNING e.head, e.tail
+"""  # noqa: S608
+
+TRACE_MESSAGE: Final = """
+    SELECT message_id, client_id AS client, exchange_name AS exchange, routing_key,
+        sent_time, delivered_time, acknowledged_time
+    FROM message_metadata WHERE message_id = $1
+"""
+
+
+def id_parts(internal_id: bytes) -> tuple[bytes, bytes]:
+    """Return the head and the tail of an internal id, by which `UPDATE_MESSAGES` finds a row."""
+    return internal_id[:6], internal_id[9:16]

@@ -1,0 +1,192 @@
+"""The PostgreSQL catalog while its database is killed, stopped, frozen or broken."""
+
+from __future__ import annotations
+
+import logging
+
+import pytest
+
+from ciphermq.errors import CatalogError
+from ciphermq.protocol.ids import new_batch_id
+from ciphermq.server.catalog import (
+    postgres_pool,
+)
+from support.catalog_kit import (
+    NOW_MS,
+    TIMEOUT,
+    Opener,
+    all_written,
+    availability,
+    database,
+    open_catalog,
+    postgres_catalog,
+    private_server,
+    publication,
+    short_intervals,
+    through_restarts,
+    until,
+)
+from support.cutting import cutting
+from support.postgres import (
+    PASSWORD,
+    Postgres,
+)
+
+__all__ = ["database", "open_catalog", "private_server", "short_intervals"]
+
+
+BATCH_ID = new_batch_id(NOW_MS)
+
+
+def logged(caplog: pytest.LogCaptureFixture, level: int) -> list[str]:
+    return [each.getMessage() for each in caplog.records if each.levelno == level]
+
+
+async def test_every_row_is_written_once_through_kills_of_the_database(
+    server: Postgres, database: str, open_catalog: Opener
+) -> None:
+    batches = [new_batch_id(NOW_MS) for _ in range(40)]
+
+    def note(_: int) -> None:
+        for batch_id in batches:
+            catalog.note_event("delivered", batch_id, 1, NOW_MS)
+
+    async with open_catalog() as catalog:
+        noted = await through_restarts(server, catalog, note)
+    rows = await server.rows("SELECT DISTINCT delivered FROM ciphermq_batches", database)
+    assert rows == [(noted,)]
+
+
+@pytest.mark.parametrize("word", [b"COMMIT", b"ciphermq_writers"])
+async def test_what_was_committed_unheard_is_not_written_again(
+    server: Postgres, database: str, open_catalog: Opener, word: bytes
+) -> None:
+    async with open_catalog():
+        pass
+    batch_id = new_batch_id(NOW_MS)
+    async with cutting(server.port) as cutter:
+        catalog = postgres_catalog(server, database, port=cutter.port)
+        await catalog.start()
+        cutter.word = word
+        catalog.note_event("delivered", batch_id, 7, NOW_MS)
+        await until(lambda: cutter.cuts == 1 and catalog.stats()["metadata_rows_written"] == 1)
+        found = await catalog.trace(batch_id)
+        assert found is not None
+        assert found["delivered"] == 7
+        await catalog.stop()
+
+
+async def test_while_the_database_is_away_it_is_said_and_memory_is_bounded(
+    server: Postgres, open_catalog: Opener, caplog: pytest.LogCaptureFixture
+) -> None:
+    ids = [new_batch_id(NOW_MS) for _ in range(40)]
+    caplog.set_level(logging.INFO, logger="ciphermq")
+    async with open_catalog(max_pending=30) as catalog:
+        await catalog.put_key("a", 1, b"record")
+        server.stop()
+        try:
+            for refused in (
+                catalog.get_key("a"),
+                catalog.put_key("a", 2, b"later"),
+                catalog.keys(),
+                catalog.trace(ids[0]),
+            ):
+                with pytest.raises(CatalogError, match=f"127.0.0.1:{server.port}.*refused"):
+                    await refused
+            for batch_id in ids[:20]:
+                catalog.note_published(publication(batch_id))
+            await availability(catalog, 0, "refused")
+            assert catalog.stats()["database"].startswith("away: ")
+            for batch_id in ids[20:]:
+                catalog.note_published(publication(batch_id))
+            stats = catalog.stats()
+            assert (stats["metadata_rows_waiting"], stats["metadata_rows_dropped"]) == (30, 10)
+        finally:
+            server.start()
+        await all_written(catalog)
+        await availability(catalog, 1)
+        assert catalog.stats()["metadata_rows_written"] == 30
+        assert [await catalog.trace(each) is not None for each in ids] == [True] * 30 + [False] * 10
+        assert await catalog.get_key("a") == b"record"
+    for level in (logging.ERROR, logging.INFO):  # the outage, and its end
+        assert any("metadata" in line for line in logged(caplog, level))
+    assert PASSWORD not in caplog.text
+
+
+async def test_a_database_that_does_not_answer_is_away_too(
+    server: Postgres, open_catalog: Opener, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with open_catalog() as catalog:
+        await catalog.put_key("a", 1, b"record")
+        server.freeze()
+        try:
+            # Only while the server is frozen, since a slow machine may take longer to answer.
+            monkeypatch.setattr(postgres_pool, "DATABASE_TIMEOUT", 0.2)
+            catalog.pool._drop_connections()
+            with pytest.raises(CatalogError, match=r" 0\.2 s"):
+                await catalog.get_key("a")
+            catalog.note_published(publication(BATCH_ID))
+            await availability(catalog, 0, " 0.2 s")
+        finally:
+            monkeypatch.setattr(postgres_pool, "DATABASE_TIMEOUT", TIMEOUT)
+            server.thaw()
+        await all_written(catalog)
+        await availability(catalog, 1)
+        assert await catalog.get_key("a") == b"record"
+        assert await catalog.trace(BATCH_ID) is not None
+
+
+async def test_a_stop_while_the_database_is_away_ends_and_says_what_is_lost(
+    server: Postgres, database: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    catalog = postgres_catalog(server, database)
+    await catalog.start()
+    server.stop()
+    try:
+        catalog.note_published(publication(BATCH_ID))
+        await catalog.stop()
+    finally:
+        server.start()
+    assert sum("rows=1" in line for line in logged(caplog, logging.ERROR)) == 1
+
+
+async def test_a_table_that_is_gone_is_waited_for(
+    server: Postgres, database: str, open_catalog: Opener
+) -> None:
+    async with open_catalog() as catalog:
+        await server.execute("ALTER TABLE ciphermq_batches RENAME TO hidden", database)
+        catalog.note_published(publication(BATCH_ID))
+        await availability(catalog, 0, "ciphermq_batches")
+        await server.execute("ALTER TABLE hidden RENAME TO ciphermq_batches", database)
+        await all_written(catalog)
+        assert await catalog.trace(BATCH_ID) is not None
+
+
+async def test_metadata_is_written_although_it_can_not_be_pruned(
+    server: Postgres, database: str, open_catalog: Opener, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with open_catalog() as catalog:
+        await server.execute(
+            "CREATE FUNCTION no() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE 'no'; END $$;"
+            "CREATE TRIGGER no BEFORE DELETE ON ciphermq_batches EXECUTE FUNCTION no()",
+            database,
+        )
+        catalog._writer._next_prune = 0
+        await until(lambda: logged(caplog, logging.WARNING))
+        catalog.note_published(publication(new_batch_id(NOW_MS)))
+        await until(lambda: catalog.stats()["metadata_rows_written"] == 1)
+        await availability(catalog, 1)
+    assert len(logged(caplog, logging.WARNING)) == 1
+
+
+async def test_a_rejected_row_is_left_out_and_the_others_are_written(
+    server: Postgres, database: str, open_catalog: Opener
+) -> None:
+    async with open_catalog() as catalog:
+        for number in range(50):
+            name = "a\0b" if number == 17 else f"client-{number}"
+            catalog.note_published(publication(new_batch_id(NOW_MS), name))
+        await all_written(catalog)
+        stats = catalog.stats()
+        assert (stats["metadata_rows_written"], stats["metadata_rows_failed"]) == (49, 1)
+    assert await server.rows("SELECT count(*) FROM ciphermq_batches", database) == [(49,)]
