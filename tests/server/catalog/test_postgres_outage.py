@@ -95,6 +95,7 @@ async def test_while_the_database_is_away_it_is_said_and_memory_is_bounded(
                     await refused
             for batch_id in ids[:20]:
                 catalog.note_published(publication(batch_id))
+            await until(lambda: catalog.stats()["database_losses"])
             await availability(catalog, 0, "refused")
             assert catalog.stats()["database"].startswith("away: ")
             for batch_id in ids[20:]:
@@ -118,6 +119,7 @@ async def test_a_database_that_does_not_answer_is_away_too(
 ) -> None:
     async with open_catalog() as catalog:
         await catalog.put_key("a", 1, b"record")
+        await until(lambda: catalog._writer._next_prune)  # no connection is being made after this
         server.freeze()
         try:
             # Only while the server is frozen, since a slow machine may take longer to answer.
