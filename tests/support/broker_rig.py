@@ -1,4 +1,4 @@
-"""A broker with a log in a list: time, durability and crashes are in the test's hands."""
+"""A broker with a log in a list: the test controls time, durability and crashes."""
 
 from __future__ import annotations
 
@@ -320,7 +320,7 @@ class Rig:
         return consumer.number, connection
 
     def deliveries(self) -> list[Unacked]:
-        """All that can be given out now."""
+        """Return all deliveries that are possible now."""
         found: list[Unacked] = []
         while (queue := self.broker.assignment.next_busy()) is not None:
             while (held := self.broker.assignment.next_delivery(queue, self.now)) is not None:

@@ -245,7 +245,7 @@ class EngineConformance:
             await publish(engine, batch(exchange="all"))
         await counted(engine, lambda: engine.queue("q").messages_ready == 1)
 
-    async def test_repeats_are_recognised(self, engine: Engine) -> None:
+    async def test_duplicates_are_detected(self, engine: Engine) -> None:
         if not engine.guarantees.dedup:
             return
         sent = batch()
@@ -315,7 +315,7 @@ class EngineConformance:
         assert len(first.got) == len(second.got) == 5
         assert set(first.ids()) | set(second.ids()) == {each.header.batch_id for each in sent}
 
-    async def test_a_full_connection_is_given_nothing_until_it_drains(self, engine: Engine) -> None:
+    async def test_a_full_connection_gets_nothing_until_it_drains(self, engine: Engine) -> None:
         _, consumer = await consume(engine)
         consumer.on_delivery = lambda _: setattr(consumer, "writable", False)
         await publish(engine, batch(), batch())
@@ -326,19 +326,19 @@ class EngineConformance:
         engine.resume(consumer)
         await until(lambda: len(consumer.got) == 2, "another")
 
-    async def test_the_same_name_supersedes_its_ghost(self, engine: Engine) -> None:
-        number, ghost = await consume(engine, name="printer")
+    async def test_the_same_name_supersedes_an_older_consumer(self, engine: Engine) -> None:
+        number, older = await consume(engine, name="printer")
         await publish(engine, batch())
-        await until(lambda: bool(ghost.got), "a delivery")
+        await until(lambda: bool(older.got), "a delivery")
         _, consumer = await consume(engine, name="printer")
-        await until(lambda: bool(consumer.got and ghost.ended), "both told")
-        assert consumer.ids() == ghost.ids()
+        await until(lambda: bool(consumer.got and older.ended), "both told")
+        assert consumer.ids() == older.ids()
         assert consumer.got[0].redelivered
-        ((ended, reason, code),) = ghost.ended
+        ((ended, reason, code),) = older.ended
         assert (ended, code) == (number, "superseded")
         assert "'printer'" in reason
 
-    async def test_a_lost_connection_gives_back_what_it_held(self, engine: Engine) -> None:
+    async def test_a_lost_connection_requeues_its_unacked_messages(self, engine: Engine) -> None:
         _, consumer = await consume(engine, credit=1)
         await publish(engine, batch(), batch())
         await until(lambda: bool(consumer.got), "a delivery")
@@ -362,7 +362,7 @@ class EngineConformance:
         await publish(engine, batch(count=3))
         await until(lambda: bool(consumer.got), "a delivery")
         lost = await engine.delete_queue("q")
-        # Figures that are a moment old may have the delivered batch once more.
+        # Counts that lag may include the delivered batch twice.
         assert 3 <= lost <= (3 if engine.guarantees.counts else 4)
         await until(lambda: bool(consumer.ended), "the end")
         assert [(ended, code) for ended, _, code in consumer.ended] == [(number, "not-found")]
@@ -395,7 +395,7 @@ class EngineConformance:
         assert consumer.got[1].redeliveries == 1
         assert consumer.got[1].tag != consumer.got[0].tag
 
-    async def test_a_message_that_is_put_off_holds_up_no_other(self, engine: Engine) -> None:
+    async def test_a_message_requeued_with_a_delay_holds_up_no_other(self, engine: Engine) -> None:
         number, consumer = await consume(engine, credit=1)
         sent = [batch() for _ in range(4)]
         await publish(engine, *sent)
@@ -446,7 +446,7 @@ class EngineConformance:
         assert dead.dead is not None
         assert dead.dead.reason == "expired"
 
-    async def test_what_is_not_acked_in_time_is_given_out_again(self, engine: Engine) -> None:
+    async def test_what_is_not_acked_in_time_is_redelivered(self, engine: Engine) -> None:
         await engine.declare_queue(QueueSpec("hasty", ack_timeout_ms=100, max_tries=2))
         _, consumer = await consume(engine, "hasty")
         await publish(engine, batch("hasty"))
@@ -458,7 +458,7 @@ class EngineConformance:
 
     # --- large payloads -----------------------------------------------------------------------
 
-    async def test_pieces_are_there_until_nobody_has_the_message(self, engine: Engine) -> None:
+    async def test_chunks_are_there_until_no_queue_has_the_manifest(self, engine: Engine) -> None:
         payload = Payload()
         await engine.declare_exchange(ExchangeSpec("e", ExchangeType.FANOUT))
         await engine.declare_queue(QueueSpec("p"))
@@ -484,7 +484,7 @@ class EngineConformance:
                 await engine.read(owner, got.tag, 1)
         await payload.gone(engine)
 
-    async def test_pieces_come_in_order_and_once(self, engine: Engine) -> None:
+    async def test_chunks_come_in_order_and_once(self, engine: Engine) -> None:
         payload = Payload()
         with pytest.raises(Unroutable, match=re.escape(payload.queue)):
             await engine.publish(payload.part(1))
@@ -585,7 +585,7 @@ class EngineConformance:
 
     # --- operators ----------------------------------------------------------------------------
 
-    async def test_purge_spares_what_is_in_hand(self, engine: Engine) -> None:
+    async def test_purge_spares_what_is_unacked(self, engine: Engine) -> None:
         await publish(engine, *[batch(count=2) for _ in range(3)])
         await fetch(engine)
         assert await engine.purge("q") == (4 if engine.guarantees.counts else 2)
@@ -606,7 +606,7 @@ class EngineConformance:
         ready = 5 if engine.guarantees.counts else 2
         await counted(engine, lambda: engine.queue("q").messages_ready == ready)
 
-    async def test_events_are_told(self, engine: Engine) -> None:
+    async def test_events_are_emitted(self, engine: Engine) -> None:
         events: list[tuple[str, bytes, int]] = []
         engine.on_event(lambda event, of, messages, _: events.append((event, of, messages)))
         sent = batch(count=2)
@@ -623,16 +623,18 @@ class EngineConformance:
             ("dead", of, 1),
         ]
 
-    async def test_pending_bytes_fall_and_relief_is_told(self, engine: Engine) -> None:
+    async def test_pending_bytes_fall_and_the_low_water_mark_is_reported(
+        self, engine: Engine
+    ) -> None:
         told: list[int] = []
         waiting = [engine.publish(batch(size=100_000)) for _ in range(20)]
         pending = engine.pending_bytes
         engine.on_low_water(lambda: told.append(engine.pending_bytes))
         await asyncio.gather(*waiting)
-        await until(lambda: bool(told), "relief")
+        await until(lambda: bool(told), "the low-water mark")
         assert told[0] <= pending // 2
         engine.on_low_water(lambda: told.append(-1))
-        await until(lambda: told[-1] == -1, "relief at once")
+        await until(lambda: told[-1] == -1, "the low-water mark at once")
         assert engine.pending_bytes == 0
 
     async def test_stats_are_flat(self, engine: Engine) -> None:
@@ -644,7 +646,7 @@ class EngineConformance:
     # --- lasting ------------------------------------------------------------------------------
 
     @pytest.mark.needs("v1")
-    async def test_a_repeat_of_1x_is_recognised_after_a_restart(
+    async def test_a_duplicate_of_1x_is_detected_after_a_restart(
         self, engine: Engine, make: Make
     ) -> None:
         await publish(engine, v1_message("m-0"), v1_message("m-1"))

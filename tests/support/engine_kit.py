@@ -1,4 +1,4 @@
-"""What every engine's tests need: sealed batches of a stranger's, and somebody who consumes."""
+"""What every engine's tests need: well-formed sealed batches, and a consumer."""
 
 from __future__ import annotations
 
@@ -138,9 +138,9 @@ async def until(condition: Callable[[], bool], what: str) -> None:
 
 
 async def counted(engine: Engine, condition: Callable[[], bool]) -> None:
-    """A queue's figures say so: at once, or soon where the engine doesn't promise exact ones."""
+    """Assert a condition on counts: at once, or eventually where the engine's counts lag."""
     if not engine.guarantees.counts:
-        await until(condition, "right figures")
+        await until(condition, "exact counts")
     assert condition()
 
 
@@ -179,26 +179,26 @@ def v1_message(message_id: str, key: str = "q", *, nonce: str = "AAAA") -> Publi
 
 
 class Payload:
-    """A payload of the sender's, in pieces."""
+    """A large payload, in chunks."""
 
     def __init__(self) -> None:
         self.id = naming.new_id()
         self.queue = naming.queue_of("sender", self.id)
 
     def part(self, number: int, key: str = "", **members: Any) -> PublishRequest:
-        """Piece `number`; 0: the message that announces the payload, to the queue `key`."""
+        """Return chunk `number`; 0: the manifest, for the queue `key`."""
         batch_id = naming.batch_id(self.id, number, now_ms())
         return batch(key or self.queue if number else key, batch_id=batch_id, **members)
 
-    async def store(self, engine: Engine, pieces: int) -> list[PublishRequest]:
-        """Send the first pieces."""
+    async def store(self, engine: Engine, chunks: int) -> list[PublishRequest]:
+        """Send the first chunks."""
         await engine.declare_queue(QueueSpec(self.queue, owner="sender"))
-        parts = [self.part(number, filler=number) for number in range(1, pieces + 1)]
+        parts = [self.part(number, filler=number) for number in range(1, chunks + 1)]
         await publish(engine, *parts)
         return parts
 
     async def chunks(self, engine: Engine) -> int | None:
-        """How many pieces there are, as a sender asks; None: the payload is gone."""
+        """Return the number of chunks, as a sender asks for it; None: the payload is gone."""
         found = [*engine.queues(), *await engine.payloads(self.queue)]
         return next((each.messages_ready for each in found if each.spec.name == self.queue), None)
 
@@ -245,7 +245,7 @@ async def consume(
 
 
 async def fetch(engine: Engine, queue: str = "q", messages: int = 1) -> list[Delivery]:
-    """Into the hands of a connection of its own."""
+    """Fetch on a new connection."""
     return await engine.fetch(queue, client="r", owner=object(), messages=messages)
 
 

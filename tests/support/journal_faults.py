@@ -2,25 +2,29 @@
 
 `SimDisk` is a `Files`. It keeps, for each file, what the running system shows and what is on the
 platters, with the writes and truncations in between; and the same for names. `after_crash` makes
-the disk as it may be found afterwards: any subset of the unsynced pieces is there, in any order,
+the disk as it may be found afterwards: any subset of the unsynced sectors is there, in any order,
 pages between them hold zeros or another file's old bytes.
 
-Calls that change something are counted, so a test can stop the world at each of them in turn.
+Calls that change something are counted, so a test can stop the world at each of them one by one.
 """
 
 from __future__ import annotations
 
 import errno
 import functools
+import os
 import random
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
 from zlib import crc32
 
 from ciphermq.server.journal.disk import Buffer, OsFiles
+
+LONG = os.environ.get("LONG_TESTS") == "1"
+"""Whether crash tests repeat with many more seeds."""
 
 
 class Write(NamedTuple):
@@ -320,6 +324,11 @@ class SimDisk:
         inode = self._shown[path]
         inode.durable = inode.shown
         return inode.shown
+
+
+def distinct(disks: Iterable[SimDisk]) -> Iterable[SimDisk]:
+    """Drop disks with equal contents: where little was unsynced, most seeds give the same one."""
+    return {frozenset(disk.contents().items()): disk for disk in disks}.values()
 
 
 _ONE_CALL = threading.RLock()

@@ -72,7 +72,7 @@ def test_others_get_both_in_order(rig: Rig) -> None:
     assert rig.broker.counts()["messages_nobody_takes"] == 0
 
 
-def test_both_kinds_of_consumer_take_turns_at_1x_messages(rig: Rig) -> None:
+def test_both_kinds_of_consumer_share_1x_messages(rig: Rig) -> None:
     consume_v1(rig)
     both, _ = rig.consume()
     mix(rig, "xxxxss")
@@ -148,7 +148,7 @@ def test_order_survives_returns_and_restarts(rig: Rig) -> None:
     assert kinds(rig.deliveries()) == "sxsx"
 
 
-def test_giving_again(rig: Rig) -> None:
+def test_redelivery_at_a_senders_request(rig: Rig) -> None:
     publish_v1(rig, "m")
     consume_v1(rig)
     (held,) = rig.deliveries()

@@ -17,13 +17,13 @@ BACKOFF_MS = [1000, 2000, 4000, 8000, 16000, 32000, 60000]
 
 @dataclass
 class Message:
-    tries: int = 0
-    given: int = 0
-    losses: int = 0
-    suspect: bool = False
-    """Given out apart from others."""
+    attempts: int = 0
+    deliveries: int = 0
+    crashes: int = 0
+    candidate: bool = False
+    """Whether it is a poison-message candidate, which is delivered in isolation."""
     tag: int | None = None
-    """In whose hands."""
+    """The delivery in which it is unacked."""
     until_ms: int = 0
     """Back-off."""
 
@@ -78,7 +78,7 @@ class Model:
         for group in self.groups():
             group.recovered = True
             for message in group.messages.values():
-                message.tag, message.until_ms, message.given = None, 0, message.tries
+                message.tag, message.until_ms, message.deliveries = None, 0, message.attempts
 
     # --- looking ------------------------------------------------------------------------------
 
@@ -96,7 +96,7 @@ class Model:
         return min(times, default=0)
 
     def next_out(self, name: str, now: int, *, v1: bool = False) -> Group | None:
-        """The oldest with something to give out; `v1`: to one who takes only 1.x."""
+        """Return the oldest group with ready messages; `v1`: for a consumer of only 1.x."""
         for group in self.queues[name]:
             if group.boundary > self.durable:
                 break
@@ -106,18 +106,18 @@ class Model:
         return None
 
     def together(self, group: Group) -> tuple[int, bool]:
-        """The first that go out together, and whether they are suspects."""
+        """Return the next delivery's messages, and whether they are poison-message candidates."""
         ready = [(i, message) for i, message in group.messages.items() if message.ready]
         first = ready[0][1]
         found = 0
         for index, message in ready:
-            alike = message.suspect == first.suspect and (
-                not first.suspect or (message.losses == first.losses == 3)
+            alike = message.candidate == first.candidate and (
+                not first.candidate or (message.crashes == first.crashes == 3)
             )
             if found and not alike:
                 break
             found |= 1 << index
-        return found, first.suspect
+        return found, first.candidate
 
     def held(self, tag: int) -> tuple[str, Group, int]:
         for name, queue in self.queues.items():
@@ -184,47 +184,47 @@ class Model:
             )
         )
 
-    def try_again(
+    def count_attempt(
         self, name: str, group: Group, bits: int, reason: str, now: int, end: int
     ) -> None:
-        """A nack (`tries`) or a time-out."""
+        """Count a failed attempt: a nack (`tries`) or a timeout."""
         last = 0
         for index, message in group.messages.items():
             if not bits >> index & 1:
                 continue
             message.tag = None
-            if message.tries + 1 >= self.specs[name].max_tries and not name.startswith("dead."):
+            if message.attempts + 1 >= self.specs[name].max_tries and not name.startswith("dead."):
                 last |= 1 << index
                 continue
-            message.tries += 1
-            message.given += 1
+            message.attempts += 1
+            message.deliveries += 1
             if reason == "tries":
-                message.until_ms = now + BACKOFF_MS[min(message.tries, 7) - 1]
+                message.until_ms = now + BACKOFF_MS[min(message.attempts, 7) - 1]
         if last:
             self.bury(name, group, last, reason, now, end)
 
     def lose(
         self, name: str, group: Group, bits: int, now: int, end: int, *, alone: bool = False
     ) -> None:
-        """Whoever had them in hand was lost; `alone`: with this suspect only."""
-        losses = max(message.losses for i, message in group.messages.items() if bits >> i & 1) + 1
-        if alone and losses >= 3 + self.specs[name].max_tries:
+        """Count a consumer crash; `alone`: the consumer had only this candidate unacked."""
+        crashes = max(message.crashes for i, message in group.messages.items() if bits >> i & 1) + 1
+        if alone and crashes >= 3 + self.specs[name].max_tries:
             self.bury(name, group, bits, "consumer-lost", now, end)
             return
         for index, message in group.messages.items():
             if bits >> index & 1:
                 message.tag = None
-                message.given += 1
-                message.losses += 1
-                message.suspect = message.losses >= 3 and not name.startswith("dead.")
-                message.until_ms = now + 1000 if message.losses >= 6 else 0
+                message.deliveries += 1
+                message.crashes += 1
+                message.candidate = message.crashes >= 3 and not name.startswith("dead.")
+                message.until_ms = now + 1000 if message.crashes >= 6 else 0
 
     def return_undelivered(self, wanted: Callable[[int], bool]) -> None:
         for group in self.groups():
             for message in group.messages.values():
                 if message.tag is not None and wanted(message.tag):
                     message.tag = None
-                    message.given += 1
+                    message.deliveries += 1
 
     def pass_time(self, now: int, end: int) -> None:
         """Back-offs that are over, then expiry."""

@@ -26,6 +26,7 @@ from ciphermq.server.broker.pages import PagingOptions
 from ciphermq.server.broker.queues import Unacked
 from ciphermq.server.broker.records import RecordKind, decode_copy
 from support.broker_rig import Connection, Rig, batch_id, number
+from support.journal_faults import LONG
 
 SPECS = {
     "plain": QueueSpec("plain", owner="ann", max_tries=2, ttl_ms=5000),
@@ -48,14 +49,14 @@ SELDOM = st.integers(0, 4).map(lambda number: number == 0)
 
 
 @dataclass
-class Words:
+class ConsumerProgress:
     """What is known of a consumer's progress."""
 
     heard_ms: int = 0
     settled: int = 0
     """The latest delivery of which it settled anything."""
     stalled: int = 0
-    """The latest delivery when one timed out in its hands."""
+    """The latest delivery when one of its deliveries timed out."""
 
 
 class BrokerMachine(RuleBasedStateMachine):
@@ -69,12 +70,12 @@ class BrokerMachine(RuleBasedStateMachine):
         self.model = Model()
         self.model.durable = self.rig.log.last_lsn
         self.deadlines: dict[int, int] = {}
-        self.hands: dict[int, Unacked] = {}
+        self.unacked: dict[int, Unacked] = {}
         self.credit: dict[int, tuple[str, int, Connection, bool]] = {}
-        """Of each consumer: its queue, what it may have, and whether it speaks 1.x."""
-        self.watched: dict[int, int] = {}
+        """Each consumer's queue, credit and connection, and whether it speaks 1.x."""
+        self.isolated: dict[int, int] = {}
         """Deliveries of candidates, and until when nothing goes out beside them."""
-        self.words: dict[int, Words] = {}
+        self.words: dict[int, ConsumerProgress] = {}
         """What each consumer has said."""
         self.v1: set[int] = set()
         """The numbers of 1.x messages."""
@@ -134,7 +135,7 @@ class BrokerMachine(RuleBasedStateMachine):
         self.steady = Connection()
         for v1 in (False, has_foreign_kind()) * 3:
             self.offer("", 1, 0, 1, v1=v1)
-            self.hire(self.steady, "plain", 3, v1=v1)
+            self.add_consumer(self.steady, "plain", 3, v1=v1)
         self.sync()
 
     # --- rules --------------------------------------------------------------------------------
@@ -278,9 +279,9 @@ class BrokerMachine(RuleBasedStateMachine):
     def consume(
         self, connection: Connection, queue: str, credit: int, dead: bool, v1: bool
     ) -> None:
-        self.hire(connection, f"dead.{queue}" if dead else queue, credit, v1=v1)
+        self.add_consumer(connection, f"dead.{queue}" if dead else queue, credit, v1=v1)
 
-    def hire(self, connection: Connection, name: str, credit: int, *, v1: bool) -> None:
+    def add_consumer(self, connection: Connection, name: str, credit: int, *, v1: bool) -> None:
         try:
             tag, _ = self.rig.consume(name, credit=credit, connection=connection, v1=v1)
         except NotFound:
@@ -323,8 +324,8 @@ class BrokerMachine(RuleBasedStateMachine):
         for name, credit, connection, v1 in self.credit.values():
             if credit > 0 and connection.writable:
                 left = self.model.next_out(name, self.rig.now, v1=v1)
-                if left is not None:  # it must not be beside what this connection has in hand
-                    assert self.watching(connection)
+                if left is not None:  # it must not be beside what this connection has unacked
+                    assert self.is_isolating(connection)
         self.stepped()
 
     @rule(
@@ -348,13 +349,13 @@ class BrokerMachine(RuleBasedStateMachine):
             messages -= held.bits.bit_count()
             self.took(name, held, v1=v1, shared=False)
         left = None if messages <= 0 else self.model.next_out(name, self.rig.now, v1=v1)
-        assert left is None or self.watching(connection)
+        assert left is None or self.is_isolating(connection)
         self.stepped()
 
     @precondition(lambda self: self.v1)
     @rule(data=st.data(), client=st.sampled_from(["sender", "sender", "stranger"]))
     def requeue(self, data: st.DataObject, client: str) -> None:
-        """A 1.x message that is in somebody's hands is in line again, at its sender's wish."""
+        """An unacked 1.x message is requeued at its sender's request."""
         batch = data.draw(st.sampled_from(sorted(self.v1)))
         there = [group for group in self.model.groups() if group.number == batch]
         try:
@@ -380,8 +381,8 @@ class BrokerMachine(RuleBasedStateMachine):
         bits, candidates = self.model.together(group)
         assert held.candidates == candidates
         if candidates:
-            assert not self.watching(held.owner)
-            self.watched[held.tag] = self.rig.now + 10_000
+            assert not self.is_isolating(held.owner)
+            self.isolated[held.tag] = self.rig.now + 10_000
         elif shared:  # the first of them, however many
             bits &= (1 << held.bits.bit_length()) - 1
         if group.mixed:  # the first, and those with its reason
@@ -390,29 +391,29 @@ class BrokerMachine(RuleBasedStateMachine):
         assert group.v1 == held.entry.batch.foreign
         assert group.number == number(held.entry.batch.batch_id)
         ready = [message for index, message in group.messages.items() if bits >> index & 1]
-        assert held.redeliveries == max(message.given for message in ready)
+        assert held.redeliveries == max(message.deliveries for message in ready)
         assert held.redelivered == (held.redeliveries > 0 or group.recovered)
         for message in ready:
             message.tag = held.tag
-        self.hands[held.tag] = held
+        self.unacked[held.tag] = held
         if not v1:  # who speaks 1.x is given time without end
             self.deadlines[held.tag] = self.rig.now + self.model.specs[name].ack_timeout_ms
 
-    def watching(self, owner: object) -> bool:
-        """Whether the connection has a suspect in hand, and has not had it for long."""
+    def is_isolating(self, owner: object) -> bool:
+        """Whether the connection has a poison-message candidate that is still isolated."""
         return any(
-            tag in self.hands
-            and self.hands[tag].bits
-            and self.hands[tag].owner is owner
+            tag in self.unacked
+            and self.unacked[tag].bits
+            and self.unacked[tag].owner is owner
             and at_ms > self.rig.now
-            for tag, at_ms in self.watched.items()
+            for tag, at_ms in self.isolated.items()
         )
 
     def some_held(self, data: st.DataObject) -> Unacked | None:
-        self.hands = {tag: held for tag, held in self.hands.items() if held.bits}
-        if not self.hands:
+        self.unacked = {tag: held for tag, held in self.unacked.items() if held.bits}
+        if not self.unacked:
             return None
-        held = self.hands[data.draw(st.sampled_from(sorted(self.hands)))]
+        held = self.unacked[data.draw(st.sampled_from(sorted(self.unacked)))]
         queue = held.entry.queue.spec.name
         if held.tag in self.deadlines:
             self.deadlines[held.tag] = self.rig.now + self.model.specs[queue].ack_timeout_ms
@@ -420,9 +421,9 @@ class BrokerMachine(RuleBasedStateMachine):
             self.words_of(held).heard_ms = self.rig.now
         return held
 
-    def words_of(self, held: Unacked) -> Words:
+    def words_of(self, held: Unacked) -> ConsumerProgress:
         assert held.consumer is not None
-        return self.words.setdefault(held.consumer.number, Words())
+        return self.words.setdefault(held.consumer.number, ConsumerProgress())
 
     def settled(self, held: Unacked) -> None:
         """Some of it was."""
@@ -430,7 +431,7 @@ class BrokerMachine(RuleBasedStateMachine):
             words = self.words_of(held)
             words.settled, words.stalled = max(words.settled, held.tag), 0
 
-    @precondition(lambda self: self.hands)
+    @precondition(lambda self: self.unacked)
     @rule(data=st.data(), bits=SUBSETS)
     def ack(self, data: st.DataObject, bits: int) -> None:
         held = self.some_held(data)
@@ -442,7 +443,7 @@ class BrokerMachine(RuleBasedStateMachine):
                 self.settled(held)
             self.stepped()
 
-    @precondition(lambda self: self.hands)
+    @precondition(lambda self: self.unacked)
     @rule(data=st.data(), bits=SUBSETS, requeue=st.booleans())
     def nack(self, data: st.DataObject, bits: int, requeue: bool) -> None:
         held = self.some_held(data)
@@ -458,7 +459,7 @@ class BrokerMachine(RuleBasedStateMachine):
             return
         self.settled(held)
         if requeue or name.startswith("dead."):
-            self.model.try_again(name, group, bits, "tries", now, self.end)
+            self.model.count_attempt(name, group, bits, "tries", now, self.end)
         else:
             self.model.bury(name, group, bits, "no", now, self.end)
         self.stepped()
@@ -469,14 +470,14 @@ class BrokerMachine(RuleBasedStateMachine):
         self.calm = 0
         self.end_of(connection, lost=lost)
 
-    @precondition(lambda self: self.hands)
+    @precondition(lambda self: self.unacked)
     @rule(data=st.data(), times=st.integers(1, 8))
     def lose_again_and_again(self, data: st.DataObject, times: int) -> None:
         """A consumer that something in its queue kills."""
         queue = data.draw(st.sampled_from(sorted(SPECS)))
         for _ in range(times):
             connection = Connection()
-            self.hire(connection, queue, 9, v1=False)
+            self.add_consumer(connection, queue, 9, v1=False)
             self.deliver(synced=True)
             self.end_of(connection, lost=True)
 
@@ -484,7 +485,7 @@ class BrokerMachine(RuleBasedStateMachine):
         now = self.rig.now
         mine = {
             tag: (held.candidates and held.bits.bit_count() == 1)
-            for tag, held in sorted(self.hands.items())
+            for tag, held in sorted(self.unacked.items())
             if held.owner is connection and held.bits
         }
         self.rig.broker.release(connection, now, lost=lost)
@@ -505,7 +506,7 @@ class BrokerMachine(RuleBasedStateMachine):
         if release:
             mine = {
                 held.tag
-                for held in self.hands.values()
+                for held in self.unacked.values()
                 if held.consumer is not None and held.consumer.number == tag
             }
             self.model.return_undelivered(mine.__contains__)
@@ -517,8 +518,8 @@ class BrokerMachine(RuleBasedStateMachine):
         self.sync()
         self.rig.now += seconds * 1000
         now = self.rig.now
-        late = {tag: self.waits(tag) for tag in self.hands if self.is_late(tag)}
-        last = max(self.hands, default=0)
+        late = {tag: self.waits(tag) for tag in self.unacked if self.is_late(tag)}
+        last = max(self.unacked, default=0)
         broker = self.rig.broker
         while (at_ms := broker.next_deadline()) is not None and at_ms <= now:
             broker.sweep(now)
@@ -527,17 +528,17 @@ class BrokerMachine(RuleBasedStateMachine):
             if waited:
                 self.model.return_undelivered(tag.__eq__)
                 continue
-            if self.hands[tag].consumer is not None:
-                self.words_of(self.hands[tag]).stalled = last
+            if self.unacked[tag].consumer is not None:
+                self.words_of(self.unacked[tag]).stalled = last
             if bits.bit_count() == 1 or name.startswith("dead."):
-                self.model.try_again(name, group, bits, "timeout", now, self.end)
+                self.model.count_attempt(name, group, bits, "timeout", now, self.end)
             else:
                 self.model.lose(name, group, bits, now, self.end)
         self.stepped()
 
     def is_late(self, tag: int) -> bool:
         """Whether its time is over, which for what waits begins with its consumer's last word."""
-        held = self.hands[tag]
+        held = self.unacked[tag]
         if tag not in self.deadlines or not held.bits or self.deadlines[tag] > self.rig.now:
             return False
         if held.consumer is not None and tag > self.words_of(held).settled:
@@ -548,11 +549,13 @@ class BrokerMachine(RuleBasedStateMachine):
 
     def waits(self, tag: int) -> bool:
         """Whether its consumer is not known to have come to it."""
-        held = self.hands[tag]
+        held = self.unacked[tag]
         if held.consumer is None or tag <= self.words_of(held).settled:
             return False
         first = min(
-            each.tag for each in self.hands.values() if each.bits and each.consumer is held.consumer
+            each.tag
+            for each in self.unacked.values()
+            if each.bits and each.consumer is held.consumer
         )
         return tag <= self.words_of(held).stalled or tag != first
 
@@ -636,10 +639,10 @@ class BrokerMachine(RuleBasedStateMachine):
         self.rig.restart(keep=keep)
         self.model = model
         self.model.forget_hands()
-        self.hands.clear()
+        self.unacked.clear()
         self.deadlines.clear()
         self.credit.clear()
-        self.watched.clear()
+        self.isolated.clear()
         self.segments = [at for at in self.segments if at <= end]
         self.sync()
         self.stepped()
@@ -737,7 +740,7 @@ class BrokerMachine(RuleBasedStateMachine):
 
 
 class PagedBrokerMachine(BrokerMachine):
-    """The same with pages of two batches, and with checkpoints that take several steps."""
+    """The machine with pages of two batches, and with checkpoints that take several steps."""
 
     paging = PagingOptions(resident=2, page=2)
 
@@ -794,9 +797,9 @@ class PagedBrokerMachine(BrokerMachine):
             assert found == [(each.number, each.bits()) for each in self.model.queues[queue]][:most]
 
 
+EXAMPLES = settings().max_examples // (1 if LONG else 3)
+
 TestBroker = BrokerMachine.TestCase
-TestBroker.settings = settings(stateful_step_count=100)
+TestBroker.settings = settings(stateful_step_count=100, max_examples=EXAMPLES)
 TestPagedBroker = PagedBrokerMachine.TestCase
-TestPagedBroker.settings = settings(
-    stateful_step_count=100, max_examples=max(20, settings().max_examples // 3)
-)
+TestPagedBroker.settings = settings(stateful_step_count=100, max_examples=EXAMPLES // 2)

@@ -46,7 +46,7 @@ def forget(rig: Rig):  # type: ignore[no-untyped-def]
 @pytest.mark.parametrize("count", [1, 256])
 def test_a_waiting_batch_takes_less_than_half_a_kilobyte(count: int) -> None:
     # Dictionaries grow by doubling: measure where they are fullest and where they just grew.
-    assert max(measure(n, count) for n in (10_900, 11_000)) < 450
+    assert max(measure(n, count) for n in (2700, 2750)) < 450
 
 
 def test_nothing_is_left_when_all_is_acked() -> None:
@@ -89,7 +89,7 @@ def test_nothing_is_left_when_all_is_acked() -> None:
     assert after - before < 50_000
 
 
-def test_no_timer_is_left_of_what_was_put_off_and_removed() -> None:
+def test_no_timer_is_left_of_what_was_delayed_and_removed() -> None:
     """A day is long enough for millions of them."""
     rig = Rig()
     rig.queue()

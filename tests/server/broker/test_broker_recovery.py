@@ -59,7 +59,7 @@ def test_tries_last_and_back_off_does_not() -> None:
     assert rig.dead() == [(1, 0b10, "tries")]
 
 
-def test_what_waited_over_a_restart_may_have_been_given_out() -> None:
+def test_what_waited_over_a_restart_may_have_been_delivered() -> None:
     rig = Rig()
     rig.queue()
     rig.publish()

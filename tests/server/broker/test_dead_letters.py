@@ -57,7 +57,7 @@ def test_reasons_and_details_are_bounded() -> None:
     assert len(entry.dead.detail) == MAX_DEAD_DETAIL
 
 
-def test_a_dead_letter_is_given_out_only_when_its_record_is_durable() -> None:
+def test_a_dead_letter_is_delivered_only_when_its_record_is_durable() -> None:
     rig = Rig()
     rig.queue()
     rig.publish()
@@ -124,7 +124,7 @@ def test_no_set_of_exchanges_makes_a_message_go_round() -> None:
     assert rig.dead("dead.p") == [(1, 1, "expired")]
 
 
-def test_a_dead_letter_refused_is_only_put_off() -> None:
+def test_a_dead_letter_refused_is_only_delayed() -> None:
     rig = Rig()
     rig.queue(max_tries=1)
     rig.publish()
@@ -172,7 +172,7 @@ def test_the_earlier_of_the_queues_and_the_batchs_time_counts() -> None:
     assert rig.waiting("none") == [(6, 1)]
 
 
-def test_an_expired_message_is_not_given_out_even_before_its_timer() -> None:
+def test_an_expired_message_is_not_delivered_even_before_its_timer() -> None:
     rig = Rig()
     rig.queue(ttl_ms=1000)
     rig.publish()
@@ -184,7 +184,7 @@ def test_an_expired_message_is_not_given_out_even_before_its_timer() -> None:
     assert rig.dead() == [(1, 1, "expired"), (2, 1, "expired")]
 
 
-def test_what_is_in_hand_expires_only_when_it_comes_back() -> None:
+def test_what_is_unacked_expires_only_when_it_comes_back() -> None:
     rig = Rig()
     rig.queue(ttl_ms=1000)
     rig.publish(count=3)
@@ -246,7 +246,7 @@ def test_a_million_expired_do_not_hold_up_the_rest() -> None:
 # --- and back -----------------------------------------------------------------------------------
 
 
-def test_redrive_moves_back_unchanged_with_tries_forgotten() -> None:
+def test_redrive_moves_back_unchanged_with_attempts_forgotten() -> None:
     rig = Rig()
     rig.queue(max_tries=2)
     rig.publish(count=3)
@@ -309,7 +309,7 @@ def test_redrive_starts_the_queues_time_again() -> None:
     assert rig.dead() == [(1, 1, "expired")]
 
 
-def test_redrive_leaves_what_is_in_hand() -> None:
+def test_redrive_leaves_what_is_unacked() -> None:
     rig = Rig()
     rig.queue()
     for _ in range(2):

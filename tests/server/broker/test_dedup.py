@@ -11,8 +11,8 @@ WINDOW = 10_000
 
 
 def test_a_batch_forgotten_and_seen_again_lives_its_whole_window() -> None:
-    # A publish refused for want of space is tried again later: the first one's slice must not
-    # take the second one's memory with it.
+    # A publish that a full disk refused is resent later. The first attempt's slice must not take
+    # the second attempt's entry with it.
     dedup = Dedup(WINDOW, 1000)
     dedup.add("ann", 1, 7, 1, now=0)
     dedup.forget("ann", 1)
@@ -49,9 +49,9 @@ def test_what_is_written_down_again_is_what_was_remembered(
             log.append((now, client, batch_id, batch_id + 100))
             dedup.add(client, batch_id, batch_id + 100, len(log), now)
     before = min(before, len(log) + 1)
-    for piece in dedup.before(before):
-        log.append(records.decode_dedup(records.encode(dedup.record(piece))))
-        piece.lsn = len(log)
+    for slice_ in dedup.before(before):
+        log.append(records.decode_dedup(records.encode(dedup.record(slice_))))
+        slice_.lsn = len(log)
     again = Dedup(WINDOW, 1000)
     for lsn, each in enumerate(log, 1):
         if lsn < before:
@@ -105,7 +105,7 @@ def test_stored_slices_leave_memory_and_are_read_for_duplicates_only() -> None:
             assert None not in [dedup.store_slice(each) for each in dedup.closed()]
     assert len(slices.there) == 5
     assert slices.reads < 50
-    assert sum(len(piece.rows) for piece in dedup._slices) < 500 * 40
+    assert sum(len(slice_.rows) for slice_ in dedup._slices) < 500 * 40
     for number in range(5000):
         client, other = ("ann", "bob")[number % 2], ("bob", "ann")[number % 2]
         assert dedup.find(client, number) == number + 1

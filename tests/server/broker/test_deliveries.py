@@ -38,7 +38,7 @@ def test_credit_counts_messages_and_a_batch_goes_out_while_there_is_any() -> Non
     assert numbers(rig.deliveries()) == [4]
 
 
-def test_a_consumer_without_credit_is_given_nothing() -> None:
+def test_a_consumer_without_credit_gets_nothing() -> None:
     rig = Rig()
     rig.queue()
     rig.publish()
@@ -61,7 +61,7 @@ def test_credit_has_a_bound_and_is_never_taken_back() -> None:
     rig.broker.add_credit(999, 1)  # an ended consumer's: no error
 
 
-def test_consumers_take_turns() -> None:
+def test_consumers_are_served_round_robin() -> None:
     rig = Rig()
     rig.queue()
     first, _ = rig.consume()
@@ -73,7 +73,7 @@ def test_consumers_take_turns() -> None:
     assert given == [first, second, third, first, second, first, second]
 
 
-def test_who_is_not_writable_loses_no_more_than_its_turn() -> None:
+def test_a_consumer_that_is_not_writable_is_only_skipped() -> None:
     rig = Rig()
     rig.queue()
     slow, connection = rig.consume()
@@ -102,7 +102,7 @@ def test_nobody_writable_then_writable_again() -> None:
     assert numbers(rig.deliveries()) == [1]
 
 
-def test_busy_queues_take_turns() -> None:
+def test_busy_queues_are_served_round_robin() -> None:
     rig = Rig()
     for name in ("a", "b"):
         rig.queue(name)
@@ -189,7 +189,7 @@ def test_a_batch_is_finished_when_no_queue_holds_any_of_it() -> None:
     assert rig.broker.counts()["batches"] == 0
 
 
-def test_events_are_told_with_their_messages() -> None:
+def test_events_are_emitted_with_their_messages() -> None:
     rig = Rig()
     rig.queue()
     rig.publish(count=3)
@@ -202,7 +202,7 @@ def test_events_are_told_with_their_messages() -> None:
     ]
 
 
-# --- tries, back-off, time-outs -----------------------------------------------------------------
+# --- tries, back-off, timeouts -----------------------------------------------------------------
 
 
 def test_a_nack_comes_back_after_one_second_and_then_twice_as_long() -> None:
@@ -306,7 +306,7 @@ def test_a_delay_has_a_bound() -> None:
     assert len(rig.fetch(connection)) == 1
 
 
-def test_what_is_given_back_counts_no_try_and_waits_as_long_as_is_said() -> None:
+def test_a_requeue_counts_no_attempt_and_waits_for_its_delay() -> None:
     rig = Rig()
     rig.queue(max_tries=1)
     rig.publish(count=3)
@@ -354,7 +354,7 @@ def test_twenty_nacks_make_a_dead_letter() -> None:
     assert rig.info().batches == 0
 
 
-def test_a_time_out_counts_as_a_try_and_comes_back_at_once() -> None:
+def test_a_timeout_counts_as_an_attempt_and_comes_back_at_once() -> None:
     rig = Rig()
     rig.queue(max_tries=2)
     rig.publish()
@@ -395,7 +395,7 @@ def test_no_time_out_when_the_queue_wants_none() -> None:
     assert held.bits
 
 
-def test_a_lost_connection_counts_no_try_but_marks() -> None:
+def test_a_lost_connection_counts_no_attempt_but_marks() -> None:
     rig = Rig()
     rig.queue(max_tries=1)
     rig.publish()
@@ -411,17 +411,19 @@ def test_a_lost_connection_counts_no_try_but_marks() -> None:
 # --- consumers end ------------------------------------------------------------------------------
 
 
-def test_the_same_client_and_name_supersede_their_ghost_whose_deliveries_return_first() -> None:
+def test_the_same_client_and_name_supersede_an_older_consumer_whose_deliveries_return_first() -> (
+    None
+):
     rig = Rig()
     rig.queue()
     for _ in range(3):
         rig.publish()
-    ghost, _ = rig.consume(name="printer", credit=2)
+    older, _ = rig.consume(name="printer", credit=2)
     assert numbers(rig.deliveries()) == [1, 2]
-    consumer, ghosts = rig.broker.consume(
+    consumer, superseded = rig.broker.consume(
         "q", client="r", consumer_name="printer", credit=9, sink=Connection(), now=rig.now
     )
-    assert [each.number for each in ghosts] == [ghost]
+    assert [each.number for each in superseded] == [older]
     given = rig.deliveries()
     assert numbers(given) == [1, 2, 3]
     assert {held.consumer for held in given} == {consumer}
@@ -440,7 +442,7 @@ def test_other_names_other_clients_and_no_name_supersede_nobody() -> None:
     assert rig.broker.counts()["consumers"] == 6
 
 
-def test_cancelled_keeps_what_is_in_hand_unless_it_lets_go() -> None:
+def test_cancelled_keeps_what_is_unacked_unless_it_lets_go() -> None:
     rig = Rig()
     rig.queue()
     rig.publish()

@@ -91,7 +91,7 @@ def test_refused_whole_if_one_queue_is_full() -> None:
     rig.publish("", exchange="e", count=1)
 
 
-def test_a_queue_is_full_by_bytes_too_and_an_ack_makes_room() -> None:
+def test_a_queue_is_full_by_bytes_too_and_an_ack_frees_capacity() -> None:
     rig = Rig()
     rig.queue(max_bytes=250)
     rig.publish(size=100)
@@ -135,7 +135,7 @@ def test_too_many_targets_are_refused_with_the_limit() -> None:
 # --- what is durable ----------------------------------------------------------------------------
 
 
-def test_only_what_is_durable_is_given_out() -> None:
+def test_only_what_is_durable_is_delivered() -> None:
     rig = Rig()
     rig.queue()
     rig.consume()
@@ -180,7 +180,7 @@ def test_undoing_what_was_purged_meanwhile_is_no_error() -> None:
 # --- repeats ------------------------------------------------------------------------------------
 
 
-def test_a_repeat_is_confirmed_once_the_original_is_durable() -> None:
+def test_a_duplicate_is_confirmed_once_the_original_is_durable() -> None:
     rig = Rig()
     rig.queue()
     original = accepted(rig.publish_again(1, durable=False))
@@ -191,7 +191,7 @@ def test_a_repeat_is_confirmed_once_the_original_is_durable() -> None:
     assert rig.info().messages_ready == 1
 
 
-def test_a_repeat_is_recognised_even_when_its_queue_is_gone_or_full() -> None:
+def test_a_duplicate_is_detected_even_when_its_queue_is_gone_or_full() -> None:
     rig = Rig()
     rig.queue(max_messages=1)
     rig.publish_again(1)
@@ -217,7 +217,7 @@ def test_another_clients_batch_of_the_same_id_is_another_batch() -> None:
     assert rig.info().messages_ready == 2
 
 
-def test_repeats_are_recognised_for_the_window_and_not_for_ever() -> None:
+def test_duplicates_are_detected_for_the_window_and_not_for_ever() -> None:
     rig = Rig()
     rig.queue()
     rig.publish_again(1)
@@ -243,7 +243,7 @@ def test_the_window_survives_a_restart() -> None:
     assert not accepted(rig.publish_again(1, fingerprint=6)).duplicate
 
 
-def test_too_many_repeats_to_remember_are_counted() -> None:
+def test_too_many_batches_to_remember_are_counted() -> None:
     rig = Rig(BrokerLimits(max_dedup_entries=100))
     rig.queue()
     for _ in range(150):

@@ -17,7 +17,7 @@ def update(rig: Rig, name: str = "q", **changes: object) -> None:
     rig.sync()
 
 
-def test_a_lower_limit_drops_nothing_and_a_higher_one_makes_room() -> None:
+def test_a_lower_limit_drops_nothing_and_a_higher_one_frees_capacity() -> None:
     rig = Rig()
     rig.queue()
     rig.publish(count=3)

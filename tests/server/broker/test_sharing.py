@@ -19,15 +19,15 @@ def work(rig: Rig, rounds: int = 10_000) -> tuple[Counter[int], int]:
     """Consumers that take one message at a time and settle it, all equally quick. Messages done by
     each, and deliveries."""
     done: Counter[int] = Counter()
-    hands: dict[int, list[Unacked]] = {}
+    unacked: dict[int, list[Unacked]] = {}
     deliveries = 0
     for _ in range(rounds):
         for held in rig.deliveries():
-            hands.setdefault(of(held), []).append(held)
+            unacked.setdefault(of(held), []).append(held)
             deliveries += 1
-        if not any(hands.values()):
+        if not any(unacked.values()):
             break
-        for consumer, mine in hands.items():
+        for consumer, mine in unacked.items():
             if mine:
                 held = mine[0]
                 bit = held.bits & -held.bits
@@ -39,7 +39,7 @@ def work(rig: Rig, rounds: int = 10_000) -> tuple[Counter[int], int]:
     return done, deliveries
 
 
-def test_a_single_consumer_is_given_whole_batches() -> None:
+def test_a_single_consumer_gets_whole_batches() -> None:
     rig = Rig()
     rig.queue()
     rig.publish(count=1024)

@@ -209,7 +209,7 @@ def test_a_new_queue_of_an_old_name_is_another_queue() -> None:
     assert rig.info().spec.ttl_ms == 5000
 
 
-def test_purge_spares_what_is_in_hand_or_still_to_come() -> None:
+def test_purge_spares_what_is_unacked_or_still_to_come() -> None:
     rig = Rig()
     rig.queue()
     for _ in range(3):

@@ -16,10 +16,16 @@ from ciphermq.server.broker.pages import PagingOptions
 from ciphermq.server.engine.embedded import EmbeddedEngine, EmbeddedOptions
 from ciphermq.server.engine.embedded.journal_store import StoreOptions
 from support.engine_kit import batch
-from support.journal_faults import SimDisk
+from support.journal_faults import LONG, SimDisk
 
 COUNT = 3
 FULL = 0b111
+
+
+@pytest.fixture(autouse=True)
+def short_ack_linger(monkeypatch: pytest.MonkeyPatch) -> None:
+    """`work` awaits one ack at a time, and would wait for the linger each time."""
+    monkeypatch.setattr("ciphermq.server.engine.embedded.journal_store.ACK_WAIT", 0.0)
 
 
 def engine_on(disk: SimDisk, *, paged: bool = False) -> EmbeddedEngine:
@@ -111,9 +117,8 @@ async def check(engine: EmbeddedEngine, disk: SimDisk, promises: Promises) -> No
         promises.maybe[batch_id] = promises.acked[batch_id] | dead
 
 
-@pytest.mark.parametrize(
-    ("seed", "paged"), [(seed, paged) for paged in (False, True) for seed in range(12 - 5 * paged)]
-)
+@pytest.mark.parametrize("paged", [False, True])
+@pytest.mark.parametrize("seed", range(12 if LONG else 3))
 async def test_crashes_break_no_promise(
     seed: int, paged: bool, caplog: pytest.LogCaptureFixture
 ) -> None:

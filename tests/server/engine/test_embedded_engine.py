@@ -35,8 +35,11 @@ Open = Callable[..., Awaitable[EmbeddedEngine]]
 
 
 @pytest.fixture
-async def running(tmp_path: Path) -> AsyncIterator[Open]:
+async def running(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Open]:
     """Starts engines over one directory, and stops them all in the end."""
+    # Tests await one ack at a time, and would wait for the linger and the disk checks each time.
+    monkeypatch.setattr("ciphermq.server.engine.embedded.journal_store.ACK_WAIT", 0.0)
+    monkeypatch.setattr("ciphermq.server.journal.writer._CHECK_EVERY", 0.05)
     engines: list[EmbeddedEngine] = []
 
     async def start(
@@ -209,7 +212,7 @@ async def test_a_consumer_that_ends_while_its_batches_are_read(
     for end in ("cancel", "cancel and let go", "lose", "delete"):
         ended.clear()
         number, consumer = await consume(engine)
-        await until(lambda: engine.stats()["deliveries"] == 5, "all in hand")
+        await until(lambda: engine.stats()["deliveries"] == 5, "all unacked")
         if end == "lose":
             engine.release(consumer)
         elif end == "delete":
@@ -217,7 +220,7 @@ async def test_a_consumer_that_ends_while_its_batches_are_read(
         else:
             await engine.cancel(number, release=end.endswith("go"))
         ended.set()
-        await until(lambda: engine.stats()["deliveries"] == 0, "nothing in hand")
+        await until(lambda: engine.stats()["deliveries"] == 0, "nothing unacked")
         await asyncio.sleep(0.05)
         assert consumer.got == []
         if end == "cancel":
@@ -266,7 +269,7 @@ async def test_a_damaged_batch_is_set_aside_and_reported(running: Open, tmp_path
     assert await engine.purge("dead.q") == 1
 
 
-async def test_a_fetch_passes_over_what_is_damaged(running: Open, tmp_path: Path) -> None:
+async def test_a_fetch_skips_what_is_damaged(running: Open, tmp_path: Path) -> None:
     engine = await running(fresh=1)
     sent = [batch(size=1000, filler=n) for n in range(3)]
     await publish(engine, *sent)
@@ -310,7 +313,7 @@ async def test_dead_segments_are_dropped_and_what_lives_is_kept(running: Open) -
     owner = object()
     (got,) = await engine.fetch("keep", client="r", owner=owner, messages=1)
     await engine.ack(owner, got.tag, 0b001)
-    await engine.nack(owner, got.tag, 0b010, requeue=True)
+    await engine.nack(owner, got.tag, 0b010, requeue=True, delay_ms=200)
     await engine.nack(owner, got.tag, 0b100, requeue=False, reason="no")
     for n in range(60):
         await publish(engine, *[batch(size=3000) for _ in range(5)])
@@ -320,7 +323,7 @@ async def test_dead_segments_are_dropped_and_what_lives_is_kept(running: Open) -
     await until(lambda: int(engine.stats()["journal_segments"]) <= 5, "segments to be dropped")
     assert int(engine.stats()["compaction_dropped_segments"]) > 5
     assert int(engine.stats()["compaction_copied_batches"]) >= 10
-    await asyncio.sleep(1.1)  # the back-off of one of them
+    await until(lambda: not engine._broker.state.queue("keep").parked, "the end of the delay")
     for _ in range(2):
         engine.release(owner)
         back = await engine.fetch("keep", client="r", owner=owner, messages=1000)
@@ -385,32 +388,29 @@ async def test_compaction_under_load_loses_nothing_and_brings_nothing_back(runni
 # --- the disk says no ---------------------------------------------------------------------------
 
 
-async def test_a_full_disk_is_said_once_and_so_is_its_end(
+async def test_a_full_disk_is_logged_once_and_so_is_its_end(
     running: Open, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(disk_space_log, "_STEADY", 0.3)
     files = MoodyFiles()
     engine = await running(files=files)
 
-    def said() -> list[str]:
-        return [
-            each.getMessage().split(":")[0]
-            for each in caplog.records
-            if "disk" in each.getMessage()
-        ]
+    def levels() -> list[str]:
+        """Return the level of each line that was logged about the disk."""
+        return [each.levelname for each in caplog.records if "disk" in each.getMessage()]
 
     files.full = True
     for _ in range(5):
         with pytest.raises(NoSpace):
             await engine.publish(batch(size=5000))
-    assert said() == ["the disk is full"]
+    assert levels() == ["ERROR"]
     files.full = False
     async with asyncio.timeout(20):
-        while len(said()) < 2:
+        while len(levels()) < 2:
             with contextlib.suppress(NoSpace):
                 await engine.publish(batch())
             await asyncio.sleep(0.05)
-    assert said() == ["the disk is full", "the disk has room again"]
+    assert levels() == ["ERROR", "WARNING"]
 
 
 async def test_a_full_disk_refuses_publishes_and_nothing_else(running: Open) -> None:
@@ -475,7 +475,7 @@ async def test_space_that_is_back_at_once_lets_nothing_overtake(running: Open) -
 
 async def test_acks_go_on_out_of_the_reserve(running: Open, tmp_path: Path) -> None:
     class SmallDisk(MoodyFiles):
-        """Full but for what is given back: the reserve."""
+        """A disk that is full except for what the reserve releases."""
 
         def __init__(self) -> None:
             super().__init__()
@@ -538,7 +538,7 @@ async def test_a_failed_sync_is_final(running: Open) -> None:
             await attempt()
     _, consumer = await consume(engine)
     await asyncio.sleep(0.05)
-    assert consumer.got == []  # what can't be acked is not given out
+    assert consumer.got == []  # what can't be acked is not delivered
     await engine.stop()
     engine = await running()
     back = await fetch(engine, messages=5)

@@ -83,10 +83,12 @@ class Rig:
         self.waiting[queue].clear()
 
     async def recovers(self) -> None:
-        """Without a publish there is room again, and all that waited is still there."""
+        """Check that space returns without a publish, and that all waiting messages remain."""
         journal = self.engine._store.journal
-        await until(lambda: not journal.full and journal.stats().size < self.full_size, "room")
-        # With so small segments, what counts as room may be less than a batch.
+        await until(
+            lambda: not journal.full and journal.stats().size < self.full_size, "free space"
+        )
+        # With such small segments, the free space may be less than a batch.
         self.disk.capacity, self.full_size = 1 << 30, 0
         await until(lambda: not journal.full, "the reserve")
         await self.send("a")

@@ -1,4 +1,4 @@
-"""The broker reads the ids of published batches from its disk, to recognise a repeated one."""
+"""The broker reads the ids of published batches from its disk to deduplicate."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def flip(directory: Path, ref: PageRef) -> None:
         file.write(bytes([byte ^ 1]))
 
 
-async def test_a_repeated_batch_is_recognised_from_the_disk_even_if_that_was_damaged(
+async def test_a_duplicate_is_detected_from_the_disk_even_if_that_was_damaged(
     tmp_path: Path,
 ) -> None:
     engine = await started(tmp_path / "journal")
@@ -42,10 +42,10 @@ async def test_a_repeated_batch_is_recognised_from_the_disk_even_if_that_was_dam
         await publish(engine, *sent[at : at + 100])
     dedup = engine._broker.state.dedup
     await until(lambda: engine.stats()["checkpoints"] == 1, "a checkpoint")
-    assert sum(len(piece.rows) for piece in dedup._slices) < 1000 * 34
+    assert sum(len(slice_.rows) for slice_ in dedup._slices) < 1000 * 34
     assert (await engine.publish(sent[0])).duplicate
     dedup._last_read = (None, {}, b"")
-    stored = [piece.ref for piece in dedup._slices if piece.ref is not None]
+    stored = [slice_.ref for slice_ in dedup._slices if slice_.ref is not None]
     assert stored
     for ref in stored:
         flip(tmp_path / "journal", ref)

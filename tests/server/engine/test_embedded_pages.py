@@ -23,6 +23,7 @@ from ciphermq.server.engine.embedded.checkpoints import Checkpoint
 from ciphermq.server.engine.interface import PublishRequest
 from support.engine_disk import MoodyFiles
 from support.engine_kit import WAIT, batch, fetch, publish, until
+from support.parts import TESTS
 
 Start = Callable[..., Awaitable[EmbeddedEngine]]
 RESIDENT, PAGE = 20, 10
@@ -184,7 +185,7 @@ async def test_records_that_a_full_disk_refused_disturb_no_checkpoint(tmp_path: 
 async def test_a_killed_broker_goes_on_from_its_last_checkpoint(
     start: Start, tmp_path: Path
 ) -> None:
-    command = [sys.executable, "-c", CHILD, str(tmp_path / "journal"), str(Path(__file__).parent)]
+    command = [sys.executable, "-c", CHILD, str(tmp_path / "journal"), str(TESTS)]
     sent: list[str] = []
     gone: list[str] = []
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as child:

@@ -114,7 +114,7 @@ async def test_a_failure_reaches_all() -> None:
     assert waiting[0].cancelled()
 
 
-async def test_who_stopped_waiting_is_passed_over() -> None:
+async def test_a_cancelled_waiter_is_skipped() -> None:
     confirms, loop = DurabilityWaiters(), asyncio.get_running_loop()
     gone, stays = confirms.wait(loop, 1), confirms.wait(loop, 1)
     gone.cancel()

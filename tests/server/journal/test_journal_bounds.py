@@ -19,7 +19,7 @@ from ciphermq.server.journal.repair import repair
 from ciphermq.server.journal.scan import walk
 from ciphermq.server.journal.segments import segment_path
 from ciphermq.server.journal.tools import verify
-from support.journal_faults import SimDisk
+from support.journal_faults import SimDisk, distinct
 from support.journal_harness import (
     DIRECTORY,
     Log,
@@ -147,7 +147,7 @@ def crashes(log: Log, work: Callable[[SimDisk], object]) -> list[SimDisk]:
         with contextlib.suppress(JournalFailed, OSError):
             work(disk)
         ways = ("all", "nothing", *(random.Random(seed) for seed in range(6)))
-        found += [disk.after_crash(way) for way in ways]
+        found += distinct(disk.after_crash(way) for way in ways)
     return found
 
 
@@ -182,7 +182,7 @@ def test_a_crash_while_a_log_gets_or_changes_its_bounds_is_no_loss() -> None:
             assert open_log(disk)[0] is None
 
 
-def test_an_older_log_opens_without_room_for_its_bounds() -> None:
+def test_an_older_log_opens_without_space_for_its_bounds() -> None:
     log = Log()
     log.disk.unlink(BOUNDS)
     log.disk.capacity = 0

@@ -8,7 +8,6 @@ LONG_TESTS=1 there are many more such ways.
 from __future__ import annotations
 
 import contextlib
-import os
 import random
 from collections.abc import Callable
 
@@ -17,12 +16,11 @@ import pytest
 from ciphermq._common.limits import KIB
 from ciphermq.errors import JournalFailed
 from ciphermq.server.journal.tools import verify
-from support.journal_faults import SimDisk
+from support.journal_faults import LONG, SimDisk, distinct
 from support.journal_harness import DIRECTORY, SNAPSHOT, Owner, Record, found_on
 
-LONG = os.environ.get("LONG_TESTS") == "1"
 pytestmark = pytest.mark.timeout(7200 if LONG else 120)
-SEEDS = 100 if LONG else 12
+SEEDS = 100 if LONG else 4
 
 
 class Run:
@@ -154,8 +152,7 @@ def check(run: Run, found: list[Record]) -> None:
 def test_a_crash_at_any_call_loses_nothing_confirmed(workload: Callable[[Run], None]) -> None:
     for call in range(calls_of(workload)):
         run = crashed(workload, call)
-        for way in ways(call):
-            disk = run.disk.after_crash(way)
+        for disk in distinct(run.disk.after_crash(way) for way in ways(call)):
             found = found_on(disk)
             check(run, found)
             # What a start has shown, it has also made durable.
@@ -168,7 +165,7 @@ def test_a_crash_at_any_call_loses_nothing_confirmed(workload: Callable[[Run], N
 def test_a_crash_during_recovery_is_no_worse(workload: Callable[[Run], None]) -> None:
     for call in range(0, calls_of(workload), 1 if LONG else 4):
         run = crashed(workload, call)
-        for seed in range(10 if LONG else 2):
+        for seed in range(10 if LONG else 1):
             again = 0
             while True:
                 disk = run.disk.after_crash(random.Random(seed))

@@ -22,7 +22,7 @@ from ciphermq.server.journal.format import (
 from ciphermq.server.journal.scan import walk
 from ciphermq.server.journal.segments import list_segments, segment_path
 from ciphermq.server.journal.tools import verify
-from support.journal_faults import SimDisk
+from support.journal_faults import LONG, SimDisk
 from support.journal_harness import DIRECTORY, Log, Owner, found_on, open_log
 
 
@@ -34,7 +34,7 @@ def test_any_flipped_byte_is_noticed_or_harmless() -> None:
         path = segment_path(DIRECTORY, segment)
         size = len(log.content(index))
         places = {*range(48), *range(SPARE_AT, SPARE_AT + 48), *range(BLOCK_SIZE, BLOCK_SIZE + 150)}
-        places |= {rng.randrange(BLOCK_SIZE, size) for _ in range(250)}
+        places |= {rng.randrange(BLOCK_SIZE, size) for _ in range(250 if LONG else 50)}
         for at in sorted(places):
             disk = log.copy()
             disk.content(path)[at] ^= 1 << rng.randrange(8)
@@ -109,7 +109,7 @@ def test_a_last_segment_cut_after_its_first_group_is_an_unfinished_end() -> None
 
 
 @pytest.mark.parametrize("junk", [bytes(5000), b"\xff" * 5000, random.Random(3).randbytes(70_000)])
-def test_junk_after_the_end_is_cut_and_said(junk: bytes) -> None:
+def test_junk_after_the_end_is_cut_and_reported(junk: bytes) -> None:
     log = Log()
     at = len(log.content(-1))
     log.content(-1).extend(junk)

@@ -51,7 +51,7 @@ def test_any_failing_call_stops_the_journal_and_loses_nothing(
             assert found_on(disk.after_crash(way)) == found
 
 
-def test_a_failed_sync_is_never_tried_again() -> None:
+def test_a_failed_sync_is_never_retried() -> None:
     disk = SimDisk()
     owner = Owner(disk)
     first = owner.append(1, b"first", b"x" * 1000)
@@ -367,7 +367,7 @@ def test_the_reserve_takes_back_a_part_if_all_does_not_fit() -> None:
     assert disk.free(DIRECTORY) > 0
 
 
-def test_refused_starts_give_back_what_they_took_of_the_reserve() -> None:
+def test_refused_starts_return_what_they_took_of_the_reserve() -> None:
     disk = SimDisk(2048 * KIB)
     Owner(disk, reserve=1024 * KIB).journal.close()
     for _ in range(10):
@@ -415,7 +415,7 @@ def test_a_disk_too_full_for_the_reserve_still_starts() -> None:
     assert owner.failure is None
 
 
-def test_a_smaller_reserve_gives_the_rest_back() -> None:
+def test_a_smaller_reserve_frees_the_rest() -> None:
     disk = SimDisk()
     Owner(disk, reserve=60 * KIB).journal.close()
     owner = Owner(disk, reserve=10 * KIB)

@@ -1,4 +1,4 @@
-"""Payloads are written by strangers: none of their bytes is ever taken for the log's own."""
+"""Payloads are untrusted: none of their bytes is ever taken for the log's own."""
 
 from __future__ import annotations
 

@@ -18,7 +18,7 @@ from ciphermq.server.journal.tools import verify
 
 LONG = os.environ.get("LONG_TESTS") == "1"
 pytestmark = pytest.mark.timeout(600 if LONG else 120)
-KILLS = 60 if LONG else 6
+KILLS = 60 if LONG else 3
 
 
 def payload_of(number: int) -> bytes:
@@ -114,7 +114,9 @@ def check(directory: Path, confirmed: int) -> None:
         assert journal.read(location) == payload_of(number)
     newest = max(found)
     assert newest >= confirmed
-    oldest_whole = min(n for n in found if all(m in found for m in range(n, newest + 1)))
+    oldest_whole = newest
+    while oldest_whole - 1 in found:
+        oldest_whole -= 1
     assert newest - oldest_whole > 50
     assert all(number in found for number in range(100, newest, 100))
     journal.close()

@@ -82,7 +82,7 @@ def test_a_writer_that_has_just_left_is_let_be(clock: Clock, watched: Watched) -
     assert watched.waits == 1
 
 
-def test_a_writer_in_the_middle_of_its_python_is_given_way_at_once(watched: Watched) -> None:
+def test_a_writer_in_the_middle_of_its_python_is_yielded_to_at_once(watched: Watched) -> None:
     priority = WriterPriority()
     priority.running()
     watched.meanwhile = priority.in_system_call

@@ -58,7 +58,7 @@ def test_segments_in_numbers() -> None:
     assert rows[0].groups > 1
 
 
-def test_no_journal_is_said_so(tmp_path: Path) -> None:
+def test_a_missing_journal_is_reported(tmp_path: Path) -> None:
     for tool in (verify, stats):
         with pytest.raises(JournalError, match=r"no journal.*\[storage\]"):
             tool(tmp_path)

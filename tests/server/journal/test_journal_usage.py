@@ -76,29 +76,31 @@ def test_a_full_disk_is_compacted_for_what_is_dead_in_any_segment() -> None:
         assert usage.due(urgent=False) is None
         assert usage.due(urgent=True) == 1
         # Copies that would use up the reserve are not begun.
-        assert usage.due(urgent=True, room=5_000) == (1 if dead == 1 else None)
+        assert usage.due(urgent=True, available=5_000) == (1 if dead == 1 else None)
 
 
 def test_a_dead_oldest_segment_goes_before_the_disk_is_full() -> None:
     usage = filled(live=10)
     for _ in range(10):
         usage.released(Location(1, 0, 1_000, 0))
-    assert usage.due(urgent=False, room=200_000) is None
-    assert usage.due(urgent=False, room=50_000) == 1
+    assert usage.due(urgent=False, available=200_000) is None
+    assert usage.due(urgent=False, available=50_000) == 1
 
 
 def test_an_only_segment_is_ended_when_it_is_dead_and_its_rest_can_be_copied() -> None:
-    assert filled(live=0, segments=1).tail_due(room=2 * BLOCK_SIZE)
-    assert not filled(live=0, segments=1).tail_due(room=0)  # no next segment could be made
-    assert filled(live=4, segments=1).tail_due(room=1 << 20)
-    assert not filled(live=4, segments=1).tail_due(room=1_000)  # its copies would use up the rest
-    assert filled(live=8, segments=1).tail_due(room=1 << 20)
-    assert not filled(live=10, segments=1).tail_due(room=1 << 20)
-    assert not filled(live=0, segments=2).tail_due(room=1 << 20)  # the older one goes first
+    assert filled(live=0, segments=1).tail_due(available=2 * BLOCK_SIZE)
+    assert not filled(live=0, segments=1).tail_due(available=0)  # no next segment could be made
+    assert filled(live=4, segments=1).tail_due(available=1 << 20)
+    assert not filled(live=4, segments=1).tail_due(
+        available=1_000
+    )  # its copies would use up the rest
+    assert filled(live=8, segments=1).tail_due(available=1 << 20)
+    assert not filled(live=10, segments=1).tail_due(available=1 << 20)
+    assert not filled(live=0, segments=2).tail_due(available=1 << 20)  # the older one goes first
     small = SegmentUsage(1 << 20)
     small.added(1)
     small.wrote(1, Written(1_000, 0, 0, 0, 0))
-    assert not small.tail_due(room=1 << 20)
+    assert not small.tail_due(available=1 << 20)
 
 
 def test_what_is_released_after_its_segment_went_changes_nothing() -> None:
@@ -130,7 +132,7 @@ def test_the_same_is_live_after_a_restart(sizes: list[int], seed: int) -> None:
     assert again.journal.stats().live == 0
 
 
-def test_a_dropped_segment_is_said_to_be_dropped() -> None:
+def test_a_dropped_segment_is_reported_as_dropped() -> None:
     disk = SimDisk()
     owner = Owner(disk)
     for _ in range(12):
@@ -209,7 +211,7 @@ def test_threads_read_while_segments_are_dropped() -> None:
     assert {path for _, path in disk._open.values()} <= {*shown, DIRECTORY}
 
 
-def test_large_snapshots_do_not_make_the_log_turn_in_circles() -> None:
+def test_large_snapshots_do_not_make_the_log_rotate_endlessly() -> None:
     owner = Owner(SimDisk())
     owner.padding = bytes(6 * KIB)
     for i in range(40):

@@ -42,6 +42,6 @@ def test_network_disks_are_known_by_their_type(
     assert remote_file_system(Path(directory), mounts) == kind
 
 
-def test_where_nobody_can_tell_nothing_is_said(tmp_path: Path) -> None:
+def test_an_unknown_file_system_is_not_reported(tmp_path: Path) -> None:
     assert remote_file_system(tmp_path, tmp_path / "missing") is None
     remote_file_system(tmp_path)  # this machine's own can be read

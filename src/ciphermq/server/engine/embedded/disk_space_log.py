@@ -47,7 +47,7 @@ class DiskSpaceLog:
         self._timer = None
         self.short = False
         _log.warning(
-            "the disk has room again: new messages are stored",
+            "the disk has space again: new messages are stored",
             directory=str(self._directory),
             refused_batches=self._refused,
         )

@@ -1,4 +1,4 @@
-"""Pieces of a payload beside the queues: what comes twice, what goes, and what a restart keeps."""
+"""Chunks of a payload: duplicates, deletion, and what a restart keeps."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from support.broker_rig import Connection, Rig, header
 
 PAYLOAD = 0xFFF_FFFFF_FFFFF_FF
 """Its numbers run over the end of the bits that they have."""
-PIECES = naming.queue_of("sender", PAYLOAD)
+CHUNKS = naming.queue_of("sender", PAYLOAD)
 
 
 class PayloadRig(Rig):
-    """Publishes pieces, and the message that announces them."""
+    """Publishes a payload's chunks and its manifest."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -36,13 +36,13 @@ class PayloadRig(Rig):
     def part(
         self,
         number: int,
-        key: str = PIECES,
+        key: str = CHUNKS,
         *,
         exchange: str = "",
         size: int = 100,
         later: int = 0,
     ) -> Accepted:
-        """Piece `number`; 0: the announcement, to the queue `key`."""
+        """Publish chunk `number`; 0: the manifest, to the queue `key`."""
         batch_id = naming.batch_id(PAYLOAD, number, self.now + later)
         part = replace(header(1, key=key, exchange=exchange), batch_id=batch_id)
         fingerprint = (number + 1 + later).to_bytes(16, "big")
@@ -56,12 +56,12 @@ def rig(request: pytest.FixtureRequest) -> PayloadRig:
     rig.log.abandoned = rig.abandoned.append  # type: ignore[attr-defined]
     rig.queue("q")
     rig.queue("r")
-    rig.queue(PIECES)
+    rig.queue(CHUNKS)
     return rig
 
 
 @pytest.mark.parametrize("restarted", [False, True])
-def test_pieces_are_there_until_nobody_has_the_message(rig: PayloadRig, restarted: bool) -> None:
+def test_chunks_are_there_until_no_queue_has_the_manifest(rig: PayloadRig, restarted: bool) -> None:
     seqs = [rig.part(number).seq for number in (1, 2, 3)]
     rig.broker.topology.declare_exchange(ExchangeSpec("all", ExchangeType.FANOUT))
     for queue in ("q", "r"):
@@ -79,34 +79,34 @@ def test_pieces_are_there_until_nobody_has_the_message(rig: PayloadRig, restarte
             with pytest.raises(NotFound, match="3 chunks"):
                 rig.broker.chunk(connection, held.tag, number, rig.now)
         rig.sweep()
-        assert rig.broker.topology.queue(PIECES) is not None
+        assert rig.broker.topology.queue(CHUNKS) is not None
         rig.broker.ack(connection, held.tag, None, rig.now)
         with pytest.raises(PreconditionFailed):
             rig.broker.chunk(connection, held.tag, 1, rig.now)
     if restarted:  # the ack is on the disk, and the queue's end is not
         rig.restart()
     rig.sweep()
-    assert rig.broker.topology.queue(PIECES) is None
+    assert rig.broker.topology.queue(CHUNKS) is None
     assert not rig.broker.state.batches
     assert not rig.abandoned
 
 
 @pytest.mark.parametrize("restarted", [False, True])
 @pytest.mark.parametrize("by_its_sender", [False, True])
-def test_many_pieces_go_in_several_steps(
+def test_many_chunks_go_in_several_steps(
     rig: PayloadRig, monkeypatch: pytest.MonkeyPatch, by_its_sender: bool, restarted: bool
 ) -> None:
-    monkeypatch.setattr(broker, "_PIECES", 2)
+    monkeypatch.setattr(broker, "_SWEEP_CHUNKS", 2)
     for number in range(1, 6):
         rig.part(number)
     rig.part(0, "q")
     rig.sync()
     rig.broker.purge("q")
     if by_its_sender:
-        rig.broker.topology.delete_queue(PIECES, if_empty=False, if_unused=False)
+        rig.broker.topology.delete_queue(CHUNKS, if_empty=False, if_unused=False)
     else:
         rig.broker.sweep(rig.now)
-    assert rig.broker.topology.queue(PIECES) is None
+    assert rig.broker.topology.queue(CHUNKS) is None
     left = []
     while rig.broker.next_deadline() == 0:
         left.append(len(rig.broker.state.batches))
@@ -127,7 +127,7 @@ def test_what_is_there_is_not_stored_again(rig: PayloadRig) -> None:
     assert rig.part(0, "q", later=5) == Accepted(whole.seq, whole.seq, 0, duplicate=True)
     with pytest.raises(BadRequest, match="complete"):
         rig.part(2)
-    assert rig.broker.topology.queue(PIECES).messages_ready == 1  # type: ignore[union-attr]
+    assert rig.broker.topology.queue(CHUNKS).messages_ready == 1  # type: ignore[union-attr]
 
 
 def test_a_payload_has_a_greatest_size(rig: PayloadRig) -> None:
@@ -138,7 +138,7 @@ def test_a_payload_has_a_greatest_size(rig: PayloadRig) -> None:
 
 
 @pytest.mark.parametrize("restarted", [False, True])
-def test_a_queue_counts_what_its_messages_announce(rig: PayloadRig, restarted: bool) -> None:
+def test_a_queue_counts_the_payloads_of_its_manifests(rig: PayloadRig, restarted: bool) -> None:
     rig.queue("small", max_bytes=1000)
     for number in (1, 2):
         rig.part(number, size=400)
@@ -150,7 +150,7 @@ def test_a_queue_counts_what_its_messages_announce(rig: PayloadRig, restarted: b
     assert small.bytes == 900
     with pytest.raises(QueueFull, match=r"\b900\b.*\b1000\b.*max_bytes"):
         rig.publish("small", size=101)
-    rig.broker.topology.delete_queue(PIECES, if_empty=False, if_unused=False)
+    rig.broker.topology.delete_queue(CHUNKS, if_empty=False, if_unused=False)
     connection = Connection()
     (held,) = rig.fetch(connection, "small")
     rig.broker.ack(connection, held.tag, None, rig.now)
@@ -167,7 +167,7 @@ def test_a_payload_may_be_too_large_for_its_queue(rig: PayloadRig) -> None:
         rig.broker.check_route(header(1, key="small"), 1001)
 
 
-def test_what_the_disk_had_no_room_for_can_come_again(rig: PayloadRig) -> None:
+def test_what_the_disk_had_no_space_for_can_come_again(rig: PayloadRig) -> None:
     rig.part(1)
     rig.sync()
     lost = [rig.part(number).lsn for number in (2, 3)]
@@ -178,7 +178,7 @@ def test_what_the_disk_had_no_room_for_can_come_again(rig: PayloadRig) -> None:
     rig.broker.undo(whole.lsn)
     rig.sweep()
     assert not rig.part(0, "q").duplicate
-    assert rig.broker.topology.queue(PIECES).messages_ready == 2  # type: ignore[union-attr]
+    assert rig.broker.topology.queue(CHUNKS).messages_ready == 2  # type: ignore[union-attr]
 
 
 @pytest.mark.parametrize("restarted", [False, True])
@@ -191,8 +191,8 @@ def test_an_unfinished_one_goes_after_a_while(rig: PayloadRig, restarted: bool) 
     if restarted:
         rig.restart()
     rig.advance(PAYLOAD_IDLE - 10)
-    assert rig.broker.topology.queue(PIECES) is not None
+    assert rig.broker.topology.queue(CHUNKS) is not None
     rig.advance(10)
-    assert rig.broker.topology.queue(PIECES) is None
-    assert rig.abandoned == [UnfinishedPayload("sender", PIECES, 2, 200)]
+    assert rig.broker.topology.queue(CHUNKS) is None
+    assert rig.abandoned == [UnfinishedPayload("sender", CHUNKS, 2, 200)]
     assert rig.broker.counts()["payloads_abandoned"] == 1

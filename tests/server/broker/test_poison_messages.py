@@ -1,4 +1,4 @@
-"""Messages that kill whoever has them in hand, and those that only stand beside them."""
+"""Poison messages, which crash their consumers, and the harmless messages beside them."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from support.broker_rig import Connection, Rig, number, numbers
 
 
 class Lost(NamedTuple):
-    """A delivery in the hands of a consumer that died."""
+    """A delivery that was unacked when its consumer crashed."""
 
     number: int
     bits: int
@@ -47,7 +47,7 @@ def live(rig: Rig, poison: int, *, credit: int = 1000, seconds: float = 2) -> tu
 
 
 def die(rig: Rig, times: int = 1) -> list[Lost]:
-    """Consumers that are lost before they have done anything; what the last had in hand."""
+    """Crash consumers before they ack anything; return the last one's deliveries."""
     found: list[Lost] = []
     for _ in range(times):
         _, connection = rig.consume()
@@ -61,7 +61,7 @@ def die(rig: Rig, times: int = 1) -> list[Lost]:
     return found
 
 
-def test_the_guilty_message_ends_in_the_dead_letters_and_the_innocent_are_done() -> None:
+def test_a_poison_message_is_dead_lettered_and_the_others_are_acked() -> None:
     rig = Rig()
     rig.queue(max_tries=5)
     rig.publish(count=1024)
@@ -77,7 +77,7 @@ def test_the_guilty_message_ends_in_the_dead_letters_and_the_innocent_are_done()
     assert done == 1023
 
 
-def test_the_innocent_are_done_although_nothing_is_acked_before_the_death() -> None:
+def test_harmless_messages_get_through_although_nothing_is_acked_before_a_crash() -> None:
     """A consumer that acks a batch at its end only: message by message it gets through."""
     rig = Rig()
     rig.queue(max_tries=5)
@@ -105,7 +105,7 @@ def test_the_innocent_are_done_although_nothing_is_acked_before_the_death() -> N
     assert deliveries < 100  # each carries the whole batch
 
 
-def test_what_is_behind_goes_on_while_a_suspect_is_looked_at() -> None:
+def test_later_messages_are_delivered_while_a_candidate_is_isolated() -> None:
     rig = Rig()
     rig.queue()
     rig.publish()
@@ -120,7 +120,7 @@ def test_what_is_behind_goes_on_while_a_suspect_is_looked_at() -> None:
 
 
 @pytest.mark.needs("v1")
-def test_only_consumers_of_v1_are_given_messages_behind_a_suspect_that_must_wait() -> None:
+def test_only_consumers_of_v1_get_messages_behind_a_candidate_that_must_wait() -> None:
     rig = Rig()
     rig.queue()
     rig.publish()
@@ -135,7 +135,7 @@ def test_only_consumers_of_v1_are_given_messages_behind_a_suspect_that_must_wait
     assert numbers(rig.deliveries()) == [3]
 
 
-def test_a_connection_has_one_suspect_at_a_time() -> None:
+def test_a_connection_has_one_candidate_at_a_time() -> None:
     rig = Rig()
     rig.queue()
     rig.publish()
@@ -155,7 +155,7 @@ def test_a_connection_has_one_suspect_at_a_time() -> None:
 
 
 @pytest.mark.parametrize("how", ["cancelled", "deleted", "damaged"])
-def test_the_next_suspect_goes_out_however_the_last_has_left_its_hands(how: str) -> None:
+def test_the_next_candidate_is_delivered_however_the_last_delivery_ended(how: str) -> None:
     rig = Rig()
     rig.queue("other")
     rig.queue()
@@ -179,7 +179,7 @@ def test_the_next_suspect_goes_out_however_the_last_has_left_its_hands(how: str)
     assert numbers(rig.deliveries()) == [1]
 
 
-def test_what_is_behind_a_damaged_suspect_goes_out() -> None:
+def test_what_is_behind_a_damaged_candidate_goes_out() -> None:
     rig = Rig()
     rig.queue()
     rig.publish()
@@ -191,7 +191,7 @@ def test_what_is_behind_a_damaged_suspect_goes_out() -> None:
     assert numbers(rig.deliveries()) == [2]
 
 
-def test_a_suspect_that_lost_its_consumer_leaves_the_next_to_others_for_a_while() -> None:
+def test_a_candidate_that_crashed_its_consumer_is_overtaken_for_a_while() -> None:
     rig = Rig()
     rig.queue()
     rig.publish()
@@ -203,7 +203,7 @@ def test_a_suspect_that_lost_its_consumer_leaves_the_next_to_others_for_a_while(
     assert [each.number for each in die(rig)] == [1]
 
 
-def test_a_restart_between_the_deaths_forgets_none_of_them() -> None:
+def test_a_restart_between_crashes_forgets_none_of_them() -> None:
     rig = Rig()
     rig.queue(max_tries=3)
     rig.publish(count=3)
@@ -238,7 +238,9 @@ def test_compaction_keeps_what_is_known() -> None:
 @pytest.mark.parametrize("workers", [1, 4])
 @pytest.mark.parametrize("credit", [1, 1000])
 @pytest.mark.parametrize("late", [False, True], ids=["acks each", "acks a part at its end"])
-def test_however_many_work_only_the_guilty_are_dead(workers: int, credit: int, late: bool) -> None:
+def test_however_many_work_only_poison_messages_are_dead_lettered(
+    workers: int, credit: int, late: bool
+) -> None:
     """Workers at random, which two of 300 messages kill."""
     chance = random.Random(5)
     rig = Rig()
@@ -321,7 +323,7 @@ def test_those_killed_at_random_keep_the_order() -> None:
     assert done == [(batch, index) for batch in range(1, 51) for index in range(20)]
 
 
-def test_long_work_on_a_suspect_keeps_its_consumer_from_the_rest_for_ten_seconds() -> None:
+def test_long_work_on_a_candidate_keeps_its_consumer_from_the_rest_for_ten_seconds() -> None:
     rig = Rig()
     rig.queue()
     rig.publish()
@@ -336,7 +338,7 @@ def test_long_work_on_a_suspect_keeps_its_consumer_from_the_rest_for_ten_seconds
 
 
 @pytest.mark.parametrize("how", ["closed", "cancelled", "superseded"])
-def test_restarts_in_order_make_no_suspects(how: str) -> None:
+def test_restarts_in_order_make_no_candidates(how: str) -> None:
     rig = Rig()
     rig.queue(max_tries=1)
     rig.publish(count=3)
@@ -353,7 +355,7 @@ def test_restarts_in_order_make_no_suspects(how: str) -> None:
     assert rig.log.last_lsn == before
 
 
-def test_of_much_in_hand_only_the_oldest_are_blamed() -> None:
+def test_a_crash_counts_only_for_the_oldest_unacked_deliveries() -> None:
     rig = Rig()
     rig.queue()
     for _ in range(100):
@@ -363,7 +365,7 @@ def test_of_much_in_hand_only_the_oldest_are_blamed() -> None:
     assert rig.kinds(since=before) == [RecordKind.ATTEMPT] * 32
 
 
-def test_where_nothing_dies_the_next_has_its_turn_all_the_same() -> None:
+def test_a_poison_message_does_not_block_a_dead_letter_queue() -> None:
     rig = Rig()
     rig.queue()
     rig.publish()
@@ -378,7 +380,7 @@ def test_where_nothing_dies_the_next_has_its_turn_all_the_same() -> None:
     assert numbers(rig.deliveries()) == [2]
 
 
-def test_suspects_expire_are_purged_and_are_seen() -> None:
+def test_candidates_expire_are_purged_and_are_seen() -> None:
     rig = Rig()
     rig.queue(ttl_ms=10_000)
     rig.publish()
@@ -395,7 +397,7 @@ def test_suspects_expire_are_purged_and_are_seen() -> None:
     assert rig.deliveries() == []
 
 
-def test_a_fetch_finds_suspects_too() -> None:
+def test_a_fetch_finds_candidates_too() -> None:
     rig = Rig()
     rig.queue()
     rig.publish()
@@ -409,11 +411,11 @@ def test_a_fetch_finds_suspects_too() -> None:
     assert numbers([first, second]) == [1, 2]
 
 
-# --- time-outs ----------------------------------------------------------------------------------
+# --- timeouts ----------------------------------------------------------------------------------
 
 
 def test_what_waits_behind_other_work_does_not_time_out() -> None:
-    """Six seconds for each of 30 messages, and ten to ack: a healthy consumer repeats nothing."""
+    """Each of 30 messages takes six seconds, with a timeout of ten: none is redelivered."""
     rig = Rig()
     rig.queue(ack_timeout_ms=10_000)
     for _ in range(30):
@@ -459,7 +461,7 @@ def test_a_late_ack_counts_for_what_was_fetched_too() -> None:
     assert rig.waiting() == []
 
 
-def test_only_what_was_worked_on_counts_a_try_when_a_consumer_hangs() -> None:
+def test_only_what_was_worked_on_counts_an_attempt_when_a_consumer_hangs() -> None:
     rig = Rig()
     rig.queue(max_tries=2)
     for _ in range(3):
