@@ -5,7 +5,7 @@
     CipherMQError
     ├── UsageError                     a mistake of the caller: correct the call
     │   ├── LocalProtocolError         this side tried to send what the protocol forbids
-    │   └── NotInstalled               a package that what is asked for needs
+    │   └── NotInstalled               a needed package or extension is missing
     ├── ConfigError                    a setting: names file, key, value and what is allowed
     ├── IdentityError                  certificates and private keys on this machine
     │   ├── IdentityNotFound
@@ -104,7 +104,7 @@
     ├── TableError                     a hash table in a mapped file
     │   ├── TableFull                  no slot for another key: make a larger one
     │   ├── TableInUse                 another process writes to it
-    │   └── TableRefused               not as its writer left it: make it anew
+    │   └── TableRefused               not as its writer left it: rebuild it
     ├── ProxyError                     the AMQP proxy
     │   ├── SessionRefused             the proxy refuses or ends a client's session
     │   ├── NoPublishRule              it says who can open a message, which is not sent without it
@@ -154,7 +154,8 @@ class LocalProtocolError(UsageError):
 
 
 class NotInstalled(UsageError, ImportError):
-    """What is asked for needs a package that this installation lacks; the message names it."""
+    """The requested feature needs a package or an extension that is not installed; the message
+    names it."""
 
 
 class ConfigError(CipherMQError):
@@ -257,7 +258,7 @@ class BatchTooOld(BatchError):
 
 
 class BatchExpired(BatchError):
-    """The time to live that its sender gave it is over."""
+    """The batch's time to live, which its sender set, is over."""
 
 
 class BatchFromTheFuture(BatchError):
@@ -318,7 +319,7 @@ class DuplicateConflict(BatchError):
 
 
 class ReceiverFault(CipherMQError):
-    """The receiver can't judge or open batches now: it stops and leaves the queue as it is."""
+    """The receiver can't verify or open batches now: it stops and leaves the queue as it is."""
 
 
 class ClockWrong(ReceiverFault):
@@ -334,7 +335,7 @@ class KeyMissing(ReceiverFault):
 
 
 class TokenAway(ReceiverFault):
-    """A hardware token is not there, or does not answer in time. It may be back later."""
+    """A hardware token is unavailable, or does not answer in time. It may be back later."""
 
 
 class AlgorithmNotApproved(ReceiverFault):
@@ -374,15 +375,15 @@ class KeyRecordSwapped(KeyRecordError):
 
 
 class KeyRecordExpired(KeyRecordError):
-    """The record's time is over."""
+    """The record has expired."""
 
 
 class KeyRecordNotYetValid(KeyRecordError):
-    """The record's time has not begun."""
+    """The record is not valid yet."""
 
 
 class KeyRecordRolledBack(KeyRecordError):
-    """Older than a version this identity has already seen."""
+    """The record is older than a version that this identity has already seen."""
 
 
 class KeyRecordRevoked(KeyRecordError):
@@ -483,7 +484,7 @@ class NotFound(Refused):
 
 
 class PreconditionFailed(Refused):
-    """It exists with other properties, is not empty, or is in use."""
+    """The queue or exchange exists with other properties, is not empty, or is in use."""
 
 
 class Unroutable(Refused):
@@ -511,7 +512,7 @@ class ResourceLimit(Refused):
 
 
 class BadRequest(Refused):
-    """The request makes no sense; the message says what would."""
+    """The request is invalid; the message says what is allowed."""
 
 
 class Superseded(Refused):
@@ -566,8 +567,8 @@ class ClusterError(CipherMQError):
 
 
 class AuditError(CipherMQError):
-    """An audit trail that is not there, or can't be read. What is wrong in one is no error, but a
-    finding of `ciphermq audit verify`."""
+    """An audit trail is missing or can't be read. Damage in a trail is not an error, but a finding
+    of `ciphermq audit verify`."""
 
 
 class StoreError(CipherMQError):
@@ -579,7 +580,7 @@ class TableError(CipherMQError):
 
 
 class TableFull(TableError):
-    """The table has no slot for another key: its owner has to make a larger one."""
+    """The table has no slot for another key: its owner has to create a larger one."""
 
 
 class TableInUse(TableError):
@@ -587,7 +588,7 @@ class TableInUse(TableError):
 
 
 class TableRefused(TableError):
-    """The table is not as its writer left it: its owner has to make it anew."""
+    """The table was not closed cleanly or was changed since: its owner has to rebuild it."""
 
 
 class ProxyError(CipherMQError):

@@ -47,13 +47,13 @@ class RetentionClock:
 
 
 class RemoteClock:
-    """Another machine's clock, by what that machine said once and the time that has passed since.
+    """Another machine's clock, estimated from one reading and the time that has passed since.
 
-    So a later change of this machine's clock is noticed at once, without asking again.
+    A later change of this machine's clock is therefore noticed at once, without another reading.
     """
 
     def __init__(self, said_ms: int, machine: str) -> None:
-        """`machine` says in errors whose clock it is."""
+        """`machine` names the clock's owner in errors."""
         self._offset_ms = said_ms - time.clock_gettime_ns(_STEADY) // 1_000_000
         self._machine = machine
 

@@ -25,8 +25,8 @@ _FORBIDDEN: Final = stat.S_IWGRP | stat.S_IRWXO
 
 
 _incomplete: Final[set[Path]] = set()
-"""New directories that nobody sees yet. A crash loses the whole directory, so its files are synced
-together at its end, which takes less than half of the time."""
+"""New directories that are not visible yet. A crash loses the whole directory, so its files are
+synced together at its end, which takes less than half of the time."""
 
 
 def make_private_directory(path: Path) -> None:

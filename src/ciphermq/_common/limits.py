@@ -18,12 +18,13 @@ MAX_BATCH_MESSAGES: Final = 1024
 """A message's index in its batch has ten bits of the message id."""
 
 COMMON_PLAINTEXT: Final = 1 * MIB
-"""All messages of a batch with their framing, as far as every release can open it. At this size the
-cost of sealing and signing is small beside that of the bytes, and both ends can hold a few dozen
-batches in memory."""
+"""Maximum size of a batch's messages with their framing that every release can open. At this size
+the cost of sealing and signing is small beside that of the bytes, and both ends can hold a few
+dozen batches in memory."""
 
 MAX_RECEIVERS: Final = 32
-"""Each needs a wrap of its own, 1.2 kB with ML-KEM. Send to more receivers in several batches."""
+"""Each receiver needs a wrap of its own, 1.2 kB with ML-KEM. Send to more receivers in several
+batches."""
 
 MAX_CHAIN: Final = 4 * KIB
 """The sender's certificate chain. Two P-384 certificates have about 1.5 kB."""
@@ -45,8 +46,8 @@ MAX_PROPERTIES: Final = 16 * KIB
 """One message's headers and content type, encoded."""
 
 MAX_PLAINTEXT: Final = COMMON_PLAINTEXT + MAX_PROPERTIES + KIB
-"""A batch's plaintext at most: a message of 1 MiB fits with all its headers. Peers that don't state
-this limit take only `COMMON_PLAINTEXT`."""
+"""Maximum size of a batch's plaintext: a message of 1 MiB fits with all its headers. Peers that
+don't state this limit take only `COMMON_PLAINTEXT`."""
 
 MAX_SEALED: Final = MAX_PLAINTEXT + 16 + MAX_HEADER_P + MAX_RECEIVERS * 1200 + MAX_CHAIN + 1024
 """A whole sealed batch, in a PUBLISH frame or a journal record."""
@@ -57,7 +58,7 @@ CLOCK_SKEW: Final = 300
 # --- key records and certificates ------------------------------------------------------------
 
 MAX_KEY_RECORD_LIFETIME: Final = 365 * DAY
-"""No longer than a certificate."""
+"""A key record is valid for no longer than a certificate."""
 
 MAX_KEY_RECORD: Final = 16 * KIB
 """A record is a public key (1,216 bytes with ML-KEM), a certificate chain and a signature."""
@@ -67,14 +68,14 @@ GROUP_RECORD_DAYS: Final = 30
 the removal of a member for so long."""
 
 MAX_GROUPS: Final = 256
-"""Groups that one client can have at a broker, without deleted ones: their records take 100 MB at
-most."""
+"""Groups that one client can have at a broker, not counting deleted ones. Their records take 100 MB
+at most."""
 
 MAX_GROUP_RECORD: Final = 384 * KIB
 """256 members take 320 kB, the former keys 34 kB, the certificates 20 kB, the rest 6 kB."""
 
 MAX_GROUP_FILE: Final = 2 * MAX_GROUP_RECORD
-"""The same as text, in the directory of the group's owner."""
+"""A group record as text, in the directory of the group's owner."""
 
 MAX_KEY_FILE: Final = 64 * KIB
 """A private key's file on a client's machine has a few hundred bytes."""
@@ -83,8 +84,7 @@ MAX_TRUST_FILE: Final = 16 * MIB
 """What an identity has learnt about other clients: about 150 bytes each, so 100,000 of them."""
 
 CA_LIFETIME: Final = 10 * 365 * DAY
-"""Replacing an authority means a visit to every client, and its key signs little and stays
-offline."""
+"""Replacing a CA means a change at every client, and its key signs little and stays offline."""
 
 CERTIFICATE_LIFETIME: Final = 365 * DAY
 """Long enough to renew by hand, and short enough that nobody forgets how."""
@@ -113,10 +113,12 @@ MAX_LISTING: Final = 1000
 page."""
 
 NETWORK_BUFFER: Final = 256 * KIB
-"""Shared likewise, for one read of encrypted bytes from the network."""
+"""Buffer for one read of encrypted bytes from the network. The connections of an event loop share
+it."""
 
 HANDSHAKE_TIMEOUT: Final = 10.0
-"""For TLS, and then for HELLO. A silent peer holds a descriptor no longer than this."""
+"""Timeout of the TLS handshake, and then of HELLO. A silent peer holds a descriptor no longer than
+this."""
 
 LINGER: Final = 2.0
 """How long a side waits for the other's CLOSE after its own. Closing a socket with unread bytes
@@ -126,25 +128,25 @@ LISTEN_BACKLOG: Final = 4096
 """Connections that the kernel queues until they are accepted. Linux allows 4096 at most."""
 
 TRUST_POLL: Final = 5.0
-"""How often a broker checks whether its certificate, key, authority or revocation list was
-replaced. That costs five system calls."""
+"""How often a broker checks whether its certificate, key, CA or CRL was replaced. That costs five
+system calls."""
 
 MAX_HANDSHAKES: Final = 512
 """Connections whose ClientHello is answered and whose TLS handshake is not finished. Further ones
-wait, and take the places of those that stall."""
+wait, and evict those that stall."""
 
 MAX_CONNECTIONS: Final = 10_000
-"""Each has a descriptor and TLS buffers."""
+"""Each connection has a descriptor and TLS buffers."""
 
 MAX_CONNECTIONS_PER_CLIENT: Final = 256
 """One client must not take the descriptors of all others."""
 
 MAX_UNACKED_BATCHES: Final = 65_536
-"""Unsettled batches of one connection. It gets no more above that, whatever its credit, so a client
+"""Unacked batches of one connection. It gets no more than this, whatever its credit, so a client
 that never acks can't have a whole queue in the broker's memory."""
 
 MAX_CONSUMERS_PER_CONNECTION: Final = 256
-"""Each takes memory in the broker. For more, open another connection."""
+"""Each consumer takes memory in the broker. A client that needs more opens another connection."""
 
 TLS_RECORDS_BEFORE_RECONNECT: Final = 1 << 23
 """Half of the 2**24.5 records at which AES-GCM reaches its confidentiality limit (RFC 8446 section
@@ -153,29 +155,31 @@ TLS_RECORDS_BEFORE_RECONNECT: Final = 1 << 23
 # --- delivery ---------------------------------------------------------------------------------
 
 DEDUP_WINDOW: Final = 600.0
-"""How long the broker recognises a repeated batch. No client retries one for longer."""
+"""How long the broker deduplicates a batch. No client retries one for longer."""
 
 MAX_DEDUP_ENTRIES: Final = 1_000_000
 """1,600 batches a second over the whole window."""
 
 MAX_TRIES: Final = 20
-"""With back-off these take about ten minutes, enough for a restart of what the receiver needs."""
+"""Default number of delivery attempts. With back-off they take about ten minutes, enough to restart
+a service that the receiver needs."""
 
 ACK_TIMEOUT: Final = 300.0
 """How long a delivered batch waits for an ack before it is delivered again. Each ack of a part
 restarts it."""
 
 NACK_BACKOFF_INITIAL: Final = 1.0
-"""How long a message waits after its first try. Each further try doubles it."""
+"""Redelivery delay after a message's first failed delivery attempt. Each further attempt doubles
+it."""
 
 NACK_BACKOFF_MAX: Final = 60.0
-"""The longest such wait."""
+"""Maximum redelivery delay."""
 
 BLAMED_DELIVERIES: Final = 32
-"""Of all deliveries of a lost consumer, the oldest ones that it may have been working on."""
+"""How many of a crashed consumer's oldest deliveries count as a possible cause of the crash."""
 
 MAX_REQUEUE_DELAY: Final = 1 * DAY
-"""The longest delay that a receiver can choose for a message that it gives back."""
+"""The longest delay that a receiver can choose when it requeues a message."""
 
 MAX_DELAY: Final = 365 * DAY
 """The longest delay that a sender can choose for a message: no longer than a certificate."""
@@ -190,29 +194,29 @@ MAX_PUBLISH_WINDOW: Final = 64
 """Unconfirmed batches of one connection: 64 MiB at most."""
 
 MAX_QUEUE_MESSAGES: Final = 100_000_000
-"""For queues without a limit of their own. Most disks are full earlier."""
+"""Default for queues without a limit of their own. Most disks are full earlier."""
 
 MAX_QUEUE_BYTES: Final = 1 << 44
 """16 TiB, for queues without a limit of their own. The largest payload must fit."""
 
 MAX_QUEUES: Final = 100_000
-"""Each is in every snapshot, so in every segment of the journal."""
+"""Each queue is in every snapshot, and so in every segment of the journal."""
 
 MAX_EXCHANGES: Final = 10_000
-"""As for queues."""
+"""Each exchange is in every snapshot of the journal."""
 
 MAX_BINDINGS: Final = 200_000
-"""As for queues, two for each."""
+"""Each binding is in every snapshot of the journal. This allows two for each queue."""
 
 MAX_QUEUE_TRIES: Final = 1_000_000
-"""The most tries that a queue can allow. With back-off they take two years."""
+"""The most delivery attempts that a queue can allow. With back-off they take two years."""
 
 MAX_PEEK: Final = 100
 """Batches in the answer to one PEEK. Each is read from disk."""
 
 REPLY_QUEUE_UNUSED: Final = 600
-"""Seconds after which a queue for replies that nobody consumes is deleted: a client that has lost
-its connection is back by then."""
+"""Seconds after which a reply queue without a consumer is deleted. A client that has lost its
+connection has reconnected by then."""
 
 # --- large payloads ---------------------------------------------------------------------------
 
@@ -220,7 +224,8 @@ MAX_PAYLOAD: Final = 1 << 40
 """1 TiB, unless the broker's settings say less. Its index takes 1 GB of the broker's memory."""
 
 PAYLOAD_IN_MEMORY: Final = 64 * MIB
-"""A receiver's `max_payload`: what every machine has to spare. Larger payloads go to files."""
+"""Default of a receiver's `max_payload`: memory that every machine can spare. Larger payloads go to
+files."""
 
 PAYLOAD_IDLE: Final = 7 * DAY
 """How long the broker keeps a payload that its sender has not finished and doesn't continue: a
@@ -229,16 +234,17 @@ machine may be off over a long weekend."""
 # --- the journal ------------------------------------------------------------------------------
 
 SEGMENT_SIZE: Final = 64 * MIB
-"""What compaction has to copy at most before it can delete a file."""
+"""Size of a journal segment, and so the most that compaction copies before it can delete a file."""
 
 JOURNAL_RESERVE: Final = 128 * MIB
 """Preallocated, so that acks and compaction can go on when the disk is full."""
 
 MAX_GROUP: Final = 8 * MIB
-"""Payload bytes in one group. A fast disk needs about 10 ms for it, and confirms wait that long."""
+"""Payload bytes in one group commit. A fast disk needs about 10 ms for it, and confirms wait that
+long."""
 
 RECENT_PAYLOAD_CACHE: Final = 32 * MIB
-"""Payloads in memory that were just written, for consumers that wait for them. Older ones are read
+"""Cache of payloads that were just written, for consumers that wait for them. Older ones are read
 from disk."""
 
 # --- the catalog and the logs -----------------------------------------------------------------
@@ -256,50 +262,53 @@ METADATA_PRUNE: Final = 600.0
 # --- metrics, health checks and the page ------------------------------------------------------
 
 HTTP_CONNECTIONS: Final = 128
-"""At a time; for a further one the oldest ends. A browser has six, a scraper one."""
+"""Concurrent HTTP connections; a further one evicts the oldest. A browser opens six, a scraper
+one."""
 
 HTTP_METRIC_SLICE: Final = 250
-"""Queues whose metrics are written in one go: less than 2 ms in which no message moves."""
+"""Queues whose metrics are rendered without yielding to the event loop: less than 2 ms in which no
+message moves."""
 
 HTTP_HISTORY: Final = 360
-"""Figures that the page's charts have of each line."""
+"""Samples in each line of the page's charts."""
 
 HTTP_ROWS: Final = 200
-"""Of a table on the page: more than anybody reads; the others are searched for by name."""
+"""Rows of a table on the page: more than anybody reads. Others can be searched for by name."""
 
 HTTP_LINK_LIFETIME: Final = 300.0
-"""For the link of `ciphermq page` to be opened, by hand on another machine at worst."""
+"""How long a link from `ciphermq page` is valid: enough to type it on another machine."""
 
 # --- the audit trail --------------------------------------------------------------------------
 
 AUDIT_BYTES: Final = 1024 * MIB
-"""All files of a trail: years of a quiet broker, months of a busy one."""
+"""Total size of a trail's files: years of a quiet broker, months of a busy one."""
 
 AUDIT_DAYS: Final = 400.0
-"""How long entries are kept: a year, and a month to look at it."""
+"""How long entries are kept: a year, and a month to review it."""
 
 AUDIT_DELAY: Final = 0.2
-"""Seconds in which entries are gathered, so that a sync costs the journal's disk little."""
+"""Seconds for which entries are collected into one sync, so that they cost the journal's disk
+little."""
 
 # --- the client -------------------------------------------------------------------------------
 
 CONNECT_TIMEOUT: Final = 10.0
-"""For one attempt to connect. Another one follows."""
+"""Timeout of one attempt to connect. Another attempt follows."""
 
 REPLY_TIMEOUT: Final = 30.0
-"""For another client's reply, unless a request says otherwise."""
+"""How long a request waits for another client's reply, unless it has a timeout of its own."""
 
 REQUEST_TIMEOUT: Final = 30.0
-"""For the answer to a request on a connection that works."""
+"""Timeout for the broker's answer to a request, on a connection that works."""
 
 SEND_TIMEOUT: Final = 60.0
-"""From `send` to the confirm. A broker can restart in that time."""
+"""Timeout from `send` to the confirm. A broker can restart in that time."""
 
 RECONNECT_BACKOFF_INITIAL: Final = 0.1
-"""Wait after the first failed attempt to connect. Each further one doubles it."""
+"""Delay after the first failed attempt to connect. Each further failure doubles it."""
 
 RECONNECT_BACKOFF_MAX: Final = 5.0
-"""The longest such wait."""
+"""Maximum delay between attempts to connect."""
 
 CLOSE_TIMEOUT: Final = 30.0
 """How long closing waits for what is in flight."""
@@ -308,13 +317,13 @@ KEY_CACHE_LIFETIME: Final = 300.0
 """How long a client uses a verified key record before it asks the broker again."""
 
 SEND_WINDOW: Final = 16
-"""Unconfirmed batches of a client, unless its broker allows fewer: enough for a few groups of the
-journal, and few enough that a killed sender repeats little."""
+"""Unconfirmed batches of a client, unless its broker allows fewer: enough for a few group commits
+of the journal, and few enough that a killed sender resends little."""
 
 SEND_BATCH: Final = COMMON_PLAINTEXT - MAX_PROPERTIES
-"""Bytes that a sender puts into one batch while more are waiting: all that leave room for a
-revocation list. Each batch takes keys, signatures and a sync, so half as large ones would cost all
-three sides a fifth more."""
+"""Bytes that a sender puts into one batch while more are waiting: as many as leave space for a CRL.
+Each batch takes keys, signatures and a sync, so batches of half the size would cost sender, broker
+and receiver a fifth more."""
 
 PREFETCH_BYTES: Final = 32 * MIB
 """Sealed bytes that a receiver has in memory. It adapts its credit to the size of the latest
@@ -324,8 +333,8 @@ ACK_INTERVAL: Final = 1.0
 """How often a receiver tells the broker which messages of a batch are done."""
 
 ACK_LINGER: Final = 0.02
-"""How long a receiver that has more batches in hand keeps an ack to send it with the next ones, and
-the broker the ack's confirm. Each frame on its own wakes the other side."""
+"""How long a receiver with more batches in flight delays an ack to send it with the next ones. The
+broker delays the ack's confirm likewise. Each separate frame would wake the other side."""
 
 ACK_RENEWAL: Final = 60.0
 """How often a receiver whose application makes progress restarts the `ACK_TIMEOUT` of the batches

@@ -8,8 +8,8 @@ from typing import Final
 from ciphermq._common import limits
 
 KEPT_MEMORY: Final = 16 * limits.MIB  # limit
-"""Half of the freed memory that a process keeps for its next batches instead of giving it back to
-the system."""
+"""Half of the freed memory that a process keeps for its next batches instead of returning it to the
+system."""
 
 
 @functools.cache

@@ -25,12 +25,12 @@ _LONGEST: Final = 100
 
 @overload
 def to_seconds(duration: Seconds) -> float:
-    """A duration gives seconds."""
+    """Return a duration in seconds."""
 
 
 @overload
 def to_seconds(duration: Seconds | None) -> float | None:
-    """None stays None."""
+    """Return None unchanged."""
 
 
 def to_seconds(duration: Seconds | None) -> float | None:

@@ -1,7 +1,7 @@
 """Reads text files in the encodings that editors save them in.
 
-A byte-order mark, which editors and shells on Windows write, names the encoding and is no part of
-the text. A file without one is UTF-8.
+A byte-order mark (BOM), which editors and shells on Windows write, names the encoding and is no
+part of the text. A file without one is UTF-8.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ MARK: Final = "\ufeff"
 
 _ENCODINGS: Final = (
     (codecs.BOM_UTF8, "utf-8-sig"),
-    # Before UTF-16, because this mark begins with that of UTF-16.
+    # Checked before UTF-16, whose BOM is a prefix of this one.
     (codecs.BOM_UTF32_LE, "utf-32"),
     (codecs.BOM_UTF32_BE, "utf-32"),
     (codecs.BOM_UTF16_LE, "utf-16"),
@@ -29,18 +29,18 @@ _ENCODINGS: Final = (
 
 
 def encoding_of(data: bytes) -> str:
-    """The encoding that the mark at the beginning of `data` names; without a mark UTF-8."""
+    """The encoding that the BOM at the beginning of `data` names; without one, UTF-8."""
     return next((name for mark, name in _ENCODINGS if data.startswith(mark)), "utf-8")
 
 
 def decode(data: bytes) -> str:
-    """Decode a file's content, without its mark. `UnicodeDecodeError` when it is not text."""
+    """Decode a file's content, without its BOM. `UnicodeDecodeError` when it is not text."""
     return data.decode(encoding_of(data))
 
 
 def open_text(path: Path) -> io.TextIOWrapper:
-    """Open the file `path` as text, without its mark. Reading raises `UnicodeDecodeError` when it
-    is not text."""
+    """Open the file `path` as text, without its BOM. Reading raises `UnicodeDecodeError` when it is
+    not text."""
     file = path.open("rb")
     try:
         return io.TextIOWrapper(file, encoding=encoding_of(file.peek(4)))
@@ -56,8 +56,8 @@ def why_none(error: UnicodeDecodeError) -> str:
 
 
 def toml_slip(text: str, error: ValueError) -> str:
-    """The end of an error message about the TOML `text`: a hint at the usual mistake in such a
-    line. It quotes nothing of the line, which may have a password."""
+    """Return a hint at the usual mistake in the faulty line of the TOML `text`, to end an error
+    message. It quotes nothing of the line, which may have a password."""
     if "twice" in str(error):
         return ": it is there already; put these keys into the first one"
     if "overwrite" in str(error):

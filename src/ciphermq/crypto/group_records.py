@@ -2,7 +2,7 @@
 
 A group's name contains its owner's, and only the owner's certificate key can sign its record. So
 the broker can't say who owns a group or who is in it. It can withhold a record, and serve an old
-one to those who have seen no newer one, until that record ends.
+one to those who have seen no newer one, until that record expires.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ def verify(
 ) -> VerifiedGroup:
     """Verify `record` at `now_ms` and return it; `expected_group` is the group that was asked for.
 
-    `ended`: accept a record whose time is over, or whose owner's certificate has expired since.
+    `ended`: accept a record that has expired, or whose owner's certificate has expired since.
     Members do, because messages that were sealed before may still wait. Raises a `KeyRecordError`
     for each kind of fault, and `RevocationListStale` or `ClockWrong` when this machine can't check
     the record. `check_version` and `key_records.check_pin` compare it with what was seen before.

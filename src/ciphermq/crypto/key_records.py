@@ -36,7 +36,7 @@ from ciphermq.protocol.signedrecord import MAX_VERSION, SignedRecord
 from ciphermq.protocol.suites import Suite
 
 KEY_RECORD_WARNING: Final = 14 * limits.DAY  # limit
-"""How long before a record's end senders log a warning. A connected client renews it earlier."""
+"""How long before a record's expiry senders log a warning. A connected client renews it earlier."""
 
 
 _SKEW_MS: Final = limits.CLOCK_SKEW * 1000

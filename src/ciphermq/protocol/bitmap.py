@@ -11,8 +11,8 @@ from itertools import islice
 
 Bitmap = int
 Levels = dict[int, Bitmap]
-"""The messages by how often something happened to them; messages to which it never happened are
-left out."""
+"""Messages grouped by a count, such as their delivery count. Those with a count of zero are left
+out."""
 
 
 def full(count: int) -> Bitmap:
@@ -64,8 +64,7 @@ def raise_levels(levels: Levels, bits: Bitmap) -> None:
 
 
 def by_level(levels: Levels, bits: Bitmap) -> Levels:
-    """Split `bits` by how often it happened to the messages; 0 has those to which it never
-    happened."""
+    """Split `bits` by the messages' counts, including the count 0."""
     parted: Levels = {}
     for level, those in levels.items():
         if here := those & bits:

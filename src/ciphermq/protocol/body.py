@@ -13,13 +13,13 @@ and found again in a few steps over arrays, and a payload is only copied when it
 Integers are big-endian, `sent` is in milliseconds since 1970 (to the end of the year 9999). The
 lengths must add up to the whole, so each batch has exactly one encoding.
 
-Layout 2 is that of a message which announces a large payload. Programs of 2.0.0a1 know no
-such messages: they refuse this layout, and make the batch a dead letter.
+Layout 2 is that of a manifest, the message that describes a large payload. Programs of 2.0.0a1 know
+no manifests: they refuse this layout, and make the batch a dead letter.
 
 The first message may have two more headers: `CRL_HEADER` with a CRL of the sender's CA, and
 `NUMBER_HEADER` with the numbers of the sender's CRLs. A broker that withholds a CRL can't remove
 them from the batch. They are no part of the message and are removed here; releases that don't know
-them show them as headers.
+them deliver them as headers.
 
 The receiver has verified the sender before it decodes these bytes, but a verified sender can still
 be faulty or hostile. So everything is checked at once, and callers need no further checks. Any
@@ -52,13 +52,13 @@ MAX_HEADERS: Final = 100
 
 LAYOUT: Final = 1
 MANIFEST_LAYOUT: Final = 2
-"""The layout of a message that announces a large payload."""
+"""The layout of a large payload's manifest."""
 HEAD_SIZE: Final = 3
 MESSAGE_OVERHEAD: Final = 16
 """Bytes per message beside its properties and its payload: a time and two lengths."""
 
 CRL_HEADER: Final = "ciphermq-revocation-list"
-"""The header's value is the list (DER) in base64."""
+"""The header's value is the CRL (DER) in base64."""
 NUMBER_HEADER: Final = "ciphermq-crl-number"
 """The header's value is ``CA.NUMBER`` for each CA, with commas between them. CA is the first 16
 hexadecimal digits of the SHA-256 of its certificate."""
@@ -110,7 +110,8 @@ class Body:
         sent: list[int],
         layout: int = LAYOUT,
     ) -> Body:
-        """`properties` and `sent`: none and one when they are the same for all."""
+        """`properties` is empty if no message has any; `sent` has one item if all messages share
+        it."""
         count = len(payloads)
         if not 0 < count <= limits.MAX_BATCH_MESSAGES:
             raise BatchTooLarge(
@@ -145,12 +146,11 @@ class Body:
         return body
 
     def with_crl(self, der: bytes) -> Body | None:
-        """The same messages with a CRL for the receivers; None when it doesn't fit."""
+        """Return a copy with a CRL for the receivers; None when it doesn't fit."""
         return self._with_header(CRL_HEADER, base64.b64encode(der).decode())
 
     def with_crl_numbers(self, numbers: Mapping[str, int]) -> Body | None:
-        """The same messages with the numbers of the sender's CRLs, by CA; None when they don't
-        fit."""
+        """Return a copy with the numbers of the sender's CRLs, by CA; None when they don't fit."""
         value = ",".join(f"{issuer}.{number}" for issuer, number in numbers.items())
         return self._with_header(NUMBER_HEADER, value)
 
@@ -200,7 +200,7 @@ class Messages:
     )
 
     in_pieces = False
-    """Whether the payload came in pieces, after the batch."""
+    """Whether the payload came in chunks, after the batch."""
     file: Path | None = None
     """The file that has the payload; None: it is in memory."""
 
@@ -211,7 +211,7 @@ class Messages:
         properties: list[Properties] | None,
         sizes: array[int],
     ) -> None:
-        """`sizes`: of the payloads, which end with the plaintext."""
+        """`sizes`: the sizes of the payloads, which are the last part of the plaintext."""
         self._plaintext = plaintext
         self._sent = sent
         self._properties = properties
@@ -219,7 +219,7 @@ class Messages:
         self._bounds: list[int] | None = None
         """The offset of each payload, and the end of the plaintext."""
         self.revocation_list = _take_list(properties) if properties else None
-        """A CRL (DER) that the sender passed on, not verified; None when there is none."""
+        """A CRL (DER) that the sender forwarded, not verified; None when there is none."""
         self.crl_numbers = _take_numbers(properties) if properties else _NO_NUMBERS
         """The numbers that the sender states for its CRLs, by CA."""
 
@@ -254,7 +254,7 @@ class Messages:
 
     def payloads(self) -> list[bytes]:
         """All payloads, in order."""
-        # Half the time of a loop over slices.
+        # This takes half the time of a loop over slices.
         stream = BytesIO(self._plaintext)
         stream.seek(len(self._plaintext) - sum(self._sizes))
         return list(map(stream.read, self._sizes))
@@ -296,8 +296,8 @@ def decode(plaintext: bytes) -> Messages:
 
 
 def encoded_size(message: OutgoingMessage, most: int = limits.MAX_PLAINTEXT) -> int:
-    """The bytes that `message` adds to a plaintext. `BatchTooLarge` when none of `most` bytes could
-    hold it."""
+    """The bytes that `message` adds to a plaintext. `BatchTooLarge` when no plaintext of `most`
+    bytes could hold it."""
     properties = b""
     if message.headers or message.content_type:
         properties = encode_properties(message.content_type, message.headers)

@@ -268,8 +268,8 @@ def decode_header(data: Buffer) -> Header:
 def _decode_header(p: bytes) -> tuple[Header, int]:
     """The header, and the total size of its receivers' wraps.
 
-    The last ones are remembered: a receiver reads a header when the batch arrives, and again when
-    it opens the batch."""
+    The last ones are cached: a receiver reads a header when the batch arrives, and again when it
+    opens the batch."""
     try:
         # The version is checked first, because another version may have other fields.
         if p[0] != FORMAT_VERSION:
@@ -469,7 +469,7 @@ def read_header(data: Buffer) -> Header:
 
 
 def has_more_than(data: Buffer, plaintext: int) -> bool:
-    """Whether the plaintext of a batch has more than so many bytes."""
+    """Whether the plaintext of a batch has more than `plaintext` bytes."""
     return len(data) > plaintext and _HEAD.unpack_from(data)[3] > plaintext + TAG_SIZE
 
 

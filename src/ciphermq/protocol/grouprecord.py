@@ -43,7 +43,7 @@ from ciphermq.protocol.signedrecord import SignedRecordKind, check_key, check_ti
 from ciphermq.protocol.suites import TAG_SIZE, Suite
 
 MAX_GROUP_MEMBERS: Final = 256
-"""The group's secret is encrypted for each, 1.2 kB with ML-KEM."""
+"""The group's secret is encrypted for each member, 1.2 kB with ML-KEM."""
 
 MAX_FORMER_KEYS: Final = 1024
 """Former keys in a group's record. Each removal of members adds one: with one a week these last for
@@ -111,7 +111,7 @@ class GroupRecord(msgspec.Struct, frozen=True):
         return tuple(member.client for member in self.members)
 
     def member(self, client: str) -> GroupMember | None:
-        """The member `client`; None when it is none."""
+        """The member `client`; None when `client` is not a member."""
         return next((each for each in self.members if each.client == client), None)
 
 

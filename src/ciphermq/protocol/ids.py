@@ -20,8 +20,8 @@ from ciphermq.errors import UsageError
 INDEX_BITS: Final = 10
 _INDEX_MASK: Final = (1 << INDEX_BITS) - 1
 PAYLOAD_DIVISOR: Final = 4093
-"""The largest prime that leaves remainders of 12 bits. A batch announces a large payload only if
-the first 12 free bits of its id are the remainder of the other 52."""
+"""The largest prime that leaves remainders of 12 bits. A batch is a large payload's manifest only
+if the first 12 free bits of its id are the remainder of the other 52."""
 _CLIENT_ID: Final = re.compile(rf"[A-Za-z0-9._-]{{1,{limits.MAX_CLIENT_ID}}}")
 DEAD_PREFIX: Final = "dead."
 _GROUP: Final = re.compile(rf"({_CLIENT_ID.pattern})/(?!replies-|payload-){_CLIENT_ID.pattern}")
@@ -87,8 +87,8 @@ def reply_queue_owner(queue: str) -> str | None:
 
 
 def new_batch_id(now_ms: int) -> bytes:
-    """Generate a batch id: 16 bytes, the last ten bits zero. It announces no payload, see
-    `payload`."""
+    """Generate a batch id: 16 bytes, the last ten bits zero. It never looks like a manifest's id
+    (see `payload`)."""
     high = low = 0
     while high == low % PAYLOAD_DIVISOR:
         high, low = divmod(secrets.randbits(64), 1 << 52)

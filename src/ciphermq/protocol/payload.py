@@ -1,10 +1,10 @@
-"""Names and ids of large payloads: what connects a message with the pieces of its content.
+"""Names and ids of large payloads: they link a manifest with its chunks.
 
-A payload id has 12 bits that follow from 52 random ones. The sender puts the pieces into a queue
-of their own, ``CLIENT/payload-ID``. The ids of its batches tell the broker what each one is: a
-batch id has 64 random bits beside its time, and here they are the payload's id plus the number of
-the piece. Number 0 is the message that announces the payload. The 12 bits show which batches may
-announce one to a server that does not know all payloads.
+A payload id has 12 bits that follow from 52 random ones. The sender puts the chunks into a queue of
+their own, ``CLIENT/payload-ID``. The ids of its batches tell the broker what each one is: a batch
+id has 64 random bits beside its time, and here they are the payload's id plus the number of the
+chunk. Number 0 is the manifest, the message that describes the payload. By the 12 bits, a server
+that does not know all payloads can tell which batches may be manifests.
 """
 
 from __future__ import annotations
@@ -32,13 +32,13 @@ def new_id() -> int:
 
 
 def queue_of(client: str, payload: int) -> str:
-    """The queue for the pieces of a payload that `client` sends."""
+    """The queue for the chunks of a payload that `client` sends."""
     return f"{client}{_MARK}{payload:016x}"
 
 
 @lru_cache(maxsize=4096)
 def parse_queue(name: str) -> tuple[str, int] | None:
-    """The client and the payload whose pieces are in the queue of that name; None when it is no
+    """The client and the payload whose chunks are in the queue of that name; None when it is no
     such queue. Cached, because it is called for each batch."""
     found = _QUEUE.fullmatch(name)
     if found is None or not ids.is_client_id(found[1]):
@@ -47,8 +47,7 @@ def parse_queue(name: str) -> tuple[str, int] | None:
 
 
 def batch_id(payload: int, number: int, now_ms: int) -> bytes:
-    """The id of the batch with piece `number`, from 1; with 0, of the message that announces the
-    payload."""
+    """The id of the batch with chunk `number`, from 1. Number 0 is the manifest."""
     low = (payload + number) & _NUMBERS
     value = (now_ms & (1 << 48) - 1) << 80 | 0x7 << _VERSION_AND_TIME_SHIFT
     value |= (payload >> _NUMBER_BITS) << _HIGH_SHIFT | 0b10 << 62 | low << ids.INDEX_BITS
@@ -56,20 +55,21 @@ def batch_id(payload: int, number: int, now_ms: int) -> bytes:
 
 
 def payload_of_manifest(batch: int) -> int:
-    """The payload that a batch with this id announces, if there is one of that id."""
+    """The id of the payload that this batch would be the manifest of. The payload need not
+    exist."""
     return (batch >> _HIGH_SHIFT & _HIGH) << _NUMBER_BITS | batch >> ids.INDEX_BITS & _NUMBERS
 
 
 def may_be_manifest(batch: int) -> bool:
-    """Whether a batch with this id may announce a payload. So may one in 4,093 others of clients
-    of 2.0.0a1, and none of newer ones."""
+    """Whether a batch with this id may be a manifest. One in 4,093 other batches from clients of
+    2.0.0a1 is a false positive, and none from newer clients."""
     return (
         batch >> ids.INDEX_BITS & _NUMBERS
     ) % ids.PAYLOAD_DIVISOR == batch >> _HIGH_SHIFT & _HIGH
 
 
 def number_of(payload: int, batch: int) -> int:
-    """The number of the piece in a batch with this id; any other batch has a huge one."""
+    """The number of the chunk in a batch with this id; a huge number for any other batch."""
     found = payload_of_manifest(batch)
     if found >> _NUMBER_BITS != payload >> _NUMBER_BITS:
         return _NUMBERS

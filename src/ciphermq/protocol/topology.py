@@ -1,4 +1,4 @@
-"""The specifications of exchanges, queues and bindings, and the figures of a queue."""
+"""The specifications of exchanges, queues and bindings, and the metrics of a queue."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ class Binding(msgspec.Struct, frozen=True):
 
 
 class QueueInfo(msgspec.Struct, frozen=True):
-    """A queue's current figures."""
+    """A queue's current metrics."""
 
     spec: QueueSpec
     messages_ready: int

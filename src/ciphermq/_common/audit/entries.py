@@ -10,8 +10,8 @@ in twelve digits. An entry is a line: one JSON object in ASCII, ended by a line 
 ``previous``  SHA-256 of the line before, without its line feed, in hexadecimal; empty for number 1
 ``event``     what happened; everything behind it says more
 
-So an entry's hash covers all entries before it. The hash of the last entry, the *head*, stands for
-the whole trail, and ``tail -n 1 FILE | tr -d '\\n' | sha256sum`` computes it.
+An entry's hash therefore covers all entries before it. The hash of the last entry, the *head*,
+stands for the whole trail, and ``tail -n 1 FILE | tr -d '\\n' | sha256sum`` computes it.
 
 Each file begins with an entry that has the trail's id, ``trail``: 32 hexadecimal digits, generated
 at random when the trail is begun. When old files are removed, an entry ``files removed`` has the
@@ -33,7 +33,7 @@ from ciphermq._common import limits
 from ciphermq._common.telemetry.logger import clean
 
 AUDIT_LINE: Final = 16 * limits.KIB  # limit
-"""An entry; real ones have 200 bytes. What is longer loses its details."""
+"""Maximum size of an entry; typical ones have 200 bytes. A longer entry loses its details."""
 
 
 FIRST_EVENT: Final = "trail begun"
@@ -100,7 +100,7 @@ def make_line(
 
 
 def _encode(members: Mapping[str, Any]) -> bytes:
-    # Only ASCII: text that a stranger chose can't end a line or control a terminal.
+    # ASCII only, so that text from an unauthenticated peer can't end a line or control a terminal.
     text = json.dumps(members, separators=(",", ":"), default=str)
     return text.replace("\x7f", "\\u007f").encode("ascii")
 

@@ -36,7 +36,8 @@ from ciphermq._common.audit.entries import (
 from ciphermq._common.clock import RetentionClock
 
 AUDIT_FILE: Final = 16 * limits.MIB  # limit
-"""Some 60,000 entries, which a start reads in a fifth of a second."""
+"""Size at which a new file begins: some 60,000 entries, which are read in a fifth of a second at
+startup."""
 
 
 class _End(NamedTuple):
@@ -62,9 +63,9 @@ class TrailFiles:
         self._retention = RetentionClock()
 
     def append(self, events: Sequence[Event], now_ms: int = 0) -> TrailHead:
-        """Append `events`, or without any look at the trail at `now_ms`; begin it where there is
-        none, sync it, and return the last entry. `OSError` when that fails: then none of them is in
-        the trail."""
+        """Append and sync `events`, and return the trail's head. A missing trail is created, at the
+        time `now_ms` if there are no events. After an `OSError`, none of the events is in the
+        trail."""
         now_ms = events[-1].time_ms if events else now_ms
         self._directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         with self._locked():
@@ -191,8 +192,8 @@ def _write(end: _End, events: Sequence[Event]) -> _End:
 
 
 def _cut(path: Path, size: int, now_ms: int) -> tuple[Event, ...]:
-    """Cut a file to its first `size` bytes, which are sound. If more than an incomplete line is cut
-    off, it is kept in another file, and the returned event records that."""
+    """Truncate a file to its first `size` bytes, which are valid. If more than an incomplete line
+    is cut off, it is kept in another file, and the returned event records that."""
     with path.open("r+b") as file:
         file.seek(size)
         rest = file.read()
@@ -272,7 +273,7 @@ class Chain:
         self.number, self.hash = number, last_hash
 
     def follow(self, read: Read) -> str:
-        """Check the next line. Returns what is wrong with it, in words, or nothing."""
+        """Check the next line. Returns a description of its fault, or "" if it has none."""
         entry = read.entry
         if entry is None:
             return f"behind entry {self.number} is a line that is no entry"

@@ -1,7 +1,7 @@
-"""Keeps the heads of brokers' audit trails that a client has seen, in one JSON file.
+"""Stores the heads of brokers' audit trails that a client has seen, in one JSON file.
 
-A broker sends each client the head of its trail and can't take it back: a trail that is shortened
-or rewritten later lacks that entry or has another one in its place. A client can't tell whether a
+A broker sends each client the head of its trail and can't retract it: a trail that is shortened or
+rewritten later lacks that entry or has another one in its place. A client can't tell whether a
 later head follows from an earlier one, since it doesn't see the entries between them. So a later
 head must not erase an earlier one, which may be the only evidence of a rewrite. The file has the
 newest head of each trail whole, and the earlier ones in a `HeadRun`, at some 20 bytes each."""
@@ -22,23 +22,26 @@ from ciphermq._common.audit.entries import TrailHead
 from ciphermq.errors import AuditError
 
 AUDIT_HEADS: Final = 64  # limit
-"""Trails that a client remembers the newest head of."""
+"""Maximum number of trails whose newest head a client stores."""
 
 
 _FORMAT: Final = 1
 _RUN_HEADS: Final = 1024
 _RUN_MS: Final = limits.DAY * 1000
-"""A run ends after a day or `_RUN_HEADS` heads, since it has only the times of its ends."""
+"""A run ends after a day or `_RUN_HEADS` heads, since it only records when its first and last heads
+were seen."""
 MAX_RUNS: Final = 2048
 MAX_EARLIER_HEADS: Final = 2**16
-"""Beyond either the oldest runs are dropped: the file is written at each connection, and has about
-1.5 MB then. That is five years of hourly heads, or six weeks of one connection a minute."""
+"""Above this number of heads, or `MAX_RUNS` runs, the oldest runs are dropped. The file is written
+at each connection, and has about 1.5 MB at this limit: five years of hourly heads, or six weeks of
+one connection a minute."""
 _MARK: Final = 16
-"""Characters of a head's mark: 96 bits, so that no other entry with that mark can be found."""
+"""Length of a head's `mark` in characters: 96 bits, too many to find another entry with the same
+mark."""
 
 
 class KeptHead(TrailHead, frozen=True):
-    """A head, with the broker that showed it and the time."""
+    """A stored head, with the broker that sent it and the time at which it arrived."""
 
     broker: str
     """The broker's URL, as the client knows it."""
@@ -47,14 +50,15 @@ class KeptHead(TrailHead, frozen=True):
     @property
     def of_several(self) -> bool:
         """Whether `broker` names several servers. Each has a trail of its own, so such a head does
-        not prove that a trail was replaced. Clients of commit 1bf9c4c3 or older keep them."""
+        not prove that a trail was replaced. Only older clients store such heads."""
         return "," in self.broker
 
 
 class HeadRun(msgspec.Struct, frozen=True):
     """Successive heads of one trail: their numbers, and a mark of each hash.
 
-    With one digest for all, removing the first entry would leave the others unchecked.
+    Each head has its own mark: with one digest for all, removing the first entry would leave the
+    others unchecked.
     """
 
     trail: str
@@ -87,15 +91,16 @@ class HeadFile(msgspec.Struct):
 
     format: int = _FORMAT
     heads: list[KeptHead] = []
-    """The newest head of each trail, the one that was stored last at the end."""
+    """The newest head of each trail, in the order in which they were stored."""
     earlier: list[HeadRun] = []
     """The heads that later ones have replaced, the oldest run first."""
     dropped_until_ms: int = 0
-    """When the last head was seen that was dropped for the file's size; 0: none was."""
+    """When the newest of the heads that were dropped to bound the file's size was seen; 0: none was
+    dropped."""
 
 
 def mark(entry_hash: str) -> str:
-    """The short form of an entry's hash that a run keeps."""
+    """Return the truncated digest of an entry's hash that a run stores."""
     return base64.b64encode(hashlib.sha256(entry_hash.encode()).digest()).decode()[:_MARK]
 
 
@@ -110,7 +115,7 @@ def read_witness(path: Path) -> HeadFile:
 
 
 def read_heads(path: Path) -> list[KeptHead]:
-    """The newest head of each trail in a file. Raises as `read_witness` does."""
+    """Read the newest head of each trail from a file. Raises `AuditError` when it can't be read."""
     return read_witness(path).heads
 
 
@@ -122,14 +127,14 @@ def dump(heads: list[KeptHead]) -> bytes:
 def keep_head(
     path: Path, head: TrailHead, broker: str, now_ms: int, *, asked_ms: int | None = None
 ) -> str:
-    """Keep a head that `broker`, the URL of one server, has shown. Returns what is wrong with it,
-    in words, or nothing.
+    """Store a head that `broker`, the URL of one server, has sent. Returns a description of how it
+    conflicts with earlier heads, or "" if it doesn't.
 
     `now_ms` is a time after the head arrived, and `asked_ms` one before the broker was asked. A
     higher head that another connection got since `asked_ms` may be the later one, and is no sign of
     a shortened trail.
 
-    Raises `AuditError`, `IdentityError` or `OSError` when the head can't be kept."""
+    Raises `AuditError`, `IdentityError` or `OSError` when the head can't be stored."""
     new = KeptHead(head.trail, head.number, head.hash, broker, now_ms)
     with disk.locked(path.with_name(f"{path.name}.lock")):
         witness = read_witness(path)
@@ -140,7 +145,7 @@ def keep_head(
         ]
         newest = max(before, key=lambda each: each.number, default=None)
         if newest is not None and newest.number > head.number:
-            # A time that is still to come was taken from a wrong clock, and excuses nothing.
+            # A time in the future came from a wrong clock, and doesn't explain the lower head.
             if asked_ms is not None and asked_ms <= newest.seen_ms <= clock.now_ms():
                 return ""
             return f"it ends with entry {head.number}, and had entry {newest.number} before"
@@ -151,7 +156,8 @@ def keep_head(
                 return ""
         rest = [each for each in witness.heads if each not in before]
         witness.heads = [*rest, new][-AUDIT_HEADS:]
-        # Also the heads of other trails: a broker could invent trails to push its own out.
+        # Evicted heads of other trails go into runs too: a broker could invent trails to evict its
+        # own.
         for each in (*before, *rest[: max(0, len(rest) + 1 - AUDIT_HEADS)]):
             _add_to_run(witness.earlier, each)
         _drop_oldest_runs(witness)

@@ -3,13 +3,12 @@
 To record something, callers use `Trail.note`, `note_client` or `note_unauthenticated`, which add it
 to a list and return. A thread of the trail chains the waiting events, writes them and syncs them,
 so neither a slow disk nor a full one delays anything else. Events that can't be written wait in
-bounded memory. Those for which there is no room are counted, and the count becomes an entry once
-there is room again.
+bounded memory. Those that don't fit are counted, and the count becomes an entry once the disk can
+be written again.
 
-Each command of an administrator has an entry. Entries that others cause are limited, since they
-could fill the disk: a client has entries of its own until its allowance is used up, and then one
-with a count for each minute. Unauthenticated peers only have entries with counts, by address and
-minute.
+Each administrator's command has an entry. Other events are rate-limited, since they could fill the
+disk. A client's events have an entry each until its allowance is used up, and then one entry with a
+count for each minute. Events of unauthenticated peers are always aggregated, by address and minute.
 """
 
 from __future__ import annotations
@@ -27,17 +26,18 @@ from ciphermq._common.audit.files import TrailFiles
 from ciphermq._common.telemetry import get_logger
 
 AUDIT_WAITING: Final = 10_000  # limit
-"""Entries that wait for a full disk before more are lost (and counted): some 10 MB of memory."""
+"""Maximum number of entries that are buffered while the disk is full: some 10 MB of memory. Further
+ones are lost and counted."""
 
 AUDIT_RETRY: Final = 5.0  # limit
-"""How long a trail that can't be written is left alone."""
+"""Delay before a failed write of the trail is retried."""
 
 AUDIT_BURST: Final = 60  # limit
-"""Entries that a client, and all strangers together, may cause at once, besides one a minute: at
-most 1 MB a day for each kind of event."""
+"""Burst size of the rate limit for each client, and for all unauthenticated peers together. The
+limit refills by one entry a minute: at most 1 MB a day for each kind of event."""
 
 AUDIT_SOURCES: Final = 1000  # limit
-"""Addresses or clients that are told apart within a minute."""
+"""Maximum number of addresses or clients that are counted separately within a minute."""
 
 
 _MINUTE: Final = 60.0
@@ -48,7 +48,7 @@ _log = get_logger("audit")
 
 
 class _Sum:
-    """An event that is counted within a minute."""
+    """An event with the number of times that it occurred within a minute."""
 
     __slots__ = ("count", "details", "stranger", "time_ms")
 
@@ -58,7 +58,7 @@ class _Sum:
 
 
 class Allowance:
-    """Limits the entries that one source may cause: `AUDIT_BURST` at once, and one more each
+    """A token bucket for the entries of one source: `AUDIT_BURST` at once, and one more each
     minute."""
 
     __slots__ = ("_at", "_left")
@@ -111,7 +111,7 @@ class Trail:
         self._thread = threading.Thread(target=self._work, name="audit trail", daemon=True)
 
     def open(self) -> None:
-        """Read the head before anything is written, so that even the first client is shown one.
+        """Read the head before anything is written, so that even the first client receives one.
         Call it before `start`; it waits for the disk."""
         with suppress(OSError):  # the first entry will fail in the same way, and is logged
             self.head = self._files.append((), self._now_ms())
@@ -127,7 +127,7 @@ class Trail:
             self._add(Event(self._now_ms(), event, details))
 
     def note_client(self, event: str, by: str, **details: Any) -> None:
-        """Record an action of the client `by`, which has shown a certificate."""
+        """Record an action of the client `by`, which has authenticated with a certificate."""
         now = self._monotonic()
         details = {"by": by, **details}
         with self._changed:
@@ -180,7 +180,7 @@ class Trail:
     # --- state ----------------------------------------------------------------------------------
 
     def stats(self) -> dict[str, int | float | str]:
-        """The figures for the status: entries written, waiting and lost, and the reason of a
+        """Metrics for the status: entries written, waiting and lost, and the reason of a
         failure."""
         head = self.head
         return {
@@ -191,8 +191,8 @@ class Trail:
         }
 
     def close(self) -> None:
-        """Write the waiting events and stop. When the disk takes nothing, they are lost, and the
-        log says so."""
+        """Write the buffered events and stop. If the disk can't be written, they are lost, and that
+        is logged."""
         with self._changed:
             self._closing = True
             self._changed.notify()
@@ -227,8 +227,8 @@ class Trail:
         return max(0.0, self._sums_since + _MINUTE - self._monotonic())
 
     def _write_sums(self) -> None:
-        """Turn the counts into entries. For unauthenticated peers there are as many as their
-        allowance permits; the rest are added up in one entry for each kind of event."""
+        """Turn the counts into entries. Unauthenticated peers get as many as their allowance
+        permits; the rest are added up in one entry for each kind of event."""
         sums, self._sums = self._sums, {}
         rest: dict[str, _Sum] = {}
         now = self._monotonic()

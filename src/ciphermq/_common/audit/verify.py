@@ -1,10 +1,10 @@
 """Checks whether an audit trail is complete, and whether it is the one that clients have seen.
 
 A trail alone proves little, because whoever may write the files can rewrite all of them. A head
-that a client has kept names one entry, and so all before it: if the trail has that entry with that
-hash, nothing before it was changed, added or removed since the client saw it. Every head must fit:
-one that was seen after a rewrite fits the rewritten trail. Entries after the last kept head are not
-proved."""
+that a client has stored names one entry, and so all before it: if the trail has that entry with
+that hash, nothing before it was changed, added or removed since the client saw it. Every head must
+match: one that was seen after a rewrite matches the rewritten trail. Entries after the last stored
+head are not proved."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class Verdict(msgspec.Struct, kw_only=True):
     until: str = ""
     problems: list[str] = []
     proved: int = 0
-    """The last entry that a kept head proves; 0: no kept head is of this trail."""
+    """The last entry that a stored head proves; 0: no stored head is of this trail."""
     removed_by: int = 0
     """The entry that records the removal of those before `first`; 0: none were removed. If its
     number is greater than `proved`, it proves nothing: somebody else may have removed them and
@@ -45,10 +45,10 @@ class Verdict(msgspec.Struct, kw_only=True):
     """Bytes of an incomplete line at the very end: a broker that crashed, or is writing at the
     moment, leaves one. It is no entry yet, so no head names it."""
     other_trails: int = 0
-    """Kept heads of other brokers' trails."""
+    """The number of stored heads that belong to other brokers' trails."""
     unchecked_until: str = ""
-    """The time up to which some heads that clients saw could not be compared, so that a rewrite
-    before it may not show; empty: all were."""
+    """Heads seen up to this time were dropped and could not be compared, so a rewrite before it may
+    go unnoticed. Empty: all heads were compared."""
 
     @property
     def sound(self) -> bool:
@@ -159,7 +159,7 @@ def _compare_runs(found: Verdict, runs: set[HeadRun], hashes: dict[int, str]) ->
 
 
 def _judge_the_rest(found: Verdict, heads: set[KeptHead], runs: set[HeadRun]) -> None:
-    """Report the kept heads whose entries are not in the trail."""
+    """Report the stored heads whose entries are not in the trail."""
     here = {head.broker for head in heads if head.trail == found.trail and not head.of_several}
     here |= {run.broker for run in runs if run.trail == found.trail and "," not in run.broker}
     newest = {(head.broker, head.trail) for head in heads}

@@ -17,10 +17,10 @@ from ciphermq._common import limits
 from ciphermq._common.audit.trail import AuditTrail, NoTrail
 
 HTTP_LOGIN_LIFETIME: Final = 12 * 3600.0  # limit
-"""An administrator's login on the page: a working day."""
+"""How long an administrator's login on the page is valid: a working day."""
 
 HTTP_LOGINS: Final = 1000  # limit
-"""Links and logins at a time; the oldest goes first."""
+"""Maximum number of login links, and of logins. The oldest is evicted first."""
 
 
 _TOKEN_BYTES: Final = 32

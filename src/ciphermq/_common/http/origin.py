@@ -1,4 +1,4 @@
-"""Refuses requests that a hostile web site has a browser send.
+"""Refuses requests that a hostile web site makes a browser send.
 
 A page from any site can have the browser send requests to a server on loopback. But the browser
 states the host name that it asks for (``Host``) and the site whose page asks (``Origin``):
@@ -93,5 +93,5 @@ def _machine() -> frozenset[str]:
 
 
 BROKER_HEADER: Final = "CipherMQ-Broker"
-"""The header that says which broker answers: of two brokers on one machine, only one has the
-port."""
+"""The header that identifies the answering broker: of two brokers on one machine, only one can have
+the port."""

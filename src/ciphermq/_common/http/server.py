@@ -1,7 +1,7 @@
 """A small HTTP server that answers one request on each connection and then closes it.
 
-h11 parses and writes HTTP; this module handles sockets and limits. Since each answer ends its
-connection, no idle or stalled client takes a place for longer than one request may last.
+h11 parses and writes HTTP; this module handles sockets and limits. Since each response closes its
+connection, no idle or stalled client holds one for longer than the request timeout.
 """
 
 from __future__ import annotations
@@ -25,21 +25,22 @@ from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import ListenFailed
 
 HTTP_TIMEOUT: Final = 10.0
-"""For a request, its answer and the client to take it: what stalls has its place taken away."""
+"""Request timeout, which includes sending the response. The server closes stalled connections."""
 
 HTTP_HEAD: Final = 16 * limits.KIB  # limit
-"""A request's first line and headers: browsers send less than 2 KiB."""
+"""Maximum size of a request line with its headers. Browsers send less than 2 KiB."""
 
 HTTP_BODY: Final = 16 * limits.KIB  # limit
-"""A request's body: a command with a queue's name."""
+"""Maximum size of a request's body, which is a command with a queue's name."""
 
 
 PLAIN: Final = "text/plain; charset=utf-8"
 JSON: Final = "application/json"
 _SHOWN_PATH: Final = 100
-"""How many characters of a refused request's path are recorded: strangers choose the path."""
+"""Characters of a refused request's path that are recorded. Unauthenticated peers choose the
+path."""
 _MOST_ACCEPTS: Final = 8
-"""Connections accepted in one iteration of the event loop. A displaced connection keeps its
+"""Connections accepted in one iteration of the event loop. An evicted connection keeps its
 descriptor for two more iterations, and a new one needs as many to have its request read."""
 _ACCEPT_PAUSE: Final = 1.0
 """Seconds until the next attempt to accept after descriptors ran out."""
@@ -110,7 +111,7 @@ class HttpServer:
         self._sockets: list[socket.socket] = []
         self._tasks: set[asyncio.Task[None]] = set()
         self._silent: dict[asyncio.Task[None], None] = {}
-        """The tasks of connections that have not sent a whole request, the oldest first."""
+        """The tasks of connections that have not sent a complete request, the oldest first."""
         self._answering: dict[asyncio.Task[None], None] = {}
         """The tasks of the other connections, the oldest first."""
 
@@ -165,8 +166,9 @@ class HttpServer:
             task.add_done_callback(partial(self._forget, sock))
 
     def _displace(self) -> None:
-        """End the oldest silent connection. An answer is cut only if answers have most places, as
-        when clients don't read them: a new connection needs time to send its request."""
+        """Close the oldest connection that has not sent its request. A connection that is being
+        answered is closed only if those are the majority, as when clients don't read their
+        responses: a new connection needs time to send its request."""
         tasks = self._silent if len(self._silent) > len(self._answering) else self._answering
         oldest = next(iter(tasks))
         del tasks[oldest]
@@ -183,7 +185,7 @@ class HttpServer:
         sock.setblocking(False)
         connection = h11.Connection(h11.SERVER, max_incomplete_event_size=HTTP_HEAD)
         request = None
-        # These errors: the client left, stalled, or only tested whether the port is open.
+        # These errors mean that the client left, stalled, or only tested whether the port is open.
         with contextlib.suppress(OSError, TimeoutError, EOFError):
             async with asyncio.timeout(HTTP_TIMEOUT):
                 try:
@@ -199,7 +201,8 @@ class HttpServer:
                     await _discard_rest(sock)
 
     def _protect(self, task: asyncio.Task[None] | None) -> None:
-        """Keep silent connections from displacing that of `task`, whose request is complete."""
+        """Protect the connection of `task`, whose request is complete, from eviction by idle
+        ones."""
         if task is not None and task in self._silent:
             del self._silent[task]
             self._answering[task] = None

@@ -42,7 +42,7 @@ from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import Refused
 
 HTTP_HISTORY_STEP: Final = 10.0  # limit
-"""Seconds between them: an hour in all."""
+"""Interval between two samples for the page's charts, which cover an hour."""
 
 
 _log = get_logger("http")
@@ -51,12 +51,12 @@ Look = Callable[[], Awaitable[Mapping[str, float]]]
 
 
 class History:
-    """Calls `look` every `step` seconds and keeps the latest `limits.HTTP_HISTORY` results."""
+    """Calls `sample` every `step` seconds and keeps the latest `limits.HTTP_HISTORY` results."""
 
     def __init__(self, look: Look, step: float = HTTP_HISTORY_STEP) -> None:
         self.step = step
         self.end_ms = 0
-        """When the last figures were taken."""
+        """When the last sample was taken."""
         self._look = look
         self._seen: deque[Mapping[str, float]] = deque(maxlen=limits.HTTP_HISTORY + 1)
         self._task: asyncio.Task[None] | None = None
@@ -65,7 +65,7 @@ class History:
         self._task = asyncio.get_running_loop().create_task(self._run())
 
     async def stop(self) -> None:
-        """Stop taking figures. May be called repeatedly."""
+        """Stop sampling. Idempotent."""
         if self._task is not None:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
@@ -84,11 +84,11 @@ class History:
         self.end_ms = clock.now_ms()
 
     def chart(self, title: str, unit: str, lines: dict[str, list[float | None]]) -> Chart:
-        """Return a chart of lines whose last values are those of the last figures."""
+        """Return a chart of lines that end with the last sample."""
         return Chart(title, unit, self.step, lines, self.end_ms)
 
     def values(self, name: str) -> list[float | None]:
-        """The past values of a figure, the oldest first."""
+        """The past values of a metric, the oldest first."""
         return [seen.get(name) for seen in self._seen][1:]
 
     def rates(self, name: str) -> list[float | None]:
@@ -102,7 +102,7 @@ class History:
 
 KEY_HEADER: Final = "ciphermq-key"
 _REST: Final = 9
-"""How many times as long as it took to make a view, it is shown before the next is made."""
+"""A view is cached for this many times as long as it took to compute, which bounds its CPU cost."""
 
 _FILES: Final = {
     "/": ("page.html", "text/html; charset=utf-8"),
@@ -130,7 +130,7 @@ _HEADERS: Final = (
 
 
 class _CachedView:
-    """A view that is being made, or was."""
+    """A view that is cached, or still being computed."""
 
     def __init__(self, make: Coroutine[Any, Any, PageView]) -> None:
         self.now_ms = clock.now_ms()
@@ -145,7 +145,7 @@ class _CachedView:
 
     @property
     def current(self) -> bool:
-        """Whether it may still be shown."""
+        """Whether the cached view is still valid."""
         return time.monotonic() < self._until
 
 
@@ -220,8 +220,8 @@ class Site:
         )
 
     async def _make(self, name: str, query: Mapping[str, str]) -> tuple[PageView, int]:
-        """A view and the time at which it was made: at most once a second, however many people look
-        at it, and less often if that takes long."""
+        """Return a view and the time at which it was computed. A view is computed at most once a
+        second, however many people look at it, and less often if that takes long."""
         asked = name, repr(sorted(query.items()))
         made = self._made.get(asked)
         if made is None or not made.current:

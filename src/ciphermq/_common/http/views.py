@@ -1,7 +1,7 @@
-"""The data that the page shows: figures, charts and tables.
+"""The data that the page shows: metrics, charts and tables.
 
 Broker and proxy provide the data, and `page.js` decides how it looks. It inserts every value as
-text, never as HTML, so a name that a stranger chose can't inject anything into the page.
+text, never as HTML, so a name that an attacker chose can't inject anything into the page.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ Kind = Literal[
 
 
 class Figure(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A single value with its label."""
+    """A single metric with its label."""
 
     label: str
     value: Any
@@ -115,5 +115,5 @@ class PageView(msgspec.Struct, frozen=True, omit_defaults=True):
 MakeView = Callable[[Mapping[str, str]], Coroutine[Any, Any, PageView]]
 """Makes a view from the request's query. Raises a kind of `Refused`."""
 Act = Callable[[str, str], Coroutine[Any, Any, str]]
-"""Performs an action, given the administrator and the row's name, and returns what was done, in
-words. Raises a kind of `Refused`."""
+"""Performs an action, given the administrator and the row's name, and returns a description of the
+result. Raises a kind of `Refused`."""

@@ -1,4 +1,4 @@
-"""Figures for the status and the metrics: totals, durations and refusals."""
+"""Counters for the status and the metrics: totals, durations and refusals."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Final
 import msgspec
 
 REFUSALS_REMEMBERED: Final = 200  # limit
-"""Clients and addresses that were refused of late, for the page."""
+"""Recently refused clients and addresses that the page lists."""
 
 
 class Counters(Counter[str]):
@@ -28,12 +28,12 @@ class Counters(Counter[str]):
 
 
 class Histogram:
-    """A histogram of durations with fixed classes.
+    """A histogram of durations with fixed buckets.
 
     Only one thread may change it; others may read it."""
 
     def __init__(self, bounds: Sequence[float]) -> None:
-        """`bounds`: the upper bound of each class, in seconds, ascending."""
+        """`bounds`: the upper bound of each bucket, in seconds, ascending."""
         self.bounds = tuple(bounds)
         self.counts = [0] * (len(self.bounds) + 1)
         self.total = 0.0
@@ -45,8 +45,8 @@ class Histogram:
 
 
 class RecentRefusal(msgspec.Struct):
-    """One kind of refusal to one peer. `who` is a client's id, or the address of a peer that was
-    not let in."""
+    """One kind of refusal to one peer. `who` is a client's id, or the address of an unauthenticated
+    peer."""
 
     who: str
     code: str
@@ -56,11 +56,11 @@ class RecentRefusal(msgspec.Struct):
 
 
 class Refusals:
-    """Counts refusals by their code, and keeps the latest ones with the peer that was refused. For
-    one thread.
+    """Counts refusals by their code, and keeps the latest ones with the peer that was refused. Not
+    thread-safe.
 
-    A client that is refused again and again has one entry for each code, so that it can't push out
-    the others.
+    A client that is refused repeatedly has one entry for each code, so that it can't evict the
+    others.
     """
 
     def __init__(self, now_ms: Callable[[], int]) -> None:

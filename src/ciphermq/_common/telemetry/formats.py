@@ -52,8 +52,8 @@ class ConsoleFormatter(logging.Formatter):
         time = datetime.fromtimestamp(record.created, UTC).astimezone().strftime("%H:%M:%S")
         text = f"{time} {record.levelname.lower():<8} {printable(message)}"
         text += "".join(f"  {key}={printable(str(value))}" for key, value in fields.items())
-        # A traceback may quote text from strangers: it is indented, so that none of its lines can
-        # look like another event.
+        # A traceback may quote untrusted text: it is indented, so that none of its lines can look
+        # like another event.
         traceback = (record.exc_text or "").splitlines()
         return "\n".join([text, *(f"  {printable(line)}" for line in traceback)])
 

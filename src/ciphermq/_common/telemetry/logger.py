@@ -1,4 +1,4 @@
-"""The logger that all packages use: an event in words, with fields.
+"""The logger that all packages use: it logs an event's description with structured fields.
 
 It is built on the standard library's loggers and leaves their global configuration alone, so an
 application that embeds the client keeps its own. Without any handler, warnings and errors go to
@@ -75,8 +75,8 @@ class Logger:
         # Escaped, since an application's handlers write it as it is: a line feed from the broker
         # or a sender would forge a line of the log.
         text = printable("".join(f" {key}={value}" for key, value in cleaned.items()))
-        # The event is in the format, by which tools group records. The fields are an argument: a
-        # stranger's text in them may have a per cent sign.
+        # The event is in the format, by which tools group records. The fields are an argument:
+        # untrusted text in them may have a per cent sign.
         form = printable(event).replace("%", "%%") + "%s"
         self._logger.log(
             level,
@@ -89,7 +89,7 @@ class Logger:
 
 
 def get_logger(room: str, **fields: Any) -> Logger:
-    """The logger ``ciphermq.<room>``, which adds `fields` to every event."""
+    """The logger ``ciphermq.<area>``, which adds `fields` to every event."""
     return Logger(logging.getLogger(f"{ROOT}.{room}"), fields)
 
 
@@ -112,9 +112,9 @@ def clean(key: str, value: Any) -> Any:
 class _LastResort(logging.Handler):
     """Writes warnings and errors to standard error in a program that has not set up any logging.
 
-    Python's own last-resort handler would do so too, but would pass a stranger's control characters
-    to the terminal. A program that disables that handler (`logging.lastResort`) disables this one
-    as well.
+    Python's own last-resort handler would do so too, but would pass a peer's control characters to
+    the terminal. A program that disables that handler (`logging.lastResort`) disables this one as
+    well.
     """
 
     def emit(self, record: logging.LogRecord) -> None:

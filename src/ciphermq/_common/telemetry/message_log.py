@@ -16,10 +16,10 @@ from typing import ClassVar, Final
 import msgspec
 
 LOG_CHUNK: Final = 1024  # limit
-"""Lines about messages that the log's thread gets at a time: a millisecond of its work."""
+"""Log lines about messages that the logging thread gets at a time: a millisecond of its work."""
 
 LOG_FLUSH: Final = 0.1  # limit
-"""How long fewer such lines wait."""
+"""How long an incomplete chunk of log lines waits before it is flushed."""
 
 
 _LEVEL: Final = "INFO"

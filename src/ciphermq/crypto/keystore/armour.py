@@ -18,7 +18,7 @@ def armour(label: str, data: bytes) -> bytes:
 
 
 def without_mark(text: bytes) -> bytes:
-    """`text` as UTF-8 without a byte-order mark, which some editors add."""
+    """`text` as UTF-8 without a byte-order mark (BOM), which some editors add."""
     if textfile.encoding_of(text) == "utf-8":
         return text
     try:

@@ -110,7 +110,7 @@ def decode_key(data: bytes, what: str, secret: bytes | None = None) -> FileOpene
 
 def is_elsewhere(data: bytes) -> bool:
     """Whether a key file's content refers to a key on a token
-    (`ciphermq.crypto.keystore.pkcs11.opener`)."""
+    (`ciphermq.crypto.keystore.pkcs11.key_file`)."""
     return label_of(data) == REFERENCE
 
 

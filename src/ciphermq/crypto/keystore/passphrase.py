@@ -34,10 +34,12 @@ MAX_SCRYPT_MEMORY: Final = 1024 * limits.MIB
 somebody else must not take all memory."""
 
 MAX_SCRYPT_PASSES: Final = 16
-"""The same for time: at most this many passes over that memory."""
+"""Maximum number of scrypt's passes over that memory, so that a file from somebody else can't take
+unbounded time."""
 
 MAX_PBKDF2_LOG: Final = 24
-"""The same for files of FIPS 140 mode: 2 to this power rounds, 16 times what our own need."""
+"""Files of FIPS 140 mode may ask for at most 2 to this power PBKDF2 rounds, 16 times what our own
+need."""
 
 
 _HEAD: Final = struct.Struct(">4s B B B B 16s 12s")

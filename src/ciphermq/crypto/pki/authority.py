@@ -237,7 +237,8 @@ class Authority(CaDirectory):
         *,
         new: bool,
     ) -> Authority:
-        # A CA from elsewhere may have receivers that would show the number's header.
+        # A CA from elsewhere may have receivers that would deliver the CRL number's header to the
+        # application.
         issuer = profiles.Issuer(certificate, key)
         first = profiles.revocation_list(issuer, 1, (), now_ms, number_in_batches=new)
         with disk.new_directory(path) as directory:
@@ -422,8 +423,8 @@ class Authority(CaDirectory):
         # longer than necessary.
         end_ms = needed_ms = dates.to_ms(certificate.not_valid_after_utc)
         if days := self.policy.list_days:
-            # Such a CRL may end before every certificate. Each new one goes to all identities, so
-            # there is one for many certificates.
+            # Such a CRL may expire before every certificate. Each new CRL must reach all
+            # identities, so many certificates share one.
             needed_ms = min(end_ms, now_ms + days * dates.DAY_MS * 9 // 10)
         if self.revocation_list().next_update_ms < needed_ms:
             self._next_list(now_ms, covers_ms=end_ms)

@@ -1,4 +1,4 @@
-"""A file in which a program keeps the newest CRLs that it has seen."""
+"""A file in which a program caches the newest CRLs that it has seen."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def read(path: Path, authorities: Sequence[x509.Certificate]) -> list[Revocation
 def signed_by(
     ders: Iterable[bytes], authorities: Sequence[x509.Certificate]
 ) -> list[RevocationList]:
-    """Return the CRLs that one of `authorities` has signed; others may be of former ones."""
+    """Return the CRLs that one of `authorities` has signed; others may be of former CAs."""
     found = []
     for der in ders:
         with contextlib.suppress(RevocationListStale):

@@ -10,14 +10,14 @@ from cryptography import x509
 from ciphermq._common import limits
 
 CERTIFICATE_WARNING: Final = 30 * limits.DAY  # limit
-"""How long before a certificate's end the warnings begin."""
+"""How long before a certificate's expiry the warnings begin."""
 
 CA_WARNING: Final = 180 * limits.DAY  # limit
-"""The same for an authority, which takes longer to replace."""
+"""How long before a CA's expiry the warnings begin. A CA takes longer to replace."""
 
 CRL_WARNING: Final = 10 * limits.DAY  # limit
-"""How long before a list's end the warnings begin. For lists of a few days, in the last third of
-their time."""
+"""How long before a CRL's expiry the warnings begin. A CRL of a few days is warned about in the
+last third of its lifetime."""
 
 
 DAY_MS: Final = limits.DAY * 1000

@@ -2,7 +2,7 @@
 
 The directory ``issued/`` has a file for each certificate, which never changes. To read ten thousand
 of them takes seconds, and the CA must know which certificates a name has before it issues another.
-So ``issued.index`` has a line of JSON for each: file name, client, and when it ends.
+So ``issued.index`` has a line of JSON for each: file name, client, and expiry.
 
 The index is only a cache. A file that has no line, because an older release wrote it or the machine
 failed, is read itself, and gets its line with the next certificate. A line without its file is
@@ -91,7 +91,7 @@ class IssuedCertificates:
         return [self._read(name) for name in self._of_client.get(client, ())]
 
     def last_end_ms(self) -> int:
-        """When the last of all certificates ends; 0 without any."""
+        """When the last of all certificates expires; 0 without any."""
         self._refresh()
         return max((entry.not_after_ms for entry in self._entries.values()), default=0)
 
@@ -102,7 +102,7 @@ class IssuedCertificates:
         text = certificate.public_bytes(Encoding.PEM)
         disk.write_file(self._directory / name, text, mode=disk.PUBLIC)
         self._know(_line_of(name, issued_as(certificate)))
-        # The newline comes first, so that a last line that is there in part spoils no other.
+        # The newline comes first, so that a torn last line spoils no other.
         lines = b"".join(b"\n" + msgspec.json.encode(entry) for entry in self._without_line)
         with suppress(OSError):
             descriptor = os.open(
@@ -148,7 +148,7 @@ class IssuedCertificates:
         found = {}
         with suppress(OSError):
             for line in self._index.read_bytes().splitlines():
-                # After a power failure, a line may be there in part.
+                # After a power failure, a line may be torn.
                 with suppress(msgspec.DecodeError):
                     entry = _decode(line)
                     found[entry.file] = entry

@@ -30,7 +30,7 @@ programs in Go can't read an identifier with a number of 2³¹ or more, nor a ce
 one."""
 
 OLD_SIGNING_USAGE: Final = x509.ObjectIdentifier("2.25.272402170948052064726047398667311455824")
-"""The same usage for releases older than `SIGNING_USAGE`, which know no other: the same UUID as one
+"""The signing usage for releases older than `SIGNING_USAGE`, which know no other: its UUID as one
 number (ITU-T X.667)."""
 
 _SIGNING_USAGES: Final = frozenset({SIGNING_USAGE, OLD_SIGNING_USAGE})

@@ -23,9 +23,9 @@ from ciphermq.crypto.pki import dates, names
 from ciphermq.errors import AuthorityError, UsageError
 
 CRL_LIFETIME: Final = limits.CERTIFICATE_LIFETIME + 30 * limits.DAY  # limit
-"""How long a revocation list is valid at least, unless the operator sets another time. A
-certificate that is issued within 30 days of the list ends before the list does, so an unattended
-deployment works as long as its certificates."""
+"""How long a CRL is valid at least, unless the operator sets another time. A certificate that is
+issued within 30 days of the CRL expires before the CRL does, so an unattended deployment works as
+long as its certificates."""
 
 
 SERVER_COMMON_NAME: Final = "CipherMQ server"

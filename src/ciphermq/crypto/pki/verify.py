@@ -36,7 +36,7 @@ from ciphermq.errors import (
 )
 
 MAX_SIGNERS: Final = 1024
-"""Certificates that are remembered as verified, 2 kB each."""
+"""Verified certificates that are cached, 2 kB each."""
 
 
 _SKEW_MS: Final = limits.CLOCK_SKEW * 1000
@@ -44,7 +44,7 @@ _SKEW_MS: Final = limits.CLOCK_SKEW * 1000
 
 @dataclass(frozen=True, slots=True)
 class SignerInfo:
-    """The facts of a verified certificate that may sign."""
+    """The properties of a verified certificate that may sign."""
 
     client_id: str
     public_key: ec.EllipticCurvePublicKey
@@ -94,7 +94,7 @@ class ChainVerifier:
         self._store = verification.Store(list(self.authorities))
         self._lists: dict[x509.Certificate, RevocationList] = {}
         self.revocation_lists: tuple[RevocationList, ...] = ()
-        """The CRLs in use, one for each CA that has one. Another tuple after each change."""
+        """The CRLs in use, one for each CA that has one. Each change makes a new tuple."""
         self._signers: OrderedDict[bytes, _Verified] = OrderedDict()
         if crl_der is not None:
             for der in [crl_der] if isinstance(crl_der, bytes) else crl_der:

@@ -23,7 +23,7 @@ from ciphermq.protocol.body import Messages
 from ciphermq.protocol.envelope import Buffer, Envelope, Header
 
 _REMEMBERED: Final = 1024
-"""Session keys kept for redeliveries: more than the batches that a receiver is given at once."""
+"""Session keys cached for redeliveries: more than the batches that a receiver has in flight."""
 
 
 class OpenedBatch(msgspec.Struct, frozen=True):

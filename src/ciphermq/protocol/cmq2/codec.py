@@ -31,8 +31,8 @@ from ciphermq.protocol.cmq2.frames import (
 from ciphermq.protocol.cmq2.rules import RULES
 
 READ_BUFFER: Final = 64 * limits.KIB  # limit
-"""Shared by all connections of an event loop. One read brings up to twenty batches of one message,
-and little of a large batch has to be copied."""
+"""The read buffer, which all connections of an event loop share. One read brings up to twenty
+batches of one message, and little of a large batch has to be copied."""
 
 
 Buffer = bytes | bytearray | memoryview
@@ -105,7 +105,7 @@ def _encode_ack(frame: AckFrame) -> list[Buffer]:
 
 
 _COPIED: Final = READ_BUFFER
-"""Smaller frames are made of one piece."""
+"""Smaller frames are copied into one buffer."""
 
 _pack: Final = msgspec.msgpack.Encoder().encode
 
@@ -127,7 +127,7 @@ _ENCODERS: Final[Mapping[FrameType, Callable[[Any], list[Buffer]]]] = {
 
 
 def encode(frame: Frame) -> list[Buffer]:
-    """The frame's bytes in pieces. A sealed batch is the last piece, unchanged.
+    """The frame's bytes as a list of buffers. A sealed batch is the last buffer, unchanged.
 
     Raises `LocalProtocolError` for a member that can't be encoded.
     """

@@ -101,7 +101,7 @@ class DeliverFrame(msgspec.Struct, frozen=True):
     published_ms: int
     bitmap: bytes
     dead: bytes
-    """msgpack of `model.topology.DeadInfo`; empty outside dead-letter queues."""
+    """msgpack of `ciphermq.protocol.topology.DeadInfo`; empty outside dead-letter queues."""
     sealed: Sealed
 
 
@@ -158,11 +158,11 @@ class Ok(Packed, frozen=True):
     result: Any = None
     """Plain msgpack values, described at each request."""
     ack_timeout_ms: int | None = None
-    """For CONSUME: the queue's acknowledgement timeout, so that the client can extend it in
+    """Answers CONSUME: the queue's acknowledgement timeout, so that the client can extend it in
     time."""
     max_tries: int | None = None
-    """For CONSUME: the queue's limit of tries, for a client that stores messages before it handles
-    them."""
+    """Answers CONSUME: the queue's limit of delivery attempts, for a client that stores messages
+    before it handles them."""
 
 
 class Error(Packed, frozen=True):
@@ -184,8 +184,7 @@ class Return(Packed, frozen=True):
 
 
 class Nack(Packed, frozen=True):
-    """Return messages to the queue, or (not `requeue`) to the dead letters. OK: None, once
-    durable."""
+    """Requeue messages, or without `requeue` dead-letter them. OK: None, once durable."""
 
     TYPE: ClassVar = FrameType.NACK
     request: int
@@ -197,7 +196,7 @@ class Nack(Packed, frozen=True):
     delay_ms: int | None = None
     """With `requeue`: delay before the next delivery. None: the usual back-off."""
     tried: bool = True
-    """With `requeue`: whether this counts as a try."""
+    """With `requeue`: whether this counts as a delivery attempt."""
 
 
 class MessageRoute(Packed, frozen=True):
@@ -219,8 +218,8 @@ class Declare(Packed, frozen=True):
     """Members of `QueueSpec` except `owner` and `inbox`, which the server decides."""
     exchange: dict[str, Any] | None = None
     route: MessageRoute | None = None
-    """For the queue of a payload's pieces: where the message will go that announces the payload.
-    The server refuses now what it would refuse then."""
+    """Only in the declaration of a payload's chunk queue: where the payload's manifest will go. The
+    server refuses now what it would refuse then."""
 
 
 class Update(Packed, frozen=True):
@@ -269,7 +268,7 @@ class Consume(Packed, frozen=True):
     name: str = ""
     credit: int = 0
     instance: str = ""
-    """The same on all connections of one receiver, and different for every other receiver."""
+    """Identifies one receiver across all its connections."""
     shares: bool = False
     """The receiver wants few messages at a time, and leaves the rest of a batch to other
     receivers."""
@@ -282,7 +281,7 @@ class Cancel(Packed, frozen=True):
     request: int
     consumer: int
     release: bool = False
-    """Also return its unsettled messages to the queue, without counting a try: for a receiver that
+    """Also requeue its unacked messages, without counting a delivery attempt: for a receiver that
     stops."""
 
 
@@ -313,14 +312,14 @@ class Fetch(Packed, frozen=True):
 
 
 class ReadPiece(Packed, frozen=True):
-    """OK: a piece (a sealed batch) of the payload that a message announces. It stays stored."""
+    """OK: a chunk (a sealed batch) of the payload that a manifest describes. It stays stored."""
 
     TYPE: ClassVar = FrameType.READ_PIECE
     request: int
     tag: int
-    """The message's delivery, which this connection has not settled."""
+    """The manifest's delivery, which this connection has not settled."""
     piece: int
-    """Its number, from 1."""
+    """The chunk's number, from 1."""
 
 
 class Purge(Packed, frozen=True):
@@ -436,7 +435,7 @@ class CheckAccess(Packed, frozen=True):
 
 
 class AuditHead(Packed, frozen=True):
-    """Only for a server whose HELLO had `audit_head`. OK: the current value of the same."""
+    """Only for a server whose HELLO had `audit_head`. OK: the current head of its audit trail."""
 
     TYPE: ClassVar = FrameType.AUDIT_HEAD
     request: int

@@ -93,7 +93,7 @@ class Cmq2Machine:
     # --- frames in, bytes out ---------------------------------------------------------------
 
     def send(self, frame: Frame) -> list[Buffer]:
-        """The bytes of `frame` in pieces, to be sent in this order.
+        """The bytes of `frame` as a list of buffers, to be sent in this order.
 
         Raises `LocalProtocolError` if this side may not send it now.
         """

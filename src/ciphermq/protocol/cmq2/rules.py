@@ -28,7 +28,7 @@ MAX_REQUEST_FRAME: Final = 32 * limits.KIB
 """A client's request: names and numbers, or a key record with its chain."""
 
 MAX_ANSWER_FRAME: Final = limits.MAX_CRL + 64 * limits.KIB
-"""The broker's answer. The largest is the revocation list."""
+"""The broker's answer. The largest is the CRL."""
 
 MAX_FRAME: Final = limits.MAX_SEALED + 64 * limits.KIB
 """PUBLISH and DELIVER: a sealed batch and the fields before it."""

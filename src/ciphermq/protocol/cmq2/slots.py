@@ -23,7 +23,7 @@ _SLOT_SHIFT: Final = 4
 """The upper four bits of a DELIVER's flags are the number of a slot."""
 _SLOTS: Final = 16
 _MOST_SLOT_BYTES: Final = 8 * limits.MIB
-"""Of the batches with dead letters that a server remembers for one connection."""
+"""Maximum total size of the dead-letter batches that a server caches for one connection."""
 
 
 class RepeatedBatches:
@@ -38,7 +38,7 @@ class RepeatedBatches:
 
     def __init__(self) -> None:
         self._slots: dict[int, Buffer] = {}
-        """At the server, the least recently used first."""
+        """The server keeps these in order of use, the least recent first."""
 
     def encode(self, frame: DeliverFrame) -> list[Buffer]:
         """Return the bytes of a DELIVER with a bitmap, without its batch if the client has that."""
@@ -52,7 +52,7 @@ class RepeatedBatches:
         return encode_deliver(frame, flags | slot << _SLOT_SHIFT)
 
     def _free_slot(self, size: int) -> int:
-        """Return a slot for dead letters, after forgetting batches to make room for `size`."""
+        """Return a slot for dead letters, after evicting batches until `size` bytes fit."""
         slots = self._slots
         used = [slot for slot in slots if slot]
         while used and (

@@ -229,7 +229,7 @@ def find_for(module: str | None, wrapped: Wrapped) -> TokenAddress:
     """The token that opens `wrapped`: the one that it names, or else the only token there, if it
     has a key of the same id (a spare may have another name).
 
-    Any other token would be offered a wrong PIN, and count a failed try.
+    Any other token would be offered a wrong PIN, and count a failed attempt.
     """
     try:
         return find_address(module, wrapped.token_name or None)

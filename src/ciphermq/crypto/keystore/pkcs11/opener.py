@@ -34,7 +34,7 @@ class TokenOpener:
 
     def __init__(self, token: Token, object_id: bytes, public_key: bytes) -> None:
         """`object_id`: the key's id on the token; `public_key`: its uncompressed point. Does not
-        call the token, which may be away."""
+        call the token, which may be unavailable."""
         self.token = token
         self.object_id = object_id
         self.public_key = public_key

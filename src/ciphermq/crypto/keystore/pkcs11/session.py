@@ -5,8 +5,8 @@ does not survive a fork, and blocks for as long as the device does. So each modu
 thread. It starts at the first use, and again in a child process; it loads the module and runs jobs
 one after the other. No other thread touches the module's objects.
 
-Callers wait for the result up to a time limit. A call that hangs can't be cancelled: its caller
-gets `TokenAway`, and waiting jobs whose callers have given up are dropped.
+Callers wait for the result with a timeout. A call that hangs can't be cancelled: its caller gets
+`TokenAway`, and waiting jobs whose callers have timed out are dropped.
 """
 
 from __future__ import annotations
@@ -36,8 +36,8 @@ if TYPE_CHECKING:
     from ciphermq.crypto.keystore.pkcs11.address import TokenAddress
 
 TOKEN_TIMEOUT: Final = 30.0
-"""For one operation on a token and those that wait before it. RSA-4096 takes seconds on a smart
-card."""
+"""Timeout of one operation on a token, including those queued before it. RSA-4096 takes seconds on
+a smart card."""
 
 
 T = TypeVar("T")
@@ -130,8 +130,8 @@ class ModuleThread:
 _owners: Guarded[tuple[int, str], ModuleThread] = Guarded[
     tuple[int, str], ModuleThread
 ]().kept_at_forks()
-"""By process and path. A child keeps its parent's entries too, so that nothing finalises the
-parent's module."""
+"""The threads by process and module path. A child keeps its parent's entries too, so that nothing
+finalises the parent's module."""
 
 
 def thread_of(path: str) -> ModuleThread:

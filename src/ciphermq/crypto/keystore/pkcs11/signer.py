@@ -21,8 +21,8 @@ class TokenSigner:
     blocking: Final = True
 
     def __init__(self, token: Token, object_id: bytes, chain: tuple[bytes, ...]) -> None:
-        """Does not call the token, which may be away. Raises `CertificateError` for an invalid
-        certificate, `TokenError` for one whose key can't sign here."""
+        """Does not call the token, which may be unavailable. Raises `CertificateError` for an
+        invalid certificate, `TokenError` for one whose key can't sign here."""
         if not chain:
             raise CertificateError("a signer needs its certificate")
         try:

@@ -31,7 +31,7 @@ from ciphermq.crypto.keystore.pkcs11.session import (
 from ciphermq.errors import PinError, TokenError, UsageError, WrapRefused
 
 TOKEN_KEY_TIMEOUT: Final = 600.0
-"""For making a key on a token. An RSA key takes a smart card minutes."""
+"""Timeout for making a key on a token. An RSA key takes a smart card minutes."""
 
 
 T = TypeVar("T")
@@ -48,7 +48,8 @@ class Token:
     def __init__(
         self, address: TokenAddress, pin: Pin | None, *, timeout: float = TOKEN_TIMEOUT
     ) -> None:
-        """Does not call the token, which may be away. `pin`: None is enough for public objects."""
+        """Does not call the token, which may be unavailable. `pin`: None is enough for public
+        objects."""
         if not address.label and not address.serial:
             raise UsageError("choose a token: give its label or its serial number")
         self.address = address

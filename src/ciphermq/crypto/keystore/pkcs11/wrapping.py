@@ -152,7 +152,7 @@ def wrap(
     """Wrap `secret` for the key of that id on `token`, and return the file's content.
 
     The result is decrypted once before it is returned, so that nobody deletes a secret that the
-    token can't give back.
+    token can't decrypt.
     """
     public = token.public_key(object_id)
     made = seal(secret, public, token.address, object_id, purpose=purpose, pkcs1=pkcs1)
