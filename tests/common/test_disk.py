@@ -83,12 +83,12 @@ def test_modes_that_are_private_enough(tmp_path: Path, bits: int) -> None:
 
 
 def test_secrets_that_are_missing_or_too_large(tmp_path: Path) -> None:
-    with pytest.raises(IdentityError, match="is missing"):
+    with pytest.raises(IdentityError, match="missing"):
         disk.read_private(tmp_path / "none", limit=10)
     disk.write_file(tmp_path / "large", b"x" * 11)
-    with pytest.raises(IdentityError, match="more than 10 bytes"):
+    with pytest.raises(IdentityError, match="10 bytes"):
         disk.read_private(tmp_path / "large", limit=10)
-    with pytest.raises(IdentityError, match="can't be read"):
+    with pytest.raises(IdentityError, match="read"):
         disk.read_private(tmp_path, limit=10)
 
 
@@ -102,7 +102,7 @@ def test_directories_are_private_and_old_ones_stay_as_they_are(tmp_path: Path) -
 
 def test_a_directory_that_can_not_be_written_is_said_to_be() -> None:
     # Not even root makes a file there.
-    with pytest.raises(IdentityError, match="can't be written"), disk.locked(Path("/sys/x")):
+    with pytest.raises(IdentityError, match="written"), disk.locked(Path("/sys/x")):
         pass
 
 

@@ -108,7 +108,7 @@ def test_every_truncation_is_refused() -> None:
     for size in range(len(data)):
         with pytest.raises(BodyRefused):
             body.decode(data[:size])
-    with pytest.raises(BodyRefused, match="do not add up"):
+    with pytest.raises(BodyRefused, match="add up"):
         body.decode(data + b"\0")
 
 
@@ -123,7 +123,7 @@ def test_payloads_alone_have_a_short_way() -> None:
 def test_a_kept_body_is_taken_back_and_nothing_else() -> None:
     kept = Body.of_payloads([b"one", b"two"], 0)
     assert Body(kept.data).count == 2
-    with pytest.raises(UsageError, match="can't be sealed"):
+    with pytest.raises(UsageError, match="sealed"):
         Body(kept.data[:-1])
 
 
@@ -148,7 +148,7 @@ def test_equal_properties_are_one_object_that_nobody_can_change() -> None:
 
 @pytest.mark.parametrize("count", [0, 1025])
 def test_the_number_of_messages_is_bounded(count: int) -> None:
-    with pytest.raises(BatchTooLarge, match=f"1 to 1024 messages; these are {count}"):
+    with pytest.raises(BatchTooLarge, match=rf"1024 .* {count}"):
         Body.of_payloads([b""] * count, 0)
     data = bytearray(Body.of_payloads([b""], 0).data)
     data[1:3] = count.to_bytes(2, "big")
@@ -159,10 +159,10 @@ def test_the_number_of_messages_is_bounded(count: int) -> None:
 def test_the_plaintext_is_bounded() -> None:
     most = limits.MAX_PLAINTEXT - body.HEAD_SIZE - body.MESSAGE_OVERHEAD
     assert len(Body.of_payloads([bytes(most)], 0).data) == limits.MAX_PLAINTEXT
-    with pytest.raises(BatchTooLarge, match="1065985 bytes; a batch has 1065984 at most"):
+    with pytest.raises(BatchTooLarge, match=r"1065985 .* 1065984"):
         Body.of_payloads([bytes(most + 1)], 0)
     assert body.encoded_size(OutgoingMessage(bytes(most))) == most + 16
-    with pytest.raises(BatchTooLarge, match="a message of 1065966 bytes is too large"):
+    with pytest.raises(BatchTooLarge, match="1065966"):
         body.encoded_size(OutgoingMessage(bytes(most + 1)))
     with pytest.raises(BodyRefused, match="can't have"):
         body.decode(bytes(limits.MAX_PLAINTEXT + 1))
@@ -171,11 +171,11 @@ def test_the_plaintext_is_bounded() -> None:
 def test_headers_are_bounded() -> None:
     many = {str(number): "" for number in range(MAX_HEADERS)}
     assert len(body.decode(Body.of([OutgoingMessage(b"", many)]).data)[0].properties.headers) == 100
-    with pytest.raises(BatchTooLarge, match="101 headers; 100 at most"):
+    with pytest.raises(BatchTooLarge, match=r"101 .* 100"):
         Body.of([OutgoingMessage(b"", many | {"one": "more"})])
-    with pytest.raises(BatchTooLarge, match="16384 at most"):
+    with pytest.raises(BatchTooLarge, match="16384"):
         Body.of([OutgoingMessage(b"", {"large": "x" * limits.MAX_PROPERTIES})])
-    with pytest.raises(BatchTooLarge, match="16384 at most"):
+    with pytest.raises(BatchTooLarge, match="16384"):
         Body.of([OutgoingMessage(b"", content_type="x" * limits.MAX_PROPERTIES)])
 
 
@@ -190,7 +190,7 @@ def test_sent_times_are_times(sent_ms: int) -> None:
     [({"key": 1}, None), ({1: "value"}, None), ({}, 7), ({"key": "\ud800"}, None)],
 )
 def test_headers_are_text(headers: dict[str, str], content_type: str | None) -> None:
-    with pytest.raises(UsageError, match="are text"):
+    with pytest.raises(UsageError, match="text"):
         Body.of([OutgoingMessage(b"", headers, content_type)])
 
 
@@ -218,7 +218,7 @@ def test_properties_that_nobody_writes_are_refused(data: bytes) -> None:
 
 def test_properties_over_their_limit_are_refused() -> None:
     long = b"\x00\x01t" + b"\x00\x01" + b"\x00\x01k" + b"\x40\x00" + b"v" * limits.MAX_PROPERTIES
-    with pytest.raises(BodyRefused, match="headers take"):
+    with pytest.raises(BodyRefused, match="headers"):
         body.decode_properties(long)
 
 

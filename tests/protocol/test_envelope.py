@@ -165,7 +165,7 @@ def test_every_truncated_header_is_malformed() -> None:
     for size in range(len(data)):
         with pytest.raises(MalformedBatch):
             envelope.decode_header(data[:size])
-    with pytest.raises(MalformedBatch, match="1 bytes too many"):
+    with pytest.raises(MalformedBatch, match="1 bytes"):
         envelope.decode_header(data + b"\0")
 
 
@@ -189,11 +189,11 @@ def test_another_format_is_told_from_garbage() -> None:
     data = build()
     with pytest.raises(UnsupportedVersion, match="CMQ3"):
         envelope.read_header(b"CMQ3" + data[4:])
-    with pytest.raises(MalformedBatch, match="not a sealed batch"):
+    with pytest.raises(MalformedBatch, match="sealed batch"):
         envelope.read_header(b"GET / HTTP/1.1\r\n\r\n" + data)
     header = envelope.encode_header(HEADER)
     for version in (0, 1, 3, 255):
-        with pytest.raises(UnsupportedVersion, match=f"format version {version};"):
+        with pytest.raises(UnsupportedVersion, match=rf"version {version}\b"):
             envelope.decode_header(bytes([version]) + header[1:])
     # The version decides before anything that another version might write otherwise.
     with pytest.raises(UnsupportedVersion):
@@ -203,7 +203,7 @@ def test_another_format_is_told_from_garbage() -> None:
 @pytest.mark.parametrize("number", [0, 4, 255])
 def test_an_unknown_suite_has_its_own_error(number: int) -> None:
     header = envelope.encode_header(HEADER)
-    with pytest.raises(UnsupportedSuite, match=f"'beta' has the unknown .* suite {number}"):
+    with pytest.raises(UnsupportedSuite, match=rf"'beta'.* {number}"):
         envelope.decode_header(header[:-1] + bytes([number]))
 
 
@@ -234,7 +234,7 @@ def with_sizes(**sizes: int) -> bytes:
 def test_a_part_over_its_limit_is_refused_by_its_announced_size(
     part: str, size: int, most: int
 ) -> None:
-    with pytest.raises(BatchTooLarge, match=f"{part} has {size} bytes; {most} at most"):
+    with pytest.raises(BatchTooLarge, match=rf"{part} .*{size} .*{most}"):
         envelope.read_header(with_sizes(**{part: size}))
 
 
@@ -244,30 +244,30 @@ def test_the_sizes_must_add_up(part: str, by: int) -> None:
     data = build()
     index = ["header", "wraps", "body", "chain", "signature"].index(part)
     size = struct.unpack(">IIIHH", data[4:20])[index] + by
-    with pytest.raises(MalformedBatch, match="do not add up"):
+    with pytest.raises(MalformedBatch, match="add up"):
         envelope.read_header(with_sizes(**{part: size}))
 
 
 def test_parts_must_fit_the_header() -> None:
-    with pytest.raises(UsageError, match="wraps have 1280 bytes, not 1281"):
+    with pytest.raises(UsageError, match=r"1280 .* 1281"):
         build(wraps=WRAPS[:-1])
-    with pytest.raises(UsageError, match="50 bytes can't hold 2 messages"):
+    with pytest.raises(UsageError, match=r"50 bytes.* 2 messages"):
         build(body=BODY[:-1])
     data = build()
     # One byte moved from the body to the wraps: the sum still holds.
-    with pytest.raises(MalformedBatch, match="wraps have 1282 bytes, not 1281"):
+    with pytest.raises(MalformedBatch, match=r"1282 .* 1281"):
         envelope.read_header(with_sizes(wraps=len(WRAPS) + 1, body=len(BODY) - 1))
     assert envelope.read_header(data) == HEADER
 
 
 def test_neither_chain_nor_signature_may_be_missing() -> None:
-    with pytest.raises(UsageError, match="no certificate chain or no signature"):
+    with pytest.raises(UsageError, match="signature"):
         build(signature=b"")
     with pytest.raises(UsageError, match="0 certificates"):
         build(chain=())
     with pytest.raises(UsageError):
         build(chain=(b"leaf", b""))
-    with pytest.raises(UsageError, match="4096 bytes at most"):
+    with pytest.raises(UsageError, match="4096"):
         build(chain=(b"x" * limits.MAX_CHAIN,))
 
 
@@ -291,7 +291,7 @@ def test_a_chain_must_be_whole(chain: bytes) -> None:
 
 
 def test_a_chain_over_its_limit_is_too_large() -> None:
-    with pytest.raises(BatchTooLarge, match="4097 bytes; 4096 at most"):
+    with pytest.raises(BatchTooLarge, match=r"4097 .* 4096"):
         envelope.decode_chain(bytes(limits.MAX_CHAIN + 1))
 
 
@@ -303,33 +303,33 @@ FEW = (ReceiverRef("alpha", b"1" * 16, Suite.X25519),)
 @pytest.mark.parametrize(
     ("field", "value", "why"),
     [
-        ("sender", "", "not a client id"),
-        ("sender", "dead.letters", "not a client id"),
-        ("sender", "has space", "not a client id"),
-        ("sender", "ümlaut", "not a client id"),
-        ("sender", "s" * 65, "not a client id"),
-        ("sender", "s" * 70_000, "can't be encoded"),
+        ("sender", "", "client id"),
+        ("sender", "dead.letters", "client id"),
+        ("sender", "has space", "client id"),
+        ("sender", "ümlaut", "client id"),
+        ("sender", "s" * 65, "client id"),
+        ("sender", "s" * 70_000, "encoded"),
         ("certificate_sha256", b"c" * 31, "wrong length"),
         ("certificate_sha256", b"c" * 33, "wrong length"),
         ("batch_id", bytes(16), "UUIDv7"),
         ("batch_id", b"\xff" * 16, "UUIDv7"),
-        ("created_ms", -1, "can't be encoded"),
+        ("created_ms", -1, "encoded"),
         ("created_ms", MAX_TIME_MS + 1, "year 9999"),
-        ("expires_ms", 1 << 64, "can't be encoded"),
+        ("expires_ms", 1 << 64, "encoded"),
         ("expires_ms", MAX_TIME_MS + 1, "year 9999"),
-        ("exchange", "e" * 256, "over 255 bytes"),
+        ("exchange", "e" * 256, "255"),
         ("exchange", "ab\x1b[2J", "control characters"),
-        ("routing_key", "é" * 128, "over 255 bytes"),
+        ("routing_key", "é" * 128, "255"),
         ("routing_key", "line\nbreak", "control characters"),
         ("routing_key", "\x85", "control characters"),
-        ("routing_key", "\ud800", "can't be encoded"),
+        ("routing_key", "\ud800", "encoded"),
         ("count", 0, "no messages"),
         ("commitment", b"", "wrong length"),
         ("receivers", (), "no receivers"),
-        ("receivers", FEW + FEW, "in order, each once"),
-        ("receivers", tuple(reversed(HEADER.receivers)), "in order, each once"),
+        ("receivers", FEW + FEW, "order"),
+        ("receivers", tuple(reversed(HEADER.receivers)), "order"),
         ("receivers", (ReceiverRef("alpha", b"short", Suite.P256),), "wrong length"),
-        ("receivers", (ReceiverRef("a b", b"1" * 16, Suite.P256),), "not a client id"),
+        ("receivers", (ReceiverRef("a b", b"1" * 16, Suite.P256),), "client id"),
     ],
 )
 def test_what_a_header_may_not_say(field: str, value: object, why: str) -> None:
@@ -338,11 +338,11 @@ def test_what_a_header_may_not_say(field: str, value: object, why: str) -> None:
 
 
 def test_too_many_messages_or_receivers_name_the_limit() -> None:
-    with pytest.raises(BatchTooLarge, match="1025 messages; 1024 at most"):
+    with pytest.raises(BatchTooLarge, match=r"1025 .* 1024"):
         envelope.encode_header(msgspec.structs.replace(HEADER, count=1025))
     for number in (33, 255, 300):
         crowd = tuple(ReceiverRef(f"{n:04}", b"1" * 16, Suite.P256) for n in range(number))
-        with pytest.raises(BatchTooLarge, match="receivers; 32 at most"):
+        with pytest.raises(BatchTooLarge, match=r"receivers.* 32"):
             envelope.encode_header(msgspec.structs.replace(HEADER, receivers=crowd))
 
 

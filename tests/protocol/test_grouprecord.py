@@ -147,22 +147,22 @@ def test_no_body_does_anything_else_than_be_refused(body: bytes) -> None:
 @pytest.mark.parametrize(
     ("changes", "sentence"),
     [
-        ({"group": "bob"}, "not a group's name"),
-        ({"group": "bob/replies-1"}, "not a group's name"),
-        ({"group": "carol/jobs"}, "owner of 'carol/jobs' is not among its members"),
-        ({"suite": Suite.P256}, "has 32 bytes, not the 65"),
-        ({"public_key": b"short"}, "has 5 bytes, not the 32"),
+        ({"group": "bob"}, "group's name"),
+        ({"group": "bob/replies-1"}, "group's name"),
+        ({"group": "carol/jobs"}, "owner.*'carol/jobs'"),
+        ({"suite": Suite.P256}, "32 .* 65"),
+        ({"public_key": b"short"}, "5 .* 32"),
         ({"version": 0}, "has version 0"),
-        ({"not_after_ms": 1_000}, "ends before it begins"),
-        ({"not_after_ms": 1_001 + 365 * 86_400_000}, "for more than 365 days"),
+        ({"not_after_ms": 1_000}, "expires"),
+        ({"not_after_ms": 1_001 + 365 * 86_400_000}, "365 days"),
         ({"certificate_sha256": bytes(31)}, "wrong length"),
         ({"members": ()}, "has 0 members"),
-        ({"members": RECORD.members[::-1]}, "not in order"),
-        ({"members": RECORD.members[1:] * 2}, "not in order"),
-        ({"members": (GroupMember("b b", None),)}, "not a client id"),
-        ({"former_keys": bytes(17)}, "former keys of 'bob/jobs' have 17 bytes"),
-        ({"former_keys": b""}, "former keys of 'bob/jobs' have 0 bytes"),
-        ({"certificates": (2, 1)}, "certificates .* not in order"),
+        ({"members": RECORD.members[::-1]}, "order"),
+        ({"members": RECORD.members[1:] * 2}, "order"),
+        ({"members": (GroupMember("b b", None),)}, "client id"),
+        ({"former_keys": bytes(17)}, "former keys.* 17 bytes"),
+        ({"former_keys": b""}, "former keys.* 0 bytes"),
+        ({"certificates": (2, 1)}, "certificates .* order"),
         ({"certificates": tuple(range(MAX_GROUP_CERTIFICATES + 1))}, "too many"),
         ({"certificates": (1 << 160,)}, "too big"),
     ],
@@ -178,5 +178,5 @@ def test_names_of_groups() -> None:
         assert ids.group_owner(name) is None
         assert ids.is_receiver(name) is (name == "bob")
         if "/" in name:
-            with pytest.raises(UsageError, match="can't be a group"):
+            with pytest.raises(UsageError, match="group"):
                 ids.check_receiver(name)

@@ -23,7 +23,7 @@ def test_names_that_are_client_ids(name: str) -> None:
 )
 def test_names_that_are_none(name: str) -> None:
     assert not ids.is_client_id(name)
-    with pytest.raises(UsageError, match="can't be a client id"):
+    with pytest.raises(UsageError, match="client id"):
         ids.check_client_id(name)
 
 

@@ -127,16 +127,16 @@ def test_a_view_is_as_good_as_bytes() -> None:
 @pytest.mark.parametrize(
     ("changes", "sentence"),
     [
-        ({"client": "dead.bob"}, "not a client id"),
-        ({"client": "b b"}, "not a client id"),
-        ({"client": "böb"}, "not a client id"),
-        ({"public_key": b"short"}, "has 5 bytes, not the 32 of a X25519 key"),
+        ({"client": "dead.bob"}, "client id"),
+        ({"client": "b b"}, "client id"),
+        ({"client": "böb"}, "client id"),
+        ({"public_key": b"short"}, "5 .* 32 .*X25519"),
         ({"version": 0}, "has version 0"),
         ({"version": 1 << 63}, "has version"),
-        ({"version": 1 << 64}, "can't be encoded"),
-        ({"not_after_ms": 1_000}, "ends before it begins"),
-        ({"not_after_ms": MAX_TIME_MS + 1}, "ends before it begins"),
-        ({"not_after_ms": 1_001 + 365 * 86_400_000}, "for more than 365 days"),
+        ({"version": 1 << 64}, "encoded"),
+        ({"not_after_ms": 1_000}, "expires"),
+        ({"not_after_ms": MAX_TIME_MS + 1}, "expires"),
+        ({"not_after_ms": 1_001 + 365 * 86_400_000}, "365 days"),
         ({"key_id": bytes(15)}, "wrong length"),
         ({"key_id": bytes(17)}, "wrong length"),
         ({"certificate_sha256": bytes(31)}, "wrong length"),
@@ -152,10 +152,10 @@ def test_what_others_would_refuse_is_not_made(changes: dict[str, object], senten
     [
         (b"CMQR", b"CMQ2", "not a key record"),
         (b"\x01\x00\x03bob", b"\x02\x00\x03bob", r"format version 2.*upgrade"),
-        (b"bob\x02", b"bob\x09", r"'bob' has the unknown suite 9: upgrade"),
-        (b"bob\x02\x00\x20", b"bob\x01\x00\x20", "not the 1216 of a MLKEM768_X25519 key"),
+        (b"bob\x02", b"bob\x09", r"'bob'.* 9"),
+        (b"bob\x02\x00\x20", b"bob\x01\x00\x20", "1216 .*MLKEM768_X25519"),
         (b"bob\x02\x00\x20", b"bob\x02\x00\x1f", "bytes follow"),
-        (b"bob", b"b\xffb", "not a client id"),
+        (b"bob", b"b\xffb", "client id"),
     ],
 )
 def test_each_refusal_says_what_is_wrong(old: bytes, new: bytes, sentence: str) -> None:
@@ -165,7 +165,7 @@ def test_each_refusal_says_what_is_wrong(old: bytes, new: bytes, sentence: str) 
 
 
 def test_a_record_beyond_the_limit() -> None:
-    with pytest.raises(KeyRecordMalformed, match="16384 at most"):
+    with pytest.raises(KeyRecordMalformed, match="16384"):
         keyrecord.parse(WHOLE.ljust(limits.MAX_KEY_RECORD + 1))
 
 
@@ -180,5 +180,5 @@ def test_signatures_of_no_size(signature: bytes) -> None:
 
 def test_a_chain_that_is_none() -> None:
     head = b"CMQR" + struct.pack(">IHH", len(BODY), 1, len(SIGNATURE))
-    with pytest.raises(KeyRecordMalformed, match="chain is wrong"):
+    with pytest.raises(KeyRecordMalformed, match="chain"):
         keyrecord.parse(head + BODY + b"\x00" + SIGNATURE)

@@ -79,7 +79,7 @@ class SoftHsm:
     def plug_in(self, label: str) -> None:
         """One more token, which this process sees at once."""
         self.init_token(label)
-        thread_of(str(self.module)).do(lambda owner: owner.begin_anew())
+        thread_of(str(self.module)).do(lambda owner: owner.reinitialise())
 
     def tool(self, *words: object) -> str:
         """What ``pkcs11-tool`` prints, logged in on the token."""

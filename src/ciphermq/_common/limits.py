@@ -188,7 +188,7 @@ DEFAULT_PREFETCH: Final = 4096
 """Messages that a consumer gets before it acks any: a few full batches."""
 
 MAX_CREDIT: Final = 1 << 31
-"""Fits the protocol's integers with room for additions."""
+"""Fits the protocol's integers even after further credit is added."""
 
 MAX_PUBLISH_WINDOW: Final = 64
 """Unconfirmed batches of one connection: 64 MiB at most."""

@@ -52,7 +52,7 @@ class Threads(Executor):
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Call `fn` in one of the threads; returns a future with its result."""
         if self._ended:
-            raise RuntimeError(f"the threads {self._name} have been ended")
+            raise RuntimeError(f"the threads {self._name} have been shut down")
         future: Future[T] = Future()
         self._under_way.add(future)
         future.add_done_callback(self._under_way.discard)

@@ -173,7 +173,7 @@ def warning(record: KeyRecord, now_ms: int) -> str | None:
     ending = dates.ending(f"the key of {record.client!r}", record.not_after_ms, notice_ms, now_ms)
     return ending and (
         f"{ending}, and no client can send to it from then on. It is renewed when "
-        f"{record.client!r} next connects, after its certificate if that ends, too (`ciphermq "
+        f"{record.client!r} next connects, after its certificate if that expires, too (`ciphermq "
         "identity renew`)"
     )
 
@@ -209,8 +209,8 @@ def _signer(signed: SignedRecord[KeyRecord], verifier: ChainVerifier, now_ms: in
         raise _not_now(signed, now_ms, error) from error
     except UntrustedSender as error:
         raise KeyRecordForged(
-            f"the key record of {client!r} is not signed by one of ours ({error}): nothing was "
-            "sealed. Somebody tampers with the key directory, or the client is of another authority"
+            f"the key record of {client!r} is not signed by a trusted client ({error}): nothing was "
+            "sealed. Somebody tampers with the key directory, or the client is of another CA"
         ) from error
 
 

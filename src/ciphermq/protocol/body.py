@@ -218,7 +218,7 @@ class Messages:
         self._sizes = sizes
         self._bounds: list[int] | None = None
         """The offset of each payload, and the end of the plaintext."""
-        self.revocation_list = _take_list(properties) if properties else None
+        self.revocation_list = _take_crl(properties) if properties else None
         """A CRL (DER) that the sender forwarded, not verified; None when there is none."""
         self.crl_numbers = _take_numbers(properties) if properties else _NO_NUMBERS
         """The numbers that the sender states for its CRLs, by CA."""
@@ -291,7 +291,7 @@ def decode(plaintext: bytes) -> Messages:
         raise BodyRefused("a message's sent time is beyond the year 9999")
     properties = _decode_all(plaintext, columns, property_sizes) if payloads > columns else None
     if layout == MANIFEST_LAYOUT and properties is None:
-        raise BodyRefused("a body of layout 2 announces a payload; this one has no headers")
+        raise BodyRefused("a body of layout 2 is a manifest; this one has no headers")
     return Messages(plaintext, sent, properties, payload_sizes)
 
 
@@ -392,7 +392,7 @@ def _decode_all(plaintext: bytes, start: int, sizes: array[int]) -> list[Propert
     return found
 
 
-def _take_list(properties: list[Properties]) -> bytes | None:
+def _take_crl(properties: list[Properties]) -> bytes | None:
     """Remove the CRL from the first message's headers and return it."""
     if (text := properties[0].headers.get(CRL_HEADER)) is None:
         return None

@@ -116,6 +116,6 @@ def check_time(what: str, version: int, not_before_ms: int, not_after_ms: int) -
     if not 0 < version <= MAX_VERSION:
         raise KeyRecordMalformed(f"{what} has version {version}")
     if not not_before_ms < not_after_ms <= MAX_TIME_MS:
-        raise KeyRecordMalformed(f"{what} ends before it begins")
+        raise KeyRecordMalformed(f"{what} expires before it becomes valid")
     if not_after_ms - not_before_ms > limits.MAX_KEY_RECORD_LIFETIME * 1000:
         raise KeyRecordMalformed(f"{what} is for more than 365 days")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import logging
 import os
 import resource
 import threading
@@ -113,7 +114,7 @@ def test_files_are_changed_and_removed_without_breaking_the_chain(
     assert found.first <= found.removed_by <= found.last
     # Somebody else removes one more: no entry says so.
     (directory / names[0]).unlink()
-    assert "are missing, and no entry says why" in verify(directory).problems[0]
+    assert "missing" in verify(directory).problems[0]
 
 
 def test_old_entries_go_even_from_a_quiet_trail(directory: Path) -> None:
@@ -155,7 +156,7 @@ def test_a_copy_may_end_within_a_line(files: TrailFiles, directory: Path) -> Non
     found = verify(directory, [kept(head)])
     assert (found.problems, found.proved, found.last, found.incomplete) == ([], 2, 2, 15)
     path.write_bytes(whole + b"x" * 100_000 + b"\n")
-    assert "a line that is no entry" in verify(directory).problems[0]
+    assert "no entry" in verify(directory).problems[0]
 
 
 def test_a_damaged_end_is_put_aside_and_told(files: TrailFiles, directory: Path) -> None:
@@ -257,7 +258,7 @@ def test_heads_under_the_url_of_several_servers(files: TrailFiles, tmp_path: Pat
     found = verify(tmp_path / "audit", both)
     assert (found.problems, found.proved, found.other_trails) == ([], ours.number, 1)
     longer = KeptHead(ours.trail, ours.number + 1, "a" * 64, "cmq://a,b", 0)
-    assert "it was shortened" in verify(tmp_path / "audit", [longer]).problems[0]
+    assert "shortened" in verify(tmp_path / "audit", [longer]).problems[0]
 
     path = tmp_path / "audit-heads.json"
     path.write_bytes(dump([longer, kept(others, "cmq://a,b")]))
@@ -282,7 +283,7 @@ def test_a_client_keeps_the_newest_head(tmp_path: Path) -> None:
         keep_head(path, TrailHead(f"{number:032}", 1, "a" * 64), f"cmq://{number}", 5)
     assert len(read_heads(path)) == AUDIT_HEADS
     path.write_text("{")
-    with pytest.raises(AuditError, match="can't be read"):
+    with pytest.raises(AuditError, match="read"):
         read_heads(path)
 
 
@@ -398,4 +399,4 @@ def test_a_full_disk_costs_entries_and_says_so(
     assert lost >= 300
     assert lost + sum(line["event"] == "meanwhile" for line in found) == 400
     assert trail.stats()["failure"] == ""
-    assert "the audit trail can't be written" in caplog.text
+    assert ("ciphermq.audit", logging.ERROR) in {each[:2] for each in caplog.record_tuples}

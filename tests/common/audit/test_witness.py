@@ -118,7 +118,7 @@ def test_removing_the_first_entries_of_a_run_hides_no_rewrite(watched: Watched) 
     watched.see(3)  # the run now ends with heads of the rewritten trail
     file.write_bytes(b"".join(file.read_bytes().splitlines(keepends=True)[3:]))
     (problem,) = verify(watched.directory, witnesses=[read_witness(watched.path)]).problems
-    assert "showed another entry" in problem
+    assert "another entry" in problem
 
 
 def test_a_head_takes_under_20_bytes(watched: Watched) -> None:

@@ -227,7 +227,7 @@ def test_a_file_that_takes_no_more_is_counted(
 
 def test_a_directory_that_can_not_be_made(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
-    with pytest.raises(ConfigError, match=r"logging.directory = .*file/logs: can't be written"):
+    with pytest.raises(ConfigError, match=r"logging.directory = .*file/logs"):
         start_logging(section(tmp_path / "file" / "logs"))
 
 

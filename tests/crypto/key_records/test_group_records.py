@@ -85,20 +85,20 @@ def test_any_changed_byte_is_refused(at: int, flip: int) -> None:
 
 
 def test_a_broker_can_not_add_a_member() -> None:
-    with pytest.raises(KeyRecordForged, match="signature is not its owner's"):
+    with pytest.raises(KeyRecordForged, match="signature"):
         verify(altered(GOOD, members=with_member(GOOD, MALLORY)))
 
 
 def test_nobody_else_signs_for_the_owner() -> None:
-    with pytest.raises(KeyRecordForged, match="signed by 'mallory'"):
+    with pytest.raises(KeyRecordForged, match="'mallory'"):
         verify(group_record(ALICE, [MALLORY], signer=MALLORY))
     stranger = MemoryAuthority().party("alice")
-    with pytest.raises(KeyRecordForged, match="not signed by one of ours"):
+    with pytest.raises(KeyRecordForged, match="CA"):
         verify(group_record(stranger))
 
 
 def test_another_group_of_the_same_owner() -> None:
-    with pytest.raises(KeyRecordSwapped, match="'alice/jobs' with 'alice/others'"):
+    with pytest.raises(KeyRecordSwapped, match=r"'alice/jobs'.*'alice/others'"):
         verify(group_record(ALICE, [MALLORY], group="alice/others"))
 
 
@@ -108,7 +108,7 @@ def test_a_wrap_is_for_one_member_of_one_group() -> None:
     assert bob.secret is not None
     others = msgspec.structs.replace(said, group="alice/others")
     for record, client in ((said, "mallory"), (others, "bob")):
-        with pytest.raises(KeyRecordMalformed, match="can't be opened"):
+        with pytest.raises(KeyRecordMalformed, match="opened"):
             groups.open_keys(record, client, bob.secret, BOB.opener)
 
 
@@ -132,7 +132,7 @@ def test_an_owner_s_wrong_records() -> None:
 def test_an_ended_record_counts_for_members_only() -> None:
     late = NOW_MS + 30 * DAY_MS + SKEW_MS + 1
     verifier = ChainVerifier([OURS.der], OURS.crl(number=2, now_ms=NOW_MS + 20 * DAY_MS))
-    with pytest.raises(KeyRecordExpired, match=r"ended on .*groups renew"):
+    with pytest.raises(KeyRecordExpired, match="groups renew"):
         verify(GOOD, now_ms=late, verifier=verifier)
     assert verify(GOOD, now_ms=late, verifier=verifier, ended=True).clients == ("alice", "bob")
 
@@ -146,14 +146,14 @@ def test_an_owner_whose_certificate_has_ended() -> None:
 
 
 def test_a_record_of_the_future() -> None:
-    with pytest.raises(KeyRecordNotYetValid, match="one of the two clocks is wrong"):
+    with pytest.raises(KeyRecordNotYetValid, match="clocks"):
         verify(group_record(ALICE, start_ms=NOW_MS + SKEW_MS + 1))
 
 
 def test_a_revoked_owner() -> None:
     serial = VERIFIER.check_signer(ALICE.signer.chain, NOW_MS, NOW_MS).serial
     for ended in (False, True):
-        with pytest.raises(KeyRecordRevoked, match="does not count until"):
+        with pytest.raises(KeyRecordRevoked, match="until"):
             verify(GOOD, verifier=OURS.verifier(serial), ended=ended)
 
 

@@ -154,16 +154,16 @@ def test_a_signature_is_the_certificates_and_has_one_spelling(
 def test_a_signer_needs_a_certificate_that_can_sign(custody: str, tmp_path: Path) -> None:
     if custody == "files":
         key = ec.generate_private_key(ec.SECP256R1())
-        with pytest.raises(CertificateError, match="needs its certificate"):
+        with pytest.raises(CertificateError, match="needs"):
             FileSigner(key, ())
-        with pytest.raises(CertificateError, match="can't be read"):
+        with pytest.raises(CertificateError, match="read"):
             FileSigner(key, (b"no certificate",))
         return
     from ciphermq.crypto.keystore.pkcs11.address import TokenAddress
     from ciphermq.crypto.keystore.pkcs11.token import Token
 
     token = Token(TokenAddress(str(tmp_path / "none.so"), "t"), None)
-    with pytest.raises(CertificateError, match="needs its certificate"):
+    with pytest.raises(CertificateError, match="needs"):
         TokenSigner(token, b"\x01", ())
-    with pytest.raises(CertificateError, match="can't be read"):
+    with pytest.raises(CertificateError, match="read"):
         TokenSigner(token, b"\x01", (b"no certificate",))

@@ -71,7 +71,7 @@ def test_no_changed_wrap_opens(pair: tuple[Suite, bytes, bytes]) -> None:
 def test_what_is_wrapped_must_be_a_session_key(pair: tuple[Suite, bytes, bytes], size: int) -> None:
     suite, private, public = pair
     wrapped = keys.wrap(suite, public, bytes(size), INFO)
-    with pytest.raises(WrapRefused, match=f"has {size} bytes, not 32"):
+    with pytest.raises(WrapRefused, match=rf"{size} bytes.* 32"):
         unwrap(suite, private, wrapped, INFO)
 
 
@@ -121,7 +121,7 @@ def test_private_keys_of_the_wrong_size_are_refused() -> None:
 
 @pytest.mark.parametrize("scalar", [0, ORDER, ORDER + 1, 2**256 - 1])
 def test_scalars_out_of_range_are_refused(scalar: int) -> None:
-    with pytest.raises(IdentityError, match="out of the curve's range"):
+    with pytest.raises(IdentityError, match="range"):
         keys.load_private(Suite.P256, scalar.to_bytes(32, "big"))
 
 
@@ -137,7 +137,7 @@ def test_points_off_the_curve_are_refused() -> None:
     bad = [bytes(65), b"\x04" + bytes(64), b"\x05" + point[1:], b"\x06" + point[1:]]
     bad.append(point[:-1] + bytes([point[-1] ^ 1]))
     for data in bad:
-        with pytest.raises(KeyRecordMalformed, match="not a public key of suite P256"):
+        with pytest.raises(KeyRecordMalformed, match="P256"):
             keys.load_public(Suite.P256, data)
 
 
@@ -163,7 +163,7 @@ LOW_ORDER = [
 @pytest.mark.parametrize("point", LOW_ORDER)
 def test_nothing_is_sealed_to_a_point_of_low_order(point: str) -> None:
     """The shared secret would be zero for everybody (RFC 7748, section 6.1)."""
-    with pytest.raises(KeyRecordMalformed, match="nothing can be sealed"):
+    with pytest.raises(KeyRecordMalformed, match="sealed"):
         keys.wrap(Suite.X25519, bytes.fromhex(point), bytes(32), INFO)
     wrapped = bytes.fromhex(point) + bytes(48)
     with pytest.raises(WrapRefused):

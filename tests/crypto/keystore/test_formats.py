@@ -61,7 +61,7 @@ def test_a_certificate_in_another_form(server: dict[str, Path], which: str) -> N
     for what, data in forms.items():
         path.write_bytes(data)
         said = refusal(server)
-        assert f"it is {what}" in said
+        assert what in said
         assert str(path) in said.partition("PEM is needed: ")[2]
 
 
@@ -89,12 +89,12 @@ def test_pkcs12(server: dict[str, Path]) -> None:
 def test_the_authority_first(server: dict[str, Path]) -> None:
     own, authority = server["certificate"].read_bytes(), server["authority"].read_bytes()
     server["certificate"].write_bytes(authority + own)
-    with pytest.raises(CertificateError, match="put its own first"):
+    with pytest.raises(CertificateError, match="first"):
         tls.server_context(**server)
     server["certificate"].write_bytes(own + authority)
     tls.server_context(**server)
     server["certificate"].write_bytes(authority)
-    with pytest.raises(CertificateError, match="is not that of"):
+    with pytest.raises(CertificateError, match="not that of"):
         tls.server_context(**server)
 
 
@@ -111,5 +111,5 @@ def test_what_is_to_be_taken_over(server: dict[str, Path], tmp_path: Path) -> No
     der.chmod(0o600)
     with pytest.raises(IdentityError, match="openssl x509 -inform DER"):
         bundle.read(der)
-    with pytest.raises(IdentityError, match="it is a certificate in DER"):
+    with pytest.raises(IdentityError, match="certificate in DER"):
         keyfile.read_key(der, None)

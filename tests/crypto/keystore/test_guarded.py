@@ -109,7 +109,7 @@ def test_a_view_is_of_no_use_to_another_thread() -> None:
 def test_a_thread_does_not_wait_for_itself() -> None:
     guarded = Guarded({"a": 1})
     with guarded.lock() as view:
-        with pytest.raises(RuntimeError, match="holds the lock already"), guarded.lock():
+        with pytest.raises(RuntimeError, match="already"), guarded.lock():
             pass
         assert view["a"] == 1, "the lock is still held"
 

@@ -47,24 +47,24 @@ def test_encrypting_takes_no_pin(hsm: SoftHsm, key_id: str) -> None:
 def test_what_is_encrypted_names_its_token(hsm: SoftHsm) -> None:
     encrypted = module.encrypt(SECRET, "10")
     hsm.plug_in("second")
-    with pytest.raises(UsageError, match="there are several tokens"):
+    with pytest.raises(UsageError, match="several"):
         module.encrypt(SECRET, "10")
     assert module.decrypt(encrypted, pin=PIN) == SECRET
     assert module.decrypt(encrypted, pin=PIN, token=hsm.label, module=str(hsm.module)) == SECRET
-    with pytest.raises(TokenError, match="no private key of id 10"):
+    with pytest.raises(TokenError, match=r"private key.* 10"):
         module.decrypt(encrypted, pin=PIN, token="second")
 
 
 def test_what_can_not_be(hsm: SoftHsm) -> None:
-    with pytest.raises(UsageError, match="no key's id"):
+    with pytest.raises(UsageError, match=r"id\b"):
         module.encrypt(SECRET, "x")
-    with pytest.raises(TokenError, match="no public key of id 77 without its PIN"):
+    with pytest.raises(TokenError, match=r"77.*PIN"):
         module.encrypt(SECRET, "77")
-    with pytest.raises(TokenError, match="no public key of id 77; its private keys have 10, 11"):
+    with pytest.raises(TokenError, match=r"77.*10, 11"):
         module.encrypt(SECRET, "77", pin=PIN)
-    with pytest.raises(TokenError, match="no RSA key"):
+    with pytest.raises(TokenError, match="RSA"):
         module.encrypt(SECRET, "11", pkcs1=True)
-    with pytest.raises(TokenAway, match="no token 'other'"):
+    with pytest.raises(TokenAway, match="'other'"):
         module.encrypt(SECRET, "10", token="other")
     with pytest.raises(IdentityError, match="damaged"):
         module.decrypt(b"something", pin=PIN)

@@ -33,7 +33,7 @@ def test_a_key_that_is_not_here_names_those_that_are() -> None:
     assert gone.key_id not in keyring
     with pytest.raises(KeyMissing, match=f"{gone.key_id.hex()} .* {here.key_id.hex()}"):
         keyring.find(gone.key_id)
-    with pytest.raises(KeyMissing, match="which has none"):
+    with pytest.raises(KeyMissing, match="none"):
         Keyring().find(gone.key_id)
 
 

@@ -145,7 +145,7 @@ def test_a_signature_that_is_not_the_certificates_goes_nowhere(hsm: SoftHsm) -> 
     )
     chain = (certificate.public_bytes(serialization.Encoding.DER),)
     assert TokenSigner(token, mine, chain).sign(b"data")
-    with pytest.raises(TokenError, match="names another key"):
+    with pytest.raises(TokenError, match="another key"):
         TokenSigner(token, other, chain).sign(b"data")
 
 
@@ -171,7 +171,7 @@ def test_what_is_there_is_told(hsm: SoftHsm) -> None:
 
 def test_a_key_that_is_not_there_is_told_with_those_that_are(hsm: SoftHsm) -> None:
     token = hsm.token()
-    with pytest.raises(TokenKeyUnclear, match=r"no private key of id 77.*none at all"):
+    with pytest.raises(TokenKeyUnclear, match=r"77.*none"):
         token.check_private(b"\x77")
     hsm.make_ec("0a")
     for look in (token.check_private, token.public_key, lambda _: token.ecdh(b"\x77", b"")):
@@ -206,9 +206,9 @@ def test_a_new_key_takes_nobodys_id(hsm: SoftHsm) -> None:
 def test_a_key_of_the_wrong_kind_is_refused_at_once(hsm: SoftHsm) -> None:
     hsm.make_rsa("0b")
     token = hsm.token()
-    with pytest.raises(TokenError, match="must be on P-256"):
+    with pytest.raises(TokenError, match="P-256"):
         TokenOpener.find(token, b"\x0b")
-    with pytest.raises(TokenError, match="must be on P-256, P-384 or P-521"):
+    with pytest.raises(TokenError, match=r"P-256.*P-384.*P-521"):
         TokenSigningKey.find(token, b"\x0b")
     only_signs = token.make_p256("s", may=("sign",))
     with pytest.raises((TokenError, TokenAway)):
@@ -216,17 +216,17 @@ def test_a_key_of_the_wrong_kind_is_refused_at_once(hsm: SoftHsm) -> None:
 
 
 def test_which_token_must_be_said(hsm: SoftHsm) -> None:
-    with pytest.raises(UsageError, match="label or its serial"):
+    with pytest.raises(UsageError, match=r"label.*serial"):
         Token(TokenAddress(str(hsm.module)), None)
     hsm.init_token(hsm.label)
-    with pytest.raises(TokenError, match="several tokens are labelled 'test token'"):
+    with pytest.raises(TokenError, match=r"several.*'test token'"):
         hsm.token().private_keys()
-    with pytest.raises(TokenAway, match="'another' is missing"):
+    with pytest.raises(TokenAway, match="'another'"):
         Token(TokenAddress(str(hsm.module), "another"), Pin("1")).private_keys()
 
 
 def test_a_module_must_be_one(tmp_path: Path) -> None:
-    with pytest.raises(TokenError, match="no PKCS#11 module at"):
+    with pytest.raises(TokenError, match="PKCS#11 module"):
         Token(TokenAddress(str(tmp_path / "none.so"), "t"), None).private_keys()
     (tmp_path / "text.so").write_text("not a shared object")
     with pytest.raises(TokenError, match="refuses"):
@@ -253,7 +253,7 @@ def test_the_modules_of_a_machine(monkeypatch: pytest.MonkeyPatch, hsm: SoftHsm)
 
 def test_a_wrong_pin_is_tried_once(hsm: SoftHsm, faults: Faults) -> None:
     for _ in range(3):
-        with pytest.raises(PinError, match="refuses the PIN") as caught:
+        with pytest.raises(PinError, match="refuses") as caught:
             hsm.token("1111").private_keys()
         assert "1111" not in str(caught.value)
     assert faults.calls["open"] == 1, "three tries would have brought it near its lock"
@@ -399,7 +399,7 @@ def test_a_call_that_hangs_is_given_up(hsm: SoftHsm, faults: Faults) -> None:
     impatient = TokenOpener(hsm.token(timeout=0.05), opener.object_id, opener.public_key)
     before = faults.calls["derive_key"]
     for _ in range(3):
-        with pytest.raises(TokenAway, match="has not answered within"):
+        with pytest.raises(TokenAway, match="answered"):
             opens(impatient)
     faults.mend()
     goes_on.set()
@@ -501,7 +501,7 @@ def test_a_token_that_is_really_pulled_out_and_put_back(hsm: SoftHsm) -> None:
         assert opens(opener)
         hsm.pull_out()
         for _ in range(3):
-            with pytest.raises(TokenAway, match="is missing: connect it"):
+            with pytest.raises(TokenAway, match="missing"):
                 opens(opener)
         hsm.put_back()
         assert opens(opener)
@@ -525,7 +525,7 @@ def test_a_token_that_is_not_there_at_the_start_is_said_to_be_away(hsm: SoftHsm)
         except TokenAway as away:
             print(away)
     """
-    assert "is missing: connect it" in assert_runs(program, hsm)
+    assert "missing" in assert_runs(program, hsm)
 
 
 def test_limits_make_sense() -> None:

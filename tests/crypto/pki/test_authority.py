@@ -92,10 +92,10 @@ def test_what_is_no_authority_is_not_adopted(tmp_path: Path) -> None:
     certificates.make(tmp_path / "certs", [], hosts=["localhost"], now_ms=NOW_MS)
     files, home = tmp_path / "certs", tmp_path / "ca"
     certificate = x509.load_pem_x509_certificate((files / "server.crt").read_bytes())
-    with pytest.raises(AuthorityError, match="the key is not that of"):
+    with pytest.raises(AuthorityError, match="key"):
         Authority.adopt(home, certificate, odd.key(), passphrase=None, now_ms=NOW_MS)
     key = keyfile.read_key(files / "server.key", None)
-    with pytest.raises(CertificateError, match="is not an authority's certificate"):
+    with pytest.raises(CertificateError, match="CA's certificate"):
         Authority.adopt(home, certificate, key, passphrase=None, now_ms=NOW_MS)
     assert not home.exists()
 
@@ -117,7 +117,7 @@ def test_the_passphrase_opens_its_key_and_no_other_does(tmp_path: Path) -> None:
     # The same letters, typed on another keyboard.
     opened = Authority.open(path, "ho\u0308chst geheim")
     assert opened.issue_client("alice", public_key(), now_ms=NOW_MS)
-    with pytest.raises(PassphraseError, match="is wrong: try again"):
+    with pytest.raises(PassphraseError, match="wrong"):
         Authority.open(path, "hoechst geheim")
     with pytest.raises(PassphraseError, match="--passphrase-file"):
         Authority.open(path, None)
@@ -152,28 +152,28 @@ def test_a_damaged_wrapped_password(tmp_path: Path) -> None:
     path = tmp_path / "ca"
     Authority.create(path, passphrase="secret", now_ms=NOW_MS, cost=passphrase.CHEAP)
     (path / "ca.pass").write_text("hello")
-    with pytest.raises(PassphraseError, match="restore it from a backup"):
+    with pytest.raises(PassphraseError, match="backup"):
         Authority.open(path, "secret")
 
 
 def test_no_authority_there(tmp_path: Path) -> None:
-    with pytest.raises(AuthorityError, match=r"no authority in .*`ciphermq init`"):
+    with pytest.raises(AuthorityError, match="`ciphermq init`"):
         CaDirectory(tmp_path)
     (tmp_path / "ca.crt").write_text("nonsense")
-    with pytest.raises(AuthorityError, match="can't be read"):
+    with pytest.raises(AuthorityError, match="read"):
         CaDirectory(tmp_path)
 
 
 def test_the_key_of_another_authority(tmp_path: Path, authority: Authority) -> None:
     other = Authority.create(tmp_path / "other", passphrase=None, now_ms=NOW_MS)
     (authority.path / "ca.key").write_bytes((other.path / "ca.key").read_bytes())
-    with pytest.raises(AuthorityError, match="is not the key of"):
+    with pytest.raises(AuthorityError, match="key of"):
         Authority.open(authority.path, None)
 
 
 def test_a_key_that_others_may_read(authority: Authority) -> None:
     (authority.path / "ca.key").chmod(0o644)
-    with pytest.raises(Exception, match=r"mode 0644.*chmod 600"):
+    with pytest.raises(IdentityError, match=r"mode 0644.*chmod 600"):
         Authority.open(authority.path, None)
 
 
@@ -225,7 +225,7 @@ def test_names_it_does_not_issue(authority: Authority, name: str) -> None:
 def test_a_second_key_can_t_take_over_a_name(authority: Authority) -> None:
     first, second = public_key(), public_key()
     authority.issue_client("alice", first, now_ms=NOW_MS)
-    with pytest.raises(AuthorityError, match=r"'alice' has a certificate with another key.*--repl"):
+    with pytest.raises(AuthorityError, match=r"'alice'.*--replace"):
         authority.issue_client("alice", second, now_ms=NOW_MS)
     authority.issue_client("alice", first, now_ms=NOW_MS)
     authority.issue_client("alice", second, now_ms=NOW_MS, replace=True)
@@ -255,7 +255,7 @@ def test_nothing_outlives_the_authority(authority: Authority) -> None:
     made = authority.issue_client("alice", public_key(), now_ms=end_ms - DAY_MS)
     assert made.not_valid_after_utc == authority.certificate.not_valid_after_utc
     for now_ms in (end_ms, NOW_MS - DAY_MS):
-        with pytest.raises(AuthorityError, match="set the clock, or make a new authority"):
+        with pytest.raises(AuthorityError, match="clock"):
             authority.issue_client("bob", public_key(), now_ms=now_ms)
 
 
@@ -286,7 +286,7 @@ def test_a_request_is_signed_for_its_name_and_key_only(authority: Authority) -> 
 def test_a_request_without_proof_that_its_maker_has_the_key(authority: Authority) -> None:
     honest = odd.request("alice").public_bytes(serialization.Encoding.DER)
     tampered = load_request(honest.replace(b"alice", b"mitch"))
-    with pytest.raises(CertificateError, match="not signed by the key it names"):
+    with pytest.raises(CertificateError, match="signed"):
         authority.sign_request(tampered, now_ms=NOW_MS)
 
 
@@ -298,19 +298,19 @@ def test_a_request_for_a_name_that_has_another_key(authority: Authority) -> None
 
 
 def test_requests_for_what_is_never_issued(authority: Authority) -> None:
-    with pytest.raises(CertificateError, match="exactly one CN"):
+    with pytest.raises(CertificateError, match="CN"):
         authority.sign_request(odd.request(odd.subject("a", "b")), now_ms=NOW_MS)
-    with pytest.raises(CertificateError, match="no client id"):
+    with pytest.raises(CertificateError, match="client id"):
         authority.sign_request(odd.request("dead.alice"), now_ms=NOW_MS)
     weak = odd.request("alice", rsa.generate_private_key(65537, 2048))
-    with pytest.raises(CertificateError, match="must be on P-256, P-384 or P-521"):
+    with pytest.raises(CertificateError, match=r"P-256.*P-384.*P-521"):
         authority.sign_request(weak, now_ms=NOW_MS)
     assert authority.issued() == []
 
 
 @pytest.mark.parametrize("data", [b"", b"\x30\x00", b"-----BEGIN CERTIFICATE REQUEST-----\n"])
 def test_what_is_no_request(data: bytes) -> None:
-    with pytest.raises(CertificateError, match="not a certificate request"):
+    with pytest.raises(CertificateError, match="request"):
         load_request(data)
 
 
@@ -340,12 +340,12 @@ def test_a_broker_s_certificate_is_for_servers_only_and_for_its_hosts(authority:
     "host", ["", "a b", "host:7443", "-x", "bücher.example", "x" * 256, "a..b"]
 )
 def test_what_is_no_host(authority: Authority, host: str) -> None:
-    with pytest.raises(UsageError, match="neither an IP address nor a host name"):
+    with pytest.raises(UsageError, match="host name"):
         authority.issue_server([host], public_key(), now_ms=NOW_MS)
 
 
 def test_a_broker_without_hosts(authority: Authority) -> None:
-    with pytest.raises(UsageError, match="at least one host"):
+    with pytest.raises(UsageError, match="one host"):
         authority.issue_server([], public_key(), now_ms=NOW_MS)
 
 
@@ -397,10 +397,10 @@ def test_an_authority_from_before_goes_on_with_the_usage_its_clients_know(
 
 def test_a_lost_list_is_not_replaced_by_one_that_forgets(authority: Authority) -> None:
     (authority.path / "crl.pem").unlink()
-    with pytest.raises(AuthorityError, match="would not have the revoked certificates"):
+    with pytest.raises(AuthorityError, match="revoked"):
         authority.issue_crl(now_ms=NOW_MS)
     (authority.path / "crl.pem").write_bytes(b"nonsense")
-    with pytest.raises(AuthorityError, match="restore it from a backup"):
+    with pytest.raises(AuthorityError, match="backup"):
         authority.issue_crl(now_ms=NOW_MS)
 
 

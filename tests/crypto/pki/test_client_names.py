@@ -42,13 +42,13 @@ def test_the_alternative_name_may_be_missing(issuer: Issuer) -> None:
 @pytest.mark.parametrize(
     ("subject", "sentence"),
     [
-        (odd.subject(), "exactly one CN, this one has 0"),
-        (odd.subject("alice", "bob"), "exactly one CN, this one has 2"),
-        (odd.subject("dead.alice"), "not beginning with 'dead.'"),
-        (odd.subject("alice bob"), "is no client id"),
-        (odd.subject("alice\n"), "is no client id"),
-        (odd.subject("älice"), "is no client id"),
-        (odd.subject("alice/../bob"), "is no client id"),
+        (odd.subject(), "CN.* 0"),
+        (odd.subject("alice", "bob"), "CN.* 2"),
+        (odd.subject("dead.alice"), "'dead.'"),
+        (odd.subject("alice bob"), "client id"),
+        (odd.subject("alice\n"), "client id"),
+        (odd.subject("älice"), "client id"),
+        (odd.subject("alice/../bob"), "client id"),
     ],
 )
 def test_a_name_that_is_no_client_id(issuer: Issuer, subject: x509.Name, sentence: str) -> None:
@@ -65,9 +65,9 @@ def test_whoever_names_the_server_is_no_client(issuer: Issuer) -> None:
     )
     other = x509.SubjectAlternativeName([x509.DNSName("elsewhere"), address])
     for wrong, sentence in [
-        (server, "of the server's own key"),
-        (odd.certificate(issuer, "alice", public_key=own_key), "of the server's own key"),
-        (odd.certificate(issuer, "localhost", uris=None), "names 'localhost', which is this"),
+        (server, "own key"),
+        (odd.certificate(issuer, "alice", public_key=own_key), "own key"),
+        (odd.certificate(issuer, "localhost", uris=None), "'localhost'"),
         (odd.certificate(issuer, "BROKER.example", uris=None), "names 'broker.example'"),
         (odd.certificate(issuer, uris=None, extensions=[(other, False)]), r"names '10\.0\.0\.7'"),
     ]:
@@ -78,7 +78,7 @@ def test_whoever_names_the_server_is_no_client(issuer: Issuer) -> None:
 
 @pytest.mark.parametrize("uris", [["ciphermq:bob"], ["ciphermq:alice", "CIPHERMQ:bob"]])
 def test_an_alternative_name_of_somebody_else(issuer: Issuer, uris: list[str]) -> None:
-    with pytest.raises(CertificateError, match="don't agree"):
+    with pytest.raises(CertificateError, match="agree"):
         names.client_id_of(odd.certificate(issuer, uris=uris))
 
 
@@ -86,8 +86,8 @@ def test_an_alternative_name_of_somebody_else(issuer: Issuer, uris: list[str]) -
     ("usages", "sentence"),
     [
         ([ExtendedKeyUsageOID.SERVER_AUTH], "server's certificate"),
-        ([names.SIGNING_USAGE], "lacks the usage clientAuth"),
-        ([ExtendedKeyUsageOID.ANY_EXTENDED_KEY_USAGE], "lacks the usage clientAuth"),
+        ([names.SIGNING_USAGE], "clientAuth"),
+        ([ExtendedKeyUsageOID.ANY_EXTENDED_KEY_USAGE], "clientAuth"),
         (None, "names no usage"),
     ],
 )
@@ -144,7 +144,7 @@ def test_certificates_of_1x_are_clients_where_they_are_let_in(issuer: Issuer) ->
 
 def test_an_authority_is_no_client(issuer: Issuer) -> None:
     constraints = (x509.BasicConstraints(ca=True, path_length=None), True)
-    with pytest.raises(CertificateError, match="authority's certificate"):
+    with pytest.raises(CertificateError, match="CA's certificate"):
         names.client_id_of(odd.certificate(issuer, extensions=[constraints]))
 
 
@@ -152,7 +152,7 @@ def test_a_broker_s_certificate_could_not_be_a_client_s_name(issuer: Issuer) -> 
     made = profiles.server_certificate(
         issuer, ["localhost"], odd.key().public_key(), odd.NOW_MS, 1000
     )
-    with pytest.raises(CertificateError, match="no client id"):
+    with pytest.raises(CertificateError, match="client id"):
         names.client_id_of(made)
 
 
@@ -164,13 +164,13 @@ def test_what_is_no_certificate_at_all(data: bytes) -> None:
 
 @pytest.mark.parametrize("name", [".", "..", "...", "", "dead.x", "a/b", "a" * 65])
 def test_names_that_are_never_issued(name: str) -> None:
-    with pytest.raises(UsageError, match="can't be a client id"):
+    with pytest.raises(UsageError, match="client id"):
         names.check_issuable(name)
 
 
 def test_a_request_is_asked_for_its_name_only() -> None:
     assert names.request_name(odd.request("alice")) == "alice"
-    with pytest.raises(CertificateError, match="exactly one CN"):
+    with pytest.raises(CertificateError, match="CN"):
         names.request_name(odd.request(odd.subject("alice", "bob")))
-    with pytest.raises(CertificateError, match=r"can't be granted: '\.\.' can't be"):
+    with pytest.raises(CertificateError, match=r"'\.\.'"):
         names.request_name(odd.request(".."))

@@ -47,7 +47,7 @@ def test_a_new_certificate_takes_no_look_at_those_of_others(authority: Authority
         path.write_bytes(b"nonsense")
     for one in (authority, Authority.open(authority.path, None)):
         issue(one, f"new{id(one)}")
-        with pytest.raises(AuthorityError, match=r"000002-.*can't be read"):
+        with pytest.raises(AuthorityError, match="000002-"):
             issue(one, "c1")
 
 

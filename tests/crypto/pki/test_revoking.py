@@ -70,7 +70,7 @@ def test_what_is_named_twice_is_meant_once(authority: Authority) -> None:
 @pytest.mark.parametrize("word", ["bob", "beef", "alice.crt", "", "x" * 5000, "a\0b", "CA", "0x"])
 def test_a_word_that_means_nothing(authority: Authority, word: str) -> None:
     issue(authority, "alice")
-    with pytest.raises(AuthorityError, match="is no client that this authority certified"):
+    with pytest.raises(AuthorityError, match="ciphermq ca list"):
         revoke.find(authority, ["alice", word])
 
 
@@ -88,9 +88,9 @@ def test_files_of_others_and_of_nobody(authority: Authority, tmp_path: Path) -> 
     with pytest.raises(CertificateError, match="file"):
         revoke.find(authority, [str(file)])
     file.write_text("nonsense")
-    with pytest.raises(CertificateError, match="holds no certificate of the authority"):
+    with pytest.raises(CertificateError, match="no certificate"):
         revoke.find(authority, [str(file)])
-    with pytest.raises(CertificateError, match="the authority's own"):
+    with pytest.raises(CertificateError, match="own certificate"):
         revoke.find(authority, [str(authority.path / "ca.crt")])
 
 
@@ -139,7 +139,7 @@ def test_the_reason_and_the_day_stay_as_they_were_first(authority: Authority) ->
 def test_reasons_there_are_and_are_not() -> None:
     assert revoke.reason_named("SUPERSEDED") is x509.ReasonFlags.superseded
     for name in ("certificateHold", "removeFromCRL", "cACompromise", ""):
-        with pytest.raises(UsageError, match="must be one of unspecified, keyCompromise"):
+        with pytest.raises(UsageError, match="unspecified, keyCompromise"):
             revoke.reason_named(name)
 
 
@@ -171,7 +171,7 @@ def test_a_key_that_was_taken_back_is_certified_no_more(authority: Authority) ->
     made = authority.issue_client("alice", stolen, now_ms=NOW_MS)
     authority.issue_crl(now_ms=NOW_MS, revoke=[made.serial_number])
     for replace in (False, True):
-        with pytest.raises(AuthorityError, match=r"the key of 'alice' is revoked"):
+        with pytest.raises(AuthorityError, match=r"'alice'.*revoked"):
             authority.issue_client("alice", stolen, now_ms=NOW_MS, replace=replace)
     authority.issue_client("alice", odd.key().public_key(), now_ms=NOW_MS)
 

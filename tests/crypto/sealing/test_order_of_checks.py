@@ -251,7 +251,7 @@ def test_the_suite_must_be_that_of_the_key(
 ) -> None:
     wrong = ReceiverRef("bob", bob.opener.key_id, Suite.P256)
     sealed = Recipe(alice, [bob], refs=(wrong,), wraps=bytes(Suite.P256.wrap_size)).make()
-    with pytest.raises(errors.WrapRefused, match="suite P256; it is one of suite X25519"):
+    with pytest.raises(errors.WrapRefused, match=r"P256.*X25519"):
         open_batch(sealed, receiver="bob", keyring=bob.keyring, verifier=verifier, now_ms=NOW_MS)
 
 

@@ -136,7 +136,7 @@ def test_the_full_batch_and_not_one_byte_more(
     sealed = seal_for(alice, bob, messages=[OutgoingMessage(b"\xaa" * most)])
     assert len(sealed) <= limits.MAX_SEALED
     assert open_as(bob, sealed, verifier).messages[0].payload == b"\xaa" * most
-    with pytest.raises(BatchTooLarge, match="1065984 at most"):
+    with pytest.raises(BatchTooLarge, match="1065984"):
         seal_for(alice, bob, messages=[OutgoingMessage(b"\xaa" * (most + 1))])
 
 
@@ -157,7 +157,7 @@ def test_any_payloads_come_out_as_they_went_in(
 def test_the_sender_cannot_open_what_it_sent(
     alice: Party, bob: Party, verifier: ChainVerifier
 ) -> None:
-    with pytest.raises(NotForThisReceiver, match="sealed for bob; this is alice"):
+    with pytest.raises(NotForThisReceiver, match=r"bob.*alice"):
         open_as(alice, seal_for(alice, bob), verifier)
 
 
@@ -193,7 +193,7 @@ def test_a_redelivery_is_not_unwrapped_again_but_is_verified_again(
     assert again.messages.payloads() == first.messages.payloads()
     assert again.digest == first.digest
     stranger = MemoryAuthority().verifier()
-    with pytest.raises(Exception, match="does not lead to our authority"):
+    with pytest.raises(UntrustedSender):
         open_as(bob, sealed, stranger, session_keys=remembered)
 
 
@@ -260,19 +260,19 @@ def test_batches_differ_in_their_digest(alice: Party, bob: Party, verifier: Chai
 def test_what_cannot_be_sealed_is_told_before_anything_is_sent(
     authority: MemoryAuthority, alice: Party, bob: Party
 ) -> None:
-    with pytest.raises(UsageError, match="in order, each once"):
+    with pytest.raises(UsageError, match="order"):
         seal_for(alice, bob, bob)
     with pytest.raises(UsageError, match="no receivers"):
         seal_for(alice)
     crowd = [authority.party(f"r{number:02}") for number in range(limits.MAX_RECEIVERS + 1)]
-    with pytest.raises(BatchTooLarge, match="33 receivers; 32 at most"):
+    with pytest.raises(BatchTooLarge, match=r"33 .* 32"):
         seal_for(alice, *crowd)
-    with pytest.raises(BatchTooLarge, match="1 to 1024 messages; these are 0"):
+    with pytest.raises(BatchTooLarge, match=r"1024 .* 0"):
         seal_for(alice, bob, messages=[])
-    with pytest.raises(UsageError, match="over 255 bytes"):
+    with pytest.raises(UsageError, match="255"):
         seal_for(alice, bob, routing_key="k" * 256)
     with pytest.raises(UsageError, match="UUIDv7"):
         seal_for(alice, bob, batch_id=bytes(16))
     nobody = ReceiverKey("nobody", bytes(16), Suite.X25519, bytes(32))
-    with pytest.raises(KeyRecordMalformed, match="nothing can be sealed to this X25519 key"):
+    with pytest.raises(KeyRecordMalformed, match="X25519"):
         seal_for(alice, receivers=[nobody])

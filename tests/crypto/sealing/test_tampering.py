@@ -188,7 +188,7 @@ def test_wraps_cannot_be_swapped_moved_dropped_or_repeated(
         else:
             sizes = head[:8] + len(wraps).to_bytes(4, "big") + head[12:]
             rest = genuine[20 + len(parts.header) + len(parts.wraps) :]
-            with pytest.raises(MalformedBatch, match="wraps have"):
+            with pytest.raises(MalformedBatch, match="wraps"):
                 open_as(bob, sizes + parts.header + wraps + rest, verifier)
     # Dropped together with its receiver.
     alone = envelope.encode_header(
@@ -297,7 +297,7 @@ def test_another_clients_signature_is_no_senders(
     with pytest.raises(SenderMismatch, match="another certificate"):
         open_as(bob, by_mallory.make(), verifier)
     hers = mallory.signer.certificate_sha256
-    with pytest.raises(SenderMismatch, match="its certificate is that of 'mallory'"):
+    with pytest.raises(SenderMismatch, match="'mallory'"):
         open_as(bob, by_mallory.but(certificate_sha256=hers).make(), verifier)
 
 
@@ -386,22 +386,22 @@ def test_a_sender_cannot_show_two_receivers_two_texts(
     assert ours.header_bytes == theirs.header_bytes == header
     sealed = good.but(wraps=wraps).make()
     assert open_as(bob, sealed, verifier).messages.payloads() == [b"one", b"two"]
-    with pytest.raises(CommitmentMismatch, match="'alice' wrapped another session key"):
+    with pytest.raises(CommitmentMismatch, match="'alice'"):
         open_as(carol, sealed, verifier)
 
 
 @pytest.mark.parametrize(
     ("plaintext", "why"),
     [
-        (b"\x01\x00\x02" + bytes(20), "too short for its 2 messages"),
-        (b"\x01\x00\x01" + bytes(17), "do not add up"),
-        (b"\x01\x00\x01" + b"\xff" * 16, "do not add up"),
+        (b"\x01\x00\x02" + bytes(20), "short.* 2 messages"),
+        (b"\x01\x00\x01" + bytes(17), "add up"),
+        (b"\x01\x00\x01" + b"\xff" * 16, "add up"),
         (b"\x02\x00\x01" + bytes(16), "layout 2"),
         (b"\x01\x00\x00" + bytes(16), "0 messages"),
         (b"\x01\x04\x01" + bytes(16), "1025 messages"),
-        (b"\x01\x00\x02" + bytes(32), "2 messages, the header says 1"),
+        (b"\x01\x00\x02" + bytes(32), "2 messages.* 1"),
         (b"\x01\x00\x01" + b"\xff" * 8 + bytes(8), "year 9999"),
-        (b"\x01\x00\x01" + bytes(8) + b"\0\0\0\4" + bytes(8), "headers are not well formed"),
+        (b"\x01\x00\x01" + bytes(8) + b"\0\0\0\4" + bytes(8), "headers"),
     ],
 )
 def test_a_body_that_is_not_well_formed_is_refused_whole(
@@ -419,7 +419,7 @@ def test_a_body_for_another_header_does_not_open(
     """Signed by its sender, with the right session key, but bound to other wraps."""
     other = envelope.parse(Recipe(alice, [bob]).make())
     recipe = Recipe(alice, [bob], body=bytes(other.body))
-    with pytest.raises(BodyRefused, match="can't be decrypted with its session key"):
+    with pytest.raises(BodyRefused, match="decrypted"):
         open_as(bob, recipe.make(), verifier)
     with pytest.raises(InvalidTag):
         AESGCM(derivation.derive(recipe.session_key).body).decrypt(bytes(12), other.body, b"")

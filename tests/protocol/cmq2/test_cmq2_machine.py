@@ -198,7 +198,7 @@ def test_nothing_is_allocated_for_a_frame_that_is_refused() -> None:
 
 def test_a_frame_that_is_too_large_is_not_sent() -> None:
     client, _ = greeted()
-    with pytest.raises(LocalProtocolError, match=f"at most {MAX_FRAME}"):
+    with pytest.raises(LocalProtocolError, match=str(MAX_FRAME)):
         client.send(PublishFrame(1, False, bytes(MAX_FRAME)))
 
 
@@ -210,10 +210,10 @@ def test_publishes_and_acks_are_numbered_without_a_gap() -> None:
     client.send(PublishFrame(1, False, b""))
     client.send(PublishFrame(2, False, b""))
     for seq in (2, 4, 0):
-        with pytest.raises(LocalProtocolError, match=f"number {seq}, but 3 is next"):
+        with pytest.raises(LocalProtocolError, match=rf"number {seq}\b.* 3\b"):
             client.send(PublishFrame(seq, False, b""))
     client.send(AckFrame(1, 5, b""))
-    with pytest.raises(LocalProtocolError, match="ACK number 3, but 2 is next"):
+    with pytest.raises(LocalProtocolError, match=r"ACK.* 3\b.* 2\b"):
         client.send(AckFrame(3, 5, b""))
 
 
@@ -223,11 +223,11 @@ def test_an_answer_is_to_something_that_waits() -> None:
         transfer(client, server, PublishFrame(seq, False, b""))
     transfer(server, client, ConfirmFrame(ConfirmKind.PUBLISH, 2))
     transfer(server, client, Return(seq=4, code="queue-full"))
-    with pytest.raises(LocalProtocolError, match="3 to 5 are waiting"):
+    with pytest.raises(LocalProtocolError, match="3 to 5"):
         server.send(ConfirmFrame(ConfirmKind.PUBLISH, 2))
-    with pytest.raises(LocalProtocolError, match="3 to 5 are waiting"):
+    with pytest.raises(LocalProtocolError, match="3 to 5"):
         server.send(Return(seq=6, code="queue-full"))
-    with pytest.raises(LocalProtocolError, match="nothing is waiting"):
+    with pytest.raises(LocalProtocolError, match="nothing"):
         server.send(ConfirmFrame(ConfirmKind.ACK, 1))
     client.receive_data(b"".join(encode(ConfirmFrame(ConfirmKind.PUBLISH, 6))))
     assert isinstance(client.fault, MalformedFrame)

@@ -81,10 +81,10 @@ class TrailFiles:
                 events = [begun, *cut, *events]
             elif self._is_full(end, now_ms):
                 begun = Event(now_ms, NEXT_FILE_EVENT, {"trail": end.trail})
-                removed, told = self._old_files(end, now_ms)
+                removed, records = self._old_files(end, now_ms)
                 path = self._directory / file_name(end.number + 1)
                 end = end._replace(path=path, begun_ms=now_ms, size=0)
-                events = [begun, *cut, *told, *events]
+                events = [begun, *cut, *records, *events]
             else:
                 events = [*cut, *events]
             end = _write(end, events)
@@ -128,19 +128,17 @@ class TrailFiles:
         if gone < len(files):
             first = next(read_lines(files[gone][1])).entry
             if first is None:
-                return (
-                    [],
-                    [],
-                )  # it is damaged: whoever verifies the trail should see all of it
+                # The file is damaged: whoever verifies the trail should see all of it.
+                return [], []
             last, last_hash = first.number - 1, first.previous
-        told = Event(now_ms, REMOVED_EVENT, {"last": last, "hash": last_hash})
-        return [path for _, path in files[:gone]], [told]
+        record = Event(now_ms, REMOVED_EVENT, {"last": last, "hash": last_hash})
+        return [path for _, path in files[:gone]], [record]
 
     def _find_end(self, now_ms: int) -> tuple[_End | None, tuple[Event, ...]]:
         """Find the last entry of the unbroken chain. Anything after it, left by a crash or written
         by somebody, is moved to another file, and recorded unless it is only the beginning of a
         line."""
-        told: tuple[Event, ...] = ()
+        records: tuple[Event, ...] = ()
         for first, path in reversed(files_in(self._directory)):
             end, chain = None, Chain(first - 1, None)
             for read in read_lines(path):
@@ -151,10 +149,10 @@ class TrailFiles:
                         break
                     end = _End(read.entry.trail, path, _to_ms(read.entry.time), 0, 0, "")
                 end = end._replace(size=read.end, number=chain.number, hash=chain.hash or "")
-            told = (*_cut(path, 0 if end is None else end.size, now_ms), *told)
+            records = (*_cut(path, 0 if end is None else end.size, now_ms), *records)
             if end is not None:
-                return end, told
-        return None, told
+                return end, records
+        return None, records
 
 
 def _is_last(end: _End) -> bool:
@@ -198,16 +196,16 @@ def _cut(path: Path, size: int, now_ms: int) -> tuple[Event, ...]:
         file.seek(size)
         rest = file.read()
         if b"\n" not in rest:
-            told: tuple[Event, ...] = ()
+            records: tuple[Event, ...] = ()
         else:
             aside = path.with_name(f"{path.name}.{size}.cut")
             aside.write_bytes(rest)
             details = {"bytes": len(rest), "file": aside.name}
-            told = (Event(now_ms, "damaged end put aside", details),)
+            records = (Event(now_ms, "damaged end put aside", details),)
         file.truncate(size)
     if not size:
         path.unlink()
-    return told
+    return records
 
 
 def _to_ms(time: str) -> int:

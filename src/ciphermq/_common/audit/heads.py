@@ -111,7 +111,7 @@ def read_witness(path: Path) -> HeadFile:
     except FileNotFoundError:
         return HeadFile()
     except (OSError, msgspec.DecodeError) as error:
-        raise AuditError(f"the kept heads in {path} can't be read: {error}") from error
+        raise AuditError(f"the stored heads in {path} can't be read: {error}") from error
 
 
 def read_heads(path: Path) -> list[KeptHead]:

@@ -47,13 +47,13 @@ _OTHERS: Final = "others"
 _log = get_logger("audit")
 
 
-class _Sum:
+class _Tally:
     """An event with the number of times that it occurred within a minute."""
 
-    __slots__ = ("count", "details", "stranger", "time_ms")
+    __slots__ = ("anonymous", "count", "details", "time_ms")
 
-    def __init__(self, time_ms: int, details: dict[str, Any], *, stranger: bool) -> None:
-        self.time_ms, self.details, self.stranger = time_ms, details, stranger
+    def __init__(self, time_ms: int, details: dict[str, Any], *, anonymous: bool) -> None:
+        self.time_ms, self.details, self.anonymous = time_ms, details, anonymous
         self.count = 0
 
 
@@ -99,11 +99,11 @@ class Trail:
         self._now_ms, self._monotonic = now_ms, monotonic
         self._changed = threading.Condition()
         self._waiting: list[Event] = []
-        self._lost = self._lost_told = 0
-        self._sums: dict[tuple[str, str], _Sum] = {}
-        self._sums_since = 0.0
+        self._lost = self._lost_recorded = 0
+        self._tallies: dict[tuple[str, str], _Tally] = {}
+        self._tallies_since = 0.0
         self._clients: dict[str, Allowance] = {}
-        self._strangers = Allowance(monotonic())
+        self._anonymous = Allowance(monotonic())
         self._closing = False
         self._failure = ""
         self.head: TrailHead | None = None
@@ -138,13 +138,13 @@ class Trail:
             if allowance.take(now):
                 self._add(Event(self._now_ms(), event, details))
             else:
-                self._sum_up(now, event, by, details, stranger=False)
+                self._tally(now, event, by, details, anonymous=False)
 
     def note_unauthenticated(self, event: str, address: str, **details: Any) -> None:
         """Record an action of an unauthenticated peer at `address` (without a port)."""
         with self._changed:
             details = {"address": address, **details}
-            self._sum_up(self._monotonic(), event, address, details, stranger=True)
+            self._tally(self._monotonic(), event, address, details, anonymous=True)
 
     def _add(self, event: Event) -> None:
         if len(self._waiting) >= AUDIT_WAITING:
@@ -154,18 +154,18 @@ class Trail:
         if len(self._waiting) == 1:
             self._changed.notify()
 
-    def _sum_up(
-        self, now: float, event: str, source: str, details: dict[str, Any], *, stranger: bool
+    def _tally(
+        self, now: float, event: str, source: str, details: dict[str, Any], *, anonymous: bool
     ) -> None:
-        if not self._sums:
-            self._sums_since = now
+        if not self._tallies:
+            self._tallies_since = now
             self._changed.notify()
-        found = self._sums.get((event, source))
+        found = self._tallies.get((event, source))
         if found is None:
-            if len(self._sums) >= AUDIT_SOURCES:
-                source, details = _OTHERS, {"address" if stranger else "by": _OTHERS}
-            found = self._sums.setdefault(
-                (event, source), _Sum(self._now_ms(), details, stranger=stranger)
+            if len(self._tallies) >= AUDIT_SOURCES:
+                source, details = _OTHERS, {"address" if anonymous else "by": _OTHERS}
+            found = self._tallies.setdefault(
+                (event, source), _Tally(self._now_ms(), details, anonymous=anonymous)
             )
         found.count += 1
 
@@ -204,43 +204,43 @@ class Trail:
     def _work(self) -> None:
         while True:
             with self._changed:
-                while not (self._waiting or self._closing or self._sums_due()):
-                    self._changed.wait(self._seconds_to_sums())
+                while not (self._waiting or self._closing or self._tallies_due()):
+                    self._changed.wait(self._seconds_to_tallies())
                 if self._waiting and not self._closing:
                     # Events that arrive during this wait share one sync.
                     self._changed.wait(AUDIT_RETRY if self._failure else limits.AUDIT_DELAY)
-                if self._closing or self._sums_due():
-                    self._write_sums()
+                if self._closing or self._tallies_due():
+                    self._write_tallies()
                 closing = self._closing
                 events, self._waiting = self._waiting, []
-                lost = self._lost - self._lost_told
+                lost = self._lost - self._lost_recorded
             self._write(events, lost)
             if closing:
                 return
 
-    def _sums_due(self) -> bool:
-        return bool(self._sums) and self._seconds_to_sums() == 0
+    def _tallies_due(self) -> bool:
+        return bool(self._tallies) and self._seconds_to_tallies() == 0
 
-    def _seconds_to_sums(self) -> float | None:
-        if not self._sums:
+    def _seconds_to_tallies(self) -> float | None:
+        if not self._tallies:
             return None
-        return max(0.0, self._sums_since + _MINUTE - self._monotonic())
+        return max(0.0, self._tallies_since + _MINUTE - self._monotonic())
 
-    def _write_sums(self) -> None:
+    def _write_tallies(self) -> None:
         """Turn the counts into entries. Unauthenticated peers get as many as their allowance
         permits; the rest are added up in one entry for each kind of event."""
-        sums, self._sums = self._sums, {}
-        rest: dict[str, _Sum] = {}
+        tallies, self._tallies = self._tallies, {}
+        rest: dict[str, _Tally] = {}
         now = self._monotonic()
-        for (event, source), found in sums.items():
-            if found.stranger and (source == _OTHERS or not self._strangers.take(now)):
+        for (event, source), found in tallies.items():
+            if found.anonymous and (source == _OTHERS or not self._anonymous.take(now)):
                 others = {"address": _OTHERS}
-                known = rest.setdefault(event, _Sum(found.time_ms, others, stranger=True))
+                known = rest.setdefault(event, _Tally(found.time_ms, others, anonymous=True))
                 known.count += found.count
             else:
-                self._add(_summed(event, found))
+                self._add(_as_event(event, found))
         for event, found in rest.items():
-            self._add(_summed(event, found))
+            self._add(_as_event(event, found))
 
     def _write(self, events: list[Event], lost: int) -> None:
         if lost:
@@ -263,7 +263,7 @@ class Trail:
                 self._lost += len(self._waiting[AUDIT_WAITING:])
                 del self._waiting[AUDIT_WAITING:]
             return
-        self._lost_told += lost
+        self._lost_recorded += lost
         if self._failure:
             self._failure = ""
             _log.warning("the audit trail is written again", entries_lost=lost)
@@ -299,6 +299,6 @@ class NoTrail:
 AuditTrail = Trail | NoTrail
 
 
-def _summed(event: str, found: _Sum) -> Event:
+def _as_event(event: str, found: _Tally) -> Event:
     since = format_time(found.time_ms)
     return Event(found.time_ms, event, {**found.details, "count": found.count, "since": since})

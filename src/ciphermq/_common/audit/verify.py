@@ -18,7 +18,7 @@ from ciphermq._common.audit.files import Chain, Read, files_in, read_lines
 from ciphermq._common.audit.heads import HeadFile, HeadRun, KeptHead, mark
 from ciphermq.errors import AuditError
 
-_MOST_PROBLEMS = 100
+_MAX_PROBLEMS = 100
 
 
 class Verdict(msgspec.Struct, kw_only=True):
@@ -83,7 +83,7 @@ def verify(
     for head in sorted(heads, key=lambda head: head.number):
         if head.trail == found.trail and found.first <= head.number <= found.last:
             _compare(found, head, hashes[head.number])
-    _judge_the_rest(found, heads, runs)
+    _report_missing(found, heads, runs)
     _compare_runs(found, runs, hashes)
     for witness in witnesses:
         if witness.dropped_until_ms:
@@ -106,13 +106,13 @@ def _follow(found: Verdict, directory: Path, hashes: dict[int, str]) -> None:
             continue
         if chain is None:
             if entry is None:
-                _say(found, f"{path.name} does not begin with an entry")
+                _report(found, f"{path.name} does not begin with an entry")
                 continue
             chain = Chain(entry.number - 1, None if entry.number > 1 else "")
             before = entry.number - 1, entry.previous
             found.trail, found.first, found.since = entry.trail, entry.number, entry.time
         if wrong := chain.follow(read):
-            _say(found, f"{path.name}: {wrong}")
+            _report(found, f"{path.name}: {wrong}")
         if entry is None:
             continue
         if entry.event == REMOVED_EVENT:
@@ -120,10 +120,10 @@ def _follow(found: Verdict, directory: Path, hashes: dict[int, str]) -> None:
         if entry.number in hashes:
             hashes[entry.number] = chain.hash or ""
         found.last, found.last_hash, found.until = entry.number, chain.hash or "", entry.time
-    if told := removed.get(before):
-        found.removed_by, found.removed_at = told.number, told.time
+    if removal := removed.get(before):
+        found.removed_by, found.removed_at = removal.number, removal.time
     elif found.first > 1:
-        _say(found, f"entries 1 to {found.first - 1} are missing, and no entry says why")
+        _report(found, f"entries 1 to {found.first - 1} are missing, and no entry says why")
     found.files = len(files)
 
 
@@ -131,7 +131,7 @@ def _compare(found: Verdict, head: KeptHead, own_hash: str) -> None:
     if head.hash == own_hash:
         found.proved = max(found.proved, head.number)
         return
-    _say(
+    _report(
         found,
         f"{_seen(head)} another entry {head.number}: the trail was rewritten, there or before it",
     )
@@ -146,35 +146,35 @@ def _compare_runs(found: Verdict, runs: set[HeadRun], hashes: dict[int, str]) ->
         seen = f"at {since}" if since == until else f"from {since} to {until}"
         if last > found.last:
             ending = f"the trail ends with {found.last}: it was shortened"
-            _say(found, f"{seen} {run.broker} showed entry {last}, and {ending}")
+            _report(found, f"{seen} {run.broker} showed entry {last}, and {ending}")
             continue
         for number, kept in run.marked():
             if number < found.first:
                 continue
             if mark(hashes[number]) != kept:
                 ending = "the trail was rewritten, there or before it"
-                _say(found, f"{seen} {run.broker} showed another entry {number}: {ending}")
+                _report(found, f"{seen} {run.broker} showed another entry {number}: {ending}")
                 break
             found.proved = max(found.proved, number)
 
 
-def _judge_the_rest(found: Verdict, heads: set[KeptHead], runs: set[HeadRun]) -> None:
+def _report_missing(found: Verdict, heads: set[KeptHead], runs: set[HeadRun]) -> None:
     """Report the stored heads whose entries are not in the trail."""
     here = {head.broker for head in heads if head.trail == found.trail and not head.of_several}
     here |= {run.broker for run in runs if run.trail == found.trail and "," not in run.broker}
     newest = {(head.broker, head.trail) for head in heads}
     for broker, trail in sorted({(run.broker, run.trail) for run in runs} - newest):
         if trail != found.trail and broker in here:
-            _say(found, f"{broker} showed another trail, {trail}: it was replaced")
+            _report(found, f"{broker} showed another trail, {trail}: it was replaced")
     for head in sorted(heads, key=lambda head: head.number):
         if head.trail == found.trail and head.number > found.last:
-            _say(
+            _report(
                 found,
                 f"{_seen(head)} entry {head.number}, and the trail ends with {found.last}: it was "
                 "shortened",
             )
         elif head.trail != found.trail and head.broker in here:
-            _say(found, f"{_seen(head)} another trail, {head.trail}: it was replaced")
+            _report(found, f"{_seen(head)} another trail, {head.trail}: it was replaced")
         elif head.trail != found.trail:
             found.other_trails += 1
 
@@ -183,6 +183,6 @@ def _seen(head: KeptHead) -> str:
     return f"at {format_time(head.seen_ms)} {head.broker} showed"
 
 
-def _say(found: Verdict, problem: str) -> None:
-    if len(found.problems) < _MOST_PROBLEMS:
+def _report(found: Verdict, problem: str) -> None:
+    if len(found.problems) < _MAX_PROBLEMS:
         found.problems.append(problem)

@@ -59,7 +59,7 @@ class Logins:
         """Exchange a link's token for a key; None when the token was used, has expired or never
         existed."""
         login = self._links.pop(_digest(token), None)
-        if login is None or not self._counts(login):
+        if login is None or not self._is_valid(login):
             return None
         self._audit.note("logged in on the page", by=login.client, address=address)
         return self._add(self._keys, login.client, HTTP_LOGIN_LIFETIME)
@@ -67,7 +67,7 @@ class Logins:
     def client(self, key: str) -> str | None:
         """The client that has this key; None when the key is not valid."""
         login = self._keys.get(_digest(key))
-        return login.client if login is not None and self._counts(login) else None
+        return login.client if login is not None and self._is_valid(login) else None
 
     def log_out(self, key: str) -> None:
         self._keys.pop(_digest(key), None)
@@ -77,7 +77,7 @@ class Logins:
         self._links.clear()
         self._keys.clear()
 
-    def _counts(self, login: Login) -> bool:
+    def _is_valid(self, login: Login) -> bool:
         return login.until_ms >= self._now_ms() and self._is_administrator(login.client)
 
     def _add(self, logins: dict[bytes, Login], client: str, seconds: float) -> str:

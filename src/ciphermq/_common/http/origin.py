@@ -23,7 +23,7 @@ from urllib.parse import urlsplit
 from ciphermq._common.http.server import Refusal, Request
 
 _OWN: Final = "localhost"
-_PASSED_ON: Final = ("forwarded", "via", "x-forwarded-for", "x-forwarded-host", "x-real-ip")
+_PROXY_HEADERS: Final = ("forwarded", "via", "x-forwarded-for", "x-forwarded-host", "x-real-ip")
 
 
 def check_reader(request: Request, names: Collection[str] = ()) -> None:
@@ -44,12 +44,12 @@ def check_browser(request: Request, names: Collection[str] = ()) -> None:
     if not _is_ours(_hostname(host), names):
         raise Refusal(
             HTTPStatus.MISDIRECTED_REQUEST,
-            "This is not known by that name: ask for it by its address. A broker also answers to "
-            "the names in http.hosts",
+            "Unknown host name: use the server's IP address. A broker also answers to the names "
+            "in http.hosts",
         )
     origin = request.headers.get("origin")
     if origin is not None and urlsplit(origin).netloc.lower() != host.lower():
-        raise Refusal(HTTPStatus.FORBIDDEN, "Another site's page may not ask this")
+        raise Refusal(HTTPStatus.FORBIDDEN, "Cross-origin requests are not allowed")
 
 
 def is_near(request: Request) -> bool:
@@ -58,9 +58,9 @@ def is_near(request: Request) -> bool:
     Behind a reverse proxy all requests come from this machine. So the request must ask for a
     loopback name and have no header that a proxy adds.
     """
-    passed_on = any(name in request.headers for name in _PASSED_ON)
+    forwarded = any(name in request.headers for name in _PROXY_HEADERS)
     name = _hostname(request.headers.get("host", ""))
-    return is_loopback(request.peer) and is_loopback(name) and not passed_on
+    return is_loopback(request.peer) and is_loopback(name) and not forwarded
 
 
 def is_loopback(address: str) -> bool:

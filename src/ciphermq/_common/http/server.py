@@ -36,15 +36,15 @@ HTTP_BODY: Final = 16 * limits.KIB  # limit
 
 PLAIN: Final = "text/plain; charset=utf-8"
 JSON: Final = "application/json"
-_SHOWN_PATH: Final = 100
+_RECORDED_PATH: Final = 100
 """Characters of a refused request's path that are recorded. Unauthenticated peers choose the
 path."""
-_MOST_ACCEPTS: Final = 8
+_MAX_ACCEPTS: Final = 8
 """Connections accepted in one iteration of the event loop. An evicted connection keeps its
 descriptor for two more iterations, and a new one needs as many to have its request read."""
 _ACCEPT_PAUSE: Final = 1.0
 """Seconds until the next attempt to accept after descriptors ran out."""
-_MOST_DISCARDED: Final = limits.MIB
+_MAX_DISCARDED: Final = limits.MIB
 """Bytes of a refused request that are still read, so that an endless one can't occupy the loop."""
 _NO_FAMILY: Final = frozenset({errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL})
 
@@ -110,7 +110,7 @@ class HttpServer:
         self._handler = handler
         self._sockets: list[socket.socket] = []
         self._tasks: set[asyncio.Task[None]] = set()
-        self._silent: dict[asyncio.Task[None], None] = {}
+        self._reading: dict[asyncio.Task[None], None] = {}
         """The tasks of connections that have not sent a complete request, the oldest first."""
         self._answering: dict[asyncio.Task[None], None] = {}
         """The tasks of the other connections, the oldest first."""
@@ -149,7 +149,7 @@ class HttpServer:
 
     def _accept(self, listening: socket.socket) -> None:
         loop = asyncio.get_running_loop()
-        for _ in range(_MOST_ACCEPTS):
+        for _ in range(_MAX_ACCEPTS):
             try:
                 sock, name = listening.accept()
             except (BlockingIOError, ConnectionAbortedError):
@@ -158,25 +158,25 @@ class HttpServer:
                 loop.remove_reader(listening)
                 loop.call_later(_ACCEPT_PAUSE, self._watch, listening)
                 return
-            if len(self._silent) + len(self._answering) >= limits.HTTP_CONNECTIONS:
-                self._displace()
+            if len(self._reading) + len(self._answering) >= limits.HTTP_CONNECTIONS:
+                self._evict()
             task = loop.create_task(self._serve(sock, str(name[0])))
             self._tasks.add(task)
-            self._silent[task] = None
+            self._reading[task] = None
             task.add_done_callback(partial(self._forget, sock))
 
-    def _displace(self) -> None:
+    def _evict(self) -> None:
         """Close the oldest connection that has not sent its request. A connection that is being
         answered is closed only if those are the majority, as when clients don't read their
         responses: a new connection needs time to send its request."""
-        tasks = self._silent if len(self._silent) > len(self._answering) else self._answering
+        tasks = self._reading if len(self._reading) > len(self._answering) else self._answering
         oldest = next(iter(tasks))
         del tasks[oldest]
         oldest.cancel()
 
     def _forget(self, sock: socket.socket, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
-        self._silent.pop(task, None)
+        self._reading.pop(task, None)
         self._answering.pop(task, None)
         sock.close()
 
@@ -203,20 +203,20 @@ class HttpServer:
     def _protect(self, task: asyncio.Task[None] | None) -> None:
         """Protect the connection of `task`, whose request is complete, from eviction by idle
         ones."""
-        if task is not None and task in self._silent:
-            del self._silent[task]
+        if task is not None and task in self._reading:
+            del self._reading[task]
             self._answering[task] = None
 
     async def _respond(self, request: Request) -> Response:
         try:
             return await self._handler(request)
         except Refusal as refusal:
-            details = {"path": request.path[:_SHOWN_PATH], "reason": str(refusal)}
+            details = {"path": request.path[:_RECORDED_PATH], "reason": str(refusal)}
             self._audit.note_unauthenticated("HTTP request refused", request.peer, **details)
             return text(refusal.status, str(refusal))
         except Exception:  # noqa: BLE001  (the fault is logged, and other requests go on)
             _log.error("a request over HTTP failed", exc_info=True)
-            return text(HTTPStatus.INTERNAL_SERVER_ERROR, "The answer failed; the log says why")
+            return text(HTTPStatus.INTERNAL_SERVER_ERROR, "Internal error; the log has the details")
 
 
 def _listen(addresses: Mapping[Any, socket.AddressFamily]) -> list[socket.socket]:
@@ -244,7 +244,7 @@ async def _read(connection: h11.Connection, sock: socket.socket, peer: str) -> R
         event = connection.next_event()
         if event is h11.NEED_DATA:
             if connection.they_are_waiting_for_100_continue:
-                raise h11.RemoteProtocolError("no body is waited for", 417)
+                raise h11.RemoteProtocolError("Expect: 100-continue is not supported", 417)
             data = await asyncio.get_running_loop().sock_recv(sock, HTTP_HEAD)
             if not data:
                 raise EOFError
@@ -273,7 +273,7 @@ async def _discard_rest(sock: socket.socket) -> None:
     """Read the rest of a refused request: closing a socket with unread bytes resets the connection,
     and the answer would be lost."""
     sock.shutdown(socket.SHUT_WR)
-    left = _MOST_DISCARDED
+    left = _MAX_DISCARDED
     while left > 0 and (data := await asyncio.get_running_loop().sock_recv(sock, HTTP_HEAD)):
         left -= len(data)
 

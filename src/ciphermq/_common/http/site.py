@@ -47,18 +47,18 @@ HTTP_HISTORY_STEP: Final = 10.0  # limit
 
 _log = get_logger("http")
 
-Look = Callable[[], Awaitable[Mapping[str, float]]]
+Sampler = Callable[[], Awaitable[Mapping[str, float]]]
 
 
 class History:
     """Calls `sample` every `step` seconds and keeps the latest `limits.HTTP_HISTORY` results."""
 
-    def __init__(self, look: Look, step: float = HTTP_HISTORY_STEP) -> None:
+    def __init__(self, sample: Sampler, step: float = HTTP_HISTORY_STEP) -> None:
         self.step = step
         self.end_ms = 0
         """When the last sample was taken."""
-        self._look = look
-        self._seen: deque[Mapping[str, float]] = deque(maxlen=limits.HTTP_HISTORY + 1)
+        self._sample = sample
+        self._samples: deque[Mapping[str, float]] = deque(maxlen=limits.HTTP_HISTORY + 1)
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
@@ -77,10 +77,10 @@ class History:
 
     async def note(self) -> None:
         try:
-            self._seen.append(await self._look())
+            self._samples.append(await self._sample())
         except Exception:  # noqa: BLE001  (a gap in a chart is no reason to end all charts)
-            _log.debug("no figures for the last hour", exc_info=True)
-            self._seen.append({})
+            _log.debug("a sample for the page's charts failed", exc_info=True)
+            self._samples.append({})
         self.end_ms = clock.now_ms()
 
     def chart(self, title: str, unit: str, lines: dict[str, list[float | None]]) -> Chart:
@@ -89,11 +89,11 @@ class History:
 
     def values(self, name: str) -> list[float | None]:
         """The past values of a metric, the oldest first."""
-        return [seen.get(name) for seen in self._seen][1:]
+        return [seen.get(name) for seen in self._samples][1:]
 
     def rates(self, name: str) -> list[float | None]:
         """The past rates of a total, per second, the oldest first."""
-        totals = [seen.get(name) for seen in self._seen]
+        totals = [seen.get(name) for seen in self._samples]
         return [
             None if before is None or after is None else max(0.0, after - before) / self.step
             for before, after in pairwise(totals)
@@ -101,7 +101,7 @@ class History:
 
 
 KEY_HEADER: Final = "ciphermq-key"
-_REST: Final = 9
+_CACHE_FACTOR: Final = 9
 """A view is cached for this many times as long as it took to compute, which bounds its CPU cost."""
 
 _FILES: Final = {
@@ -137,11 +137,11 @@ class _CachedView:
         self._began = time.monotonic()
         self._until = math.inf
         self.view = asyncio.get_running_loop().create_task(make)
-        self.view.add_done_callback(self._made)
+        self.view.add_done_callback(self._set_expiry)
 
-    def _made(self, _: object) -> None:
+    def _set_expiry(self, _: object) -> None:
         now = time.monotonic()
-        self._until = max(self._began + 1, now + _REST * (now - self._began))
+        self._until = max(self._began + 1, now + _CACHE_FACTOR * (now - self._began))
 
     @property
     def current(self) -> bool:
@@ -175,7 +175,7 @@ class Site:
         self._how_to_log_in = how_to_log_in
         self._content = content
         self._acting: set[asyncio.Task[str]] = set()
-        self._made: dict[tuple[str, str], _CachedView] = {}
+        self._cached: dict[tuple[str, str], _CachedView] = {}
 
     async def answer(self, request: Request) -> Response:
         """Answer a request; raises a `Refusal`."""
@@ -223,10 +223,10 @@ class Site:
         """Return a view and the time at which it was computed. A view is computed at most once a
         second, however many people look at it, and less often if that takes long."""
         asked = name, repr(sorted(query.items()))
-        made = self._made.get(asked)
+        made = self._cached.get(asked)
         if made is None or not made.current:
-            self._made = {each: made for each, made in self._made.items() if made.current}
-            made = self._made[asked] = _CachedView(self._views[name][1](query))
+            self._cached = {each: made for each, made in self._cached.items() if made.current}
+            made = self._cached[asked] = _CachedView(self._views[name][1](query))
         return await asyncio.shield(made.view), made.now_ms
 
     def _client(self, request: Request) -> str | None:
@@ -247,7 +247,7 @@ class Site:
             return {}
         act = self._actions.get(request.path.removeprefix("/do/"))
         if act is None:
-            raise Refusal(HTTPStatus.NOT_FOUND, "That can't be done here")
+            raise Refusal(HTTPStatus.NOT_FOUND, "There is no such action")
         # The action goes on when the browser disconnects: otherwise half a change could remain,
         # without a record.
         task = asyncio.get_running_loop().create_task(act(client, members.get("name", "")))
@@ -257,7 +257,7 @@ class Site:
 
     def _acted(self, task: asyncio.Task[str]) -> None:
         self._acting.discard(task)
-        self._made.clear()  # the next view must show the action's result
+        self._cached.clear()  # the next view must show the action's result
 
     def _log_in(self, token: str, address: str) -> str:
         """Exchange a link's token for a key."""
@@ -277,7 +277,9 @@ def _body(request: Request) -> dict[str, str]:
     try:
         return msgspec.json.decode(request.body, type=dict[str, str])
     except msgspec.DecodeError as error:
-        raise Refusal(HTTPStatus.BAD_REQUEST, f"This is not JSON with texts: {error}") from error
+        raise Refusal(
+            HTTPStatus.BAD_REQUEST, f"Expected a JSON object of strings: {error}"
+        ) from error
 
 
 @cache

@@ -88,9 +88,9 @@ class Logger:
         )
 
 
-def get_logger(room: str, **fields: Any) -> Logger:
+def get_logger(area: str, **fields: Any) -> Logger:
     """The logger ``ciphermq.<area>``, which adds `fields` to every event."""
-    return Logger(logging.getLogger(f"{ROOT}.{room}"), fields)
+    return Logger(logging.getLogger(f"{ROOT}.{area}"), fields)
 
 
 def clean(key: str, value: Any) -> Any:

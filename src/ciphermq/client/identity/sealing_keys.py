@@ -236,7 +236,7 @@ class SealingKeys:
                 return decode_key(data, str(path), self._secret)
             except AlgorithmNotApproved as error:
                 return _UnapprovedKey(bytes.fromhex(path.stem), error)
-        from ciphermq.crypto.keystore.pkcs11.opener import decode_reference
+        from ciphermq.crypto.keystore.pkcs11.key_file import decode_reference
 
         return decode_reference(data, str(path), self._token)
 
@@ -303,7 +303,7 @@ def _write_new_key(directory: Path, suite: Suite, secret: bytes | None) -> FileO
 
 
 def _write_reference(directory: Path, opener: TokenOpener) -> None:
-    from ciphermq.crypto.keystore.pkcs11.opener import encode_reference
+    from ciphermq.crypto.keystore.pkcs11.key_file import encode_reference
 
     disk.write_file(directory / f"{opener.key_id.hex()}{KEY_SUFFIX}", encode_reference(opener))
 

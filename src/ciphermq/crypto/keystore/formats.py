@@ -58,7 +58,7 @@ def _other_form(data: bytes) -> tuple[str, str] | None:
     if b"-----BEGIN PKCS7-----" in data:
         return "PKCS #7", "openssl pkcs7 -print_certs -in {} -out NEW.pem"
     if b"-----BEGIN CERTIFICATE REQUEST-----" in data or b"-----BEGIN NEW CERTIF" in data:
-        return "a request for a certificate", "send {} to the authority, and use its answer"
+        return "a request for a certificate", "send {} to the CA, and use its answer"
     head = _HEAD.match(data)
     if head is None:
         return None
@@ -71,7 +71,7 @@ def _other_form(data: bytes) -> tuple[str, str] | None:
         return "a key in DER", "openssl pkey -inform DER -in {} -out NEW.pem"
     with suppress(ValueError):
         x509.load_der_x509_crl(data)
-        return "a revocation list in DER", "openssl crl -inform DER -in {} -out NEW.pem"
+        return "a CRL in DER", "openssl crl -inform DER -in {} -out NEW.pem"
     with suppress(ValueError):
         x509.load_der_x509_certificate(data)
         return "a certificate in DER", "openssl x509 -inform DER -in {} -out NEW.pem"

@@ -91,13 +91,13 @@ class CaDirectory:
         """Raises `AuthorityError` when there is no CA at `path`."""
         self.path = path
         self._issued = IssuedCertificates(path)
-        self._list: tuple[bytes, RevocationList] | None = None
+        self._crl: tuple[bytes, RevocationList] | None = None
         try:
             text = (path / CERTIFICATE).read_bytes()
             self.certificate = x509.load_pem_x509_certificate(text)
         except FileNotFoundError:
             raise AuthorityError(
-                f"there is no authority in {path}: make one with `ciphermq init`, or name the "
+                f"there is no CA in {path}: make one with `ciphermq init`, or name the "
                 "deployment with --home"
             ) from None
         except (OSError, *names.UNREADABLE) as error:
@@ -117,13 +117,13 @@ class CaDirectory:
         try:
             text = path.read_bytes()
             # Each new certificate asks for it several times, and checking its signature takes time.
-            if self._list is None or self._list[0] != text:
+            if self._crl is None or self._crl[0] != text:
                 crl = x509.load_pem_x509_crl(text)
-                self._list = text, RevocationList(crl.public_bytes(_DER), [self.certificate])
-            return self._list[1]
+                self._crl = text, RevocationList(crl.public_bytes(_DER), [self.certificate])
+            return self._crl[1]
         except (OSError, RevocationListStale, *names.UNREADABLE) as error:
             raise AuthorityError(
-                f"{path} can't be used ({error}): restore it from a backup; a new list would not "
+                f"{path} can't be used ({error}): restore it from a backup; a new CRL would not "
                 "have the revoked certificates"
             ) from error
 
@@ -220,7 +220,7 @@ class Authority(CaDirectory):
         if key.public_key() != certificate.public_key():
             raise AuthorityError(
                 f"the key is not that of {certificate.subject.rfc4514_string()!r}: name the "
-                "certificate and the private key of the same authority"
+                "certificate and the private key of the same CA"
             )
         ChainVerifier([certificate.public_bytes(_DER)])
         return cls._keep_in(path, certificate, key, passphrase, now_ms, cost, new=False)
@@ -286,7 +286,7 @@ class Authority(CaDirectory):
                     f"{dates.to_text(last.not_after_ms)}). If that key is lost and the request is "
                     "from its owner, repeat the command with --replace"
                 )
-            self._check_not_taken_back(name, public_key)
+            self._check_key_not_revoked(name, public_key)
             usage = names.OLD_SIGNING_USAGE if self.policy.old_usage else names.SIGNING_USAGE
             issued = profiles.client_certificate(
                 self._issuer,
@@ -366,9 +366,9 @@ class Authority(CaDirectory):
         this returns. Raises `RevocationListStale` when it would be too long to use.
         """
         with self._locked():
-            return self._next_list(now_ms, revoke, reason, number_in_batches=number_in_batches)
+            return self._next_crl(now_ms, revoke, reason, number_in_batches=number_in_batches)
 
-    def _next_list(
+    def _next_crl(
         self,
         now_ms: int,
         revoke: Iterable[int] = (),
@@ -388,7 +388,7 @@ class Authority(CaDirectory):
             last.number + 1,
             entries.values(),
             now_ms,
-            self._list_end(now_ms, covers_ms),
+            self._crl_expiry(now_ms, covers_ms),
             last_ms=last.this_update_ms,
             number_in_batches=number_in_batches,
         )
@@ -397,14 +397,14 @@ class Authority(CaDirectory):
         disk.write_file(path, crl.public_bytes(_PEM), mode=disk.PUBLIC, replace=True)
         return new
 
-    def _list_end(self, now_ms: int, covers_ms: int) -> int:
+    def _crl_expiry(self, now_ms: int, covers_ms: int) -> int:
         """The expiry of a CRL issued at `now_ms`, when a certificate valid until `covers_ms` is
         about to be issued."""
         if days := self.policy.list_days:
             return now_ms + days * dates.DAY_MS
         return max(now_ms + CRL_LIFETIME * 1000, covers_ms, self._issued.last_end_ms())
 
-    def _check_not_taken_back(self, name: str, public_key: _PublicKey) -> None:
+    def _check_key_not_revoked(self, name: str, public_key: _PublicKey) -> None:
         """Raise `AuthorityError` when every certificate for this key and `name` is revoked."""
         serials = {
             item.certificate.serial_number
@@ -427,7 +427,7 @@ class Authority(CaDirectory):
             # identities, so many certificates share one.
             needed_ms = min(end_ms, now_ms + days * dates.DAY_MS * 9 // 10)
         if self.revocation_list().next_update_ms < needed_ms:
-            self._next_list(now_ms, covers_ms=end_ms)
+            self._next_crl(now_ms, covers_ms=end_ms)
         self._issued.add(certificate)
         return certificate
 

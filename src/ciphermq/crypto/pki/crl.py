@@ -20,7 +20,7 @@ from ciphermq.errors import ClockWrong, RevocationListStale
 
 _KNOWN_CRITICAL = frozenset({x509.CRLNumber.oid, x509.AuthorityKeyIdentifier.oid})
 
-_RENEWAL = "run `ciphermq ca crl` where the authority is; a broker elsewhere needs the new crl.pem"
+_RENEWAL = "run `ciphermq ca crl` where the CA is; a broker elsewhere needs the new crl.pem"
 
 
 class RevocationList:
@@ -29,16 +29,14 @@ class RevocationList:
     def __init__(self, der: bytes, authorities: Sequence[x509.Certificate]) -> None:
         """Raises `RevocationListStale` when `der` is not a complete CRL of one of `authorities`."""
         if len(der) > limits.MAX_CRL:
-            raise RevocationListStale(
-                f"the revocation list has {len(der)} bytes; {limits.MAX_CRL} are allowed"
-            )
+            raise RevocationListStale(f"the CRL has {len(der)} bytes; {limits.MAX_CRL} are allowed")
         try:
             crl = x509.load_der_x509_crl(der)
             self.issuer = _signer(crl, authorities)
             # The byte before the signature counts its unused bits, and is not signed. If it is
             # changed, `cryptography` still accepts the CRL, but TLS refuses every certificate.
             if not der.endswith(b"\0" + crl.signature):
-                raise RevocationListStale("the revocation list's signature is malformed")
+                raise RevocationListStale("the CRL's signature is malformed")
             self.number = _number(crl)
             self.number_in_batches = any(
                 each.oid == names.NUMBER_IN_BATCHES for each in crl.extensions
@@ -50,9 +48,9 @@ class RevocationList:
             self.serials = frozenset(entry.serial_number for entry in crl)
             this_update, next_update = crl.last_update_utc, crl.next_update_utc
         except UNREADABLE as error:
-            raise RevocationListStale(f"not a revocation list: {error}") from error
+            raise RevocationListStale(f"not a CRL: {error}") from error
         if next_update is None:
-            raise RevocationListStale("the revocation list has no date when it expires")
+            raise RevocationListStale("the CRL has no date when it expires")
         self.der = der
         self.issuer_sha256 = sha256(self.issuer.public_bytes(Encoding.DER)).digest()
         """Identifies the CA: only numbers of its own CRLs can be compared."""
@@ -66,12 +64,11 @@ class RevocationList:
         future."""
         if now_ms > self.next_update_ms:
             raise RevocationListStale(
-                f"revocation list {self.number} expired on {dates.to_text(self.next_update_ms)}: "
-                + _RENEWAL
+                f"CRL {self.number} expired on {dates.to_text(self.next_update_ms)}: " + _RENEWAL
             )
         if now_ms < self.this_update_ms - limits.CLOCK_SKEW * 1000:
             raise ClockWrong(
-                f"revocation list {self.number} is of {dates.to_text(self.this_update_ms)}, but "
+                f"CRL {self.number} is of {dates.to_text(self.this_update_ms)}, but "
                 f"this machine's clock says {dates.to_text(now_ms)}: set the clock"
             )
 
@@ -79,7 +76,7 @@ class RevocationList:
         """A warning that the CRL expires soon, with what to do `then`; None while it is valid for
         long enough."""
         notice_ms = dates.crl_notice_ms(self.this_update_ms, self.next_update_ms)
-        what = f"revocation list {self.number}"
+        what = f"CRL {self.number}"
         said = dates.ending(what, self.next_update_ms, notice_ms, now_ms)
         return said and f"{said}: {then}"
 
@@ -92,8 +89,7 @@ def _signer(
         if authority.subject == crl.issuer and crl.is_signature_valid(key):  # type: ignore[arg-type]
             return authority
     raise RevocationListStale(
-        f"the revocation list is not signed by our authority but by "
-        f"{crl.issuer.rfc4514_string()!r}: get the right one"
+        f"the CRL is not signed by our CA but by {crl.issuer.rfc4514_string()!r}: get the right one"
     )
 
 
@@ -123,13 +119,11 @@ def _number(crl: x509.CertificateRevocationList) -> int:
         restricts = extension.critical and extension.oid not in _KNOWN_CRITICAL
         if restricts and not _has_all_clients(extension.value):
             raise RevocationListStale(
-                f"the revocation list has a restriction ({extension.oid.dotted_string}) that this "
-                "program doesn't know: a plain, complete list is needed"
+                f"the CRL has a restriction ({extension.oid.dotted_string}) that this "
+                "program doesn't know: a plain, complete CRL is needed"
             )
         if isinstance(extension.value, x509.CRLNumber):
             number = extension.value.crl_number
     if number is None:
-        raise RevocationListStale(
-            "the revocation list has no number, so an old one can't be recognised"
-        )
+        raise RevocationListStale("the CRL has no number, so an old one can't be recognised")
     return number

@@ -29,7 +29,7 @@ def read(path: Path, authorities: Sequence[x509.Certificate]) -> list[Revocation
     except OSError as error:
         raise IdentityError(f"{path} can't be read: {error.strerror}") from error
     if not ders:
-        raise IdentityError(f"there is no revocation list in {path}")
+        raise IdentityError(f"there is no CRL in {path}")
     return signed_by(ders, authorities)
 
 
@@ -44,9 +44,9 @@ def signed_by(
     return found
 
 
-def write(path: Path, lists: Iterable[RevocationList]) -> None:
-    """Make the file hold exactly `lists`, durably; raise `IdentityError` if that fails."""
-    text = b"".join(pem.block(_LABEL, crl.der) for crl in lists)
+def write(path: Path, crls: Iterable[RevocationList]) -> None:
+    """Make the file hold exactly `crls`, durably; raise `IdentityError` if that fails."""
+    text = b"".join(pem.block(_LABEL, crl.der) for crl in crls)
     # A full disk is no obstacle if the file is right already.
     with contextlib.suppress(OSError):
         if path.read_bytes() == text:

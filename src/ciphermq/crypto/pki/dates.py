@@ -56,9 +56,9 @@ def ca_warning(certificate: x509.Certificate, now_ms: int) -> str | None:
     """Like `certificate_warning`, for a CA. It is warned about early, because its certificates
     expire with it, and replacing it takes a change at every client."""
     end_ms = to_ms(certificate.not_valid_after_utc)
-    said = ending("the authority", end_ms, CA_WARNING * 1000, now_ms)
+    said = ending("the CA", end_ms, CA_WARNING * 1000, now_ms)
     return said and (
-        f"{said}, and so do all its certificates: make the next authority in time with `ciphermq "
+        f"{said}, and so do all its certificates: make the next CA in time with `ciphermq "
         "init`, and have broker and clients trust both"
     )
 

@@ -218,7 +218,7 @@ def _one_common_name(subject: x509.Name) -> str:
 
 def _check_is_client(certificate: x509.Certificate, name: str, usage_required: bool) -> None:
     if is_ca(certificate):
-        raise CertificateError(f"{name!r} is an authority's certificate, not a client's")
+        raise CertificateError(f"{name!r} is a CA's certificate, not a client's")
     usages = _extended_usages(certificate)
     if usages is None:
         if usage_required:
@@ -256,7 +256,7 @@ def check_issued_by(certificate: x509.Certificate, authorities: Iterable[x509.Ce
     if not any(issued_by(certificate, authority) for authority in authorities):
         raise CertificateError(
             f"the certificate is of {certificate.issuer.rfc4514_string()!r}, whose clients are not "
-            "accepted here. To accept them, add that authority to the file of trusted authorities"
+            "accepted here. To accept them, add that CA to the file of trusted CAs"
         )
 
 

@@ -157,8 +157,8 @@ def _end_entity(
     end = issuer.certificate.not_valid_after_utc
     if not issuer.certificate.not_valid_before_utc <= now < end:
         raise AuthorityError(
-            f"the authority is valid from {issuer.certificate.not_valid_before_utc:%Y-%m-%d} to "
-            f"{end:%Y-%m-%d}, and today is {now:%Y-%m-%d}: set the clock, or make a new authority"
+            f"the CA is valid from {issuer.certificate.not_valid_before_utc:%Y-%m-%d} to "
+            f"{end:%Y-%m-%d}, and today is {now:%Y-%m-%d}: set the clock, or make a new CA"
         )
     builder = (
         _builder(_name(common_name), issuer.certificate.subject, public_key, now - _SKEW)

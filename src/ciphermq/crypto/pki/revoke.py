@@ -120,8 +120,8 @@ def _meant(
         if serial in by_serial or unknown:
             return [RevocationTarget(serial, by_serial.get(serial))]
     raise AuthorityError(
-        f"{word!r} is no client that this authority certified, no serial number of a certificate "
-        "it issued, and no certificate file: look with `ciphermq ca list`. An adopted authority "
+        f"{word!r} is no client that this CA certified, no serial number of a certificate "
+        "it issued, and no certificate file: look with `ciphermq ca list`. An adopted CA "
         "does not know what it certified before: give it the file, or a serial with --unknown"
     )
 
@@ -136,16 +136,14 @@ def _read(authority: CaDirectory, path: Path) -> x509.Certificate:
             certificate = x509.load_der_x509_certificate(data)
         certificate.verify_directly_issued_by(authority.certificate)
     except (InvalidSignature, TypeError) as error:
-        raise CertificateError(
-            f"{path} was not issued by the authority in {authority.path}"
-        ) from error
+        raise CertificateError(f"{path} was not issued by the CA in {authority.path}") from error
     except (OSError, *names.UNREADABLE) as error:
         raise CertificateError(
-            f"{path} holds no certificate of the authority in {authority.path}: {error}"
+            f"{path} holds no certificate of the CA in {authority.path}: {error}"
         ) from error
     if certificate == authority.certificate:
         raise CertificateError(
-            f"{path} is the authority's own certificate, which its list can't revoke. Remove it "
+            f"{path} is the CA's own certificate, which its CRL can't revoke. Remove it "
             "from each ca.crt instead"
         )
     return certificate

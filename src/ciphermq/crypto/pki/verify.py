@@ -89,10 +89,10 @@ class ChainVerifier:
         CRL that none of the CAs has signed.
         """
         if not ca_ders:
-            raise CertificateError("no authority to trust: its certificate (ca.crt) is missing")
+            raise CertificateError("no CA to trust: its certificate (ca.crt) is missing")
         self.authorities = tuple(_load_authority(der) for der in ca_ders)
         self._store = verification.Store(list(self.authorities))
-        self._lists: dict[x509.Certificate, RevocationList] = {}
+        self._crls: dict[x509.Certificate, RevocationList] = {}
         self.revocation_lists: tuple[RevocationList, ...] = ()
         """The CRLs in use, one for each CA that has one. Each change makes a new tuple."""
         self._signers: OrderedDict[bytes, _Verified] = OrderedDict()
@@ -103,18 +103,18 @@ class ChainVerifier:
     @property
     def crl_number(self) -> int:
         """The highest number among the CRLs in use; 0 without any."""
-        return max((crl.number for crl in self._lists.values()), default=0)
+        return max((crl.number for crl in self._crls.values()), default=0)
 
     def check_not_older(self, before: ChainVerifier) -> None:
         """Raise `RevocationListStale` when the CRL of a CA in both verifiers is older here than in
         `before`, or missing here."""
-        for issuer, old in before._lists.items():
-            new = self._lists.get(issuer)
+        for issuer, old in before._crls.items():
+            new = self._crls.get(issuer)
             if new is not None and new.number < old.number:
                 raise _older(new.number, old.number)
             if new is None and issuer in self.authorities:
                 raise RevocationListStale(
-                    f"there is no revocation list of {issuer.subject.rfc4514_string()!r} any more"
+                    f"there is no CRL of {issuer.subject.rfc4514_string()!r} any more"
                 )
 
     def check_not_revoked(self, certificate: x509.Certificate) -> None:
@@ -123,7 +123,7 @@ class ChainVerifier:
         Expired CRLs are used here too, since a revocation is permanent.
         """
         serial = certificate.serial_number
-        for issuer, crl in self._lists.items():
+        for issuer, crl in self._crls.items():
             # Two CAs may have the same name, so the name and the serial number are not enough.
             if (
                 serial in crl.serials
@@ -132,7 +132,7 @@ class ChainVerifier:
             ):
                 raise CertificateError(
                     f"the certificate (serial {names.format_serial(serial)}) has been revoked, "
-                    f"says revocation list {crl.number}"
+                    f"says CRL {crl.number}"
                 )
 
     def check_issued_here(self, certificate: x509.Certificate) -> None:
@@ -156,19 +156,19 @@ class ChainVerifier:
     def use(self, new: RevocationList, *, lowest: int = 0) -> None:
         """Like `use_crl`, with a CRL that was parsed before with the same CAs: parsing a long one
         would block an event loop for too long."""
-        old = self._lists.get(new.issuer)
+        old = self._crls.get(new.issuer)
         highest = max(lowest, old.number if old else 0)
         if new.number < highest:
             raise _older(new.number, highest)
-        self._lists[new.issuer] = new
-        self.revocation_lists = tuple(self._lists.values())
+        self._crls[new.issuer] = new
+        self.revocation_lists = tuple(self._crls.values())
 
-    def use_newer(self, lists: Iterable[RevocationList]) -> bool:
-        """Use those of `lists` that are of these CAs and have a higher number than the one in use;
+    def use_newer(self, crls: Iterable[RevocationList]) -> bool:
+        """Use those of `crls` that are of these CAs and have a higher number than the one in use;
         return whether there were any."""
         before = self.revocation_lists
-        for new in lists:
-            old = self._lists.get(new.issuer)
+        for new in crls:
+            old = self._crls.get(new.issuer)
             if new.issuer in self.authorities and (old is None or new.number > old.number):
                 self.use(new)
         return self.revocation_lists is not before
@@ -210,16 +210,16 @@ class ChainVerifier:
             )
         # 3. The certificate is not revoked now, whatever the time of the signature: the thief of a
         # key can write any date.
-        crl = self._lists.get(verified.authority)
+        crl = self._crls.get(verified.authority)
         if crl is None:
             raise RevocationListStale(
-                f"no revocation list of {verified.authority.subject.rfc4514_string()!r}, so no "
-                "certificate can be checked: put the authority's crl.pem in place"
+                f"no CRL of {verified.authority.subject.rfc4514_string()!r}, so no "
+                "certificate can be checked: put the CA's crl.pem in place"
             )
         crl.check_current(now_ms)
         if crl.points and crl.points.isdisjoint(verified.points):
             raise RevocationListStale(
-                f"the revocation list is only for certificates that name {min(crl.points)}, which "
+                f"the CRL is only for certificates that name {min(crl.points)}, which "
                 f"that of {info.client_id!r} does not: have it issued with that address"
             )
         if info.serial in crl.serials:
@@ -253,14 +253,14 @@ class ChainVerifier:
             .store(self._store)
             .time(moment)
             .max_chain_depth(0)
-            .extension_policies(ca_policy=_AUTHORITY_POLICY, ee_policy=_SIGNER_POLICY)
+            .extension_policies(ca_policy=_CA_POLICY, ee_policy=_SIGNER_POLICY)
         )
         try:
             path = policy.build_client_verifier().verify(certificate, [])
         except verification.VerificationError as error:
             raise UntrustedSender(
                 f"the certificate of {names.client_id_of(certificate)!r} does not lead to our "
-                f"authority: {error}"
+                f"CA: {error}"
             ) from error
         return path.chain[-1]
 
@@ -272,8 +272,8 @@ class ChainVerifier:
 
 def _older(number: int, highest: int) -> RevocationListStale:
     return RevocationListStale(
-        f"revocation list {number} is older than {highest}, which was seen before: somebody may "
-        "be replaying an old one; get the newest from the authority"
+        f"CRL {number} is older than {highest}, which was seen before: somebody may "
+        "be replaying an old one; get the newest from the CA"
     )
 
 
@@ -330,11 +330,11 @@ def _load_authority(der: bytes) -> x509.Certificate:
     try:
         is_ca = names.is_ca(certificate)
     except names.UNREADABLE as error:
-        raise CertificateError(f"the authority's certificate can't be read: {error}") from error
+        raise CertificateError(f"the CA's certificate can't be read: {error}") from error
     if not is_ca:
         raise CertificateError(
-            f"{certificate.subject.rfc4514_string()!r} is not an authority's certificate: "
-            "ca.crt must hold the certificate that `ciphermq init` made, or your own authority's"
+            f"{certificate.subject.rfc4514_string()!r} is not a CA's certificate: "
+            "ca.crt must hold the certificate that `ciphermq init` made, or your own CA's"
         )
     return certificate
 
@@ -343,14 +343,14 @@ def _check_authority_constraints(
     _policy: verification.Policy, _certificate: x509.Certificate, found: x509.BasicConstraints
 ) -> None:
     if not found.ca:
-        raise ValueError("not an authority")
+        raise ValueError("not a CA")
 
 
 def _check_authority_usage(
     _policy: verification.Policy, _certificate: x509.Certificate, found: x509.KeyUsage | None
 ) -> None:
     if found is not None and not found.key_cert_sign:
-        raise ValueError("the authority's key may not sign certificates")
+        raise ValueError("the CA's key may not sign certificates")
 
 
 def _check_signer_usage(
@@ -360,7 +360,7 @@ def _check_signer_usage(
         raise ValueError("the key may not make signatures")
 
 
-_AUTHORITY_POLICY: Final = (
+_CA_POLICY: Final = (
     verification.ExtensionPolicy.permit_all()
     .require_present(
         x509.BasicConstraints, verification.Criticality.AGNOSTIC, _check_authority_constraints

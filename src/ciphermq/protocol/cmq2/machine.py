@@ -103,8 +103,8 @@ class Cmq2Machine:
             raise LocalProtocolError(
                 f"a {self.role.value} whose direction is {self.ours.value} may not send {kind.name}"
             )
-        pieces = encode(frame)
-        length = sum(map(len, pieces)) - LENGTH_SIZE
+        buffers = encode(frame)
+        length = sum(map(len, buffers)) - LENGTH_SIZE
         if length > most:
             raise LocalProtocolError(f"a {kind.name} frame of {length} bytes; at most {most}")
         if isinstance(frame, NUMBERED) and (wrong := self._numbering.check(frame)):
@@ -117,7 +117,7 @@ class Cmq2Machine:
             if kind is FrameType.HELLO:  # the peer may not know of a CLOSE yet
                 self.theirs = AFTER_PEER.get((self.theirs, kind), self.theirs)
             self._note_states()
-        return pieces
+        return buffers
 
     # --- bytes in, frames out ---------------------------------------------------------------
 
@@ -130,9 +130,9 @@ class Cmq2Machine:
         """Process the next bytes of the stream."""
         rest = memoryview(data)
         while rest:
-            room = self.get_buffer()
-            size = min(len(room), len(rest))
-            room[:size] = rest[:size]
+            buffer = self.get_buffer()
+            size = min(len(buffer), len(rest))
+            buffer[:size] = rest[:size]
             self.buffer_updated(size)
             rest = rest[size:]
 

@@ -22,7 +22,7 @@ from ciphermq.protocol.cmq2.frames import (
 _SLOT_SHIFT: Final = 4
 """The upper four bits of a DELIVER's flags are the number of a slot."""
 _SLOTS: Final = 16
-_MOST_SLOT_BYTES: Final = 8 * limits.MIB
+_MAX_SLOT_BYTES: Final = 8 * limits.MIB
 """Maximum total size of the dead-letter batches that a server caches for one connection."""
 
 
@@ -57,7 +57,7 @@ class RepeatedBatches:
         used = [slot for slot in slots if slot]
         while used and (
             len(used) == _SLOTS - 1
-            or size + sum(len(slots[slot]) for slot in used) > _MOST_SLOT_BYTES
+            or size + sum(len(slots[slot]) for slot in used) > _MAX_SLOT_BYTES
         ):
             del slots[used.pop(0)]
         return next(slot for slot in range(1, _SLOTS) if slot not in slots)

@@ -1,4 +1,4 @@
-// Writes to the document. Every value becomes text: no HTML is ever made of an answer.
+// Writes to the document. Every value becomes text: a response is never parsed as HTML.
 
 export const byId = (id) => document.getElementById(id);
 

@@ -4,16 +4,16 @@ import { fillChart, makeChart } from "./chart.js";
 import { byId, fill, fillActions, make, write, writeSentence } from "./dom.js";
 import { linkWith, place } from "./place.js";
 import { PAGE_ROWS, fillTable, makeTable } from "./table.js";
-import { spell } from "./values.js";
+import { formatValue } from "./values.js";
 
-const EVERY_MS = 2000;
-const TIMEOUT_MS = 15000; // a server that hangs must not look like one whose figures stand still
-const MOST_FIGURES_IN_A_ROW = 6;
-const STORED = "ciphermq-key";
+const REFRESH_MS = 2000;
+const TIMEOUT_MS = 15000; // a server that hangs must not look like one whose metrics stand still
+const MAX_FIGURES_PER_ROW = 6;
+const STORAGE_KEY = "ciphermq-key";
 const PERIODS = [["5 min", 300], ["15 min", 900], ["All", 3600]];
 
-let key = sessionStorage.getItem(STORED);
-let asked = 0;
+let key = sessionStorage.getItem(STORAGE_KEY);
+let latestRequest = 0;
 let timer = 0;
 let shown = null; // the subject of the view that is in the document
 let visited = null; // the subject that the address named last
@@ -26,7 +26,7 @@ function subject() {
 
 // --- requests -----------------------------------------------------------------------------------
 
-async function ask(path, body) {
+async function request(path, body) {
   const headers = key ? { "CipherMQ-Key": key } : {};
   const options = { headers, cache: "no-store", credentials: "omit" };
   if (body) {
@@ -40,42 +40,42 @@ async function ask(path, body) {
 
 async function refresh() {
   clearTimeout(timer);
-  const mine = ++asked;
+  const thisRequest = ++latestRequest;
   const { name, query } = place();
   query.delete("period");
   query.set("rows", PAGE_ROWS);
   try {
-    const answer = await ask(`view/${encodeURIComponent(name)}?${query}`);
-    if (mine !== asked) return; // another view was requested meanwhile
+    const answer = await request(`view/${encodeURIComponent(name)}?${query}`);
+    if (thisRequest !== latestRequest) return; // another view was requested meanwhile
     show(name, answer);
-    say("trouble", "");
+    notify("trouble", "");
   } catch (error) {
-    if (mine !== asked) return;
-    say("trouble", error.cause ? error.message : "No answer. Trying again…");
-    // Old figures of the same view help during an outage; those of another view would mislead.
+    if (thisRequest !== latestRequest) return;
+    notify("trouble", error.cause ? error.message : "No answer. Trying again…");
+    // Old metrics of the same view help during an outage; those of another view would mislead.
     byId("main").hidden = shown !== subject() || error.cause === 401 || error.cause === 404;
     byId("main").classList.add("stale");
   }
-  if (!document.hidden) timer = setTimeout(refresh, EVERY_MS);
+  if (!document.hidden) timer = setTimeout(refresh, REFRESH_MS);
 }
 
 async function logIn(token) {
   history.replaceState(null, "", "#overview"); // so that the link stays in no history
   visited = subject();
   try {
-    key = (await ask("login", { token })).key;
-    sessionStorage.setItem(STORED, key);
-    say("said", "You are logged in, in this tab.");
+    key = (await request("login", { token })).key;
+    sessionStorage.setItem(STORAGE_KEY, key);
+    notify("said", "You are logged in, in this tab.");
   } catch (error) {
-    say("said", error.message, true);
+    notify("said", error.message, true);
   }
 }
 
 async function logOut() {
-  await ask("logout", {}).catch(() => null);
+  await request("logout", {}).catch(() => null);
   key = null;
-  sessionStorage.removeItem(STORED);
-  say("said", "You are logged out.");
+  sessionStorage.removeItem(STORAGE_KEY);
+  notify("said", "You are logged out.");
   refresh();
 }
 
@@ -83,16 +83,16 @@ async function act(action, name) {
   // With a function, "$&" and the like in the name are not taken for replacement patterns.
   if (!confirm(action.question.replace("{}", () => name))) return;
   try {
-    say("said", (await ask(`do/${action.name}`, { name })).said);
+    notify("said", (await request(`do/${action.name}`, { name })).said);
   } catch (error) {
-    say("said", error.cause ? error.message : "No answer: it may have been done or not.", true);
+    notify("said", error.cause ? error.message : "No answer: it may have been done or not.", true);
   }
   refresh();
 }
 
 // --- the document -------------------------------------------------------------------------------
 
-function say(id, text, failed = false) {
+function notify(id, text, failed = false) {
   byId(id).hidden = !text;
   byId(id).classList.toggle("failed", failed);
   writeSentence(byId(id), text);
@@ -124,16 +124,16 @@ function show(name, answer) {
   const views = Object.entries(answer.views);
   fillLinks(byId("views"), views.map(([id, label]) => [label, `#${id}`, id === (view.parent || name)]), "page");
   fillActions(byId("actions"), view.actions || [], view.title, act, Boolean(answer.client));
-  say("hint", view.actions && !answer.client ? answer.how_to_log_in : "");
+  notify("hint", view.actions && !answer.client ? answer.how_to_log_in : "");
   fill(byId("warnings"), view.warnings || [], (text) => text, () => make("li"), writeSentence);
   const figures = view.figures || [];
-  const figureRows = Math.ceil(figures.length / MOST_FIGURES_IN_A_ROW) || 1;
+  const figureRows = Math.ceil(figures.length / MAX_FIGURES_PER_ROW) || 1;
   byId("figures").style.setProperty("--columns", Math.ceil(figures.length / figureRows));
   fill(byId("figures"), figures, (figure) => figure.label,
     (figure) => make("div", "", make("dt", "", figure.label), make("dd")),
     (card, figure) => {
       card.classList.toggle("warn", Boolean(figure.warn));
-      write(card.lastChild, spell(figure.value, figure.kind || "count", answer.now_ms));
+      write(card.lastChild, formatValue(figure.value, figure.kind || "count", answer.now_ms));
     });
   showCharts(view.charts || [], answer.now_ms);
   fill(byId("tables"), view.tables || [], (table) => `${shown} ${table.title}`, makeTable,
@@ -162,7 +162,7 @@ function showCharts(charts, nowMs) {
 async function navigate() {
   const token = /^#enter=(.+)$/.exec(location.hash);
   if (token) await logIn(token[1]);
-  if (visited !== subject()) say("said", "");
+  if (visited !== subject()) notify("said", "");
   visited = subject();
   byId("filter").value = place().query.get("filter") || "";
   refresh();

@@ -3,11 +3,11 @@
 
 import { fill, fillActions, make, write, writeSentence } from "./dom.js";
 import { linkTo, linkWith, place } from "./place.js";
-import { WHOLE, spell } from "./values.js";
+import { WHOLE, formatValue } from "./values.js";
 
 export const PAGE_ROWS = 50;
 const SOON_MS = 30 * 86400000;
-const RATE_OVER = 6; // answers
+const RATE_WINDOW = 6; // responses over which a rate is computed
 const LONG_WORD = /\S{33}/; // breaks anywhere, so that it doesn't squeeze the other columns
 const NUMBERS = new Set(["count", "bytes", "seconds", "per_second", "rate", "byte_rate"]);
 const RATES = new Set(["rate", "byte_rate"]);
@@ -68,7 +68,7 @@ function withRates(section, table, nowMs) {
   return table.rows.map((row) => row.map((value, index) => {
     if (!RATES.has(table.columns[index].kind)) return value;
     const id = `${index} ${row[0]}`;
-    const earlier = (before.get(id) || []).filter(([atMs]) => atMs < nowMs).slice(1 - RATE_OVER);
+    const earlier = (before.get(id) || []).filter(([atMs]) => atMs < nowMs).slice(1 - RATE_WINDOW);
     kept.set(id, [...earlier, [nowMs, value]]);
     if (!earlier.length) return null;
     const [beganMs, first] = earlier[0];
@@ -149,7 +149,7 @@ function makeCell(column) {
 }
 
 function fillCell(cell, column, value, nowMs) {
-  const text = spell(value, column.kind, nowMs);
+  const text = formatValue(value, column.kind, nowMs);
   write(column.view ? cell.firstChild : cell, text);
   if (column.view) cell.firstChild.href = linkTo(column.view, { name: value });
   if (TIMES.has(column.kind)) cell.title = value === null ? "" : new Date(value).toLocaleString();

@@ -3,7 +3,7 @@
 export const WHOLE = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
 const SHORT = new Intl.NumberFormat("en", { maximumSignificantDigits: 3 });
 
-export function spell(value, kind, nowMs) {
+export function formatValue(value, kind, nowMs) {
   if (value === null || value === undefined) return "";
   switch (kind) {
     case "count": return WHOLE.format(value);

@@ -2,7 +2,9 @@
 
     library     loads a module through python-pkcs11, and translates its errors
     session     the one thread that calls a module, and its sessions on tokens
-    objects     keys and certificates on a token: attributes, public halves, private operations
+    objects     keys and certificates on a token: attributes and public halves
+    private_key signs, decrypts and derives with a private key
+    oaep        removes the OAEP padding for tokens that can't
     token       a token for the rest of the program: callable from any thread, blocking
     address     which token is meant
     pin         where the PIN comes from

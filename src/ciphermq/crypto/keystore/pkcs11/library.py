@@ -224,7 +224,7 @@ def _pin_sentence(what: str, error: Exception) -> str:
         return f"{what} has no user PIN yet: set one with its own tool"
     return (
         f"{what} refuses the PIN ({format_module(error)}). It is not tried again, since a few "
-        "wrong tries lock a token: correct it and start again"
+        "wrong PINs lock a token: correct it and start again"
     )
 
 

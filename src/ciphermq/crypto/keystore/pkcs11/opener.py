@@ -7,13 +7,10 @@ from typing import Final
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-from ciphermq._common import limits
-from ciphermq.crypto.keystore import files, hpke, keys
-from ciphermq.crypto.keystore.armour import armour, strip_armour
+from ciphermq.crypto.keystore import hpke, keys
 from ciphermq.crypto.keystore.pkcs11.objects import PublicKey
 from ciphermq.crypto.keystore.pkcs11.token import Token
-from ciphermq.errors import IdentityError, TokenError, WrapRefused
-from ciphermq.protocol.envelope import KEY_ID_SIZE
+from ciphermq.errors import TokenError, WrapRefused
 from ciphermq.protocol.suites import SESSION_KEY_SIZE, Suite
 
 
@@ -80,42 +77,3 @@ class TokenOpener:
         point = hpke.check_point(wrap[: hpke.POINT_SIZE])
         shared = self.token.ecdh(self.object_id, point)
         return hpke.open_sealed(shared, self.public_key, wrap, info)
-
-
-# The file that stands in for a receiver's private key, and says which key on the token it is.
-#
-#     CIPHERMQ TOKEN KEY    u8 suite | 16 bytes key id | public key | id on the token
-#
-# The file holds no secret. With the public key in it, a receiver can start while its token is away.
-# The token itself is named in ``identity.toml``.
-
-
-_HEAD: Final = 1 + KEY_ID_SIZE
-_ID_AT: Final = _HEAD + Suite.P256.public_key_size
-
-
-def encode_reference(opener: TokenOpener) -> bytes:
-    """The file's content."""
-    head = bytes([opener.suite]) + opener.key_id
-    return armour(files.REFERENCE, head + opener.public_key + opener.object_id)
-
-
-def decode_reference(data: bytes, what: str, token: Token | None) -> TokenOpener:
-    """The key that `data` refers to, on `token`, which is not called. Raises `IdentityError`,
-    naming the file as `what`."""
-    try:
-        content = strip_armour(files.REFERENCE, data)
-    except ValueError as error:
-        raise IdentityError(f"{what} is damaged: {error}") from error
-    public_key, object_id = content[_HEAD:_ID_AT], content[_ID_AT:]
-    if content[:1] != bytes([Suite.P256]) or not 0 < len(object_id) <= limits.MAX_TOKEN_KEY_ID:
-        raise IdentityError(f"{what} is damaged: it names no key of a token")
-    if token is None:
-        raise IdentityError(
-            f"the key of {what} is on a hardware token, and identity.toml names none: restore its "
-            "section [token]"
-        )
-    opener = TokenOpener(token, object_id, public_key)
-    if opener.key_id != content[1:_HEAD]:
-        raise IdentityError(f"{what} is damaged: it does not hold the key that it names")
-    return opener

@@ -109,7 +109,7 @@ class ModuleThread:
         library.initialise(self._module, self.path)
         return self._module
 
-    def begin_anew(self) -> None:
+    def reinitialise(self) -> None:
         """Initialise the module again: some modules find a token that was put back only then. This
         ends every session. In the module's thread only."""
         self.sessions.clear()
@@ -420,7 +420,7 @@ def find_token(owner: ModuleThread, address: TokenAddress) -> Any:
     try:
         found = [token for token in tokens(owner) if _fits(address, token)]
         if not found:
-            owner.begin_anew()
+            owner.reinitialise()
             found = [token for token in tokens(owner) if _fits(address, token)]
     except Stale as stale:
         raise library.away(str(address)) from stale

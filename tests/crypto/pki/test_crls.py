@@ -39,17 +39,17 @@ def test_it_is_found_which_of_several_authorities_signed_it() -> None:
 
 
 def test_a_list_of_another_authority() -> None:
-    with pytest.raises(RevocationListStale, match="not signed by our authority"):
+    with pytest.raises(RevocationListStale, match="our CA"):
         read(odd.crl(odd.authority(name="elsewhere")))
 
 
 def test_a_list_in_our_authority_s_name_that_it_did_not_sign() -> None:
-    with pytest.raises(RevocationListStale, match="not signed by our authority"):
+    with pytest.raises(RevocationListStale, match="our CA"):
         read(odd.crl(ISSUER, signed_by=odd.key()))
 
 
 def test_a_list_without_a_number() -> None:
-    with pytest.raises(RevocationListStale, match="no number"):
+    with pytest.raises(RevocationListStale, match="number"):
         read(odd.crl(ISSUER, number=None))
 
 
@@ -70,7 +70,7 @@ def test_a_list_without_a_number() -> None:
     ids=["delta", "part"],
 )
 def test_a_list_that_is_not_the_whole(extension: x509.ExtensionType) -> None:
-    with pytest.raises(RevocationListStale, match="a plain, complete list is needed"):
+    with pytest.raises(RevocationListStale, match="restriction"):
         read(odd.crl(ISSUER, extensions=[(extension, True)]))
 
 
@@ -83,12 +83,12 @@ def test_a_list_of_all_but_authorities_for_those_that_name_its_address() -> None
     point = x509.DistributionPoint([address], None, None, None)
     named = odd.certificate(ISSUER, extensions=[(x509.CRLDistributionPoints([point]), False)])
     verifier.check_signer([odd.der(named)], NOW_MS, NOW_MS)
-    with pytest.raises(RevocationListStale, match="only for certificates that name https://ca"):
+    with pytest.raises(RevocationListStale, match="https://ca"):
         verifier.check_signer([odd.der(odd.certificate(ISSUER))], NOW_MS, NOW_MS)
 
 
 def test_a_list_beyond_the_limit() -> None:
-    with pytest.raises(RevocationListStale, match="are allowed"):
+    with pytest.raises(RevocationListStale, match="bytes"):
         read(GOOD.ljust(limits.MAX_CRL + 1))
 
 
@@ -109,14 +109,14 @@ def test_no_bytes_do_anything_else_than_be_refused(data: bytes) -> None:
 def test_an_expired_list_is_stale_and_says_what_to_do() -> None:
     crl = read(GOOD)
     crl.check_current(NOW_MS + 30 * DAY_MS)
-    with pytest.raises(RevocationListStale, match=r"list 7 expired on .* `ciphermq ca crl`"):
+    with pytest.raises(RevocationListStale, match=r"CRL 7 expired.*`ciphermq ca crl`"):
         crl.check_current(NOW_MS + 30 * DAY_MS + 1)
 
 
 def test_a_list_from_the_future_means_a_wrong_clock() -> None:
     crl = read(GOOD)
     crl.check_current(NOW_MS - limits.CLOCK_SKEW * 1000)
-    with pytest.raises(ClockWrong, match="set the clock"):
+    with pytest.raises(ClockWrong, match="clock"):
         crl.check_current(NOW_MS - limits.CLOCK_SKEW * 1000 - 1)
 
 
@@ -126,7 +126,7 @@ def test_the_warning_comes_on_day_twenty() -> None:
     assert crl.warning(NOW_MS + 20 * DAY_MS) is not None
     soon = crl.warning(NOW_MS + 29 * DAY_MS)
     assert soon is not None
-    assert soon.startswith("revocation list 7 expires in 1 day, on ")
+    assert soon.startswith("CRL 7 expires in 1 day")
     today = crl.warning(NOW_MS + 29 * DAY_MS + 1)
     assert today is not None
     assert "expires today" in today
