@@ -159,11 +159,11 @@ def test_a_name_whose_key_is_elsewhere_is_not_given_away(
 
 def test_no_deployment_here(deployment: Deployment, capsys: Capture, tmp_path: Path) -> None:
     said = refuses(capsys, 2, "identity", "add", "bob", "--home", tmp_path / "nowhere")
-    assert "there is no authority in" in said
+    assert "there is no CA in" in said
     said = refuses(
         capsys, 2, "identity", "add", "bob", "--home", tmp_path / "x", "--url", "cmq://h"
     )
-    assert "there is no authority in" in said
+    assert "there is no CA in" in said
 
 
 # --- list and show --------------------------------------------------------------------------------

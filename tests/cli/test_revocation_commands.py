@@ -95,10 +95,10 @@ def test_again_changes_nothing_but_puts_the_list_in_place(
 @pytest.mark.parametrize(
     ("words", "status", "why"),
     [
-        (["alice", "nobody"], 2, "'nobody' is no client that this authority certified"),
+        (["alice", "nobody"], 2, "'nobody' is no client that this CA certified"),
         (["0123456789abcdef"], 2, "ciphermq ca list"),
         (["alice", "--reason", "spite"], 2, "keyCompromise"),
-        (["deployment/identities/alice/ca.crt"], 5, "the authority's own"),
+        (["deployment/identities/alice/ca.crt"], 5, "the CA's own"),
     ],
 )
 def test_what_means_nothing_revokes_nothing(
@@ -165,7 +165,7 @@ def test_an_identity_says_that_it_is_revoked(deployment: Deployment, capsys: Cap
     assert statuses(capsys) == {"admin": "ok", "alice": "revoked", "bob": "ok"}
     out, err = said(capsys, 0, "identity", "show", "alice")
     assert re.search(r"^status +revoked$", out, re.MULTILINE)
-    assert "has been revoked, says revocation list 2: it needs a new key" in err
+    assert "has been revoked, says CRL 2: it needs a new key" in err
     status, shown = run_json(capsys, "identity", "show", "alice")
     assert (status, shown["status"]) == (0, "revoked")
     assert "`ciphermq identity renew alice --new-key`" in shown["warnings"][0]

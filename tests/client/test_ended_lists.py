@@ -56,7 +56,7 @@ async def test_a_broker_whose_certificate_was_revoked_meanwhile_gains_nothing(
         (ended,) = files.read_revocation_lists(deployment.identity("alice"))
         verifier = stolen.server.context.keys._verifier()
         old = RevocationList(ended, verifier.authorities)
-        verifier._lists, verifier.revocation_lists = {old.issuer: old}, (old,)
+        verifier._crls, verifier.revocation_lists = {old.issuer: old}, (old,)
         with pytest.raises(TlsFailed, match="CRL has expired"):
             await connect(stolen.url, identity=deployment.load("alice"))
         # Shown the newest, the client believes that, and stays away all the more.

@@ -133,7 +133,7 @@ def test_an_answer_whose_authority_did_not_sign_it(tmp_path: Path, deployment: D
     forged = msgspec.structs.replace(
         answer, files={**answer.files, "ca.crt": other.certificate_pem}
     )
-    with pytest.raises(CertificateError, match="does not lead to our authority"):
+    with pytest.raises(CertificateError, match="does not lead to our CA"):
         enrol.install_certificate(forged, path, now_ms())
     assert not (path / "cert.pem").exists()
 
@@ -161,7 +161,7 @@ def test_an_answer_can_t_change_whom_an_identity_believes(
     enrol.request_again(path, None)
     other = make_deployment(tmp_path / "elsewhere", suite=Suite.X25519)
     before = bundle.collect(path)
-    with pytest.raises(CertificateError, match=r"does not lead to our authority.*new identity"):
+    with pytest.raises(CertificateError, match=r"does not lead to our CA.*new identity"):
         enrol.install_certificate(bundle_of(signed(other, path)), path, now_ms())
     assert bundle.collect(path) == before
 

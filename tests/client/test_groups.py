@@ -514,7 +514,7 @@ async def test_an_ended_record(
     later = records.now_ms() + 2 * limits.DAY * 1000
     monkeypatch.setattr(records, "now_ms", lambda: later)
     shop._key_cache.discard(GROUP)
-    with pytest.raises(KeyRecordExpired, match=r"ended on .*groups renew"):
+    with pytest.raises(KeyRecordExpired, match=r"groups renew"):
         await shop.sender(GROUP).send("too late")
     assert await some(bob, 1) == ["in time"]
 

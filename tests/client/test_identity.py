@@ -146,7 +146,7 @@ def test_it_warns_for_thirty_days(deployment: Deployment) -> None:
     assert loaded.warnings(soon)[0].startswith("the certificate of 'carol' expires in 2")
     assert files.warnings(path, soon) == loaded.warnings(soon)
     later = now_ms() + CRL_LIFETIME * 1000 - 9 * DAY_MS
-    assert any("revocation list 1 expires" in sentence for sentence in loaded.warnings(later))
+    assert any("CRL 1 expires" in sentence for sentence in loaded.warnings(later))
 
 
 def test_a_certificate_out_of_its_time_is_told_before_connecting(tmp_path: Path) -> None:
@@ -200,7 +200,7 @@ def test_an_old_list_put_back_on_the_disk_is_noticed(deployment: Deployment, ali
 
 def test_a_list_of_another_authority_is_not_kept(tmp_path: Path, alice: Path) -> None:
     other = Authority.create(tmp_path / "other", passphrase=None, now_ms=now_ms())
-    with pytest.raises(RevocationListStale, match="not signed by our authority"):
+    with pytest.raises(RevocationListStale, match="not signed by our CA"):
         Identity.load(alice).install_crl(other.revocation_list().der)
 
 

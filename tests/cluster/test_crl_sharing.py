@@ -184,7 +184,7 @@ async def test_a_list_at_one_server_counts_at_the_other(
     first.give(crl := fleet.revoke_alice())
     error = await alice.ended()
     assert isinstance(error, AccessRefused)
-    assert f"has been revoked, says revocation list {crl.number}" in str(error)
+    assert f"has been revoked, says CRL {crl.number}" in str(error)
     await second.refuses_alice_only()
     assert await bob.ask(CrlGet) == crl.der
     assert (second.directory / "crl.pem").read_bytes() == own

@@ -22,6 +22,7 @@ from ciphermq.protocol.grouprecord import (
     WrappedSecret,
 )
 from ciphermq.protocol.suites import Suite
+from support.batches import client_ids
 
 SECRET = WrappedSecret(Suite.X25519, bytes(range(16)), bytes(80))
 RECORD = GroupRecord(
@@ -38,7 +39,6 @@ RECORD = GroupRecord(
 )
 BODY = grouprecord.encode_body(RECORD)
 WHOLE = grouprecord.build(BODY, (b"certificate",), b"signature")
-NAMES = st.from_regex(r"[A-Za-z0-9._-]{1,64}", fullmatch=True).filter(ids.is_client_id)
 
 
 @st.composite
@@ -54,8 +54,8 @@ def members(draw: st.DrawFn, client: str) -> GroupMember:
 def records(draw: st.DrawFn) -> GroupRecord:
     suite = draw(st.sampled_from(Suite))
     start = draw(st.integers(0, MAX_TIME_MS - limits.MAX_KEY_RECORD_LIFETIME * 1000))
-    owner, second = draw(NAMES), draw(NAMES)
-    clients = sorted({owner, *draw(st.lists(NAMES, max_size=5))})
+    owner, second = draw(client_ids), draw(client_ids)
+    clients = sorted({owner, *draw(st.lists(client_ids, max_size=5))})
     return GroupRecord(
         group=f"{owner}/{second}",
         suite=suite,

@@ -15,6 +15,7 @@ from ciphermq.protocol import keyrecord, signedrecord
 from ciphermq.protocol.envelope import MAX_TIME_MS
 from ciphermq.protocol.keyrecord import KeyRecord
 from ciphermq.protocol.suites import Suite
+from support.batches import client_ids
 
 CHAIN = (b"certificate",)
 SIGNATURE = b"signature"
@@ -37,7 +38,7 @@ def records(draw: st.DrawFn) -> KeyRecord:
     suite = draw(st.sampled_from(Suite))
     start = draw(st.integers(0, MAX_TIME_MS - limits.MAX_KEY_RECORD_LIFETIME * 1000))
     return KeyRecord(
-        client=draw(st.from_regex(r"[A-Za-z0-9._-]{1,64}", fullmatch=True)),
+        client=draw(client_ids),
         suite=suite,
         public_key=draw(st.binary(min_size=1, max_size=1)) * suite.public_key_size,
         key_id=draw(st.binary(min_size=16, max_size=16)),

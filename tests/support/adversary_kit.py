@@ -19,6 +19,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 
 from ciphermq._common.clock import now_ms
+from ciphermq.cli.main import run
 from ciphermq.client import Client
 from ciphermq.client.identity import enrol
 from ciphermq.client.identity.identity import Identity
@@ -298,8 +299,14 @@ async def publish(broker: Broker, identity: Identity, sealed: bytes) -> str:
     return "confirmed" if isinstance(answer, frames.ConfirmFrame) else answer.code
 
 
-async def command(*words: object) -> tuple[int, str]:
-    """The status and the output of a ``ciphermq`` process."""
+async def command(*words: object) -> int:
+    """The exit status of a ``ciphermq`` command that runs in this process."""
+    return await asyncio.to_thread(run, list(map(str, words)))
+
+
+async def command_process(*words: object) -> tuple[int, str]:
+    """The status and the output of a ``ciphermq`` process, which shares no token login and no
+    terminal with the test."""
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "ciphermq", *map(str, words)),
         stdin=asyncio.subprocess.DEVNULL,

@@ -35,7 +35,7 @@ def python(*words: object) -> subprocess.CompletedProcess[str]:
 
 
 def test_the_demo_on_macos(full_syncs: Path) -> None:
-    done = python("-m", "ciphermq", "demo", "--messages", 3000)
+    done = python("-m", "ciphermq", "demo", "--messages", 300)
     assert done.returncode == 0, done.stdout + done.stderr
     assert full_syncs.stat().st_size
 

@@ -308,7 +308,7 @@ def test_a_service_that_only_waits_is_warned(
         monkeypatch.setattr(time, "monotonic", lambda: monotonic() + later)
         with pytest.raises(WaitTimeout):
             router.recv_multipart(timeout=2 * zmq_limits.ZMQ_TICK)
-    assert "revocation list 1 expires in" in warned()[0]
+    assert "CRL 1 expires in" in warned()[0]
 
 
 def answer(router: TlsRouter) -> None:

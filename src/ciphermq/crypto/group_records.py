@@ -154,9 +154,9 @@ def _check_signature(signed: SignedRecord[GroupRecord], signer: SignerInfo) -> N
 def _check_dates(said: GroupRecord, now_ms: int, *, ended: bool) -> None:
     if now_ms > said.not_after_ms + _SKEW_MS and not ended:
         raise KeyRecordExpired(
-            f"the record of the group {said.group!r} expired on {dates.to_text(said.not_after_ms)}: "
-            f"it is renewed when {ids.group_owner(said.group)!r} next connects, or have it run "
-            "`ciphermq groups renew`"
+            f"the record of the group {said.group!r} expired on "
+            f"{dates.to_text(said.not_after_ms)}: it is renewed when "
+            f"{ids.group_owner(said.group)!r} next connects, or runs `ciphermq groups renew`"
         )
     if now_ms < said.not_before_ms - _SKEW_MS:
         raise KeyRecordNotYetValid(

@@ -209,8 +209,8 @@ def _signer(signed: SignedRecord[KeyRecord], verifier: ChainVerifier, now_ms: in
         raise _not_now(signed, now_ms, error) from error
     except UntrustedSender as error:
         raise KeyRecordForged(
-            f"the key record of {client!r} is not signed by a trusted client ({error}): nothing was "
-            "sealed. Somebody tampers with the key directory, or the client is of another CA"
+            f"the key record of {client!r} is not signed by a trusted client ({error}): nothing "
+            "was sealed. Somebody tampers with the key directory, or the client is of another CA"
         ) from error
 
 

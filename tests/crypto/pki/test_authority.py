@@ -20,7 +20,13 @@ from ciphermq.crypto.pki import keyfile, names, profiles
 from ciphermq.crypto.pki.authority import Authority, CaDirectory, key_beneath, load_request
 from ciphermq.crypto.pki.profiles import CRL_LIFETIME
 from ciphermq.crypto.pki.verify import ChainVerifier
-from ciphermq.errors import AuthorityError, CertificateError, PassphraseError, UsageError
+from ciphermq.errors import (
+    AuthorityError,
+    CertificateError,
+    IdentityError,
+    PassphraseError,
+    UsageError,
+)
 from support import odd_certificates as odd
 from support.odd_certificates import DAY_MS, NOW_MS
 
@@ -92,7 +98,7 @@ def test_what_is_no_authority_is_not_adopted(tmp_path: Path) -> None:
     certificates.make(tmp_path / "certs", [], hosts=["localhost"], now_ms=NOW_MS)
     files, home = tmp_path / "certs", tmp_path / "ca"
     certificate = x509.load_pem_x509_certificate((files / "server.crt").read_bytes())
-    with pytest.raises(AuthorityError, match="key"):
+    with pytest.raises(AuthorityError, match="same CA"):
         Authority.adopt(home, certificate, odd.key(), passphrase=None, now_ms=NOW_MS)
     key = keyfile.read_key(files / "server.key", None)
     with pytest.raises(CertificateError, match="CA's certificate"):

@@ -18,6 +18,7 @@ from ciphermq.errors import (
     KeyMissing,
     KeyRecordMalformed,
     NotForThisReceiver,
+    UntrustedSender,
     UsageError,
 )
 from ciphermq.protocol import envelope, ids

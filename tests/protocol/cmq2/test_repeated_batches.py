@@ -29,17 +29,11 @@ def delivery(
     return DeliverFrame(1, 2, 0, filler % 2 == 0, 3, bitmap, b"\x80" * dead, sealed)
 
 
-@given(
-    st.lists(
-        st.tuples(st.integers(0, 20), st.sampled_from([b"", b"\1"]), st.booleans()), min_size=40
-    ),
-    st.booleans(),
-)
-def test_the_client_gets_what_the_server_sent(
-    sent: list[tuple[int, bytes, bool]], takes_repeats: bool
-) -> None:
+@given(st.binary(min_size=40, max_size=200), st.booleans())
+def test_the_client_gets_what_the_server_sent(sent: bytes, takes_repeats: bool) -> None:
+    """Each byte of `sent` chooses one of 21 batches, a bitmap or none, and whether it is dead."""
     client, server = greeted(takes_repeats=takes_repeats)
-    frames = [delivery(filler, bitmap, dead=dead) for filler, bitmap, dead in sent]
+    frames = [delivery(each // 4 % 21, b"\1" * (each & 1), dead=bool(each & 2)) for each in sent]
     for frame in frames:
         client.receive_data(b"".join(server.send(frame)))
     assert client.events() == frames

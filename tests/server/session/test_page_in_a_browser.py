@@ -249,6 +249,6 @@ def test_it_fits_a_telephone_light_and_dark_and_needs_no_mouse(
 def test_another_sites_page_gets_nothing(window: Browser, broker: Broker) -> None:
     """The site's name leads to 127.0.0.1: to the browser it is one with the broker's page."""
     window.open(address(broker, "site.example"))
-    assert "not known by that name" in window.text
+    assert "http.hosts" in window.text
     fetched = "fetch('/view/queues').then(answer => answer.status)"
     assert window.run(fetched) == 421

@@ -83,7 +83,7 @@ async def test_a_client_that_is_revoked_is_told_and_ended_and_no_other(
         error = await client.ended()
         assert isinstance(error, AccessRefused)
         assert "'alice' is no longer accepted: the certificate (serial " in str(error)
-        assert "has been revoked, says revocation list 2" in str(error)
+        assert "has been revoked, says CRL 2" in str(error)
     with pytest.raises(TlsFailed, match="this side's certificate has been revoked"):
         await rig.client("alice", zmq=zmq)
     # What she held is back in its queue, and the others have not noticed.
@@ -145,7 +145,7 @@ async def test_a_handshake_that_began_before_the_revocation(
     writer.close()
     await writer.wait_closed()
     assert "connection refused" in caplog.text
-    assert "has been revoked, says revocation list 2" in caplog.text
+    assert "has been revoked, says CRL 2" in caplog.text
     assert not rig.broker.server.context.sessions
 
 
@@ -280,7 +280,7 @@ def the_authority_s_key(deployment: Deployment) -> None:
         (not_yet, r"set the clock"),
         (no_list, r"crl\.pem doesn't exist"),
         (an_empty_list, r"crl\.pem"),
-        (an_old_list, r"revocation list 2 expired on"),
+        (an_old_list, r"2 expired on"),
         (no_authority, r"ca\.crt"),
         (the_authority_s_key, r"private key .*ca\.key is in the server's own"),
     ],
@@ -467,14 +467,14 @@ async def test_the_end_of_a_list_is_said_ten_days_before(
     text = (deployment.ca_dir / "crl.pem").read_bytes()
     (deployment.server_dir / "crl.pem").write_bytes(text)
     rig = await start(tls=SOON)
-    assert "revocation list 2 expires in 8 days" in caplog.text
-    assert "run `ciphermq ca crl` where the authority is" in caplog.text
+    assert "CRL 2 expires in 8 days" in caplog.text
+    assert "run `ciphermq ca crl` where the CA is" in caplog.text
     deployment.revoke()
     await until(lambda: reloads(rig) == 1)
     caplog.clear()
     rig.broker.server.reread()
     await until(lambda: reloads(rig) == 2)
-    assert "revocation list 3 expires" not in caplog.text
+    assert "CRL 3 expires" not in caplog.text
 
 
 async def test_a_server_s_own_certificate_that_is_revoked_is_said(

@@ -85,7 +85,7 @@ async def test_cant_undo_a_removal(
         without_retries(patch)
         patch.setattr(broker.server.context.keys, "put_group", drop)
         remove = ("groups", "remove", GROUP, "mallory", "--identity", bob.identity.path)
-        status, _ = await command(*remove, "--url", broker.url)
+        status = await command(*remove, "--url", broker.url)
     assert (bool(dropped), status == 0) == (True, answer == "OK")
     assert (await alice.groups.show(GROUP)).clients == ("bob", "mallory")
     last = await bob.groups.renew(GROUP)

@@ -185,9 +185,9 @@ async def test_cant_rewrite_the_audit_trail_unnoticed(
     await alice_sees_a_later_head()
     seen = await alice_sees_a_later_head()
     await broker.stop()
-    assert (await command("audit", "verify", trail, "--heads", heads))[0] == 0
+    assert await command("audit", "verify", trail, "--heads", heads) == 0
     rewrite(trail, seen, by="alice")
     await broker.start()
     for _ in range(2):
         assert await alice_sees_a_later_head() > seen
-    assert (await command("audit", "verify", trail, "--heads", heads))[0] == 6
+    assert await command("audit", "verify", trail, "--heads", heads) == 6

@@ -16,6 +16,7 @@ from support.adversary_kit import (
     Impostor,
     batch,
     command,
+    command_process,
     deliver,
     group_keys,
     intercept,
@@ -88,8 +89,8 @@ async def test_cant_use_a_locked_identity(
     text = tmp_path / "text"
     text.write_text(SECRET)
     send = ("send", "bob", text, "--url", broker.url, "--identity")
-    assert (await command(*send, stolen))[0] != 0
-    assert (await command(*send, deployment.identity("mallory")))[0] == 0
+    assert (await command_process(*send, stolen))[0] != 0
+    assert await command(*send, deployment.identity("mallory")) == 0
     assert await received(broker, bob) == [("mallory", SECRET)]
 
 

@@ -19,7 +19,7 @@ from support.adversary_kit import (
     Join,
     add_with_token,
     batch,
-    command,
+    command_process,
     intercept,
     key_of,
     key_record,
@@ -69,10 +69,10 @@ async def test_cant_open_what_was_or_will_be_sealed_to_it(
     await alice.sender("carol").send(SECRET)
     receive = ("receive", "--count", 1, "--identity", carol.identity.path, "--url", broker.url)
     monkeypatch.setenv("CIPHERMQ_PIN", "000000")
-    status, output = await command(*receive)
+    status, output = await command_process(*receive)
     assert (status != 0, SECRET in output) == (True, False)
     monkeypatch.setenv("CIPHERMQ_PIN", PIN)
-    status, output = await command(*receive)
+    status, output = await command_process(*receive)
     assert (status, SECRET in output) == (0, True)
 
 
