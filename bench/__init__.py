@@ -1,1 +1,1 @@
-"""Measurements of the whole product, one module a topic: ``python -m bench [TOPIC…] [--json]``."""
+"""Benchmarks, one module for each topic: ``python -m bench [TOPIC…] [--json]``."""

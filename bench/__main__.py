@@ -1,4 +1,4 @@
-"""``python -m bench``: run the topics named, or all, and print what each has measured."""
+"""``python -m bench``: run the named topics, or all of them, and print their measurements."""
 
 from __future__ import annotations
 
@@ -36,25 +36,25 @@ from bench import (
 
 
 class Topic(NamedTuple):
-    """What can be measured."""
+    """One benchmark."""
 
     module: ModuleType
-    """Its first paragraph says what; its `measure` does it."""
+    """The module's first paragraph describes the benchmark, and its `measure` runs it."""
     takes: str
-    """How long, with the defaults on two cores: an order of magnitude."""
+    """The rough duration with the defaults on two cores."""
     counts: Sequence[str] = ("messages", "rounds")
-    """The options that it looks at."""
+    """The command-line options that the benchmark reads."""
     table: Callable[[dict[str, Any]], str] | None = None
-    """What it measured, for people; without, they get the JSON with line breaks."""
+    """Formats the result for people. Without it, the result is printed as indented JSON."""
 
     @property
     def about(self) -> str:
-        """All that its file says of it."""
+        """The module's docstring as plain text."""
         return (self.module.__doc__ or "").strip().replace("`", "")
 
     @property
     def costs(self) -> str:
-        """How long it takes, and the options that change that and what it measures."""
+        """The duration and the options that apply, for the help text."""
         return f"takes {self.takes}; {' '.join('--' + name for name in self.counts)}"
 
 
@@ -86,7 +86,7 @@ _ABOUT: Final = "Run the topics named, or all, and print what each has measured.
 
 
 def explained(words: Sequence[str]) -> str:
-    """What the topics among `words` measure, in full; without any, all of them, a line for each."""
+    """Return the full help for the topics among `words`, or else a summary of every topic."""
     named = [topic for topic in TOPICS if topic in words]
     if named:
         return "\n\n".join(
@@ -107,7 +107,7 @@ def explained(words: Sequence[str]) -> str:
 
 
 def _end(number: int, _: FrameType | None) -> None:
-    """End in order: what a measurement has started ends with it, and its folder goes."""
+    """Exit cleanly, so that a benchmark's processes are stopped and its folder is removed."""
     signal.signal(number, signal.SIG_IGN)
     sys.exit(128 + number)
 
@@ -144,7 +144,7 @@ def main() -> None:
         "--rounds",
         type=_positive,
         default=3,
-        help="of a throughput; the middle one counts (%(default)s)",
+        help="rounds of each measurement; the median is reported (%(default)s)",
     )
     clients.add_options(parser)
     peers.add_options(parser)
@@ -164,7 +164,7 @@ def main() -> None:
 
 
 def _run(options: argparse.Namespace, lines: TextIO | None) -> None:
-    """Each topic in turn; `lines`: the file for the JSON."""
+    """Run the topics one after the other. `lines` is the file for the JSON."""
     for topic in options.topic or TOPICS:
         with tempfile.TemporaryDirectory(prefix="ciphermq-bench-", dir=options.directory) as name:
             directory = Path(name)

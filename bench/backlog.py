@@ -1,12 +1,12 @@
 """What a long queue of single messages costs: memory, speed, and the start after a SIGKILL.
 
-Every message is a batch of its own, the worst case for the broker. Two rates are taken from an
-empty broker and again while all the messages wait: publishing without a consumer, and then taking
-out as many, which come from the head of the queue. The clients neither seal nor open, so that the
-broker is what is measured.
+Every message is a batch of its own, the worst case for the broker. Two throughputs are measured on
+an empty broker and again with the backlog: publishing without a consumer, and then consuming as
+many messages from the head of the queue. The clients neither seal nor open, so that the broker is
+what is measured.
 
-The messages that wait are written to the journal while the broker is stopped, as it would write
-them itself. So its next start has no checkpoint of them and reads them all, which is measured, too.
+The backlog is written to the journal while the broker is stopped, as it would write it. So its next
+start has no checkpoint and reads the whole backlog, which is measured, too.
 """
 
 from __future__ import annotations
@@ -34,16 +34,16 @@ from ciphermq.server.journal import Journal
 from ciphermq.testing.processes import CommandProcess, TemporaryDeployment, free_port
 
 CONNECTIONS: Final = 8
-"""Senders at once: a connection may have 64 unconfirmed batches."""
-_PATIENCE: Final = 3600.0
+"""Concurrent senders. One connection may only have 64 unconfirmed batches."""
+_START_TIMEOUT: Final = 3600.0
 """Seconds that a start may take: ten million records are read in minutes."""
-MOST_TIMED: Final = 20_000
-"""Messages in a round of a rate."""
+MAX_TIMED: Final = 20_000
+"""Maximum number of messages in one timed round."""
 
 
 def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
-    """Take the rates, fill, take them again, kill, start again."""
-    timed = max(1, min(MOST_TIMED, options.messages // 4))
+    """Measure throughput, fill the queue, measure again, then kill and restart the broker."""
+    timed = max(1, min(MAX_TIMED, options.messages // 4))
     with TemporaryDeployment(directory / "stage", ["alice"], port=free_port()) as stage:
         broker, first = _started(stage)
         memory = {"empty": machine.anonymous_mb(broker.pid)}
@@ -71,11 +71,11 @@ def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
 
 
 def _started(stage: TemporaryDeployment) -> tuple[CommandProcess, dict[str, float | None]]:
-    """Start the broker; how long that took, how much of it the journal, and the processor's time,
+    """Start the broker. Return the time that took, the journal's share of it, and the CPU time,
     which says more on a busy machine."""
     started = time.monotonic()
     broker = stage.start("broker", "server", "--config", str(stage.deployment.config))
-    broker.wait_for("ciphermq ready on", _PATIENCE)
+    broker.wait_for("ciphermq ready on", _START_TIMEOUT)
     took = round(time.monotonic() - started, 2)
     return broker, {
         "seconds": took,
@@ -96,7 +96,7 @@ class _NoPort:
 
 
 def _fill(stage: TemporaryDeployment, messages: int) -> None:
-    """Append so many batches of one to the journal of a stopped broker."""
+    """Append single-message batches to the journal of a stopped broker."""
     now_ms = time.time_ns() // 1_000_000
     before, after = template(stage, 1, now_ms)
     broker = Broker(_NoPort())
@@ -125,7 +125,8 @@ def _fill(stage: TemporaryDeployment, messages: int) -> None:
 async def _rates(
     stage: TemporaryDeployment, pid: int, messages: int, rounds: int
 ) -> tuple[dict[str, int], dict[str, int]]:
-    """Publish and consume so many, some times; the middle rates, and the broker's time for each."""
+    """Publish and consume in several rounds; return the median throughputs and the broker's CPU
+    time for each message."""
     published: list[tuple[float, float]] = []
     consumed: list[tuple[float, float]] = []
     for _ in range(rounds):
@@ -134,10 +135,10 @@ async def _rates(
             await work(stage, messages)
             took, used = time.monotonic() - started, machine.cpu_seconds(pid) - used
             results.append((messages / took, used * 1e6 / messages))
-    return _middle(published), _middle(consumed)
+    return _median(published), _median(consumed)
 
 
-def _middle(rounds: list[tuple[float, float]]) -> dict[str, int]:
+def _median(rounds: list[tuple[float, float]]) -> dict[str, int]:
     rates, used = zip(*rounds, strict=True)
     return {
         "per_second": round(statistics.median(rates)),
@@ -146,7 +147,7 @@ def _middle(rounds: list[tuple[float, float]]) -> dict[str, int]:
 
 
 async def _publish(stage: TemporaryDeployment, messages: int) -> None:
-    """Publish so many batches of one, all but alike, and wait until all are confirmed."""
+    """Publish nearly identical single-message batches, and wait until all are confirmed."""
     now_ms = time.time_ns() // 1_000_000
     before, after = template(stage, 1, now_ms)
 

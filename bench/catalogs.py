@@ -1,8 +1,9 @@
-"""cmq/2 at its full rate with metadata in SQLite and in PostgreSQL, and what is left to write.
+"""cmq/2 throughput with metadata in SQLite and in PostgreSQL, and the catalog's write lag.
 
 The catalog writes behind the queue. One that can't keep up shows in the rows that wait when the
 last ack is confirmed, and in how long they take. PostgreSQL syncs its disk, and shares the cores
-with sender, broker and receiver. What 1.x clients get, with a row for each message: `one-x`.
+with sender, broker and receiver. The topic `one-x` measures 1.x clients, which cause a row for each
+message.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ KINDS = ("sqlite", "postgresql")
 
 
 def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
-    """Rounds of both kinds, in turn."""
+    """Alternate rounds with each catalog."""
     cores = machine.two_cores()
     rounds: dict[str, list[dict[str, Any]]] = {kind: [] for kind in KINDS}
     with ExitStack() as stack:
@@ -52,7 +53,7 @@ def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
         "cores_used": cores,
         "fdatasync_of_4096_bytes": machine.percentiles(machine.sync_times(directory)),
         "postgresql_on": on,
-        "results": [{"catalog": kind, **_middle(found)} for kind, found in rounds.items()],
+        "results": [{"catalog": kind, **_median(found)} for kind, found in rounds.items()],
     }
 
 
@@ -60,12 +61,12 @@ _COUNTS = "SELECT sum(messages), sum(delivered), sum(acked) FROM ciphermq_batche
 
 
 def _check_all_noted(found: tuple[Any, ...], messages: int) -> None:
-    """A catalog that leaves rows out is no measure of one that keeps them."""
+    """Fail if the catalog dropped rows, which would make the comparison unfair."""
     if {int(each or 0) for each in found} != {messages + 1}:  # the sender's first
         raise AssertionError(f"of {messages + 1} messages the database knows {found}")
 
 
-def _middle(rounds: list[dict[str, Any]]) -> dict[str, Any]:
+def _median(rounds: list[dict[str, Any]]) -> dict[str, Any]:
     rounds.sort(key=lambda each: each["messages_per_second"])
     rates = [each["messages_per_second"] for each in rounds]
     return {**rounds[len(rounds) // 2], "rounds_messages_per_second": rates}
@@ -76,7 +77,7 @@ def _behind(stage: TemporaryDeployment) -> dict[str, Any]:
 
 
 async def _watch(stage: TemporaryDeployment) -> dict[str, Any]:
-    """Rows that wait, and how long until none does."""
+    """Return the number of pending rows, and the time until all are written."""
     began = time.monotonic()
     admin = stage.deployment.identity(ADMINISTRATOR)
     async with ciphermq.connect(stage.url, identity=admin, passphrase="") as watcher:

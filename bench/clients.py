@@ -1,9 +1,9 @@
 """Single messages of many callers at once: what each costs the sender, the broker and the receiver.
 
 `handlers`: a web service with one client, which sends a message in each of its handlers. `pairs`:
-so many senders and as many receivers, each a client with a connection of its own. Every message is
-sent by `send`, which its caller awaits before the next one. All senders are in one process, and all
-receivers in another.
+`--pairs` senders and as many receivers, each a client with a connection of its own. Every message
+is sent by `send`, which its caller awaits before the next one. All senders are in one process, and
+all receivers in another.
 
 `slowest_to_fastest` compares the rates of the callers: 1 is perfectly fair. `p50_ms` and `p99_ms`
 are from the call of `send` to the confirm.
@@ -29,13 +29,13 @@ from bench.queue import PAYLOAD, Process, _cpu
 from ciphermq.testing.processes import TemporaryDeployment, free_port
 
 HANDLERS: Final = 100
-"""Handlers at work at the same time."""
-MOST: Final = 20_000
-"""Messages a round."""
+"""Concurrent handlers."""
+MAX_PER_ROUND: Final = 20_000
+"""Maximum number of messages in a round."""
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
-    """Those of this topic only."""
+    """Add this topic's own options."""
     parser.add_argument(
         "--pairs",
         type=int,
@@ -47,9 +47,9 @@ def add_options(parser: argparse.ArgumentParser) -> None:
 
 
 def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
-    """Both cases, some rounds of each."""
+    """Measure both cases in several rounds."""
     cores = machine.two_cores()
-    messages = min(options.messages, MOST)
+    messages = min(options.messages, MAX_PER_ROUND)
     pairs = [(f"sender{number}", f"receiver{number}") for number in range(options.pairs)]
     cases = {"handlers": [("sender0", "receiver0")] * HANDLERS, "pairs": pairs}
     names = [name for pair in pairs for name in pair]
@@ -67,19 +67,19 @@ def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
         "payload_bytes": PAYLOAD,
         "cores_used": cores,
         "callers": {case: len(callers) for case, callers in cases.items()},
-        "results": {case: _middle(rounds) for case, rounds in results.items()},
+        "results": {case: _median(rounds) for case, rounds in results.items()},
     }
 
 
-def _middle(rounds: list[dict[str, float]]) -> dict[str, float]:
-    """Each figure's middle one."""
+def _median(rounds: list[dict[str, float]]) -> dict[str, float]:
+    """Return the median of each metric."""
     return {name: sorted(each[name] for each in rounds)[len(rounds) // 2] for name in rounds[0]}
 
 
 def _round(
     stage: TemporaryDeployment, callers: list[tuple[str, str]], each: int
 ) -> dict[str, float]:
-    """One round with a new broker, whose memory has grown for nobody else."""
+    """Run one round on a new broker, so that earlier rounds don't affect its memory."""
     process = stage.broker()
     broker = process.pid
     memory = machine.anonymous_mb(broker)

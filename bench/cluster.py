@@ -1,13 +1,13 @@
-"""Two servers on a RabbitMQ cluster of one and of three nodes: how fast it is, and what kills do.
+"""Two servers on a RabbitMQ cluster of one and of three nodes: throughput and failover.
 
 Messages of 1 KiB go from one client to another, each connected to any of the servers, as fast as
-they can. In turns with that, a client that costs nearly nothing sends as many message by message,
-not sealed and without TLS, to a quorum queue of the same nodes. Rates depend on what else the
-machine does, so there is also the CPU time that all processes take for either.
+they can. In alternating rounds, a minimal client sends as many message by message, not sealed and
+without TLS, to a quorum queue of the same nodes. Throughput depends on what else the machine does,
+so the CPU time of all processes is reported too.
 
-Then, with three nodes, one message goes after the other, while each node, each server, and two
-nodes at once are killed and started again: how long the longest gap was, and if every message came
-once.
+Then, with three nodes, messages are sent one at a time while each node, each server, and two nodes
+at once are killed and restarted. The result is the longest gap, and whether every message arrived
+exactly once.
 """
 
 from __future__ import annotations
@@ -29,15 +29,15 @@ from ciphermq.cluster.demo.traffic import Traffic
 
 PAYLOAD: Final = 1024
 _CPU: Final = "_cpu_seconds_per_million"
-_AWAY: Final = 3.0
-"""Seconds until what was killed is started again."""
+_DOWNTIME: Final = 3.0
+"""Seconds until a killed process is restarted."""
 _SETTLE: Final = 4.0
 _BEFORE: Final = 20
 """Messages that have come before anything is killed."""
 
 
 def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
-    """Both parts."""
+    """Measure throughput, then failover."""
     messages = min(options.messages, 100_000)
     fast, kills = {}, []
     for nodes in (1, 3):
@@ -58,7 +58,7 @@ def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
 
 
 def _compare(cluster: LocalCluster, messages: int, rounds: int) -> dict[str, Any]:
-    """Send through the servers and straight to RabbitMQ, in turns; the middle of each counts."""
+    """Alternate rounds through the servers and directly to RabbitMQ; return the medians."""
     node = cluster.nodes[0]
     ours, others = [], []
     for _ in range(rounds):
@@ -67,27 +67,27 @@ def _compare(cluster: LocalCluster, messages: int, rounds: int) -> dict[str, Any
         load = pairs.Load(PAYLOAD, messages)
         others.append(pairs.measure(straight, load, _nodes(cluster)))
         node.api("DELETE", "queues/%2F/bench0")
-    received = _middle(ours, "messages_per_second")
-    alone = _middle(others, "acknowledged_per_second")
+    received = _median(ours, "messages_per_second")
+    alone = _median(others, "acknowledged_per_second")
     parts = [f"{who}{_CPU}" for who in ("nodes", "broker", "sender", "receiver")]
-    cpu = sum(_middle(ours, part) for part in parts)
-    cpu_alone = sum(_middle(others, f"{who}{_CPU}") for who in ("brokers", "clients"))
+    cpu = sum(_median(ours, part) for part in parts)
+    cpu_alone = sum(_median(others, f"{who}{_CPU}") for who in ("brokers", "clients"))
     return {
         "messages": messages,
-        "confirmed_per_second": _middle(ours, "confirmed_per_second"),
+        "confirmed_per_second": _median(ours, "confirmed_per_second"),
         "received_per_second": received,
         "message_by_message_per_second": round(alone),
         "times_as_many": round(received / alone, 1),
-        **{part: _middle(ours, part) for part in parts},
+        **{part: _median(ours, part) for part in parts},
         f"all{_CPU}": round(cpu, 1),
         f"message_by_message{_CPU}": round(cpu_alone, 1),
         "times_as_many_for_the_same_cpu_time": round(cpu_alone / cpu, 1),
     }
 
 
-def _middle(rounds: list[dict[str, Any]], name: str) -> float:
-    middle: float = statistics.median(each[name] for each in rounds)
-    return middle
+def _median(rounds: list[dict[str, Any]], name: str) -> float:
+    median: float = statistics.median(each[name] for each in rounds)
+    return median
 
 
 def _fast(cluster: LocalCluster, messages: int) -> dict[str, Any]:
@@ -108,7 +108,7 @@ def _nodes(cluster: LocalCluster) -> list[int]:
 
 
 def _kills(cluster: LocalCluster, inbox: Path) -> list[dict[str, Any]]:
-    """Send one message after the other while something is killed; return what came of them."""
+    """Send one message after the other while something is killed; return the outcome."""
     kills: dict[str, Callable[[], None]] = {
         "each of three nodes, one after the other": partial(_restart_nodes_in_turn, cluster),
         "each of two servers, one after the other": partial(_restart_servers_in_turn, cluster),
@@ -136,7 +136,7 @@ def _restart_servers_in_turn(cluster: LocalCluster) -> None:
     """Kill each server, so that every client loses its connection; start it after a while."""
     for number in range(SERVERS):
         cluster.kill_server(number)
-        time.sleep(_AWAY)
+        time.sleep(_DOWNTIME)
         cluster.start_server(number)
 
 
@@ -151,6 +151,6 @@ def _restart_nodes(cluster: LocalCluster, *numbers: int) -> None:
     """Kill nodes; start them again after a while."""
     for number in numbers:
         cluster.nodes[number].kill()
-    time.sleep(_AWAY)
+    time.sleep(_DOWNTIME)
     for number in numbers:
         cluster.nodes[number].start()

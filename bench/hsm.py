@@ -1,8 +1,8 @@
-"""Keys on a token: its operations a second, the whole path with it, and what the path asks of it.
+"""Keys on a token: operations a second, end-to-end throughput, and the calls to the token.
 
-The token is SoftHSM's, so the figures are what CipherMQ and PKCS#11 cost; a device adds its own
-time to each operation. What carries over to a device is the count: one operation a batch at each
-end that has its key there, and none a message.
+The token is SoftHSM's, so the measurements are what CipherMQ and PKCS#11 cost; a device adds its
+own time to each operation. What carries over to a device is the count: one operation a batch at
+each end that has its key there, and none a message.
 """
 
 from __future__ import annotations
@@ -37,7 +37,8 @@ RSA_BITS = 2048
 
 
 def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
-    """The operations alone; then the path with no key, the receiver's, and both ends' there."""
+    """Measure single operations, then end-to-end throughput with no key, the receiver's key and
+    both keys on the token."""
     cores = machine.two_cores()
     soft = SoftToken(directory / "hsm")
     results = [

@@ -33,7 +33,7 @@ _HOPSCOTCH_REACH: Final = 256
 
 
 def make_table(path: Path, layout: str, *, slots: int, keys: int, value: bytes) -> list[bytes]:
-    """Make a table with so many random keys; return some of these."""
+    """Make a table of random keys, and return a sample of them."""
     create_table(
         path, layout, slots=slots, key_size=KEY, value_size=len(value), secret=_SECRET
     ).close()

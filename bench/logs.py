@@ -1,7 +1,7 @@
-"""What logs cost: the same path with a line in the files for each message, and without any log.
+"""The cost of logging: throughput with a log line for each message, and without any log.
 
-Rounds of both kinds take turns in one run, since a disk and a machine have their moods; what counts
-is the middle of the ratios of neighbours.
+Rounds of both kinds alternate in one run, because the speed of disk and machine drifts. The result
+is the median of the ratios of neighbouring rounds.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ Run = Callable[[Path, dict[str, str]], dict[str, Any]]
 
 
 def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
-    """cmq/2, and 1.x in two ways."""
+    """Measure cmq/2, and 1.x with two ways of publishing."""
     cores = machine.two_cores()
     runs: dict[str, Run] = {
         "cmq/2": lambda place, settings: queue.throughput(
@@ -45,7 +45,7 @@ def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
     return {
         "measured": "messages/s with INFO to files (a line for each message of 1.x, or each batch, "
         "that is published, delivered, acknowledged) beside messages/s without any log; rounds of "
-        "both take turns",
+        "both alternate",
         "cores_used": cores,
         "fdatasync_of_4096_bytes": machine.percentiles(machine.sync_times(directory)),
         "results": [
@@ -96,6 +96,6 @@ def _one_x(directory: Path, way: v1.Way, most: int, settings: dict[str, str]) ->
 
 
 def _logged(stage: TemporaryDeployment) -> dict[str, Any]:
-    """How many lines are in the files that say what becomes of messages."""
+    """Count the log lines about messages."""
     files = stage.deployment.server.rglob("*info.log*")
     return {"log_lines": sum(path.read_bytes().count(b"\n") for path in files)}

@@ -1,4 +1,4 @@
-"""On what something was measured: without it a figure says nothing."""
+"""Describes the machine, without which a measurement means nothing."""
 
 from __future__ import annotations
 
@@ -63,7 +63,8 @@ def filesystem(directory: Path) -> str:
 
 
 def two_cores() -> list[int]:
-    """Keep this process and its children on two cores, as the goals are stated for; which."""
+    """Pin this process and its children to two cores, for which the goals are stated; return the
+    cores."""
     cores = sorted(os.sched_getaffinity(0))[:2]
     os.sched_setaffinity(0, cores)
     return cores
@@ -101,7 +102,7 @@ def sync_speed(directory: Path, *, size: int = 4 << 20, rounds: int = 64) -> flo
 
 
 def percentiles(seconds: list[float]) -> dict[str, float]:
-    """Milliseconds at p50, p99 and most."""
+    """Return p50, p99 and the maximum, in milliseconds."""
     ordered = sorted(seconds)
     return {
         "p50_ms": round(statistics.median(ordered) * 1000, 3),
@@ -125,7 +126,7 @@ def anonymous_mb(pid: int) -> float:
 
 
 def memory_mb(pid: int) -> dict[str, float]:
-    """Resident memory of a process now and at its most, in MB."""
+    """Current and peak resident memory of a process, in MB."""
     status = dict(
         line.split(":", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines()
     )

@@ -31,7 +31,7 @@ def program(root: Path | None = None) -> str:
 
 
 def version(program: str) -> str:
-    """What the program says of itself."""
+    """Return the server's version."""
     said = subprocess.run([program, "--version"], capture_output=True, text=True, check=True)
     return said.stdout.strip().rpartition(" ")[2].removeprefix("v")
 
@@ -147,7 +147,7 @@ class NatsClient:
 
     @property
     def _answers(self) -> str:
-        """Where answers to this connection's calls go."""
+        """The subject for replies to this connection's requests."""
         return f"answer.{self._stream}"
 
     def _ask(self, call: str, body: dict[str, Any]) -> None:

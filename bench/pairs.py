@@ -1,4 +1,4 @@
-"""Publishers and consumers, a process each, that cost nearly nothing beside their broker.
+"""Publishers and consumers, a process each, with negligible CPU cost beside their broker.
 
 They send blocks of messages that were built before, and only count what comes back.
 """
@@ -19,10 +19,10 @@ from bench.queue import Process, results
 
 BLOCK: Final = 1 << 16
 """Bytes that a publisher writes at once, or one message."""
-_MOST_BYTES: Final = 16 << 20
-_MOST_MESSAGES: Final = 10_000
+_MAX_BYTES: Final = 16 << 20
+_MAX_MESSAGES: Final = 10_000
 PACE: Final = 0.0005
-"""Seconds between two looks of a publisher with a rate at what is due."""
+"""Seconds between two checks of a rate-limited publisher for messages that are due."""
 
 Arrivals = list[tuple[float, int]]
 """When a consumer read something, by the machine's steady clock, and how many messages had come."""
@@ -62,7 +62,7 @@ class Client(Protocol):
 
 
 Connect = Callable[[int], Client]
-"""Connects for the queue of this number."""
+"""Opens a connection for the queue of this number."""
 
 
 def context() -> ssl.SSLContext:
@@ -73,8 +73,8 @@ def context() -> ssl.SSLContext:
 
 
 def window(size: int) -> int:
-    """Messages that are sent and not confirmed, or delivered and not acknowledged, at most."""
-    return max(2, min(_MOST_MESSAGES, _MOST_BYTES // size))
+    """Maximum number of messages in flight: sent and unconfirmed, or delivered and unacked."""
+    return max(2, min(_MAX_MESSAGES, _MAX_BYTES // size))
 
 
 def read(sock: socket.socket) -> bytes:
@@ -112,7 +112,7 @@ def run(
     load: Load,
     brokers: Sequence[int] = (),
 ) -> dict[str, Any]:
-    """Let them go when all publishers are ready, and sum up what they report; see `summary`.
+    """Start the processes when all publishers are ready, and return the `summary` of their reports.
 
     `brokers`: processes whose CPU time is added to it.
     """
@@ -162,8 +162,8 @@ def summary(
 
 
 def latencies(began: float, rate: float, arrivals: Arrivals) -> dict[str, float]:
-    """From when each message was due to be sent until the consumer had it: what waits because the
-    publisher or the broker is late counts, too."""
+    """Latencies from when each message was due until the consumer had it. They include delays of
+    the publisher, which avoids coordinated omission."""
     times, before = [], 0
     for at, came in arrivals:
         times += [at - began - number / rate for number in range(before, came)]

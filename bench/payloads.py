@@ -1,9 +1,9 @@
-"""One file as one message, beside as many bytes in full batches: MB/s, and memory at its most.
+"""One file as one message, beside as many bytes in full batches: MB/s and peak memory.
 
-Three processes on two cores: the sender reads, seals and signs the file in pieces, the broker
-syncs them, and the receiver verifies, opens and writes them. The receiver can begin only
-when the broker has everything, so the clock runs over both ways, one after the other. Full batches
-of 1 KiB messages go both ways at the same time, and are not written to a file.
+Three processes on two cores: the sender reads, seals and signs the file in chunks, the broker syncs
+them, and the receiver verifies, opens and writes them. The receiver can begin only when the broker
+has everything, so the time is that of upload plus download. Full batches of 1 KiB messages are sent
+and received at the same time, and are not written to a file.
 
 `--messages` is the file's size in KiB: 10000000 for 10 GB, which takes 40 GB of disk.
 """
@@ -27,7 +27,7 @@ BLOCK = 64 << 20
 
 
 def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
-    """Some rounds of both; the middle one of each counts."""
+    """Measure both in several rounds, and report the medians."""
     cores = machine.two_cores()
     size = options.messages * PAYLOAD
     batches, payloads = [], []
@@ -41,16 +41,16 @@ def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
         cpu += each / PAYLOAD * 1e3 / options.rounds
         payloads.append(_payload(directory / f"payload-{number}", size))
     payloads.sort(key=lambda each: each["mb_per_second"])
-    middle, beside = payloads[len(payloads) // 2], sorted(batches)[len(batches) // 2]
+    median, beside = payloads[len(payloads) // 2], sorted(batches)[len(batches) // 2]
     return {
         "measured": "a file sealed, signed, sent over mTLS, synced, confirmed, read, verified, "
         "opened and written; sender, broker and receiver are a process each",
         "bytes": size,
         "cores_used": cores,
-        **middle,
+        **median,
         "full_batches_mb_per_second": round(beside, 1),
         "full_batches_cpu_seconds_per_gb": round(cpu, 2),
-        "of_full_batches": round(middle["mb_per_second"] / beside, 2),
+        "of_full_batches": round(median["mb_per_second"] / beside, 2),
     }
 
 

@@ -34,7 +34,7 @@ mount --bind "$1" "$0$1" && exec /usr/sbin/chroot "$0" "${@:2}"
 
 
 class Brokers:
-    """What runs for several measurements ends with `stack`."""
+    """Starts the brokers. Those that serve several measurements are stopped by `stack`."""
 
     def __init__(self, directory: Path, stack: ExitStack, newer: Path | None) -> None:
         """`newer`: a folder with a system whose RabbitMQ and NATS are taken, and not this one's."""

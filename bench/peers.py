@@ -1,14 +1,14 @@
-"""The queue beside RabbitMQ and NATS JetStream: rates, long queues, latency.
+"""The queue beside RabbitMQ and NATS JetStream: throughput, long queues, latency.
 
-Under TLS, on two cores, which publishers, consumers and the broker share. The brokers take turns
-within each round, so that a busy moment of the machine hits all of them; of each the middle round
-counts. The peers do less work: they seal and sign nothing, and their clients send prepared bytes
-and only count what comes. CipherMQ's clients seal, sign, verify and open.
+Under TLS, on two cores, which publishers, consumers and the broker share. Each round measures every
+broker, so that other load on the machine affects all of them, and the median round is reported. The
+peers do less work: they seal and sign nothing, and their clients send prepared bytes and only count
+what comes. CipherMQ's clients seal, sign, verify and open.
 
-Measured are, for each size: one publisher and one consumer, then four of each with a queue for each
-pair; then with 1 KiB: publishing `--messages` messages while nobody consumes, and consuming them;
-and the time from when a message is due until its consumer has it, at 10, 50 and 90 % of the best
-rate of that broker.
+The cases are, for each size: one publisher and one consumer, then four of each with a queue for
+each pair; then with 1 KiB: publishing `--messages` messages while nobody consumes, and consuming
+them; and the time from when a message is due until its consumer has it, at 10, 50 and 90 % of the
+best rate of that broker.
 
 Needs Debian's rabbitmq-server and nats-server; what is missing is left out, and so is NATS with
 `sync_interval: always` where the server is too old for it, as Debian 12's is. `--newer FOLDER`
@@ -16,8 +16,8 @@ takes both from a newer Debian in a folder, which `python -m support.newer_rabbi
 installs (in tests/, as root).
 
 Some brokers are a hundred times as fast as others. So a short trial, which doesn't count, finds how
-many messages a broker takes in four seconds. Its rounds have so many, but `--messages` at most. Its
-long queue has fewer than `--messages` only if they would take more than two minutes.
+many messages a broker takes in four seconds. Its rounds have that many, but `--messages` at most.
+Its long queue has fewer than `--messages` only if they would take more than two minutes.
 """
 
 from __future__ import annotations
@@ -38,22 +38,22 @@ SIZES: Final = (100, 1024, 16 * 1024, 1024 * 1024)
 ROUND_SECONDS: Final = 4
 LONG_QUEUE_SECONDS: Final = 120
 TRIAL_BYTES: Final = 64 << 20
-"""What a trial sends at most, and"""
+"""Maximum number of bytes in a trial."""
 TRIAL_MESSAGES: Final = 20_000
-"""so many messages."""
+"""Maximum number of messages in a trial."""
 PAIRS: Final = (1, 4)
 OF_BEST: Final = (10, 50, 90)
 """Loads whose latency is measured, in per cent of the best rate."""
 LATENCY_SECONDS: Final = 3
 PAYLOAD: Final = 1024
 """Bytes of a message in long queues, and of those whose latency counts."""
-FIGURES: Final = ("confirmed_per_second", "acknowledged_per_second")
-"""What the table shows."""
+METRICS: Final = ("confirmed_per_second", "acknowledged_per_second")
+"""The metrics in the table."""
 _CPU: Final = "clients_cpu_seconds_per_million"
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
-    """What only this topic has."""
+    """Add this topic's own options."""
     parser.add_argument(
         "--sizes",
         type=_sizes,
@@ -99,7 +99,7 @@ def _names(text: str) -> tuple[str, ...]:
 
 
 def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
-    """Everything with every peer that is installed."""
+    """Run every case with every peer that is installed."""
     cores = machine.two_cores()
     with ExitStack() as stack:
         brokers = Brokers(directory, stack, options.newer)
@@ -136,7 +136,7 @@ def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
 def _rates(
     size: int, pairs: int, peers: dict[str, Measure], options: argparse.Namespace
 ) -> dict[str, Any]:
-    """Each peer's in turns, `rounds` times."""
+    """Measure the peers round-robin, `rounds` times."""
     _say(f"{size:,} bytes, {pairs} of each client")
     loads = {name: _load(peer, size, pairs, options.messages) for name, peer in peers.items()}
     rounds: dict[str, list[dict[str, Any]]] = {name: [] for name in peers}
@@ -149,16 +149,16 @@ def _rates(
             "messages": loads[name].count * pairs,
             _CPU: round(statistics.median(each[_CPU] for each in of_peer), 2),
         }
-        for figure in FIGURES:
-            rates = [round(each[figure]) for each in of_peer]
-            found[name] |= {figure: round(statistics.median(rates)), f"rounds_{figure}": rates}
+        for metric in METRICS:
+            rates = [round(each[metric]) for each in of_peer]
+            found[name] |= {metric: round(statistics.median(rates)), f"rounds_{metric}": rates}
     return found
 
 
 def _load(
     measured: Measure, size: int, pairs: int, most: int, seconds: float = ROUND_SECONDS
 ) -> Load:
-    """What takes a broker about so many `seconds`, by a trial; `most` messages at most."""
+    """Find by a trial the load that takes a broker about `seconds`; `most` messages at most."""
 
     def of(messages: float) -> Load:
         return Load(size, max(1, int(min(most, messages)) // pairs), pairs)
@@ -170,7 +170,7 @@ def _load(
 
 
 def _say(text: str) -> None:
-    """A whole run takes long, so a terminal is told how far it is."""
+    """Report progress on a terminal, since a whole run takes long."""
     if sys.stderr.isatty():
         print(f"measuring: {text}", file=sys.stderr, flush=True)
 
@@ -178,11 +178,12 @@ def _say(text: str) -> None:
 def _long_queue(measured: Measure, messages: int) -> dict[str, int]:
     count = _load(measured, PAYLOAD, 1, messages, LONG_QUEUE_SECONDS).count
     found = measured(Load(PAYLOAD, count, drained=True))
-    return {"messages": count} | {figure: round(found[figure]) for figure in FIGURES}
+    return {"messages": count} | {metric: round(found[metric]) for metric in METRICS}
 
 
 def _latency(measured: Measure, messages: int) -> dict[str, Any]:
-    """Beside a best rate that is measured right before: a machine may be slower an hour later."""
+    """Measure latency at shares of the best throughput, which is measured just before: the machine
+    may be slower an hour later."""
     best = measured(_load(measured, PAYLOAD, 1, messages))["acknowledged_per_second"]
     found: dict[str, Any] = {"best_per_second": round(best)}
     for percent in OF_BEST:
@@ -193,30 +194,30 @@ def _latency(measured: Measure, messages: int) -> dict[str, Any]:
 
 
 def table(result: dict[str, Any]) -> str:
-    """The figures for people."""
+    """Format the measurements for people."""
     lines = [
-        f"messages/s, the middle one of {result['rounds']} rounds, from the first publish on",
+        f"messages/s, the median of {result['rounds']} rounds, from the first publish on",
         "",
         f"{'bytes':>9} {'pairs':>5}  {'':38}{'until confirmed':>16}{'until acknowledged':>20}",
     ]
     for row in result["results"]:
         for name, title in PEERS.items():
             if name in row:
-                confirmed, acknowledged = (row[name][figure] for figure in FIGURES)
+                confirmed, acknowledged = (row[name][metric] for metric in METRICS)
                 lines.append(
                     f"{row['bytes']:>9,} {row['pairs']:>5}  {title:38}"
                     f"{confirmed:>16,}{acknowledged:>20,}"
                 )
         lines.append("")
     lines += [f"{PAYLOAD:,} bytes, a long queue{'':30}{'published/s':>16}{'then consumed/s':>20}"]
-    for name, figures in result["long_queue"].items():
-        confirmed, acknowledged = (figures[figure] for figure in FIGURES)
-        of = f"{figures['messages']:>15,}  {PEERS[name]:38}"
+    for name, metrics in result["long_queue"].items():
+        confirmed, acknowledged = (metrics[metric] for metric in METRICS)
+        of = f"{metrics['messages']:>15,}  {PEERS[name]:38}"
         lines.append(f"{of}{confirmed:>16,}{acknowledged:>20,}")
     loads = "".join(f"{percent:>14} %" for percent in OF_BEST)
     lines += ["", f"{PAYLOAD:,} bytes, ms until consumed, p50 / p99, at{'':10}{loads}  of its best"]
-    for name, figures in result["latency"].items():
-        times = [figures[f"at_{percent}_percent"] for percent in OF_BEST]
+    for name, metrics in result["latency"].items():
+        times = [metrics[f"at_{percent}_percent"] for percent in OF_BEST]
         columns = [f"{each['p50_ms']:.1f} / {each['p99_ms']:.1f}" for each in times]
         lines.append(f"{'':17}{PEERS[name]:38}" + "".join(map("{:>16}".format, columns)))
     lines.append("")

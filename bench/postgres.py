@@ -27,7 +27,7 @@ class Postgres(PostgresServer):
 
     @property
     def version(self) -> str:
-        """What it calls itself."""
+        """The server's version."""
         program = str(self._binaries / "postgres")
         made = subprocess.run([program, "--version"], check=True, capture_output=True, text=True)
         return made.stdout.strip()
@@ -37,7 +37,7 @@ class Postgres(PostgresServer):
         self._end(signal.SIGKILL)
 
     def stop(self) -> None:
-        """An orderly end that waits for nobody."""
+        """Shut down cleanly, without waiting for clients."""
         self._end(signal.SIGINT)
 
     def freeze(self) -> None:
@@ -45,7 +45,7 @@ class Postgres(PostgresServer):
         self._signal_all(signal.SIGSTOP)
 
     def thaw(self) -> None:
-        """The reverse."""
+        """Undo `freeze`."""
         self._signal_all(signal.SIGCONT)
 
     def _signal_all(self, number: signal.Signals) -> None:
@@ -71,7 +71,7 @@ class Postgres(PostgresServer):
             await connection.close()
 
     async def rows(self, query: str, database: str) -> list[tuple[Any, ...]]:
-        """What a query finds."""
+        """Return the rows of a query."""
         connection = await self.connect(database)
         try:
             return [tuple(row) for row in await connection.fetch(query)]

@@ -1,8 +1,8 @@
 """The AMQP proxy beside HAProxy (Debian's, in TCP mode) and no proxy at all, in one run.
 
-Every round does a piece of work with each in turn, so that what else the machine does falls on all
-of them. Loads and broker are processes of their own; CPU is what the kernel counts for the
-proxies' processes.
+Each round runs a workload with every candidate, so that other load on the machine affects all of
+them. Loads and broker are processes of their own; CPU is what the kernel counts for the proxies'
+processes.
 """
 
 from __future__ import annotations
@@ -35,16 +35,16 @@ HELD: Final = 1000
 
 @dataclass
 class Rows:
-    """What was measured: work → who → figures of each round."""
+    """The measurements: workload → candidate → metrics of each round."""
 
     rounds: dict[str, dict[str, list[dict[str, float]]]] = field(default_factory=dict)
 
-    def add(self, work: str, who: str, figures: dict[str, float]) -> None:
-        """One round's."""
-        self.rounds.setdefault(work, {}).setdefault(who, []).append(figures)
+    def add(self, work: str, who: str, metrics: dict[str, float]) -> None:
+        """Add the metrics of one round."""
+        self.rounds.setdefault(work, {}).setdefault(who, []).append(metrics)
 
-    def middles(self) -> dict[str, dict[str, dict[str, float]]]:
-        """The median of each figure."""
+    def medians(self) -> dict[str, dict[str, dict[str, float]]]:
+        """The median of each metric."""
         return {
             work: {
                 who: {
@@ -58,7 +58,7 @@ class Rows:
 
 
 def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
-    """All of it; `options.messages` (a million by default) scales the work."""
+    """Run all workloads, scaled by `options.messages` (a million by default)."""
     cores = machine.two_cores()
     scale = min(1.0, options.messages / 1_000_000)
     rows = Rows()
@@ -78,8 +78,8 @@ def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
         for _ in range(options.rounds):
             for work, do in _works(scale).items():
                 for setting in settings:
-                    if (figures := do(setting)) is not None:
-                        rows.add(work, setting.name, figures)
+                    if (metrics := do(setting)) is not None:
+                        rows.add(work, setting.name, metrics)
         memory = {
             setting.name: _memory(setting, scale) for setting in settings if setting.processes
         }
@@ -88,9 +88,9 @@ def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
         "cores_used": cores,
         "rounds": options.rounds,
         "haproxy": _haproxy_version(),
-        "results": rows.middles(),
+        "results": rows.medians(),
         "memory": memory,
-        "against_haproxy": _ratios(rows.middles()),
+        "against_haproxy": _ratios(rows.medians()),
     }
 
 
@@ -190,15 +190,15 @@ def _broker(pem: Path) -> Iterator[dict[str, int]]:
         process.stdin.close()
 
 
-def _ratios(middles: dict[str, dict[str, dict[str, float]]]) -> dict[str, dict[str, float]]:
-    """What matters most of each work, as a multiple of HAProxy's: over 1 is faster."""
+def _ratios(medians: dict[str, dict[str, dict[str, float]]]) -> dict[str, dict[str, float]]:
+    """The main metric of each workload, as a multiple of HAProxy's: over 1 is faster."""
     found: dict[str, dict[str, float]] = {}
-    for work, by in middles.items():
+    for work, by in medians.items():
         if "haproxy" not in by:
             continue
         name = next(iter(by["haproxy"]))
-        for who, figures in by.items():
-            ratio = figures[name] / by["haproxy"][name]
+        for who, metrics in by.items():
+            ratio = metrics[name] / by["haproxy"][name]
             if name.endswith("_us"):
                 ratio = 1 / ratio
             found.setdefault(work, {})[who] = round(ratio, 2)

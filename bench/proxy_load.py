@@ -1,9 +1,9 @@
-"""Both ends of the proxy benchmark: a broker that only says what it must, and clients.
+"""Both ends of the proxy benchmark: a minimal broker, and clients.
 
 ``python -m bench.proxy_load broker CERTIFICATE`` prints its ports as JSON and serves until its
-standard input ends. ``python -m bench.proxy_load client WORK JSON`` does one piece of work against
-one port and prints what it measured. Both are one epoll loop on raw sockets: they must not be
-what is measured.
+standard input ends. ``python -m bench.proxy_load client WORK JSON`` runs one workload against one
+port and prints what it measured. Both are one epoll loop on raw sockets: they must not be what is
+measured.
 """
 
 from __future__ import annotations
@@ -71,8 +71,7 @@ def message(size: int, key: str = "bench") -> bytes:
 
 
 class _Served:
-    """A connection at the broker: a handshake by rote, then whatever comes is dropped or said
-    again."""
+    """A connection at the broker: a canned handshake, then all input is discarded or echoed."""
 
     __slots__ = ("drop", "echo", "sock", "step")
 
@@ -114,7 +113,7 @@ class _Served:
 
 
 def broker(certificate: str) -> None:
-    """Serve on a port each for dropping, for saying again, and for dropping under TLS."""
+    """Serve on three ports: one discards, one echoes, and one discards under TLS."""
     poll = select.epoll()
     handlers: dict[int, Callable[[], None]] = {sys.stdin.fileno(): lambda: sys.exit(0)}
     poll.register(sys.stdin.fileno(), select.EPOLLIN | select.EPOLLHUP)
@@ -296,7 +295,7 @@ def round_trips(port: int, vhost: str, *, count: int) -> dict[str, Any]:
 
 
 def hold(port: int, vhost: str, *, count: int, tls: bool = False) -> dict[str, Any]:
-    """Open so many, say so, and close them when a line comes."""
+    """Open connections, report that, and close them when a line arrives on standard input."""
     held = [connect(port, vhost, tls) for _ in range(count)]
     print(json.dumps({"held": len(held)}), flush=True)
     sys.stdin.readline()
@@ -315,7 +314,7 @@ WORK: Final[dict[str, Callable[..., Any]]] = {
 
 
 def main() -> None:
-    """See the module."""
+    """Run the broker or a client, as the module's docstring describes."""
     if sys.argv[1] == "broker":
         broker(sys.argv[2])
     else:

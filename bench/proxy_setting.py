@@ -1,4 +1,4 @@
-"""What the proxy benchmark measures against: each proxy started, configured, and its ports."""
+"""Starts and configures the proxies that the proxy benchmark compares."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class Setting:
 
     @classmethod
     def direct(cls, broker: dict[str, int]) -> Setting:
-        """Nothing in between."""
+        """No proxy: clients connect to the broker itself."""
         return cls("direct", {SINK: broker[SINK], ECHO: broker[ECHO], "tls_in": broker["tls"]})
 
     def port(self, way: str) -> int:
@@ -77,7 +77,7 @@ class Setting:
 
 
 def load(work: str, port: int, **more: Any) -> dict[str, Any]:
-    """One piece of a client's work, in a process of its own; what it measured."""
+    """Run one client workload in a process of its own, and return its measurements."""
     made = subprocess.run(
         [
             sys.executable,
@@ -99,7 +99,7 @@ def load(work: str, port: int, **more: Any) -> dict[str, Any]:
 
 
 def certificate(directory: Path) -> Path:
-    """A certificate of its own authority, and its key, in one file."""
+    """A self-signed certificate and its key, in one file."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "localhost")])
     now = datetime.now(UTC)
@@ -125,7 +125,7 @@ def certificate(directory: Path) -> Path:
 def haproxy(
     directory: Path, broker: dict[str, int], pem: Path, *, threads: int | None
 ) -> Iterator[Setting]:
-    """HAProxy, with its default of a thread a core or with so many."""
+    """Run HAProxy, by default with one thread for each core."""
     name = "haproxy" if threads is None else f"haproxy_{threads}_thread"
     ports = {way: free_port() for way in (SINK, ECHO, "tls_in", "tls_out")}
     lines = [_HAPROXY.format(threads="" if threads is None else f"nbthread {threads}")]
@@ -145,7 +145,7 @@ def haproxy(
 def ciphermq_proxy(
     directory: Path, broker: dict[str, int], pem: Path, *, workers: int
 ) -> Iterator[Setting]:
-    """Ours, with so many workers."""
+    """Run the CipherMQ proxy with this number of workers."""
     del directory  # a socket's path has 107 characters at most
     ports = {SINK: free_port(), "tls_in": free_port()}
     with tempfile.TemporaryDirectory(prefix="proxy-") as name:

@@ -1,4 +1,4 @@
-"""The whole path: messages/s through sender, broker and receiver, and the time of one alone.
+"""End to end: messages/s through sender, broker and receiver, and the latency of one message.
 
 Three processes on two cores, as in production: the sender seals and signs, the broker syncs before
 it confirms, the receiver verifies, opens and acks. The clock runs from the first call of
@@ -37,18 +37,18 @@ INBOXES: dict[str, Callable[[Path], ciphermq.Inbox | None]] = {
     "ids": ciphermq.Inbox,
     "payloads": lambda path: ciphermq.Inbox(path, store_payloads=True),
 }
-"""Without an Inbox; one that remembers ids; one that stores payloads before it shows them."""
+"""Without an Inbox; one that remembers ids; one that stores payloads before it delivers them."""
 
 IN_BATCHES = limits.MIB
-"""Bytes of a payload that `send_many` takes. `send` takes larger ones, and then"""
+"""The largest payload that is sent with `send_many`. Larger ones go through `send`."""
 AT_ONCE = 8
-"""so many are on their way."""
+"""Concurrent calls of `send` with larger payloads."""
 
 End = Callable[[Connection, Path, Path, str, int], Coroutine[Any, Any, dict[str, Any]]]
 
 
 def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
-    """The path with each kind of Inbox, then one message at a time."""
+    """Measure throughput with each kind of Inbox, then latency with one message at a time."""
     cores = machine.two_cores()
     disk = {
         "fdatasync_of_4096_bytes": machine.percentiles(machine.sync_times(directory)),
@@ -69,7 +69,8 @@ def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
 
 
 def _rounds(directory: Path, kind: str, options: argparse.Namespace) -> dict[str, Any]:
-    """The middle one of several rounds, and how fast each was: a disk has its moods."""
+    """Return the median of several rounds, with each round's throughput, since disk speed
+    varies."""
     rounds = [
         throughput(directory / f"inbox-{kind}-{number}", kind, options.messages)
         for number in range(options.rounds)
@@ -88,8 +89,8 @@ def throughput(
     settings: Mapping[str, str] | None = None,
     after: Callable[[TemporaryDeployment], dict[str, Any]] = lambda _: {},
 ) -> dict[str, Any]:
-    """One run, with this kind of Inbox, payloads of so many bytes, and `settings` in the broker's
-    environment; `after` it, with the broker still there, more may be found out."""
+    """One run, with this kind of Inbox, payloads of this size, and `settings` in the broker's
+    environment; `after` may add measurements while the broker still runs."""
     with TemporaryDeployment(directory, ["alice", "bob"], port=free_port()) as stage:
         broker = stage.broker(settings)
         found = between_clients(stage, [broker.pid], kind, messages, payload)
@@ -134,7 +135,7 @@ def between_clients(
 
 
 def _alone(directory: Path) -> dict[str, Any]:
-    """`send` to confirm, one after the other, with nobody else about."""
+    """Measure the latency from `send` to the confirm, one message at a time on an idle broker."""
     with TemporaryDeployment(directory, ["alice", "bob"], port=free_port()) as stage:
         stage.broker()
         receiver = _Side(_receive, stage, "bob", "none", 0)
@@ -151,7 +152,8 @@ def _alone(directory: Path) -> dict[str, Any]:
 
 
 class Process:
-    """Work in a process of its own: says when it is ready, starts when told to, reports."""
+    """A worker process, which signals that it is ready, starts on command and reports its
+    result."""
 
     def __init__(self, work: Callable[..., None], *arguments: Any) -> None:
         """`work` gets its end of a pipe, and `arguments`."""
@@ -172,8 +174,8 @@ class Process:
 
 
 def results(processes: Sequence[Process]) -> list[dict[str, Any]]:
-    """What each reports. None ends before all have: the end of an interpreter takes a tenth of a
-    second of a core, which those that still work would lack."""
+    """Return each worker's report. None exits before all have reported: an interpreter's exit takes
+    a tenth of a second of CPU from those that still work."""
     found: list[dict[str, Any]] = [each._ours.recv() for each in processes]
     for each in processes:
         each._ours.close()
@@ -189,7 +191,7 @@ def _stay(work: Callable[..., None], pipe: Connection, *arguments: Any) -> None:
 
 
 class _Side(Process):
-    """One end."""
+    """The sender or the receiver."""
 
     def __init__(
         self,

@@ -1,8 +1,8 @@
 """The broker's CPU time beside that of a relay which only decrypts, stores and encrypts.
 
 The relay does what no broker on Python's `ssl` can leave out: it reads a batch under TLS, computes
-its checksum, writes and syncs it, and sends it on under TLS. It knows no protocol, queue or ack.
-So the difference is about what work on the broker's own code could save. Both take turns. The
+its checksum, writes and syncs it, and sends it on under TLS. It knows no protocol, queue or ack. So
+the difference is about what work on the broker's own code could save. Rounds of both alternate. The
 relay's clients seal and open nothing.
 """
 
@@ -29,7 +29,8 @@ _PER_FILE: Final = limits.SEGMENT_SIZE // BATCH
 
 
 def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
-    """CPU seconds of each for a million messages, and the middle one of the rounds' ratios."""
+    """Return the CPU seconds of each for a million messages, and the median of the rounds'
+    ratios."""
     cores = machine.two_cores()
     pem = certificate(directory)
     broker, relay = [], []

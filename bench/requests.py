@@ -1,4 +1,4 @@
-"""Requests and their replies: how many a second, alone and 200 at once, and how long each takes.
+"""Request and reply: throughput and latency, with one request in flight and with 200.
 
 The client that asks, the broker and the client that answers are a process each. Request and reply
 are each sealed, signed, synced before the confirm, verified and opened; the reply is the payload
@@ -21,12 +21,12 @@ from bench.queue import PAYLOAD, _Side
 from ciphermq.testing.processes import TemporaryDeployment, free_port
 
 AT_ONCE = (1, 200)
-MOST = {1: 1_000, 200: 100_000}
+MAX_PER_ROUND = {1: 1_000, 200: 100_000}
 """Requests a round: enough for a steady p99."""
 
 
 def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
-    """Each number at once, some rounds of it."""
+    """Measure each concurrency in several rounds."""
     cores = machine.two_cores()
     disk = {"fdatasync_of_4096_bytes": machine.percentiles(machine.sync_times(directory))}
     return {
@@ -40,8 +40,8 @@ def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
 
 
 def _rounds(directory: Path, at_once: int, options: argparse.Namespace) -> dict[str, Any]:
-    """The middle one of several rounds, and how fast each was."""
-    messages = min(options.messages, MOST[at_once])
+    """Return the median of several rounds, with each round's throughput."""
+    messages = min(options.messages, MAX_PER_ROUND[at_once])
     rounds = [
         _round(directory / f"{at_once}-{number}", at_once, messages)
         for number in range(options.rounds)

@@ -21,7 +21,7 @@ from ciphermq.testing.processes import TemporaryDeployment, free_port
 
 
 def measure(directory: Path, load: pairs.Load) -> dict[str, Any]:
-    """A new broker in the new `directory`, and what `pairs.summary` says of a run."""
+    """Run `pairs` against a new broker in the new `directory`, and return the summary."""
     publishers = [f"publisher{number}" for number in range(load.pairs)]
     consumers = [f"consumer{number}" for number in range(load.pairs)]
     with TemporaryDeployment(directory, [*publishers, *consumers], port=free_port()) as stage:

@@ -1,8 +1,8 @@
 """Messages through RabbitMQ, direct and sealed by two proxies: rate, round trips, the proxies' CPU.
 
-A client that costs nearly nothing publishes messages of 1 KiB to a classic queue, and another reads
-them, at the same time: straight, and through a sealing proxy of one worker on either side. Needs
-Debian's rabbitmq-server.
+A minimal client publishes messages of 1 KiB to a classic queue, and another reads them, at the same
+time: directly, and through a sealing proxy of one worker on either side. Needs Debian's
+rabbitmq-server.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ class Side:
 
 
 def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
-    """Both ways in turns; the middle round of each counts."""
+    """Alternate direct and sealed rounds, and report the medians."""
     cores = machine.two_cores()
     count = max(64, options.messages // 64 * 64)
     with ExitStack() as stack:
@@ -88,7 +88,7 @@ def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
         for _ in range(options.rounds):
             for way, (to, from_) in ways.items():
                 found[way].append(_through(to, from_, rabbit.password, count, demo.pids))
-    middle = {
+    median = {
         way: {
             name: round(statistics.median(each[name] for each in rounds), 2) for name in rounds[0]
         }
@@ -98,9 +98,9 @@ def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
         "measured": f"messages of {PAYLOAD} bytes through a classic queue of RabbitMQ",
         "messages": count,
         "cores_used": cores,
-        **middle,
+        **median,
         "sealed_of_direct": round(
-            middle["sealed"]["messages_per_second"] / middle["direct"]["messages_per_second"], 2
+            median["sealed"]["messages_per_second"] / median["direct"]["messages_per_second"], 2
         ),
     }
 

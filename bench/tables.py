@@ -2,8 +2,8 @@
 
 Each gets `--keys` keys of 16 random bytes with values of 20, as the broker remembers published
 batches. They are measured when 50, 80 and 95 % of the keys are there, and the tables have as many
-slots as there are keys. The figures are this process's CPU time for each operation. All but the
-dict keep what they have in files: a *save* writes and syncs it, and an *open* finds it again.
+slots as there are keys. The measurements are this process's CPU time for each operation. All but
+the dict keep what they have in files: a *save* writes and syncs it, and an *open* finds it again.
 
 The broker's own table of published batches is the last. It never deletes one key: what was
 published within a second or two expires together.
@@ -37,12 +37,12 @@ from ciphermq.tables.hashing import KeyHash
 STORES: Final = (*LAYOUTS, "dict", "sqlite", "lmdb", "broker")
 _QUICKLY_FILLED: Final = ("robin-hood", "hopscotch", "sqlite", "lmdb")
 MANY: Final = 5_000_000
-"""From so many keys on, one by one would take too long."""
+"""From this many keys on, inserting them one by one would take too long."""
 FULL: Final = (50, 80, 95)
 KEY, VALUE = 16, 20
 _AT_ONCE: Final = 10_000
 """Keys that are made at once: a list of all would take more memory than what is measured."""
-_MOST_TIMED: Final = 20_000
+_MAX_TIMED: Final = 20_000
 _DICT_BYTES: Final = 220
 """What a dict takes for each of them."""
 _random: Final = KeyHash(bytes(16), KEY).many
@@ -50,7 +50,7 @@ _random: Final = KeyHash(bytes(16), KEY).many
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
-    """What only this topic has."""
+    """Add this topic's own options."""
     parser.add_argument(
         "--keys",
         type=int,
@@ -74,7 +74,7 @@ class Store(Protocol):
     delete: Callable[..., Any]
 
     def fill(self, keys: int) -> list[bytes]:
-        """Add so many random keys to an empty store, in the order that suits it; return some of
+        """Add random keys to an empty store, in the order that suits it; return a sample of
         them."""
         _put(self, 0, keys)
         return _some_keys(keys)
@@ -267,9 +267,9 @@ class _Broker(Store):
 
     def save(self) -> None:
         self._saved = [
-            SavedSlice(piece.lsn, piece.oldest_ms, piece.newest_ms, ref)
-            for piece in self._dedup.closed()
-            if (ref := self._dedup.store_slice(piece)) is not None
+            SavedSlice(chunk.lsn, chunk.oldest_ms, chunk.newest_ms, ref)
+            for chunk in self._dedup.closed()
+            if (ref := self._dedup.store_slice(chunk)) is not None
         ]
         os.fdatasync(self._file.fileno())
 
@@ -278,8 +278,8 @@ class _Broker(Store):
 
     def open_again(self) -> None:
         self._use(Dedup(1000, 2 * self._keys))
-        for piece in self._saved:
-            self._dedup.restore(piece, self.read(piece.ref))
+        for chunk in self._saved:
+            self._dedup.restore(chunk, self.read(chunk.ref))
 
     def close(self) -> None:
         self._file.close()
@@ -335,7 +335,7 @@ def _keys(numbers: range) -> list[bytes]:
 
 def _some_keys(there: int) -> list[bytes]:
     """Return some of the keys from 0 up to `there`."""
-    return _keys(range(0, there, max(1, there // _MOST_TIMED)))
+    return _keys(range(0, there, max(1, there // _MAX_TIMED)))
 
 
 def _put(store: Store, first: int, last: int) -> None:
@@ -348,7 +348,7 @@ def _put(store: Store, first: int, last: int) -> None:
 def _measured(store: Store, there: int, known: Sequence[bytes]) -> dict[str, float]:
     """Measure a store that has `there` keys, among them those `known`. It is the same
     afterwards."""
-    timed = max(1, min(_MOST_TIMED, there // 100))
+    timed = max(1, min(_MAX_TIMED, there // 100))
     others = _keys(range(there, there + timed))
     value = bytes(VALUE)
     found = {
@@ -373,15 +373,15 @@ def _time(operations: int, work: Callable[[], object]) -> float:
 
 
 def table(result: dict[str, Any]) -> str:
-    """The figures for people."""
-    figures = [name for name in result["results"][0] if name not in {"store", "full"}]
-    titles = [f"{name.replace('_', ' '):>12}" for name in figures]
+    """Format the measurements for people."""
+    metrics = [name for name in result["results"][0] if name not in {"store", "full"}]
+    titles = [f"{name.replace('_', ' '):>12}" for name in metrics]
     lines = [
         f"{result['measured']}; CPU time",
         "",
         f"{'':12}{'full':>6}" + "".join(titles),
     ]
     for row in result["results"]:
-        columns = [f"{row[name]:>12,}" for name in figures]
+        columns = [f"{row[name]:>12,}" for name in metrics]
         lines.append(f"{row['store']:12}{row['full']:>4} %" + "".join(columns))
     return "\n".join(lines)

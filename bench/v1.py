@@ -96,7 +96,7 @@ def _with_catalog(directory: Path, kind: str, most: int) -> list[dict[str, Any]]
 
 
 def _check_all_noted(postgres: Postgres, messages: int) -> None:
-    """A catalog that leaves rows out is no measure of one that keeps them."""
+    """Fail if the catalog dropped rows, which would make the comparison unfair."""
     query = "SELECT count(delivered_time), count(acknowledged_time) FROM message_metadata"
     ((delivered, acknowledged),) = asyncio.run(postgres.rows(query, DATABASE))
     if (delivered, acknowledged) != (messages, messages):
@@ -107,7 +107,7 @@ def _check_all_noted(postgres: Postgres, messages: int) -> None:
 
 
 def configuration(port: int) -> str:
-    """As 1.x writes it, without a database."""
+    """A configuration as 1.x writes it, without a database."""
     return _CONFIG.format(port=port, key=base64.b64encode(os.urandom(32)).decode())
 
 
@@ -162,7 +162,7 @@ async def pass_all(
     way: Way,
     most: int,
 ) -> dict[str, Any]:
-    """Publish, receive and ack so many, from and to a process each of `processes`."""
+    """Publish, receive and ack messages, with sender and receiver in `processes`."""
     messages = min(way.messages, most)
     queue = way.name.replace(" ", "-")
     run = partial(asyncio.get_running_loop().run_in_executor, processes)
@@ -264,12 +264,12 @@ class _Messages:
         self._before, self._after = sealed.split(self.MARK.encode())
 
     def publish(self, message_id: str) -> bytes:
-        """The JSON of one."""
+        """The JSON of one message."""
         return self._before + message_id.encode() + self._after
 
 
 def _send(place: _Place, queue: str, way: Way, count: int) -> tuple[float, float]:
-    """Publish so many; when it began, and when the last was answered."""
+    """Publish messages; return the start time and the time of the last answer."""
     lines = _Lines(place)
     lines.ask(f"declare_queue {queue}", b"Queue declared")
     lines.ask(f"declare_exchange {EXCHANGE}", b"Exchange declared")
@@ -299,7 +299,7 @@ def _send(place: _Place, queue: str, way: Way, count: int) -> tuple[float, float
 
 
 def _receive(place: _Place, queue: str, count: int) -> float:
-    """Take and ack so many; when the last ack was confirmed."""
+    """Receive and ack messages; return the time at which the last ack was confirmed."""
     lines = _Lines(place)
     lines.ask(f"consume {queue}", b"Subscribed to queue")
     confirmed = 0

@@ -48,7 +48,7 @@ QUEUE = "waiting"
 
 
 def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
-    """Fill, look, kill, start again; once a size of batch."""
+    """Fill, measure, kill and restart the broker, once for each batch size."""
     return {
         "measured": f"a broker with {options.messages} messages of {PAYLOAD} bytes waiting",
         "messages": options.messages,
@@ -82,7 +82,7 @@ def _measure(directory: Path, messages: int, count: int) -> dict[str, Any]:
                 (restarted["rss_mb"] - empty["rss_mb"]) * 1e6 / batches
             ),
             "restart_seconds": round(restart, 2),
-            "of_whichjournal_seconds": journal_seconds(broker),
+            "of_which_journal_seconds": journal_seconds(broker),
             "disk_mb": round(size_of(stage.deployment.server / "data") / 1e6),
             "filled_batches_per_second": round(batches / filling),
         }
@@ -99,7 +99,7 @@ def size_of(directory: Path) -> int:
 
 
 def template(stage: TemporaryDeployment, count: int, now_ms: int) -> tuple[bytes, bytes]:
-    """A sealed batch of so many messages, without its id: what is before it, and what after."""
+    """Return the bytes of a sealed batch before and after its id."""
     identity = Identity.load(stage.deployment.identity("alice"))
     batch_id = ids.new_batch_id(now_ms)
     key = identity.current_key
@@ -119,7 +119,7 @@ def template(stage: TemporaryDeployment, count: int, now_ms: int) -> tuple[bytes
 
 
 async def _fill(stage: TemporaryDeployment, batches: int, count: int) -> None:
-    """Publish so many batches, all but alike, and wait until all are confirmed."""
+    """Publish nearly identical batches, and wait until all are confirmed."""
     now_ms = time.time_ns() // 1_000_000
     before, after = template(stage, count, now_ms)
     client = await RawClient.connect(stage)
@@ -175,7 +175,7 @@ class RawClient:
         await self._until(lambda: self._confirmed == number)
 
     async def consume(self, queue: str, batches: int) -> None:
-        """Take so many single messages, and wait until all acks are confirmed."""
+        """Consume single messages, and wait until all acks are confirmed."""
         self._link.send(Consume(request=2, queue=queue, credit=batches))
         await self._until(lambda: self._acked == batches)
 
@@ -200,7 +200,7 @@ class RawClient:
         self._news.set()
 
     async def _until(self, condition: Any) -> None:
-        """Wait for the broker to have said enough."""
+        """Read the broker's frames until the condition holds."""
         while not condition():
             if self._failure is not None:
                 raise self._failure

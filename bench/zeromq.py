@@ -1,8 +1,8 @@
-"""TLS over ZeroMQ beside ZeroMQ alone and beside CurveZMQ: one way, and there and back.
+"""TLS over ZeroMQ beside plain ZeroMQ and CurveZMQ: one way and round trip.
 
 Two processes on two cores, a DEALER and a ROUTER over TCP on the loopback, blocking pyzmq, one call
-a message on both sides, begun afresh for every measurement. The three take turns within each round,
-so that a busy moment of the machine hits all of them; of each the middle round counts.
+a message on both sides, begun afresh for every measurement. Each round measures all three, so that
+other load on the machine affects them alike, and the median round is reported.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ from ciphermq.zmq import TlsDealer, TlsRouter, client_context, server_context
 SIZES = (100, 1024, 64 * 1024, 1024 * 1024)
 KINDS = ("plain", "curve", "tls")
 ONE_WAY_BYTES = 1_500_000_000
-"""What one measurement carries at most, and"""
-ONE_WAY_MOST = 500_000
-"""so many messages, which takes a second or so."""
+"""Maximum number of bytes in one measurement."""
+ONE_WAY_MESSAGES = 500_000
+"""Maximum number of messages in one measurement, which takes a second or so."""
 THERE_AND_BACK = 3000
 PACED = 300
 LARGE = 64 * 1024
@@ -42,13 +42,13 @@ _STAMP = struct.Struct(">d")
 
 
 def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
-    """Every size, both ways, on all three."""
+    """Measure every size, one way and round trip, with all three."""
     cores = machine.two_cores()
     files = _certificates(directory)
     results = [_size(size, files, options) for size in SIZES]
     return {
         "measured": "messages from a DEALER to a ROUTER in another process over TCP on the "
-        "loopback; there and back: p50 and p99 of the whole trip; one way: of the trip of single "
+        "loopback; round trip: p50 and p99 of its latency; one way: the latency of single "
         "messages, a millisecond apart",
         "cores_used": cores,
         "zeromq": zmq.zmq_version(),
@@ -58,7 +58,7 @@ def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
 
 
 def _size(size: int, files: dict[str, Any], options: argparse.Namespace) -> dict[str, Any]:
-    count = max(10, min(options.messages, ONE_WAY_MOST, ONE_WAY_BYTES // size))
+    count = max(10, min(options.messages, ONE_WAY_MESSAGES, ONE_WAY_BYTES // size))
     trips = max(10, min(options.messages, THERE_AND_BACK, ONE_WAY_BYTES // 4 // size))
     rounds: dict[str, list[dict[str, Any]]] = {kind: [] for kind in KINDS}
     for _ in range(options.rounds):
@@ -69,8 +69,8 @@ def _size(size: int, files: dict[str, Any], options: argparse.Namespace) -> dict
     found: dict[str, Any] = {"bytes": size, "messages": count, "round_trips": trips}
     for kind, of_kind in rounds.items():
         found[kind] = {
-            "one_way": _middle([each["one_way"] for each in of_kind], size),
-            "round_trip": _middle([each["round_trip"] for each in of_kind], size),
+            "one_way": _median([each["one_way"] for each in of_kind], size),
+            "round_trip": _median([each["round_trip"] for each in of_kind], size),
         }
     ours = found["tls"]
     found["tls_over_curve"] = {
@@ -82,7 +82,7 @@ def _size(size: int, files: dict[str, Any], options: argparse.Namespace) -> dict
     return found
 
 
-def _middle(made: list[dict[str, Any]], size: int) -> dict[str, Any]:
+def _median(made: list[dict[str, Any]], size: int) -> dict[str, Any]:
     rates = [each["messages_per_second"] for each in made]
     rate = statistics.median(rates)
     found = {
@@ -237,7 +237,7 @@ ROUTERS = {"plain": _plain_router, "curve": _curve_router, "tls": _tls_router}
 
 
 def _certificates(directory: Path) -> dict[str, Any]:
-    """An authority, a server, a client, and CurveZMQ's keys."""
+    """Make certificates for a CA, a server and a client, and CurveZMQ's keys."""
     now_ms = int(time.time() * 1000)
     authority = Authority.create(directory / "ca", passphrase=None, now_ms=now_ms)
     authority.issue_crl(now_ms=now_ms)

@@ -100,7 +100,7 @@ def test_directories_are_private_and_old_ones_stay_as_they_are(tmp_path: Path) -
     assert mode(tmp_path) == 0o755
 
 
-def test_a_directory_that_can_not_be_written_is_said_to_be() -> None:
+def test_a_directory_that_can_not_be_written_is_reported() -> None:
     # Not even root makes a file there.
     with pytest.raises(IdentityError, match="written"), disk.locked(Path("/sys/x")):
         pass

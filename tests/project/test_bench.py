@@ -22,7 +22,7 @@ import pytest
 from bench import nats
 from bench.pairs import Load
 from bench.peer_brokers import PEERS
-from bench.peers import FIGURES, _load
+from bench.peers import METRICS, _load
 from ciphermq.errors import UsageError
 from support import softhsm
 from support.postgres import required_binaries
@@ -127,7 +127,7 @@ def test_a_benchmark_that_is_ended_leaves_nothing(
     assert list(tmp_path.iterdir()) == []
 
 
-def test_the_whole_path(tmp_path: Path) -> None:
+def test_end_to_end(tmp_path: Path) -> None:
     found = bench("queue", 3000, tmp_path)
     assert found["messages_per_second"] > 0
     assert [each["inbox"] for each in found["results"]] == ["none", "ids", "payloads"]
@@ -179,7 +179,7 @@ def test_a_backlog(tmp_path: Path) -> None:
     ],
 )
 def test_the_peers(names: list[str], tmp_path: Path) -> None:
-    work, file, picture = tmp_path / "work", tmp_path / "figures", tmp_path / "rates.svg"
+    work, file, picture = tmp_path / "work", tmp_path / "metrics", tmp_path / "rates.svg"
     work.mkdir()
     words = ("--peers", ",".join(names), "--sizes", "100", "--json", str(file))
     with running("peers", 50, work, *words, "--picture", str(picture)) as process:
@@ -193,7 +193,7 @@ def test_the_peers(names: list[str], tmp_path: Path) -> None:
     for name in measured:
         assert [row[name]["messages"] for row in found["results"]] == [50, 48]
         for row in [*found["results"], found["long_queue"]]:
-            assert min(row[name][figure] for figure in FIGURES) > 0
+            assert min(row[name][metric] for metric in METRICS) > 0
         for percent in (10, 50, 90):
             times = found["latency"][name][f"at_{percent}_percent"]
             assert 0 <= times["p50_ms"] <= times["p99_ms"]
@@ -335,8 +335,8 @@ def test_the_proxy(tmp_path: Path) -> None:
     ours = {"ciphermq_1", "ciphermq_2"}
     for work in ("open_and_close", "large_messages", "small_messages", "mixed_messages", "tls_in"):
         assert ours | {"direct"} <= found["results"][work].keys()
-        for figures in found["results"][work].values():
-            assert next(iter(figures.values())) > 0
-    for figures in found["results"]["round_trips"].values():
-        assert 0 < figures["p50_us"] <= figures["p99_us"]
+        for metrics in found["results"][work].values():
+            assert next(iter(metrics.values())) > 0
+    for metrics in found["results"]["round_trips"].values():
+        assert 0 < metrics["p50_us"] <= metrics["p99_us"]
     assert ours <= found["memory"].keys()

@@ -229,11 +229,11 @@ def test_no_content_type_and_an_empty_one_are_the_same() -> None:
     assert only_headers.content_type is None
 
 
-# --- a revocation list beside the messages --------------------------------------------------------
+# --- a CRL beside the messages --------------------------------------------------------------------
 
 
 @given(st.lists(messages, min_size=1, max_size=5), st.binary(min_size=1, max_size=500))
-def test_a_list_goes_along_and_changes_no_message(many: list[OutgoingMessage], der: bytes) -> None:
+def test_a_crl_goes_along_and_changes_no_message(many: list[OutgoingMessage], der: bytes) -> None:
     body = Body.of(many)
     fuller = body.with_crl(der)
     assert fuller is not None
@@ -244,7 +244,7 @@ def test_a_list_goes_along_and_changes_no_message(many: list[OutgoingMessage], d
     assert decode(found.plaintext).revocation_list == der
 
 
-def test_to_a_release_that_does_not_know_it_the_list_is_a_header() -> None:
+def test_to_a_release_that_does_not_know_it_the_crl_is_a_header() -> None:
     """Its reader of headers, which has not changed, takes these bytes."""
     body = Body.of([OutgoingMessage(b"x", {"a": "b"}, "text/plain"), OutgoingMessage(b"y")])
     fuller = body.with_crl(b"list")
@@ -254,7 +254,7 @@ def test_to_a_release_that_does_not_know_it_the_list_is_a_header() -> None:
     assert decode_properties(properties).headers[CRL_HEADER] == "bGlzdA=="
 
 
-def test_a_list_that_does_not_fit_stays_out() -> None:
+def test_a_crl_that_does_not_fit_stays_out() -> None:
     full = OutgoingMessage(b"", {"a": "b" * (limits.MAX_PROPERTIES - 100)})
     assert Body.of([full]).with_crl(bytes(100)) is None
     for most in (limits.COMMON_PLAINTEXT, limits.MAX_PLAINTEXT):
@@ -264,6 +264,6 @@ def test_a_list_that_does_not_fit_stays_out() -> None:
     assert Body.of([mebibyte]).with_crl(bytes(MAX_FORWARDED_CRL)) is not None
 
 
-def test_a_header_of_that_name_that_holds_no_list_is_the_application_s() -> None:
+def test_a_header_of_that_name_that_holds_no_crl_is_the_application_s() -> None:
     (message,) = decode(Body.of([OutgoingMessage(b"", {CRL_HEADER: "no base64"})]).data)
     assert message.properties.headers == {CRL_HEADER: "no base64"}

@@ -185,7 +185,7 @@ def test_any_change_gives_a_batch_or_an_error_of_a_batch(batch: bytes, data: st.
     assert envelope.encode_header(parsed.header) == parsed.header_bytes
 
 
-def test_another_format_is_told_from_garbage() -> None:
+def test_another_format_is_distinguished_from_garbage() -> None:
     data = build()
     with pytest.raises(UnsupportedVersion, match="CMQ3"):
         envelope.read_header(b"CMQ3" + data[4:])

@@ -74,7 +74,7 @@ def test_a_batch_cut_anywhere_and_filled_with_anything(batch: bytes, data: st.Da
 
 
 @given(batches())
-def test_a_batch_given_in_pieces_is_none_until_it_is_whole(batch: bytes) -> None:
+def test_a_batch_given_in_parts_is_none_until_it_is_whole(batch: bytes) -> None:
     for size in {0, 1, 19, 20, 21, len(batch) // 2, len(batch) - 1}:
         try:
             envelope.read_header(batch[:size])

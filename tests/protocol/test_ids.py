@@ -76,7 +76,7 @@ def test_what_is_no_message_id(text: str) -> None:
         ids.parse_message_id(text)
 
 
-def test_only_announcing_batches_look_so() -> None:
+def test_only_manifests_have_such_ids() -> None:
     for _ in range(20_000):
         assert not payload.may_be_manifest(int.from_bytes(ids.new_batch_id(0), "big"))
     announced = payload.new_id()

@@ -1,4 +1,5 @@
-"""Certificates, requests and lists that no authority of ours makes, for what must refuse them."""
+"""Certificates, requests and CRLs that our CA would never issue, for the checks that must refuse
+them."""
 
 from __future__ import annotations
 
@@ -80,7 +81,7 @@ def authority(
     ),
     with_key: ec.EllipticCurvePrivateKey | None = None,
 ) -> Issuer:
-    """A self-signed authority; by default as bare as those of 1.x."""
+    """A self-signed CA; by default as bare as those of 1.x."""
     own = with_key or key(ec.SECP384R1())
     builder = (
         x509.CertificateBuilder()
@@ -106,7 +107,7 @@ def crl(
     extensions: Sequence[tuple[x509.ExtensionType, bool]] = (),
     signed_by: ec.EllipticCurvePrivateKey | None = None,
 ) -> bytes:
-    """A revocation list with exactly these contents, as DER."""
+    """A CRL with exactly these contents, as DER."""
     start = dates.from_ms(start_ms)
     builder = (
         x509.CertificateRevocationListBuilder()

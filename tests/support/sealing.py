@@ -1,4 +1,4 @@
-"""An authority in memory, its clients, and batches made by hand as an attacker would make them."""
+"""A CA in memory, its clients, and batches made by hand as an attacker would make them."""
 
 from __future__ import annotations
 

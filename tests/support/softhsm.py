@@ -108,7 +108,7 @@ class SoftHsm:
         )  # fmt: skip
 
     def pull_out(self) -> None:
-        """Take the token away from whoever starts now."""
+        """Unplug the token for processes that start from now on."""
         self.tokens.rename(self.directory / "in a pocket")
 
     def put_back(self) -> None:

@@ -25,7 +25,7 @@ TARGET = Path(__file__).with_name("key_records.json")
 
 
 class Scene:
-    """An authority with a list, and the clients whose records are shown."""
+    """A CA with a CRL, and the clients whose records are in the vectors."""
 
     def __init__(self) -> None:
         self.authority = MemoryAuthority()

@@ -132,7 +132,7 @@ async def test_changes_of_access_and_what_the_broker_deletes(deployment: Deploym
     assert found["new access rules refused"]["reason"]
 
 
-async def test_the_first_client_after_a_start_is_shown_a_head(
+async def test_the_first_client_after_a_start_receives_a_head(
     deployment: Deployment, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Before anything new has been written: clients reconnect as soon as they can."""

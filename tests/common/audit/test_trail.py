@@ -70,7 +70,7 @@ def test_lines_are_those_of_the_vectors() -> None:
     assert made.decode() == VECTORS[0]["line"]
 
 
-def test_what_strangers_choose_stays_in_its_line_and_place() -> None:
+def test_what_peers_choose_stays_in_its_line_and_place() -> None:
     forged = '"}\n{"number":1,"event":"forged\u2028\x1b[2J'
     line = make_line(7, 0, "", "refused", {"reason": forged, "number": 99, "passphrase": "secret"})
     assert line.isascii()
@@ -159,7 +159,7 @@ def test_a_copy_may_end_within_a_line(files: TrailFiles, directory: Path) -> Non
     assert "no entry" in verify(directory).problems[0]
 
 
-def test_a_damaged_end_is_put_aside_and_told(files: TrailFiles, directory: Path) -> None:
+def test_a_damaged_end_is_put_aside_and_recorded(files: TrailFiles, directory: Path) -> None:
     head = files.append(events("one", "two", "three"))
     path = next(directory.iterdir())
     path.write_bytes(path.read_bytes().replace(b'"two"', b'"TWO"'))
@@ -212,7 +212,7 @@ def rewritten(directory: Path, names: list[str]) -> None:
         (["one", "TWO", "three"], "another entry 4: the trail was rewritten"),
     ],
 )
-def test_a_trail_that_was_written_anew(
+def test_a_trail_that_was_rewritten(
     files: TrailFiles, directory: Path, names: list[str], says: str
 ) -> None:
     head = files.append(events("one", "two", "three"))
@@ -316,7 +316,7 @@ def closed(trail: Trail, directory: Path) -> Verdict:
     return verify(directory)
 
 
-def test_strangers_are_summed_up_and_bounded(
+def test_unauthenticated_peers_are_aggregated_and_bounded(
     make_trail: Callable[..., Trail], directory: Path
 ) -> None:
     trail = make_trail(monotonic=Clock())

@@ -131,7 +131,7 @@ def test_the_console_is_readable_and_safe(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
-def test_what_a_stranger_says_begins_no_line_and_steers_no_terminal(tmp_path: Path) -> None:
+def test_what_a_peer_says_begins_no_line_and_steers_no_terminal(tmp_path: Path) -> None:
     console = io.StringIO()
     running = start_logging(section(tmp_path, console=True), console=console)
     evil = "x\x85\u2028\n12:00:00 error  forged\x1b[2J\x9b2J\u202e"

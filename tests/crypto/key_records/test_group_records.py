@@ -1,4 +1,4 @@
-"""What a malicious broker, member or stranger can try with a group's record, and what it gets."""
+"""What a malicious broker, member or outsider can try with a group's record, and what it gets."""
 
 from __future__ import annotations
 
@@ -129,7 +129,7 @@ def test_an_owner_s_wrong_records() -> None:
 # --- dates, revocation --------------------------------------------------------------------------
 
 
-def test_an_ended_record_counts_for_members_only() -> None:
+def test_an_expired_record_counts_for_members_only() -> None:
     late = NOW_MS + 30 * DAY_MS + SKEW_MS + 1
     verifier = ChainVerifier([OURS.der], OURS.crl(number=2, now_ms=NOW_MS + 20 * DAY_MS))
     with pytest.raises(KeyRecordExpired, match="groups renew"):
@@ -137,7 +137,7 @@ def test_an_ended_record_counts_for_members_only() -> None:
     assert verify(GOOD, now_ms=late, verifier=verifier, ended=True).clients == ("alice", "bob")
 
 
-def test_an_owner_whose_certificate_has_ended() -> None:
+def test_an_owner_whose_certificate_has_expired() -> None:
     brief = OURS.party("alice", lifetime=2 * limits.DAY)
     record = group_record(brief)
     with pytest.raises(KeyRecordExpired, match="identity renew"):

@@ -147,7 +147,7 @@ def test_another_certificate_beside_it() -> None:
         verify(resign(GOOD, MALLORY))
 
 
-def test_another_authority() -> None:
+def test_another_ca() -> None:
     impostor = MemoryAuthority().party("bob")
     with pytest.raises(KeyRecordForged, match="another CA"):
         verify(record_of(impostor))
@@ -200,7 +200,7 @@ def test_a_record_of_the_future() -> None:
         verify(record, now_ms=NOW_MS - 1)
 
 
-def test_an_owner_whose_certificate_has_ended() -> None:
+def test_an_owner_whose_certificate_has_expired() -> None:
     brief = OURS.party("bob", lifetime=2 * limits.DAY)
     with pytest.raises(KeyRecordExpired, match=r"'bob'.*certificate"):
         verify(record_of(brief), now_ms=NOW_MS + 2 * DAY_MS)
@@ -269,7 +269,7 @@ def test_a_new_certificate_for_the_same_key() -> None:
 
 
 def test_another_certificate_key_stops_until_a_person_decides() -> None:
-    """Even one that our own authority certified: it may have been made to."""
+    """The sender stops even if our own CA certified the key: the CA may have been coerced."""
     pin = verify(GOOD).certificate_key_sha256
     other = record_of(OURS.party("bob"), version=NOW_MS + 1)
     new = verify(other).certificate_key_sha256
@@ -281,7 +281,7 @@ def test_another_certificate_key_stops_until_a_person_decides() -> None:
     assert f"ciphermq keys trust bob --fingerprint {new.hex()}" in said
 
 
-def test_the_change_is_told_before_the_version_is_judged() -> None:
+def test_the_change_is_reported_before_the_version_is_judged() -> None:
     """Versions of two keys can't be compared: a new machine's clock may be behind the old one's."""
     pin = verify(GOOD).certificate_key_sha256
     other = record_of(OURS.party("bob"), version=5)

@@ -17,7 +17,7 @@ VECTORS = json.loads((Path(__file__).parents[2] / "vectors" / "hpke_rfc9180.json
 SUITES = list(Suite)
 INFO = b"CipherMQ/2 wrap\0 and so on"
 ORDER = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551
-"""Of the group P-256."""
+"""The order of the group P-256."""
 
 
 @pytest.fixture(scope="module", params=SUITES, ids=lambda suite: suite.name)

@@ -72,7 +72,7 @@ def test_a_key_in_another_form(server: dict[str, Path]) -> None:
         assert "openssl pkey -inform DER" in refusal(server)
 
 
-def test_a_list_in_another_form(server: dict[str, Path]) -> None:
+def test_a_crl_in_another_form(server: dict[str, Path]) -> None:
     crl = x509.load_pem_x509_crl(server["revocations"].read_bytes())
     server["revocations"].write_bytes(crl.public_bytes(Encoding.DER))
     assert "openssl crl -inform DER" in refusal(server)
@@ -86,7 +86,7 @@ def test_pkcs12(server: dict[str, Path]) -> None:
     assert "openssl pkcs12 -nodes" in refusal(server)
 
 
-def test_the_authority_first(server: dict[str, Path]) -> None:
+def test_the_ca_first(server: dict[str, Path]) -> None:
     own, authority = server["certificate"].read_bytes(), server["authority"].read_bytes()
     server["certificate"].write_bytes(authority + own)
     with pytest.raises(CertificateError, match="first"):

@@ -26,7 +26,7 @@ def suite(request: pytest.FixtureRequest) -> Suite:
 
 
 @pytest.mark.parametrize("secret", [None, SECRET])
-def test_a_key_file_gives_back_its_key(tmp_path: Path, suite: Suite, secret: bytes | None) -> None:
+def test_a_key_file_returns_its_key(tmp_path: Path, suite: Suite, secret: bytes | None) -> None:
     private = keys.generate(suite)
     path = tmp_path / "sealing.key"
     disk.write_file(path, encode_key(suite, private, secret, CHEAP))
@@ -58,7 +58,7 @@ def test_an_encrypted_key_file_shows_its_name_and_nothing_of_the_key(suite: Suit
     assert private[:16] not in content
 
 
-def test_a_wrong_or_missing_passphrase_is_told() -> None:
+def test_a_wrong_or_missing_passphrase_is_reported() -> None:
     data = encode_key(Suite.X25519, keys.generate(Suite.X25519), SECRET, CHEAP)
     with pytest.raises(PassphraseError, match=r"bob\.key.*encrypted"):
         decode_key(data, "bob.key")
@@ -73,7 +73,7 @@ def armoured(label: str, content: bytes) -> bytes:
     return f"-----BEGIN {label}-----\n{text}\n-----END {label}-----\n".encode()
 
 
-def test_every_changed_byte_of_a_key_file_is_told(suite: Suite) -> None:
+def test_every_changed_byte_of_a_key_file_is_reported(suite: Suite) -> None:
     private = keys.generate(suite)
     head = bytes([suite]) + keys.key_id(suite, keys.public_bytes(suite, private))
     content = head + private
@@ -113,7 +113,7 @@ def test_an_encrypted_key_opens_only_as_the_key_it_names() -> None:
         armoured("CIPHERMQ PRIVATE KEY", b"\x03" + bytes(48)),
     ],
 )
-def test_what_is_no_key_file_is_told(data: bytes) -> None:
+def test_what_is_no_key_file_is_reported(data: bytes) -> None:
     with pytest.raises(IdentityError, match=r"^it "):
         decode_key(data, "it")
 

@@ -20,7 +20,7 @@ def open_box(box: bytes, phrase: bytes = b"right", label: bytes = b"label") -> b
 
 
 @given(st.binary(min_size=1), st.binary(), st.binary())
-def test_a_box_gives_back_what_was_put_in(phrase: bytes, secret: bytes, label: bytes) -> None:
+def test_a_box_returns_what_was_put_in(phrase: bytes, secret: bytes, label: bytes) -> None:
     box = passphrase.seal(phrase, secret, label, CHEAP)
     assert open_box(box, phrase, label) == secret
 

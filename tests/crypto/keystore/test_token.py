@@ -152,7 +152,7 @@ def test_a_signature_that_is_not_the_certificates_goes_nowhere(hsm: SoftHsm) -> 
 # --- finding -------------------------------------------------------------------------------------
 
 
-def test_what_is_there_is_told(hsm: SoftHsm) -> None:
+def test_what_is_there_is_reported(hsm: SoftHsm) -> None:
     hsm.make_ec("0a")
     hsm.make_rsa("0b")
     signs = hsm.token().make_p256("certificate", may=("sign",), key_id=b"\x0c")
@@ -169,7 +169,7 @@ def test_what_is_there_is_told(hsm: SoftHsm) -> None:
     assert len(by_serial.private_keys()) == 3
 
 
-def test_a_key_that_is_not_there_is_told_with_those_that_are(hsm: SoftHsm) -> None:
+def test_a_key_that_is_not_there_is_reported_with_those_that_are(hsm: SoftHsm) -> None:
     token = hsm.token()
     with pytest.raises(TokenKeyUnclear, match=r"77.*none"):
         token.check_private(b"\x77")
@@ -233,7 +233,7 @@ def test_a_module_must_be_one(tmp_path: Path) -> None:
         Token(TokenAddress(str(tmp_path / "text.so"), "t"), None).private_keys()
 
 
-def test_a_module_that_fails_is_told(hsm: SoftHsm, faults: Faults) -> None:
+def test_a_module_that_fails_is_reported(hsm: SoftHsm, faults: Faults) -> None:
     faults.once("get_slots", exceptions.GeneralError())
     with pytest.raises(TokenAway, match="general error"):
         discovery.look(str(hsm.module))
@@ -286,7 +286,7 @@ def test_a_child_does_not_try_it_again_either(hsm: SoftHsm) -> None:
     assert_runs(program, hsm)
 
 
-def test_a_locked_token_is_told(hsm: SoftHsm, faults: Faults) -> None:
+def test_a_locked_token_is_reported(hsm: SoftHsm, faults: Faults) -> None:
     faults.once("open", exceptions.PinLocked())
     with pytest.raises(PinError, match="locked"):
         hsm.token().private_keys()
@@ -323,7 +323,7 @@ def test_a_session_that_died_is_replaced_without_a_word(
 
 
 @pytest.mark.parametrize("error", GONE, ids=lambda error: type(error).__name__)
-def test_a_token_that_is_away_is_said_to_be_and_is_survived(
+def test_a_token_that_is_unplugged_is_unavailable_until_it_returns(
     hsm: SoftHsm, faults: Faults, error: Exception
 ) -> None:
     opener = TokenOpener.make(hsm.token())
@@ -335,7 +335,7 @@ def test_a_token_that_is_away_is_said_to_be_and_is_survived(
     assert opens(opener)
 
 
-def test_a_token_is_taken_away_at_any_single_call(hsm: SoftHsm, faults: Faults) -> None:
+def test_a_token_is_unplugged_at_any_single_call(hsm: SoftHsm, faults: Faults) -> None:
     """Whichever call it happens at: told, or not noticed; and all is well afterwards."""
     opener = TokenOpener.make(hsm.token())
     faults.calls.clear()
@@ -365,7 +365,7 @@ class hsm_reset:  # noqa: N801 - a word in a sentence
 @pytest.mark.parametrize(
     "look", [Token.private_keys, lambda token: token.public_key(b"\x0a")], ids=["keys", "public"]
 )
-def test_a_token_is_taken_away_while_one_looks(
+def test_a_token_is_unplugged_while_one_looks(
     hsm: SoftHsm, faults: Faults, look: Callable[[Token], object]
 ) -> None:
     hsm.make_ec("0a")
@@ -392,7 +392,7 @@ def test_what_the_token_refuses_is_no_reason_to_wait(hsm: SoftHsm, faults: Fault
 # --- slow ----------------------------------------------------------------------------------------
 
 
-def test_a_call_that_hangs_is_given_up(hsm: SoftHsm, faults: Faults) -> None:
+def test_a_call_that_hangs_times_out(hsm: SoftHsm, faults: Faults) -> None:
     opener = TokenOpener.make(hsm.token())
     goes_on = threading.Event()
     faults.always("derive_key", lambda: goes_on.wait(60) and None)
@@ -507,7 +507,7 @@ def test_a_token_that_is_really_pulled_out_and_put_back(hsm: SoftHsm) -> None:
         assert opens(opener)
 
 
-def test_a_token_that_is_not_there_at_the_start_is_said_to_be_away(hsm: SoftHsm) -> None:
+def test_a_token_that_is_not_there_at_the_start_is_unavailable(hsm: SoftHsm) -> None:
     made = hsm.token().make_p256("x", may=("derive",))
     public = TokenOpener.find(hsm.token(), made).public_key
     program = f"""

@@ -86,7 +86,7 @@ def test_a_pin_refused_at_a_use_is_not_tried_again(hsm: SoftHsm, faults: Faults)
     assert faults.calls["sign"] == 1
 
 
-def test_a_key_whose_pin_is_never_taken_is_no_token_that_is_away(
+def test_a_key_whose_pin_is_never_taken_is_no_token_that_is_unavailable(
     hsm: SoftHsm, faults: Faults
 ) -> None:
     opener = TokenOpener.make(hsm.token())
@@ -224,7 +224,7 @@ def test_a_private_object_tells_its_public_half_in_either_way() -> None:
     assert objects.of_private_object(nothing | told) == key
 
 
-def test_a_key_without_the_right_is_told_which(hsm: SoftHsm) -> None:
+def test_a_key_without_the_right_names_it(hsm: SoftHsm) -> None:
     key = ec.generate_private_key(ec.SECP256R1())
     file = hsm.directory / "key.pem"
     file.write_bytes(
@@ -242,7 +242,7 @@ def test_a_key_without_the_right_is_told_which(hsm: SoftHsm) -> None:
         TokenSigningKey.find(hsm.token(), only_derives)
 
 
-def test_a_token_that_knows_a_right_is_missing_is_told_in_words(
+def test_a_token_that_knows_a_right_is_missing_is_reported_in_words(
     hsm: SoftHsm, faults: Faults
 ) -> None:
     made = hsm.token().make_p256("x", may=("sign",))
@@ -288,8 +288,8 @@ def test_padding_comes_off() -> None:
                 oaep.unpadded(bytes(damaged))
 
 
-def test_a_token_that_is_away_stays_so(hsm: SoftHsm, faults: Faults) -> None:
-    """None of the second tries above makes a fault of a device that was pulled out."""
+def test_a_token_that_is_unavailable_stays_so(hsm: SoftHsm, faults: Faults) -> None:
+    """None of the retries above turns an unplugged token into a permanent fault."""
     opener = TokenOpener.make(hsm.token())
     sealed = keys.wrap(Suite.P256, opener.public_key, bytes(32), b"")
     faults.always("*", exceptions.UserNotLoggedIn())

@@ -95,7 +95,7 @@ def test_the_method_can_not_be_changed(hsm: SoftHsm) -> None:
     [exceptions.EncryptedDataInvalid(), exceptions.GeneralError(), exceptions.FunctionFailed()],
     ids=lambda error: type(error).__name__,
 )
-def test_a_token_that_does_not_decrypt_is_not_away(
+def test_a_token_that_does_not_decrypt_is_not_unavailable(
     hsm: SoftHsm, monkeypatch: pytest.MonkeyPatch, error: Exception
 ) -> None:
     faults = put_between(monkeypatch)
@@ -134,14 +134,14 @@ def test_pkcs1_is_for_rsa(hsm: SoftHsm) -> None:
     "content",
     [b"", b"\xc1", msgspec.msgpack.encode({"method": "rot13"}), msgspec.msgpack.encode([])],
 )
-def test_what_is_no_wrapped_secret_is_told(content: bytes) -> None:
+def test_what_is_no_wrapped_secret_is_reported(content: bytes) -> None:
     with pytest.raises(IdentityError, match=r"my\.key.*damaged"):
         wrapping.decode(armour(HSM_WRAPPED, content), "my.key")
     with pytest.raises(IdentityError, match=r"my\.key.*damaged"):
         wrapping.decode(b"text", "my.key")
 
 
-def test_a_later_format_is_told(hsm: SoftHsm) -> None:
+def test_a_later_format_is_reported(hsm: SoftHsm) -> None:
     token = hsm.token()
     made = token.make_p256("k", may=("derive",))
     wrapped = wrapping.decode(wrapping.wrap(SECRET, token, made, purpose=PURPOSE), "it")
@@ -163,7 +163,7 @@ def test_a_reference_leads_to_its_key_without_asking_the_token(hsm: SoftHsm) -> 
     found.check()
 
 
-def test_a_damaged_reference_is_told(hsm: SoftHsm) -> None:
+def test_a_damaged_reference_is_reported(hsm: SoftHsm) -> None:
     token = hsm.token()
     opener = TokenOpener(token, b"\x01", b"\x04" + bytes(64))
     content = strip_armour(REFERENCE, encode_reference(opener))

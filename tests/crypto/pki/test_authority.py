@@ -1,4 +1,4 @@
-"""The authority: what it issues, to whom, and how its key is kept."""
+"""The CA: what it issues, to whom, and how its key is stored."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def usages(certificate: x509.Certificate) -> set[x509.ObjectIdentifier]:
 # --- its own key ----------------------------------------------------------------------------------
 
 
-def test_its_key_is_p384_and_its_first_list_is_number_one(authority: Authority) -> None:
+def test_its_key_is_p384_and_its_first_crl_is_number_one(authority: Authority) -> None:
     key = authority.certificate.public_key()
     assert isinstance(key, ec.EllipticCurvePublicKey)
     assert key.curve.name == "secp384r1"
@@ -62,7 +62,7 @@ def test_its_key_is_p384_and_its_first_list_is_number_one(authority: Authority) 
     assert constraints.value == x509.BasicConstraints(ca=True, path_length=0)
 
 
-def test_two_authorities_are_not_taken_for_one_another(tmp_path: Path) -> None:
+def test_two_cas_are_not_taken_for_one_another(tmp_path: Path) -> None:
     made = [
         Authority.create(tmp_path / name, passphrase=None, now_ms=NOW_MS).certificate.subject
         for name in ("a", "b")
@@ -92,7 +92,7 @@ def test_one_from_elsewhere_is_adopted(tmp_path: Path) -> None:
 
 
 @pytest.mark.needs("v1")
-def test_what_is_no_authority_is_not_adopted(tmp_path: Path) -> None:
+def test_what_is_no_ca_is_not_adopted(tmp_path: Path) -> None:
     from ciphermq.v1 import certificates
 
     certificates.make(tmp_path / "certs", [], hosts=["localhost"], now_ms=NOW_MS)
@@ -120,7 +120,7 @@ def test_the_passphrase_opens_its_key_and_no_other_does(tmp_path: Path) -> None:
     path = tmp_path / "ca"
     made = Authority.create(path, passphrase="höchst geheim", now_ms=NOW_MS, cost=passphrase.CHEAP)
     assert made.encrypted
-    # The same letters, typed on another keyboard.
+    # Another keyboard produces other code points for these letters.
     opened = Authority.open(path, "ho\u0308chst geheim")
     assert opened.issue_client("alice", public_key(), now_ms=NOW_MS)
     with pytest.raises(PassphraseError, match="wrong"):
@@ -162,7 +162,7 @@ def test_a_damaged_wrapped_password(tmp_path: Path) -> None:
         Authority.open(path, "secret")
 
 
-def test_no_authority_there(tmp_path: Path) -> None:
+def test_no_ca_there(tmp_path: Path) -> None:
     with pytest.raises(AuthorityError, match="`ciphermq init`"):
         CaDirectory(tmp_path)
     (tmp_path / "ca.crt").write_text("nonsense")
@@ -170,7 +170,7 @@ def test_no_authority_there(tmp_path: Path) -> None:
         CaDirectory(tmp_path)
 
 
-def test_the_key_of_another_authority(tmp_path: Path, authority: Authority) -> None:
+def test_the_key_of_another_ca(tmp_path: Path, authority: Authority) -> None:
     other = Authority.create(tmp_path / "other", passphrase=None, now_ms=NOW_MS)
     (authority.path / "ca.key").write_bytes((other.path / "ca.key").read_bytes())
     with pytest.raises(AuthorityError, match="key of"):
@@ -183,7 +183,7 @@ def test_a_key_that_others_may_read(authority: Authority) -> None:
         Authority.open(authority.path, None)
 
 
-def test_a_broker_can_look_whether_an_authority_s_key_is_beneath_it(
+def test_a_broker_can_look_whether_a_ca_s_key_is_beneath_it(
     tmp_path: Path, authority: Authority
 ) -> None:
     assert key_beneath(tmp_path) == authority.path / "ca.key"
@@ -250,13 +250,13 @@ def test_a_name_is_free_again_when_its_certificate_is_revoked(authority: Authori
     authority.issue_client("alice", public_key(), now_ms=NOW_MS)
 
 
-def test_an_authority_takes_nobody_s_place(authority: Authority) -> None:
+def test_a_ca_takes_nobody_s_place(authority: Authority) -> None:
     with pytest.raises(FileExistsError):
         Authority.create(authority.path, passphrase=None, now_ms=NOW_MS)
     assert Authority.open(authority.path, None).certificate == authority.certificate
 
 
-def test_nothing_outlives_the_authority(authority: Authority) -> None:
+def test_nothing_outlives_the_ca(authority: Authority) -> None:
     end_ms = int(authority.certificate.not_valid_after_utc.timestamp() * 1000)
     made = authority.issue_client("alice", public_key(), now_ms=end_ms - DAY_MS)
     assert made.not_valid_after_utc == authority.certificate.not_valid_after_utc
@@ -355,10 +355,10 @@ def test_a_broker_without_hosts(authority: Authority) -> None:
         authority.issue_server([], public_key(), now_ms=NOW_MS)
 
 
-# --- revocation lists -----------------------------------------------------------------------------
+# --- CRLs -----------------------------------------------------------------------------------------
 
 
-def test_each_list_has_a_higher_number_and_forgets_nobody(authority: Authority) -> None:
+def test_each_crl_has_a_higher_number_and_forgets_nobody(authority: Authority) -> None:
     second = authority.issue_crl(now_ms=NOW_MS, revoke=[5])
     third = authority.issue_crl(now_ms=NOW_MS + 20 * DAY_MS, revoke=[7, 5])
     assert (second.number, second.serials) == (2, {5})
@@ -367,7 +367,7 @@ def test_each_list_has_a_higher_number_and_forgets_nobody(authority: Authority) 
     assert third.next_update_ms == NOW_MS + 20 * DAY_MS + CRL_LIFETIME * 1000
 
 
-def test_a_list_counts_for_as_long_as_every_certificate_that_is_out(authority: Authority) -> None:
+def test_a_crl_counts_for_as_long_as_every_certificate_that_is_out(authority: Authority) -> None:
     for day in (0, 20, 40, 300):
         made = authority.issue_client(f"c{day}", public_key(), now_ms=NOW_MS + day * DAY_MS)
         end_ms = made.not_valid_after_utc.timestamp() * 1000
@@ -390,7 +390,7 @@ def test_a_shorter_life_that_was_chosen_is_kept(authority: Authority) -> None:
     assert (newest.number, newest.next_update_ms) == (3, NOW_MS + 8 * DAY_MS)
 
 
-def test_an_authority_from_before_goes_on_with_the_usage_its_clients_know(
+def test_a_ca_from_before_goes_on_with_the_usage_its_clients_know(
     authority: Authority,
 ) -> None:
     (authority.path / "policy.json").unlink()
@@ -401,7 +401,7 @@ def test_an_authority_from_before_goes_on_with_the_usage_its_clients_know(
     assert names.SIGNING_USAGE in usages(authority.issue_client("bob", public_key(), now_ms=NOW_MS))
 
 
-def test_a_lost_list_is_not_replaced_by_one_that_forgets(authority: Authority) -> None:
+def test_a_lost_crl_is_not_replaced_by_one_that_forgets(authority: Authority) -> None:
     (authority.path / "crl.pem").unlink()
     with pytest.raises(AuthorityError, match="revoked"):
         authority.issue_crl(now_ms=NOW_MS)

@@ -44,7 +44,7 @@ def check(der: bytes, at_ms: int = NOW_MS, now_ms: int = NOW_MS) -> str:
     return verifier().check_signer([der], at_ms, now_ms).client_id
 
 
-def test_a_client_of_our_authority_may_sign() -> None:
+def test_a_client_of_our_ca_may_sign() -> None:
     info = verifier().check_signer([ALICE], NOW_MS, NOW_MS)
     assert info.client_id == "alice"
     assert info.public_key == KEY.public_key()
@@ -81,7 +81,7 @@ def test_what_is_remembered_has_a_bound(monkeypatch: pytest.MonkeyPatch) -> None
 # --- the chain ------------------------------------------------------------------------------------
 
 
-def test_a_certificate_of_another_authority() -> None:
+def test_a_certificate_of_another_ca() -> None:
     with pytest.raises(UntrustedSender, match=r"'alice'.*our CA"):
         check(odd.der(odd.certificate(odd.authority(name="ours"))))
 
@@ -213,7 +213,7 @@ def test_clocks_may_differ_by_five_minutes(first: bool) -> None:
             judge.check_signer([odd.der(certificate)], at_ms, NOW_MS)
 
 
-def test_an_authority_that_has_ended_vouches_for_nobody() -> None:
+def test_a_ca_that_has_expired_vouches_for_nobody() -> None:
     ending = odd.authority(start_ms=NOW_MS - 9 * DAY_MS, end_ms=NOW_MS - DAY_MS)
     der = odd.der(odd.certificate(ending, start_ms=NOW_MS - 9 * DAY_MS))
     judge = ChainVerifier([odd.der(ending.certificate)], odd.crl(ending))
@@ -244,7 +244,7 @@ def test_a_revoked_certificate_whatever_its_holder_dates_it() -> None:
             judge.check_signer([ALICE], at_ms, NOW_MS)
 
 
-def test_a_newer_list_counts_at_once_for_who_was_seen_before() -> None:
+def test_a_newer_crl_counts_at_once_for_who_was_seen_before() -> None:
     judge = verifier()
     info = judge.check_signer([ALICE], NOW_MS, NOW_MS)
     assert judge.crl_number == 1
@@ -254,7 +254,7 @@ def test_a_newer_list_counts_at_once_for_who_was_seen_before() -> None:
         judge.check_signer([ALICE], NOW_MS, NOW_MS)
 
 
-def test_an_older_list_is_not_taken_back() -> None:
+def test_an_older_crl_does_not_replace_a_newer_one() -> None:
     judge = verifier(odd.crl(ISSUER, number=5))
     judge.use_crl(odd.crl(ISSUER, number=5))
     with pytest.raises(RevocationListStale, match=r"CRL 4 .* 5"):
@@ -264,24 +264,24 @@ def test_an_older_list_is_not_taken_back() -> None:
     assert judge.crl_number == 5
 
 
-def test_without_a_list_nobody_is_trusted_and_it_is_no_fault_of_the_sender() -> None:
+def test_without_a_crl_nobody_is_trusted_and_it_is_no_fault_of_the_sender() -> None:
     judge = verifier(None)
     assert judge.crl_number == 0
     with pytest.raises(RevocationListStale, match=r"crl\.pem"):
         judge.check_signer([ALICE], NOW_MS, NOW_MS)
 
 
-def test_an_expired_list_stops_the_receiver() -> None:
+def test_an_expired_crl_stops_the_receiver() -> None:
     with pytest.raises(RevocationListStale, match="expired"):
         check(ALICE, now_ms=NOW_MS + 31 * DAY_MS)
 
 
-def test_a_clock_before_the_list_stops_the_receiver() -> None:
+def test_a_clock_before_the_crl_stops_the_receiver() -> None:
     with pytest.raises(ClockWrong):
         check(ALICE, now_ms=NOW_MS - DAY_MS)
 
 
-def test_two_authorities_each_with_its_list() -> None:
+def test_two_cas_each_with_its_crl() -> None:
     second = odd.authority(name="the next one")
     bob = odd.der(odd.certificate(second, "bob", uris=None))
     ders = [odd.der(ISSUER.certificate), odd.der(second.certificate)]
@@ -294,27 +294,27 @@ def test_two_authorities_each_with_its_list() -> None:
     assert len(judge.revocation_lists) == 2
 
 
-# --- authorities ----------------------------------------------------------------------------------
+# --- CAs ------------------------------------------------------------------------------------------
 
 
-def test_no_authority_at_all() -> None:
+def test_no_ca_at_all() -> None:
     with pytest.raises(CertificateError, match=r"ca\.crt"):
         ChainVerifier([])
 
 
 @pytest.mark.parametrize("der", [ALICE, b"nonsense"])
-def test_what_is_no_authority(der: bytes) -> None:
+def test_what_is_no_ca(der: bytes) -> None:
     with pytest.raises(CertificateError):
         ChainVerifier([der])
 
 
-def test_an_authority_as_1x_made_them_is_one() -> None:
+def test_a_ca_as_1x_made_them_is_one() -> None:
     bare = odd.authority(extensions=[(x509.BasicConstraints(ca=True, path_length=None), False)])
     judge = ChainVerifier([odd.der(bare.certificate)], odd.crl(bare))
     assert judge.check_signer([odd.der(odd.certificate(bare))], NOW_MS, NOW_MS)
 
 
-def test_an_authority_whose_key_may_not_certify() -> None:
+def test_a_ca_whose_key_may_not_certify() -> None:
     usage = x509.KeyUsage(
         digital_signature=True,
         key_cert_sign=False,

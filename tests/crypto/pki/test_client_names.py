@@ -20,7 +20,7 @@ def issuer() -> Issuer:
     return odd.authority()
 
 
-def test_what_the_authority_issues_names_its_client(issuer: Issuer) -> None:
+def test_what_the_ca_issues_names_its_client(issuer: Issuer) -> None:
     made = profiles.client_certificate(
         issuer, "alice-1.test_X", odd.key().public_key(), odd.NOW_MS, 1000
     )
@@ -114,7 +114,7 @@ def test_one_for_both_sides_is_a_client_s(issuer: Issuer) -> None:
         (None, [x509.DNSName("billing.example.org")], "billing.example.org"),
     ],
 )
-def test_names_that_other_authorities_give(
+def test_names_that_other_cas_give(
     issuer: Issuer, subject: str | None, others: list[x509.GeneralName], client: str
 ) -> None:
     alternatives = (x509.SubjectAlternativeName(others), False)
@@ -142,7 +142,7 @@ def test_certificates_of_1x_are_clients_where_they_are_let_in(issuer: Issuer) ->
         names.client_id_of(server, usage_required=False)
 
 
-def test_an_authority_is_no_client(issuer: Issuer) -> None:
+def test_a_ca_is_no_client(issuer: Issuer) -> None:
     constraints = (x509.BasicConstraints(ca=True, path_length=None), True)
     with pytest.raises(CertificateError, match="CA's certificate"):
         names.client_id_of(odd.certificate(issuer, extensions=[constraints]))

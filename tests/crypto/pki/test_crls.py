@@ -1,4 +1,4 @@
-"""Which revocation lists count, and when they stop to."""
+"""Which CRLs are accepted, and when they expire."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def read(der: bytes, issuer: Issuer = ISSUER) -> RevocationList:
     return RevocationList(der, [issuer.certificate])
 
 
-def test_a_list_says_its_number_its_dates_and_who_is_on_it() -> None:
+def test_a_crl_says_its_number_its_dates_and_who_is_on_it() -> None:
     crl = read(GOOD)
     assert crl.number == 7
     assert crl.serials == {5, 2**158}
@@ -32,23 +32,23 @@ def test_a_list_says_its_number_its_dates_and_who_is_on_it() -> None:
     assert crl.der == GOOD
 
 
-def test_it_is_found_which_of_several_authorities_signed_it() -> None:
+def test_it_is_found_which_of_several_cas_signed_it() -> None:
     other = odd.authority()
     crl = RevocationList(GOOD, [other.certificate, ISSUER.certificate])
     assert crl.issuer == ISSUER.certificate
 
 
-def test_a_list_of_another_authority() -> None:
+def test_a_crl_of_another_ca() -> None:
     with pytest.raises(RevocationListStale, match="our CA"):
         read(odd.crl(odd.authority(name="elsewhere")))
 
 
-def test_a_list_in_our_authority_s_name_that_it_did_not_sign() -> None:
+def test_a_crl_in_our_ca_s_name_that_it_did_not_sign() -> None:
     with pytest.raises(RevocationListStale, match="our CA"):
         read(odd.crl(ISSUER, signed_by=odd.key()))
 
 
-def test_a_list_without_a_number() -> None:
+def test_a_crl_without_a_number() -> None:
     with pytest.raises(RevocationListStale, match="number"):
         read(odd.crl(ISSUER, number=None))
 
@@ -69,12 +69,12 @@ def test_a_list_without_a_number() -> None:
     ],
     ids=["delta", "part"],
 )
-def test_a_list_that_is_not_the_whole(extension: x509.ExtensionType) -> None:
+def test_a_crl_that_is_not_the_whole(extension: x509.ExtensionType) -> None:
     with pytest.raises(RevocationListStale, match="restriction"):
         read(odd.crl(ISSUER, extensions=[(extension, True)]))
 
 
-def test_a_list_of_all_but_authorities_for_those_that_name_its_address() -> None:
+def test_a_crl_of_all_but_cas_for_those_that_name_its_address() -> None:
     """As step-ca issues it."""
     address = x509.UniformResourceIdentifier("https://ca.example/1.0/crl")
     scope = x509.IssuingDistributionPoint([address], None, True, False, None, False, False)
@@ -87,7 +87,7 @@ def test_a_list_of_all_but_authorities_for_those_that_name_its_address() -> None
         verifier.check_signer([odd.der(odd.certificate(ISSUER))], NOW_MS, NOW_MS)
 
 
-def test_a_list_beyond_the_limit() -> None:
+def test_a_crl_beyond_the_limit() -> None:
     with pytest.raises(RevocationListStale, match="bytes"):
         read(GOOD.ljust(limits.MAX_CRL + 1))
 
@@ -106,14 +106,14 @@ def test_no_bytes_do_anything_else_than_be_refused(data: bytes) -> None:
         read(data)
 
 
-def test_an_expired_list_is_stale_and_says_what_to_do() -> None:
+def test_an_expired_crl_is_stale_and_says_what_to_do() -> None:
     crl = read(GOOD)
     crl.check_current(NOW_MS + 30 * DAY_MS)
     with pytest.raises(RevocationListStale, match=r"CRL 7 expired.*`ciphermq ca crl`"):
         crl.check_current(NOW_MS + 30 * DAY_MS + 1)
 
 
-def test_a_list_from_the_future_means_a_wrong_clock() -> None:
+def test_a_crl_from_the_future_means_a_wrong_clock() -> None:
     crl = read(GOOD)
     crl.check_current(NOW_MS - limits.CLOCK_SKEW * 1000)
     with pytest.raises(ClockWrong, match="clock"):

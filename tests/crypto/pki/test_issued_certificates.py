@@ -1,4 +1,4 @@
-"""How the authority finds a client's certificates among all that it has issued."""
+"""How the CA finds a client's certificates among all that it has issued."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ def test_what_an_older_release_has_issued_meanwhile(authority: Authority, tmp_pa
     assert files(authority)[-1].name.startswith("000003-")
 
 
-def test_two_processes_issue_in_turns(authority: Authority) -> None:
+def test_two_processes_issue_alternately(authority: Authority) -> None:
     other = Authority.open(authority.path, None)
     made = [issue((authority, other)[number % 2], f"c{number}") for number in range(6)]
     check_knows(authority, *made)
@@ -106,7 +106,7 @@ def test_a_restored_backup_forgets_what_came_after_it(authority: Authority) -> N
     issue(authority, "c1")
 
 
-def test_lists_of_a_chosen_life_are_not_renewed_for_each_certificate(authority: Authority) -> None:
+def test_crls_of_a_chosen_life_are_not_renewed_for_each_certificate(authority: Authority) -> None:
     authority.choose(structs.replace(authority.policy, list_days=10))
     authority.issue_crl(now_ms=NOW_MS)
     for hour in range(23):

@@ -1,4 +1,4 @@
-"""Taking certificates back: what a word means, what goes on the list, and what stays there."""
+"""Revoking certificates: how they are named, and what goes on the CRL and stays there."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ def test_files_of_others_and_of_nobody(authority: Authority, tmp_path: Path) -> 
 
 
 @pytest.mark.needs("v1")
-def test_an_adopted_authority_needs_the_file_or_an_unknown_serial(tmp_path: Path) -> None:
+def test_an_adopted_ca_needs_the_file_or_an_unknown_serial(tmp_path: Path) -> None:
     from ciphermq.v1 import certificates
 
     certificates.make(tmp_path / "certs", ["bob"], hosts=["localhost"], now_ms=NOW_MS)
@@ -117,7 +117,7 @@ def test_an_adopted_authority_needs_the_file_or_an_unknown_serial(tmp_path: Path
     assert (row.serial, row.issued, row.revoked_ms, row.reason) == (bob, None, NOW_MS, None)
 
 
-# --- what goes on the list ------------------------------------------------------------------------
+# --- what goes on the CRL -------------------------------------------------------------------------
 
 
 def test_the_reason_and_the_day_stay_as_they_were_first(authority: Authority) -> None:
@@ -143,7 +143,7 @@ def test_reasons_there_are_and_are_not() -> None:
             revoke.reason_named(name)
 
 
-def test_openssl_reads_the_list_as_it_is_meant(authority: Authority) -> None:
+def test_openssl_reads_the_crl_as_it_is_meant(authority: Authority) -> None:
     made = issue(authority, "alice")
     stolen = revoke.reason_named("keyCompromise")
     authority.issue_crl(now_ms=NOW_MS, revoke=[made.serial_number], reason=stolen)

@@ -1,4 +1,4 @@
-"""One authority and a few clients for all tests of sealing: making keys is what takes time."""
+"""One CA and a few clients for all tests of sealing: making keys is what takes time."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def carol(authority: MemoryAuthority) -> Party:
 
 @pytest.fixture(scope="session")
 def mallory(authority: MemoryAuthority) -> Party:
-    """A client like the others, of the same authority, who wishes them ill."""
+    """A hostile client with a certificate of the same CA."""
     return authority.party("mallory", Suite.P256)
 
 

@@ -133,7 +133,7 @@ def test_every_fault_has_its_error(
 
 
 @pytest.mark.parametrize(("first", "second"), list(combinations(IN_ORDER, 2)))
-def test_of_two_faults_the_earlier_is_told(
+def test_of_two_faults_the_earlier_is_reported(
     scene: Scene,
     first: tuple[Callable[[Scene], None], type[errors.CipherMQError]],
     second: tuple[Callable[[Scene], None], type[errors.CipherMQError]],
@@ -203,7 +203,7 @@ def test_a_clock_that_is_off_stops_the_receiver_and_spares_the_queue(
         open_at(NOW_MS, NOW_MS + 400 * DAY_MS, alice, bob, verifier)
 
 
-def test_without_a_revocation_list_nothing_is_judged(
+def test_without_a_crl_nothing_is_judged(
     authority: MemoryAuthority, alice: Party, bob: Party
 ) -> None:
     with pytest.raises(errors.RevocationListStale):

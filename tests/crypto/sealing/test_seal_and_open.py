@@ -258,7 +258,7 @@ def test_batches_differ_in_their_digest(alice: Party, bob: Party, verifier: Chai
     assert len(digests) == 3
 
 
-def test_what_cannot_be_sealed_is_told_before_anything_is_sent(
+def test_what_cannot_be_sealed_is_reported_before_anything_is_sent(
     authority: MemoryAuthority, alice: Party, bob: Party
 ) -> None:
     with pytest.raises(UsageError, match="order"):

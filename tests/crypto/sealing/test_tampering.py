@@ -1,6 +1,6 @@
 """What a malicious broker, client, co-receiver or sender tries, and that it is refused.
 
-The broker holds the bytes and no key. A client of the same authority has a genuine certificate. A
+The broker holds the bytes and no key. A client of the same CA has a genuine certificate. A
 co-receiver knows the session key as well. The sender itself may be the liar.
 """
 
@@ -286,7 +286,7 @@ def test_a_signature_made_for_another_purpose_is_none(
             open_as(bob, forged, verifier)
 
 
-# --- another client of the same authority -------------------------------------------------------
+# --- another client of the same CA ----------------------------------------------------------------
 
 
 def test_another_clients_signature_is_no_senders(

@@ -1,7 +1,7 @@
 """Bytes from anywhere, given to the protocol's machine.
 
-It never raises. What it says was wrong is one of the errors listed here; anything else is a way
-for a stranger to stop a broker. `HYPOTHESIS_PROFILE=thorough` looks much longer.
+It never raises. What it says was wrong is one of the errors listed here; anything else is a way for
+an unauthenticated peer to stop a broker. `HYPOTHESIS_PROFILE=thorough` looks much longer.
 """
 
 from __future__ import annotations

@@ -54,7 +54,7 @@ async def test_cant_take_the_tokens_keys_along(
             for change in ({Attribute.EXTRACTABLE: True}, {Attribute.SENSITIVE: False}):
                 with pytest.raises(exceptions.PKCS11Error):
                     key.copy(change)
-        # The same calls do give away a key that allows them.
+        # As a control, these calls do export a key that allows it.
         loose = {Attribute.EXTRACTABLE: True, Attribute.SENSITIVE: False}
         key = session.generate_key(KeyType.AES, 256, template=loose)
         assert key[Attribute.VALUE]
