@@ -42,7 +42,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         choices=range(1, 501),
         metavar="N",
         default=20,
-        help="of topic clients: so many senders, and as many receivers (%(default)s)",
+        help="of topic clients: the number of senders, and of receivers (%(default)s)",
     )
 
 

@@ -63,7 +63,7 @@ def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
         "messages_per_second": rates[0]["messages_per_second"],
         "broker_cpu_seconds_per_million": rates[0]["broker_cpu_seconds_per_million"],
         "results": rates,
-        "alone": _alone(directory / "alone"),
+        "alone": _alone(directory / "alone", min(ALONE, options.messages)),
         "disk": disk,
     }
 
@@ -134,7 +134,7 @@ def between_clients(
     }
 
 
-def _alone(directory: Path) -> dict[str, Any]:
+def _alone(directory: Path, messages: int) -> dict[str, Any]:
     """Measure the latency from `send` to the confirm, one message at a time on an idle broker."""
     with TemporaryDeployment(directory, ["alice", "bob"], port=free_port()) as stage:
         stage.broker()
@@ -142,10 +142,10 @@ def _alone(directory: Path) -> dict[str, Any]:
         receiver.ready()
         receiver.go()
         receiver.result()
-        sender = _Side(_send_alone, stage, "alice", "none", ALONE)
+        sender = _Side(_send_alone, stage, "alice", "none", messages)
         sender.ready()
         sender.go()
-        return {"messages": ALONE, **machine.percentiles(sender.result()["times"])}
+        return {"messages": messages, **machine.percentiles(sender.result()["times"])}
 
 
 # --- the two ends, each a process of its own ------------------------------------------------------

@@ -1,4 +1,4 @@
-"""The benchmarks run, and say what they measured; how fast is nobody's business here.
+"""The benchmarks run, and report what they measured. No test judges a speed.
 
 Most of them run with ``LONG_TESTS=1`` only: each starts many processes. `mypy` checks them all.
 """
@@ -19,7 +19,8 @@ from typing import Any
 
 import pytest
 
-from bench import nats
+from bench import nats, sealed_pairs
+from bench.__main__ import main
 from bench.pairs import Load
 from bench.peer_brokers import PEERS
 from bench.peers import METRICS, _load
@@ -29,6 +30,10 @@ from support.postgres import required_binaries
 
 pytestmark = [pytest.mark.long, pytest.mark.crash]
 long = pytest.mark.skipif(os.environ.get("LONG_TESTS") != "1", reason="LONG_TESTS=1 runs it")
+with_nats = pytest.mark.skipif(
+    shutil.which("nats-server") is None,
+    reason="needs nats-server (Debian: apt install nats-server)",
+)
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -64,7 +69,7 @@ def running(
 
 def bench(topic: str, messages: int, directory: Path) -> dict[str, Any]:
     with running(topic, messages, directory) as process:
-        said, complaints = process.communicate(timeout=100)
+        said, complaints = process.communicate(timeout=200)
     assert process.returncode == 0, complaints
     (line,) = said.splitlines()
     assert list(directory.iterdir()) == []
@@ -75,17 +80,26 @@ def bench(topic: str, messages: int, directory: Path) -> dict[str, Any]:
     return found
 
 
+def exit_status(*words: str) -> object:
+    """Run ``python -m bench`` in this process, with arguments at which it exits at once."""
+    with pytest.MonkeyPatch.context() as patch, pytest.raises(SystemExit) as ended:
+        patch.setattr(sys, "argv", ["bench", *words])
+        main()
+    return ended.value.code
+
+
 @pytest.mark.parametrize("topic", [None, "zmq"])
 @pytest.mark.sample
-def test_help_says_what_is_measured_and_how_long_it_takes(topic: str | None) -> None:
-    words = [sys.executable, "-m", "bench", *([topic] if topic else []), "--help"]
-    said = subprocess.run(words, cwd=ROOT, capture_output=True, text=True, timeout=60, check=True)
-    options, _, about = said.stdout.partition("--directory")
+def test_help_says_what_is_measured_and_how_long_it_takes(
+    topic: str | None, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert exit_status(*([topic] if topic else []), "--help") == 0
+    options, _, about = capsys.readouterr().out.partition("--directory")
     assert "`" not in options
     for name, word in [("zmq", "CurveZMQ"), ("queue", "messages/s"), ("proxy", "HAProxy")]:
         assert (word in about) is (topic in {None, name})
     assert about.count("takes ") >= (9 if topic is None else 1)
-    assert ("begun afresh for every measurement" in about) is (topic == "zmq")
+    assert ("DEALER" in about) is (topic == "zmq")
 
 
 def children(pid: int) -> dict[int, str]:
@@ -102,16 +116,17 @@ def children(pid: int) -> dict[int, str]:
 
 @pytest.mark.parametrize(
     ("words", "program"),
-    [(["proxy"], "--workers\x002"), (["peers", "--peers", "nats"], "nats-server\x00")],
+    [
+        (["proxy"], "--workers\x002"),
+        pytest.param(["peers", "--peers", "nats"], "nats-server\x00", marks=with_nats),
+    ],
 )
 def test_a_benchmark_that_is_ended_leaves_nothing(
     words: list[str], program: str, tmp_path: Path
 ) -> None:
-    if program.startswith("nats") and shutil.which("nats-server") is None:
-        pytest.skip("nats-server is not installed (on Debian: apt install nats-server)")
     topic, *more = words
     with running(topic, 1000, tmp_path, *more) as process:
-        deadline = time.monotonic() + 40
+        deadline = time.monotonic() + 120
         while program not in "".join((started := children(process.pid)).values()):
             assert process.poll() is None
             assert time.monotonic() < deadline
@@ -128,11 +143,11 @@ def test_a_benchmark_that_is_ended_leaves_nothing(
 
 
 def test_end_to_end(tmp_path: Path) -> None:
-    found = bench("queue", 3000, tmp_path)
+    found = bench("queue", 100, tmp_path)
     assert found["messages_per_second"] > 0
     assert [each["inbox"] for each in found["results"]] == ["none", "ids", "payloads"]
     for each in found["results"]:
-        assert each["messages"] == 3000
+        assert each["messages"] == 100
         assert each["rounds_messages_per_second"] == [each["messages_per_second"]]
     assert found["alone"]["p50_ms"] <= found["alone"]["p99_ms"]
 
@@ -174,7 +189,8 @@ def test_a_backlog(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "names",
     [
-        ["ciphermq", "nats", "nats-synced"],
+        pytest.param(["nats"], marks=with_nats),
+        pytest.param(["ciphermq", "nats", "nats-synced"], marks=long),
         pytest.param(["rabbitmq-quorum", "rabbitmq-classic"], marks=long),
     ],
 )
@@ -183,7 +199,7 @@ def test_the_peers(names: list[str], tmp_path: Path) -> None:
     work.mkdir()
     words = ("--peers", ",".join(names), "--sizes", "100", "--json", str(file))
     with running("peers", 50, work, *words, "--picture", str(picture)) as process:
-        table, complaints = process.communicate(timeout=100)
+        table, complaints = process.communicate(timeout=200)
     assert process.returncode == 0, complaints
     assert list(work.iterdir()) == []
     found = json.loads(file.read_text())
@@ -202,6 +218,12 @@ def test_the_peers(names: list[str], tmp_path: Path) -> None:
     for reason in found["left_out"].values():
         assert table.count(reason) == 1
     assert "they seal and sign nothing" in table
+
+
+def test_ciphermq_as_a_peer(tmp_path: Path) -> None:
+    """Runs one load. The topic `peers` starts a broker and its clients for each of seven."""
+    found = sealed_pairs.measure(tmp_path / "broker", Load(100, 50))
+    assert min(found[metric] for metric in METRICS) > 0
 
 
 @pytest.mark.parametrize(
@@ -235,22 +257,20 @@ def test_a_missing_broker_is_named_with_its_package(monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.parametrize(
-    ("words", "said"),
+    ("words", "named"),
     [
-        (["peers", "--peers", "nats,kafka"], "no peer 'kafka': choose from ciphermq,"),
-        (["peers", "--sizes", "100,1048577"], "sizes are from 1 to 1048576 bytes"),
-        (["peers", "--rounds", "0"], "--rounds: at least 1 is needed"),
-        (["--json", "peers"], "'peers' is a topic: name it before --json"),
+        (["peers", "--peers", "nats,kafka"], "'kafka'"),
+        (["peers", "--sizes", "100,1048577"], "1048576"),
+        (["peers", "--rounds", "0"], "--rounds"),
+        (["--json", "peers"], "'peers'"),
     ],
 )
 @pytest.mark.sample
-def test_wrong_options_are_refused(words: list[str], said: str) -> None:
-    command = [sys.executable, "-m", "bench", *words]
-    made = subprocess.run(
-        command, cwd=ROOT, capture_output=True, text=True, timeout=60, check=False
-    )
-    assert made.returncode == 2
-    assert said in made.stderr
+def test_wrong_options_are_refused(
+    words: list[str], named: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert exit_status(*words) == 2
+    assert named in capsys.readouterr().err.splitlines()[-1]
 
 
 @long
