@@ -197,7 +197,7 @@ async def test_a_dead_letter_keeps_its_payload_when_its_message_is_published_aga
         await first.declare_queue(QueueSpec("q"))
         await payload.store(first, 1)
         with monkeypatch.context() as patch:
-            patch.setattr(topology.payloads, "announced", fail)
+            patch.setattr(topology.payloads, "manifest_confirmed", fail)
             with pytest.raises(Unavailable):  # RabbitMQ has the message, and its sender can't know
                 await first.publish(payload.part(0, "q"))
         assert await topology.payloads.abandon(now_ms() + 1) == []

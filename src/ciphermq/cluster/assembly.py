@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from ciphermq._common.installed import needing
 from ciphermq._common.telemetry import get_logger
-from ciphermq.cluster.catalog.revocations import PostgresRevocations
+from ciphermq.cluster.catalog.crls import PostgresCrls
 from ciphermq.cluster.catalog.topology import PostgresTopology
 from ciphermq.cluster.crl_sharing import SharedCrls
 from ciphermq.cluster.move.contents import count_messages, is_empty
@@ -73,7 +73,7 @@ class ClusterAssembly:
 
     def crl_sharing(self, catalog: PostgresCatalog) -> MakeCrlSharing:
         """Return what shares CRLs with the other servers of this catalog."""
-        return partial(SharedCrls, PostgresRevocations(catalog.pool))
+        return partial(SharedCrls, PostgresCrls(catalog.pool))
 
     async def check_config(self, section: EngineSection) -> PolicyCheck:
         """Check RabbitMQ's policies; raise `ConfigError` if a server couldn't use `section`."""

@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_thread
-from ciphermq.cluster.catalog.revocations import PostgresRevocations
+from ciphermq.cluster.catalog.crls import PostgresCrls
 from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.errors import CatalogError, ReceiverFault, RevocationListStale
 from ciphermq.server.tls_reload import TlsReloader
@@ -44,7 +44,7 @@ class SharedCrls:
 
     def __init__(
         self,
-        table: PostgresRevocations,
+        table: PostgresCrls,
         tls: TlsReloader,
         now_ms: Callable[[], int],
         changed: Callable[[], Awaitable[None]],

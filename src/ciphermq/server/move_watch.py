@@ -67,7 +67,7 @@ def abandon_move(file: MoveFile, error: Exception) -> bool:
     try:
         if (note := file.read()) is not None and note.step is MoveStep.DONE:
             return False  # the former engine has no queues any more
-        file.give_up(reason)
+        file.abort(reason)
     except (CipherMQError, OSError) as problem:
         # A full disk may be the cause of both, and clients must still be able to receive.
         _log.error("the note of the move can't be changed", reason=str(problem))

@@ -274,7 +274,7 @@ async def test_a_payload_of_two_queues_outlasts_turning_round(
             for number, part in enumerate(parts, 1):
                 assert bytes(await cluster.read(owner, got[0].tag, number)) == bytes(part.sealed)
             await cluster.ack(owner, got[0].tag, None)
-            while await topology.payloads.announces(queue):
+            while await topology.payloads.has_manifest(queue):
                 await asyncio.sleep(0.02)
         await topology.payloads.clean(now_ms(), 0)
 
@@ -295,7 +295,7 @@ async def test_a_payload_of_two_queues_outlasts_turning_round(
         if not ack_first:
             await receive_whole(cluster, "stays")
         await receive_whole(cluster, "moves")
-        assert await topology.payloads.begun() == []
+        assert await topology.payloads.live() == []
 
 
 async def test_the_check_finds_a_missing_permission_and_leaves_nothing(

@@ -39,7 +39,7 @@ def test_a_server_of_another_user_can_read_what_root_wrote(file: MoveFile) -> No
 def test_a_start_with_its_engine_takes_up_an_interrupted_move(file: MoveFile) -> None:
     moving = MoveNote(target="rabbitmq", step=MoveStep.MOVING, moved=1, left=2)
     file.write(moving)
-    file.give_up("the port is in use")
+    file.abort("the port is in use")
     file.server_starts("embedded")
     note = file.read()
     assert note is not None
@@ -59,7 +59,7 @@ def test_a_move_goes_on_if_it_cannot_be_turned_round(file: MoveFile, killed: boo
     file.noticed()
     file.update(later := replace(MOVING, moved=2, left=1, roomy=["q"]))
     if not killed:
-        file.give_up("another server runs")
+        file.abort("another server runs")
     file.server_starts("rabbitmq")
     file.update(later)
     note = file.read()

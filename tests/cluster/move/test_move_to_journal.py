@@ -150,7 +150,7 @@ async def test_large_payloads_move_back(
         await publish_at_last(engine, unfinished.part(3))
         await moves.done()
         assert await unfinished.chunks(engine) == 3
-        assert await topology.payloads.begun() == []
+        assert await topology.payloads.live() == []
         (got,) = await engine.fetch("p", client="r", owner=owner, messages=1)
         await engine.ack(owner, got.tag, None)
     async with moves.embedded(moving=False) as engine:  # all of it is on the disk

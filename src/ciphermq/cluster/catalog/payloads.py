@@ -1,13 +1,13 @@
 """Large payloads in PostgreSQL, where several servers share them.
 
-A payload is named as the queue into which its sender publishes the pieces. It has a row in each of
-three tables: one for itself, one for each piece, and one for each place of the message that
-announces it. A place is a queue and the time at which the message came into it, so a message that
-returns to a queue has a new one.
+A payload has the name of the queue into which its sender publishes the chunks. Three tables hold
+it: a row for the payload, one for each chunk (tables and columns call it a piece), and one for each
+place of its manifest. A place is a queue and the time at which the manifest entered it, so a
+manifest that returns to a queue has a new place.
 
-A place is settled when the message is acknowledged or has moved on. When all are, the pieces are
-deleted. The payload's own row stays for some days. By it, servers recognise what RabbitMQ delivers
-again although it was acknowledged, and what a sender sends again.
+A place is settled when the manifest is acknowledged or has moved on. When all are, the chunks are
+deleted. The payload's own row stays for some days. It lets servers detect duplicates: a manifest
+that RabbitMQ redelivers although it was acknowledged, or one that a sender sends again.
 """
 
 from __future__ import annotations
@@ -98,7 +98,7 @@ _WAITING: Final = """
         SELECT 1 FROM ciphermq_places a WHERE a.payload = p.name AND a.queue = $1 AND NOT a.settled
     )
 """
-_ANNOUNCES: Final = "SELECT 1 FROM ciphermq_places WHERE queue = $1 AND NOT settled LIMIT 1"
+_HAS_MANIFEST: Final = "SELECT 1 FROM ciphermq_places WHERE queue = $1 AND NOT settled LIMIT 1"
 _SET_STATE: Final = """
     UPDATE ciphermq_payloads SET state = $3, touched_ms = $4 WHERE name = $1 AND state = $2
 """
@@ -117,11 +117,11 @@ _ABANDON: Final = f"""
     UPDATE ciphermq_payloads SET state = 4 WHERE state = 0 AND touched_ms <= $1 AND {_NOT_PLACED}
     RETURNING name, 0, pieces, size
 """  # noqa: S608
-_USELESS: Final = """
+_NEXT_GARBAGE: Final = """
     SELECT name, state, pieces, size FROM ciphermq_payloads
     WHERE state = 4 OR state = 3 AND size > 0 LIMIT 1 FOR UPDATE SKIP LOCKED
 """
-_REMOVE_PIECES: Final = """
+_REMOVE_CHUNKS: Final = """
     DELETE FROM ciphermq_pieces WHERE payload = $1 AND number IN (
         SELECT number FROM ciphermq_pieces WHERE payload = $1 ORDER BY number LIMIT $2
     )
@@ -132,54 +132,56 @@ _REMOVE_OLD: Final = """
     DELETE FROM ciphermq_payloads WHERE state = 3 AND size = 0 AND touched_ms <= $1
 """
 
-_PIECES: Final = 32
-"""Pieces that are deleted together, about as many MB."""
+_CHUNKS_PER_DELETE: Final = 32
+"""One statement deletes about as many MiB."""
 
 
 class PayloadState(IntEnum):
-    """What becomes of a payload."""
+    """A payload's state. The numbers are stored, and the statements above use them."""
 
     OPEN = 0
-    """Its sender adds pieces, or publishes the message that announces it."""
+    """Its sender adds chunks, or publishes its manifest."""
     MOVING = 1
-    """Another engine still has pieces of it, or a message that announces it."""
-    ANNOUNCED = 2
-    """The message is confirmed."""
+    """Another engine still has its manifest or some of its chunks."""
+    PUBLISHED = 2
+    """Its manifest is confirmed."""
     ENDED = 3
-    """No queue has the message any more."""
+    """No queue has its manifest any more."""
     DELETED = 4
-    """Nobody needs it."""
+    """It was deleted or abandoned; its chunks and its row are still to be removed."""
 
 
 class SharedPayload(NamedTuple):
-    """One payload."""
+    """A payload's row."""
 
     name: str
     state: int
-    pieces: int
+    chunks: int
     size: int
-    """The sealed bytes of its pieces; of one that has ended, 0 when they are deleted."""
+    """The sealed bytes of its chunks; 0 once an ended payload's chunks are deleted."""
 
 
 class PostgresPayloads:
-    """The payloads that several servers share. What a method changes is durable when it returns.
+    """The payloads that several servers share. A change is durable when its method returns.
 
     Every method raises `CatalogError` if the database fails.
     """
 
     def __init__(self, pool: PostgresPool) -> None:
         self._pool = pool
-        # The other half of the connections is for everything that is small.
+        # Chunks may occupy only half of the connections, so that small requests are not held up.
         self._large = asyncio.Semaphore(max(1, pool.size // 2))
 
-    # --- while it is sent ---------------------------------------------------------------------
+    # --- uploads ------------------------------------------------------------------------------
 
     async def declare(
         self, name: str, now_ms: int, state: PayloadState = PayloadState.OPEN
     ) -> SharedPayload:
-        """Add a payload unless it is there; return it. One that is `MOVING` replaces one that has
-        ended."""
-        last = PayloadState.ANNOUNCED if state == PayloadState.MOVING else PayloadState.ENDED
+        """Add a payload unless it exists, and return it.
+
+        A `MOVING` payload replaces one of the same name that has ended.
+        """
+        last = PayloadState.PUBLISHED if state == PayloadState.MOVING else PayloadState.ENDED
         while True:
             await self._pool.ask(lambda each: each.execute(_DECLARE, name, int(state), now_ms))
             found = await self.find(name)
@@ -189,8 +191,8 @@ class PostgresPayloads:
             while await self._remove_some(name):
                 pass
 
-    async def opened(self, name: str, now_ms: int) -> None:
-        """Let the sender go on with a payload that was `MOVING`."""
+    async def reopen(self, name: str, now_ms: int) -> None:
+        """Let the sender continue a payload that was `MOVING`."""
         moving, now_open = int(PayloadState.MOVING), int(PayloadState.OPEN)
         await self._pool.ask(lambda each: each.execute(_SET_STATE, name, moving, now_open, now_ms))
 
@@ -198,13 +200,13 @@ class PostgresPayloads:
         """Return a payload in any state, or None."""
         return _payload(await self._pool.ask(lambda each: each.fetchrow(_FIND, name)))
 
-    async def begun(self, prefix: str = "") -> list[SharedPayload]:
-        """Return the payloads whose names begin so, without those that nobody needs any more."""
+    async def live(self, prefix: str = "") -> list[SharedPayload]:
+        """Return the payloads that have not ended and whose names begin with `prefix`."""
         rows = await self._pool.ask(lambda each: each.fetch(_LIST, prefix))
         return [SharedPayload(*row) for row in rows]
 
     async def totals(self) -> tuple[int, int]:
-        """Return the number of such payloads, and their sealed bytes."""
+        """Return the number of live payloads, and their sealed bytes."""
         count, size = await self._pool.ask(lambda each: each.fetchrow(_TOTALS))
         return int(count), int(size)
 
@@ -215,17 +217,16 @@ class PostgresPayloads:
         sealed: bytes | bytearray | memoryview,
         now_ms: int,
         *,
-        most_bytes: int,
+        max_bytes: int,
         state: PayloadState = PayloadState.OPEN,
     ) -> bool:
-        """Store a piece if it is the next one and the payload stays small enough; return whether
-        it was stored."""
-        values = (name, number, len(sealed), now_ms, int(state), most_bytes, sealed)
+        """Store a chunk if it is the next one and fits in `max_bytes`; return whether it was."""
+        values = (name, number, len(sealed), now_ms, int(state), max_bytes, sealed)
         async with self._large:
             return bool(await self._pool.ask(lambda each: each.fetchval(_STORE, *values)))
 
     async def delete(self, name: str) -> SharedPayload | None:
-        """Delete a payload whose message nobody has; return what it was, or None."""
+        """Delete a payload whose manifest is in no queue; return its former row, or None."""
 
         async def delete(connection: Any) -> SharedPayload | None:
             async with connection.transaction():
@@ -239,48 +240,50 @@ class PostgresPayloads:
 
         return await self._pool.ask(delete)
 
-    # --- the message that announces it --------------------------------------------------------
+    # --- manifests ----------------------------------------------------------------------------
 
-    async def waiting_bytes(self, queue: str, but: str = "") -> int:
-        """Return the bytes of all payloads but one whose messages are in a queue."""
-        return int(await self._pool.ask(lambda each: each.fetchval(_WAITING, queue, but)))
+    async def waiting_bytes(self, queue: str, excluding: str = "") -> int:
+        """Return the bytes of the payloads whose manifests are in `queue`."""
+        return int(await self._pool.ask(lambda each: each.fetchval(_WAITING, queue, excluding)))
 
-    async def announces(self, queue: str) -> bool:
-        """Return whether a queue has a message that announces a payload."""
-        return bool(await self._pool.ask(lambda each: each.fetchval(_ANNOUNCES, queue)))
+    async def has_manifest(self, queue: str) -> bool:
+        """Return whether `queue` holds the manifest of any payload."""
+        return bool(await self._pool.ask(lambda each: each.fetchval(_HAS_MANIFEST, queue)))
 
-    async def announce(self, name: str, queues: list[str], now_ms: int) -> SharedPayload | None:
-        """Note to which queues the message is about to go, if its payload is `OPEN`.
+    async def place_manifest(
+        self, name: str, queues: list[str], now_ms: int
+    ) -> SharedPayload | None:
+        """Record the queues to which the manifest is about to go, if its payload is `OPEN`.
 
         Returns the payload as it was, or None if there is none.
         """
 
-        async def announce(connection: Any) -> SharedPayload | None:
+        async def place_manifest(connection: Any) -> SharedPayload | None:
             async with connection.transaction():
                 found = _payload(await connection.fetchrow(_LOCK, name))
                 if found is not None and found.state == PayloadState.OPEN:
-                    # Those of an earlier attempt: the exchange may have other queues by now. Its
-                    # message may have come, and be a dead letter, whose place has a time.
+                    # Drop the places of an earlier attempt: the exchange may have other queues by
+                    # now. If its manifest became a dead letter, that place has a time and stays.
                     await connection.execute(_FORGET_PLACES, name)
                     await connection.execute(_PLACE, name, queues, 0)
                     await connection.execute(_SET_STATE, name, 0, 0, now_ms)
                 return found
 
-        return await self._pool.ask(announce)
+        return await self._pool.ask(place_manifest)
 
-    async def refused(self, name: str) -> None:
-        """Note that the message is in no queue after all."""
+    async def manifest_refused(self, name: str) -> None:
+        """Record that the manifest was refused, and so is in no queue."""
         await self._pool.ask(lambda each: each.execute(_FORGET_PLACES, name))
 
-    async def announced(
+    async def manifest_confirmed(
         self, name: str, now_ms: int, before: PayloadState = PayloadState.OPEN
     ) -> None:
-        """Note that the message is confirmed."""
+        """Record that the manifest is confirmed."""
 
         async def confirm(connection: Any) -> None:
             async with connection.transaction():
                 await connection.execute(
-                    _SET_STATE, name, int(before), int(PayloadState.ANNOUNCED), now_ms
+                    _SET_STATE, name, int(before), int(PayloadState.PUBLISHED), now_ms
                 )
                 await connection.execute(_END, name, now_ms)
 
@@ -295,7 +298,7 @@ class PostgresPayloads:
         *,
         moved_to: tuple[str, int] | None = None,
     ) -> None:
-        """Note that the message has left a place, perhaps for another one."""
+        """Record that the manifest has left a place, perhaps for another one."""
 
         async def settle(connection: Any) -> None:
             async with connection.transaction():
@@ -310,7 +313,7 @@ class PostgresPayloads:
         await self._pool.ask(settle)
 
     async def place(self, name: str, places: Iterable[tuple[str, int]]) -> None:
-        """Note places of a message, if it announces a payload."""
+        """Record places of a manifest; do nothing if there is no such payload."""
 
         async def place(connection: Any) -> None:
             async with connection.transaction():
@@ -320,37 +323,37 @@ class PostgresPayloads:
         await self._pool.ask(place)
 
     async def hold(self, name: str, now_ms: int) -> None:
-        """Keep an announced payload from ending: it is `MOVING` until it is `announced` again."""
-        announced, moving = int(PayloadState.ANNOUNCED), int(PayloadState.MOVING)
-        await self._pool.ask(lambda each: each.execute(_SET_STATE, name, announced, moving, now_ms))
+        """Keep a published payload from ending: it is `MOVING` until `manifest_confirmed`."""
+        published, moving = int(PayloadState.PUBLISHED), int(PayloadState.MOVING)
+        await self._pool.ask(lambda each: each.execute(_SET_STATE, name, published, moving, now_ms))
 
-    async def moves_in(self, name: str, queue: str, placed_ms: int) -> None:
-        """Note the place of a message that comes from another engine.
+    async def place_moved(self, name: str, queue: str, placed_ms: int) -> None:
+        """Record the place of a manifest that comes from another engine.
 
-        The place may be a settled one, which the message has left for that engine.
+        The place may be a settled one, which the manifest has left for that engine.
         """
         await self._pool.ask(lambda each: each.execute(_PLACE_AGAIN, name, queue, placed_ms))
 
     async def read(self, name: str, number: int) -> bytes | None:
-        """Return a piece, or None if it is not there."""
+        """Return a chunk, or None if it is not there."""
         async with self._large:
             found: bytes | None = await self._pool.ask(
                 lambda each: each.fetchval(_READ, name, number)
             )
             return found
 
-    # --- the end ------------------------------------------------------------------------------
+    # --- clean-up -----------------------------------------------------------------------------
 
     async def abandon(self, before_ms: int) -> list[SharedPayload]:
-        """Give up the payloads to which their senders have added nothing since then.
+        """Delete the payloads to which their senders have added nothing since `before_ms`.
 
-        One stays whose message may be in a queue though its sender has never heard so.
+        A payload stays if its manifest may be in a queue, although the sender got no confirmation.
         """
         rows = await self._pool.ask(lambda each: each.fetch(_ABANDON, before_ms))
         return [SharedPayload(*row) for row in rows]
 
     async def clean(self, now_ms: int, forget_ms: int) -> None:
-        """Delete the pieces that nobody needs, a few at a time, and what ended before `forget_ms`.
+        """Delete unneeded chunks, a few at a time, and payloads that ended before `forget_ms`.
 
         Servers that do this at the same time share the work.
         """
@@ -360,19 +363,19 @@ class PostgresPayloads:
         await self._pool.ask(lambda each: each.execute(_REMOVE_OLD, forget_ms))
 
     async def _remove_some(self, name: str = "") -> bool:
-        """Delete some pieces of the payload `name`, or of any; return whether there may be more."""
+        """Delete some chunks of the payload `name`, or of any; return whether there may be more."""
 
         async def remove(connection: Any) -> bool:
             async with connection.transaction():
                 found = _payload(
                     await connection.fetchrow(_LOCK, name)
                     if name
-                    else await connection.fetchrow(_USELESS)
+                    else await connection.fetchrow(_NEXT_GARBAGE)
                 )
                 if found is None or found.state < PayloadState.ENDED:
                     return False
-                done = await connection.execute(_REMOVE_PIECES, found.name, _PIECES)
-                if done == f"DELETE {_PIECES}":
+                done = await connection.execute(_REMOVE_CHUNKS, found.name, _CHUNKS_PER_DELETE)
+                if done == f"DELETE {_CHUNKS_PER_DELETE}":
                     return True
                 deleted = found.state == PayloadState.DELETED
                 await connection.execute(_REMOVE if deleted else _EMPTIED, found.name)

@@ -115,7 +115,7 @@ async def _check_leftovers(
                 problems.append(f"{spec.name!r} was deleted here")
             elif here[spec.name] != spec:
                 problems.append(f"{spec.name!r} has another owner or other settings here")
-            elif await cluster.payloads.announces(spec.name):
+            elif await cluster.payloads.has_manifest(spec.name):
                 # Its chunks would go with that message, though other queues here may need them.
                 problems.append(f"{spec.name!r} still has a large payload there")
     if problems:

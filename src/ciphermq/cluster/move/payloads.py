@@ -54,7 +54,7 @@ class PayloadsToCluster:
     async def begin(self) -> None:
         """Have the senders of unfinished payloads wait for them, and keep those with a manifest."""
         here = self._source.payloads()
-        for each in await available(self._target.begun()):
+        for each in await available(self._target.live()):
             if each.state == PayloadState.MOVING and each.name not in here:
                 await self._complete(each.name)
         for name in here:
@@ -68,14 +68,14 @@ class PayloadsToCluster:
         """Move the payloads that have no manifest yet, the smallest first."""
         for name in sorted(self._source.unfinished_payloads(), key=self._source.chunks):
             await self._copy(name)
-            await available(self._target.opened(name, self._clock()))
+            await available(self._target.reopen(name, self._clock()))
             self._source.remove_payload(name)
 
     async def before(self, entry: QueueEntry, placed_ms: int) -> None:
         """Copy the payload of a batch that is about to move, if the batch is a manifest."""
         if (name := self._source.payload_queue(entry)) is not None:
             await self._copy(name)
-            await available(self._target.moves_in(name, entry.queue.spec.name, placed_ms))
+            await available(self._target.place_moved(name, entry.queue.spec.name, placed_ms))
 
     async def after(self, name: str) -> None:
         """Remove a payload if all its manifests have moved."""
@@ -85,14 +85,14 @@ class PayloadsToCluster:
             self._locks.pop(name, None)
 
     async def _complete(self, name: str) -> None:
-        await available(self._target.announced(name, self._clock(), PayloadState.MOVING))
+        await available(self._target.manifest_confirmed(name, self._clock(), PayloadState.MOVING))
 
     async def _copy(self, name: str) -> None:
         async with self._locks[name]:
             found = await available(self._target.find(name))
             if found is None or found.state != PayloadState.MOVING:
                 return
-            for number in range(found.pieces + 1, self._source.chunks(name) + 1):
+            for number in range(found.chunks + 1, self._source.chunks(name) + 1):
                 try:
                     sealed = await self._source.load_chunk(name, number)
                 except PayloadDamaged as error:
@@ -103,7 +103,7 @@ class PayloadsToCluster:
                     number,
                     sealed,
                     self._clock(),
-                    most_bytes=_ANY_SIZE,
+                    max_bytes=_ANY_SIZE,
                     state=PayloadState.MOVING,
                 )
                 if not await available(stored):  # its sender has deleted it
@@ -134,10 +134,10 @@ class PayloadsToJournal:
 
     async def begin(self) -> None:
         """Have the senders of unfinished payloads wait for them."""
-        for each in await available(self._source.begun()):
+        for each in await available(self._source.live()):
             if each.state == PayloadState.OPEN:
                 await self._declare(each.name)
-                self._target.arrivals.expect(each.name, each.pieces)
+                self._target.arrivals.expect(each.name, each.chunks)
                 self._unfinished.append(each.name)
 
     async def move_unfinished(self) -> None:
@@ -182,10 +182,10 @@ class PayloadsToJournal:
 
     async def end(self) -> None:
         """Delete the chunks in PostgreSQL, but not those whose message may still turn up."""
-        for each in await available(self._source.begun()):
+        for each in await available(self._source.live()):
             if each.state == PayloadState.MOVING:  # a move to the cluster was reversed
                 await available(
-                    self._source.announced(each.name, self._clock(), PayloadState.MOVING)
+                    self._source.manifest_confirmed(each.name, self._clock(), PayloadState.MOVING)
                 )
         # The rows of ended payloads stay: a late copy of their message is recognised by them.
         await available(self._source.clean(self._clock(), 0))
@@ -202,7 +202,7 @@ class PayloadsToJournal:
             found = await available(self._source.find(name))
             if found is None or not self._target.incoming.has(name):
                 return
-            for number in range(self._target.outgoing.chunks(name) + 1, found.pieces + 1):
+            for number in range(self._target.outgoing.chunks(name) + 1, found.chunks + 1):
                 sealed = await available(self._source.read(name, number))
                 if sealed is None or not self._target.incoming.has(name):
                     return

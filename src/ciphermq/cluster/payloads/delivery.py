@@ -70,7 +70,7 @@ class PayloadDelivery:
             with suppress(Refused):
                 self._broker.ack(owner, tag, None, self._clock.steady())
             raise Unavailable("the message was acknowledged before, and does not come again")
-        raise rules.no_such_chunk(found.pieces, number)
+        raise rules.no_such_chunk(found.chunks, number)
 
     def is_duplicate(self, entry: QueueEntry) -> bool:
         """Whether a manifest is a duplicate of one that the same client has already.
@@ -158,7 +158,7 @@ class PayloadDelivery:
 
     async def has_manifest(self, queue: str) -> bool:
         """Whether a queue has a manifest."""
-        return await available(self._store.announces(queue))
+        return await available(self._store.has_manifest(queue))
 
     # --- cleaning up --------------------------------------------------------------------------
 
@@ -193,7 +193,7 @@ class PayloadDelivery:
             client, _ = naming.parse_queue(each.name) or ("", 0)
             self._abandoned += 1
             self._delivered.abandoned(
-                rules.UnfinishedPayload(client, each.name, each.pieces, each.size)
+                rules.UnfinishedPayload(client, each.name, each.chunks, each.size)
             )
         await available(self._store.clean(clock.time_of_day(), before))
 

@@ -94,7 +94,7 @@ class PayloadUploads:
             alive = found is not None and found.state < PayloadState.ENDED
             return [_info(found, exact[0])] if found is not None and alive else []
         try:
-            begun = await available(self._store.begun(prefix))
+            begun = await available(self._store.live(prefix))
         except Unavailable:
             return []
         return [
@@ -109,7 +109,7 @@ class PayloadUploads:
         if found is None:
             raise NotFound(f"there is no queue {name!r}")
         self._on_delete()
-        return found.pieces
+        return found.chunks
 
     # --- publishing ---------------------------------------------------------------------------
 
@@ -142,7 +142,7 @@ class PayloadUploads:
                 number,
                 publish.sealed,
                 self._clock(),
-                most_bytes=rules.most_sealed(most),
+                max_bytes=rules.most_sealed(most),
             )
         )
         if not stored:
@@ -152,10 +152,10 @@ class PayloadUploads:
                 raise NotFound(f"there is no queue {name!r}")
             if found.state == PayloadState.MOVING:
                 raise _moving(name)
-            if not 0 < number <= found.pieces:
+            if not 0 < number <= found.chunks:
                 complete = found.state != PayloadState.OPEN
-                if complete or number != found.pieces + 1:
-                    raise rules.not_the_next(name, found.pieces, complete=complete)
+                if complete or number != found.chunks + 1:
+                    raise rules.not_the_next(name, found.chunks, complete=complete)
                 raise rules.too_large(most)
         return done(Published(duplicate=not stored, queues=int(stored)))
 
@@ -179,7 +179,7 @@ class PayloadUploads:
                     waiting = await available(self._store.waiting_bytes(queue.spec.name, name))
                     queue.check_bytes(waiting, size)
             names = [queue.spec.name for queue in queues]
-            found = await available(self._store.announce(name, names, self._clock()))
+            found = await available(self._store.place_manifest(name, names, self._clock()))
             if found is None or found.state == PayloadState.DELETED:
                 raise Unavailable("the payload was deleted while its message was published")
         if found.state != PayloadState.OPEN:
@@ -203,21 +203,21 @@ class PayloadUploads:
         try:
             published = await sending
         except ConflictingDuplicate:  # it has it as another process of the sender has sealed it
-            await available(self._store.announced(name, self._clock()))
+            await available(self._store.manifest_confirmed(name, self._clock()))
             raise
         except (NotFound, QueueFull, ResourceLimit, Unroutable):
-            await available(self._store.refused(name))
+            await available(self._store.manifest_refused(name))
             raise
-        await available(self._store.announced(name, self._clock()))
+        await available(self._store.manifest_confirmed(name, self._clock()))
         return published
 
 
 def _info(payload: SharedPayload, client: str) -> QueueInfo:
     return QueueInfo(
         QueueSpec(payload.name, owner=client),
-        messages_ready=payload.pieces,
+        messages_ready=payload.chunks,
         messages_unacked=0,
-        batches=payload.pieces,
+        batches=payload.chunks,
         bytes=payload.size,
         consumers=0,
     )

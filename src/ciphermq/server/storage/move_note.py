@@ -149,7 +149,7 @@ class MoveFile:
                 self.write(replace(note.turns, not_turned=reason))
             return True
 
-    def give_up(self, reason: str) -> None:
+    def abort(self, reason: str) -> None:
         """Write down that the server goes on with the former engine.
 
         A move that has begun stays under way, so a start with its engine goes on with it.
@@ -168,7 +168,7 @@ class MoveFile:
         if note is None or note.step not in {MoveStep.STOPPING, MoveStep.MOVING}:
             return
         if note.target != kind and not note.interrupted:
-            self.give_up(f'the server was started with engine.kind = "{kind}"')
+            self.abort(f'the server was started with engine.kind = "{kind}"')
             note = self.read() or note  # now perhaps the move that it was to turn round
         if note.target == kind and note.interrupted:
             self.update(replace(note, interrupted=False, reason=""))

@@ -1,7 +1,7 @@
-"""The newest revocation list of each authority in PostgreSQL, where several servers share it.
+"""The newest CRL of each CA in PostgreSQL, where several servers share it.
 
-Nothing here is verified, and a row has no number: a false high one would keep real lists out. The
-caller judges a row by its list, and replaces it if that is bad or old.
+Nothing here is verified, and a row has no CRL number: a forged high one would keep real CRLs out.
+The caller verifies a row's CRL, and replaces it if it is invalid or old.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _TABLE: Final = """
         der bytea NOT NULL
     )
 """
-# What is too large for a list is neither hashed nor sent.
+# A value that is too large for a CRL is neither hashed nor sent.
 _FITS: Final = f"octet_length(r.der) <= {limits.MAX_CRL}"
 _DIGEST: Final = f"CASE WHEN {_FITS} THEN sha256(r.der) ELSE sha256('') END"
 _CHANGED: Final = f"""
@@ -38,8 +38,8 @@ _REPLACE: Final = f"""
 """  # noqa: S608
 
 
-class StoredList(NamedTuple):
-    """What an authority's row holds."""
+class StoredCrl(NamedTuple):
+    """A CA's row."""
 
     digest: bytes
     """SHA-256 of `der`."""
@@ -47,15 +47,15 @@ class StoredList(NamedTuple):
     """Empty if there is no row, or if it has more than `limits.MAX_CRL` bytes."""
 
 
-class PostgresRevocations:
-    """One row for each authority. Every method raises `CatalogError` if the database fails."""
+class PostgresCrls:
+    """One row for each CA. Every method raises `CatalogError` if the database fails."""
 
     def __init__(self, pool: PostgresPool) -> None:
         """`pool` is the catalog's; the catalog starts and stops it."""
         self._pool = pool
 
-    async def changed(self, known: Mapping[bytes, bytes]) -> dict[bytes, StoredList]:
-        """Return the rows of the authorities in `known` whose digest is not the one given there.
+    async def changed(self, known: Mapping[bytes, bytes]) -> dict[bytes, StoredCrl]:
+        """Return the rows of the CAs in `known` whose digest is not the one given there.
 
         Creates the table if it is missing.
         """
@@ -70,12 +70,14 @@ class PostgresRevocations:
                 raise
             await self._pool.ask(_create)
             rows = await self._pool.ask(read)
-        return {authority: StoredList(digest, der) for authority, digest, der in rows}
+        return {ca: StoredCrl(digest, der) for ca, digest, der in rows}
 
-    async def replace(self, authority: bytes, digest: bytes, der: bytes) -> None:
-        """Store a list if the row still has `digest`: another server may have stored a newer one
-        since the row was read."""
-        await self._pool.ask(lambda each: each.execute(_REPLACE, authority, der, digest))
+    async def replace(self, ca: bytes, digest: bytes, der: bytes) -> None:
+        """Store a CRL if the row still has `digest` (compare-and-set).
+
+        Another server may have stored a newer one since the row was read.
+        """
+        await self._pool.ask(lambda each: each.execute(_REPLACE, ca, der, digest))
 
 
 async def _create(connection: Any) -> None:
