@@ -2,32 +2,50 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import asyncio
+import time
+from collections.abc import Callable, Collection, Iterator
+from functools import cache
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from ciphermq.cli.main import run
+from ciphermq.cli.messages import receive_run
+from ciphermq.client import Client, Receiver
 from support.background import background_broker
-from support.broker import Broker
+from support.broker import TIMEOUT, Broker
 from support.deployment import Deployment, make_deployment
 
 
+@cache
+def _template(factory: pytest.TempPathFactory, clients: tuple[str, ...], port: int) -> Deployment:
+    return make_deployment(factory.mktemp("template"), clients, port=port)
+
+
+def copied_deployment(
+    factory: pytest.TempPathFactory, tmp_path: Path, *clients: str, port: int = 0
+) -> Deployment:
+    """Return a deployment of the test's own. A copy costs less than new keys."""
+    return _template(factory, clients, port).copy(tmp_path / "deployment")
+
+
 @pytest.fixture
-def deployment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Deployment:
-    """alice and bob; commands are the administrator's, or alice's where that makes no sense."""
-    made = make_deployment(tmp_path, ["alice", "bob"])
+def deployment(
+    tmp_path_factory: pytest.TempPathFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Deployment:
+    """A deployment with alice and bob, which commands find through the environment."""
+    made = copied_deployment(tmp_path_factory, tmp_path, "alice", "bob")
     monkeypatch.setenv("CIPHERMQ_HOME", str(made.home))
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
     monkeypatch.setenv("CIPHERMQ_URL", "cmq://127.0.0.1:1")  # where nothing listens
-    for name in ("CIPHERMQ_IDENTITY", "CIPHERMQ_PASSPHRASE"):
-        monkeypatch.delenv(name, raising=False)
     return made
 
 
 @pytest.fixture
 def broker(deployment: Deployment, monkeypatch: pytest.MonkeyPatch) -> Iterator[Broker]:
-    """A running one; bob has registered his key."""
+    """A running broker; bob has registered his key."""
     with background_broker(deployment) as broker:
         monkeypatch.setenv("CIPHERMQ_URL", broker.url)
         assert run(["keys", "renew", "--identity", "bob"]) == 0
@@ -39,6 +57,43 @@ def send(*words: object) -> int:
     return run(["send", *map(str, words), "--identity", "alice"])
 
 
-def receive(*words: object) -> int:
-    """``ciphermq receive`` as bob, until nothing has come for a moment."""
-    return run(["receive", *map(str, words), "--identity", "bob", "--wait", "0.3"])
+def receive(
+    *words: object,
+    identity: str = "bob",
+    until: Callable[[], bool] | None = None,
+    wait: float = 0.02,
+) -> int:
+    """Run ``ciphermq receive --wait``, until its queue is empty or `until` holds.
+
+    The idle timeout only starts then, so a slow delivery can't end the run early.
+    """
+    make_receiver, wait_unless_idle = Client.receiver, receive_run._wait_unless_idle
+    clients: list[Client] = []
+
+    def note_client(client: Client, *arguments: Any, **options: Any) -> Receiver:
+        clients.append(client)
+        return make_receiver(client, *arguments, **options)
+
+    async def may_end(receiver: Receiver) -> bool:
+        if until is not None:
+            return until()
+        if not receiver.source.consuming:
+            return False
+        info = await clients[0].queue_info(receiver.source.queue)
+        return not info["messages_ready"] + info["messages_unacked"]
+
+    async def wait_then_idle(
+        receiver: Receiver, tasks: Collection[asyncio.Task[object]], idle: float | None
+    ) -> None:
+        deadline = time.monotonic() + TIMEOUT
+        while not await may_end(receiver):
+            done, _ = await asyncio.wait(tasks, timeout=0.02, return_when=asyncio.FIRST_COMPLETED)
+            if done:
+                return
+            assert time.monotonic() < deadline, "the receiver never became idle"
+        await wait_unless_idle(receiver, tasks, idle)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Client, "receiver", note_client)
+        patch.setattr(receive_run, "_wait_unless_idle", wait_then_idle)
+        return run(["receive", *map(str, words), "--identity", identity, "--wait", str(wait)])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import signal
 import threading
 from pathlib import Path
 from typing import Any
@@ -11,6 +12,7 @@ from typing import Any
 import pytest
 
 from ciphermq._common.limits import KIB
+from ciphermq.cli.broker import serve
 from ciphermq.cli.main import run
 from ciphermq.server.catalog import AtRestKey, SqliteCatalog
 from ciphermq.server.journal import Journal
@@ -76,3 +78,23 @@ def run_json(capsys: pytest.CaptureFixture[str], *words: object) -> tuple[int, A
     status = run([*map(str, words), "--json"])
     out, err = capsys.readouterr()
     return status, json.loads(out or err)
+
+
+def refused_start(
+    capsys: pytest.CaptureFixture[str], config: Path, **environment: str
+) -> tuple[int, str]:
+    """Run ``ciphermq server`` in this process; return its exit status and its error's line."""
+    hang_up = signal.getsignal(signal.SIGHUP)
+    capsys.readouterr()
+    with pytest.MonkeyPatch.context() as patch:
+        for name, value in {"CIPHERMQ_HTTP__ADDRESS": "", **environment}.items():
+            patch.setenv(name, value)
+        # A broker that starts after all must not run for ever.
+        patch.setattr(serve, "_spare_collector", lambda: signal.raise_signal(signal.SIGTERM))
+        try:
+            status = run(["server", "--config", str(config)])
+        finally:
+            signal.signal(signal.SIGHUP, hang_up)
+    out, err = capsys.readouterr()
+    assert out == "", "the broker has started"
+    return status, err.splitlines()[-1]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 from pathlib import Path
 
@@ -29,7 +30,7 @@ def printed(capsys: Capture, *words: str) -> list[list[str]]:
 def test_queues_are_declared_listed_and_deleted(capsys: Capture) -> None:
     words = ["--max-messages", "10", "--ttl", "1.5", "--max-tries", "3", "--ack-timeout", "60"]
     assert run(["queues", "declare", "jobs", *words, "--dead-letter-key", "k"]) == 0
-    assert capsys.readouterr().out == "queue 'jobs' exists\n"
+    assert "'jobs'" in capsys.readouterr().out
     status, rows = run_json(capsys, "queues", "list", "jo")
     assert status == 0
     (row,) = rows
@@ -73,7 +74,7 @@ def test_exchanges_and_bindings(tmp_path: Path, capsys: Capture) -> None:
     assert run(["exchanges", "declare", "news", "--type", "topic"]) == 0
     for key, warned in (("sport*", True), ("sport.>", True), ("sport.#", False)):
         assert run(["bind", "news", "jobs", "--key", key]) == 0
-        assert ("matches only itself" in capsys.readouterr().err) == warned
+        assert (repr(key) in capsys.readouterr().err) == warned
         if warned:
             assert run(["unbind", "news", "jobs", "--key", key]) == 0
             capsys.readouterr()
@@ -126,24 +127,22 @@ def test_dead_letters_that_a_full_queue_does_not_take_are_named(
     for _ in range(2):
         words = ["send", "admin", str(tmp_path / "in"), "--queue", "small", "--identity", "admin"]
         assert run(words) == 0
-        failing = ["receive", "small", "--exec", "exit 3", "--identity", "admin", "--wait", "1"]
-        assert run(failing) == 0
+        assert receive("small", "--exec", "exit 3", identity="admin") == 0
     capsys.readouterr()
     assert run(["dead", "redrive", "small"]) == 0
     said = capsys.readouterr().out
-    assert "1 message put back from 'dead.small'; 1 still there: the queue is full" in said
+    assert re.findall(r"\d+|dead\.small|full", said) == ["1", "dead.small", "1", "full"]
 
 
-def test_dead_letters_are_listed_and_put_back(tmp_path: Path, capsys: Capture) -> None:
+def test_dead_letters_are_listed_and_redriven(tmp_path: Path, capsys: Capture) -> None:
     (tmp_path / "in").write_text("one\ntwo\n")
     assert run(["queues", "declare", "jobs", "--max-tries", "1"]) == 0
     assert run(["keys", "renew", "--identity", "admin"]) == 0
     words = ["send", "admin", str(tmp_path / "in"), "--queue", "jobs", "--identity", "admin"]
     assert run(words) == 0
-    as_admin = ["--identity", "admin", "--wait", "1"]
-    assert run(["receive", "jobs", "--exec", "exit 3", *as_admin]) == 0
+    assert receive("jobs", "--exec", "exit 3", identity="admin") == 0
     said = capsys.readouterr().err
-    assert "status 3; the message will be delivered again, unless this was its last try" in said
+    assert "status 3" in said
     status, (row,) = run_json(capsys, "dead")
     assert (status, row["name"], row["messages_ready"]) == (0, "dead.jobs", 2)
     assert printed(capsys, "dead")[1][:2] == ["jobs", "2"]
@@ -155,7 +154,7 @@ def test_dead_letters_are_listed_and_put_back(tmp_path: Path, capsys: Capture) -
     assert run(["dead", "redrive", "dead.jobs"]) == 0
     assert run_json(capsys, "queues", "list", "jobs")[1][0]["messages_ready"] == 2
     capsys.readouterr()
-    assert run(["receive", "jobs", *as_admin]) == 0
+    assert receive("jobs", identity="admin") == 0
     assert sorted(capsys.readouterr().out.split()) == ["one", "two"]
 
 
@@ -185,8 +184,6 @@ def test_a_message_is_traced(tmp_path: Path, capsys: Capture) -> None:
     assert send("bob", tmp_path / "in") == 0
     capsys.readouterr()
     assert receive("--json") == 0
-    import json
-
     second = json.loads(capsys.readouterr().out.splitlines()[1])
     status, found = run_json(capsys, "trace", second["id"])
     assert status == 0

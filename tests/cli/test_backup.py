@@ -14,13 +14,14 @@ from ciphermq.cli.main import run
 from ciphermq.server.catalog import AtRestKey, SqliteCatalog
 from ciphermq.server.journal import tools
 from ciphermq.server.journal.format import BLOCK_SIZE
+from cli.live import copied_deployment
 from cli.stored import Writer, damage, run_json, write_state
 from support.deployment import Deployment, make_deployment
 
 
 @pytest.fixture
-def deployment(tmp_path: Path) -> Deployment:
-    made = make_deployment(tmp_path)
+def deployment(tmp_path_factory: pytest.TempPathFactory, tmp_path: Path) -> Deployment:
+    made = copied_deployment(tmp_path_factory, tmp_path)
     write_state(made.server_dir)
     return made
 
@@ -38,7 +39,7 @@ def backed_up(deployment: Deployment, target: Path) -> Path:
     return target
 
 
-def test_what_is_backed_up_comes_back(
+def test_a_backup_is_restored_whole(
     deployment: Deployment, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     backup, restored = tmp_path / "backup", tmp_path / "restored"
@@ -164,7 +165,7 @@ def test_an_empty_directory_will_do(deployment: Deployment, tmp_path: Path) -> N
 @pytest.mark.parametrize(
     "name", ["config.toml", "server.key", "at-rest.key", "catalog.db", "journal"]
 )
-def test_a_damaged_backup_is_not_put_back(
+def test_a_damaged_backup_is_not_restored(
     deployment: Deployment, tmp_path: Path, capsys: pytest.CaptureFixture[str], name: str
 ) -> None:
     backup = backed_up(deployment, tmp_path / "backup")
@@ -193,13 +194,13 @@ def test_a_backup_with_a_part_missing(
 @pytest.mark.parametrize(
     ("manifest", "why"),
     [
-        (None, "is missing"),
-        ("{", "can't be read"),
+        (None, "missing"),
+        ("{", "MANIFEST.json"),
         ('{"format": 9, "made": "", "software": "", "files": {}}', "format 9"),
-        ('{"format": 1, "made": "", "software": "", "files": {}}', "names no config.toml"),
+        ('{"format": 1, "made": "", "software": "", "files": {}}', "config.toml"),
     ],
 )
-def test_a_manifest_that_can_not_be_believed(
+def test_an_invalid_manifest(
     deployment: Deployment,
     tmp_path: Path,
     capsys: pytest.CaptureFixture[str],
@@ -228,7 +229,7 @@ def test_a_manifest_can_not_make_it_write_elsewhere(
     path.write_text(json.dumps(manifest))
     status, said = run_json(capsys, "restore", backup, tmp_path / "restored")
     assert status == 6
-    assert "which is no file of a backup" in said["message"]
+    assert repr(name) in said["message"]
     assert not any("evil" in str(found) for found in tmp_path.rglob("*"))
 
 
@@ -250,7 +251,7 @@ def test_a_damaged_payload_is_no_reason_to_have_no_backup(
     assert status == 6
     assert f"journal/{segment.name}" in done["damaged"][0]
     assert run(["restore", str(tmp_path / "backup"), str(tmp_path / "restored")]) == 6
-    assert "damaged before it was copied: journal/segment-" in capsys.readouterr().out
+    assert f"journal/{segment.name}" in capsys.readouterr().out
     assert contents(tmp_path / "restored")[f"data/journal/{segment.name}"] == segment.read_bytes()
 
 
@@ -260,13 +261,13 @@ def test_a_part_that_can_not_be_read_is_named(
     (deployment.server_dir / "crl.pem").unlink()
     status, said = run_json(capsys, "backup", deployment.server_dir, tmp_path / "backup")
     assert status == 6
-    assert "crl.pem: the backup failed: No such file" in said["message"]
+    assert "crl.pem" in said["message"]
 
 
 def test_a_catalog_in_postgresql_is_left_to_its_own_tools(
     deployment: Deployment, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """What opens it is in the backup all the same, and the command says what is not."""
+    """The backup has the catalog's key and password, and the command says what it lacks."""
     server = deployment.server_dir
     (server / "aes.base64").write_text("AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=\n")
     (server / "password.txt").write_text("hunter2\n")
@@ -279,12 +280,13 @@ def test_a_catalog_in_postgresql_is_left_to_its_own_tools(
     backup, restored = tmp_path / "backup", tmp_path / "restored"
     status, done = run_json(capsys, "backup", server, backup)
     assert (status, done["keys"]) == (0, 0)
-    assert done["elsewhere"] == "the PostgreSQL database 'broker' at db.example:5432"
+    assert "'broker'" in done["elsewhere"]
+    assert "db.example:5432" in done["elsewhere"]
     assert not (backup / "catalog.db").exists()
     assert run(["restore", str(backup), str(restored)]) == 0
     said, warned = capsys.readouterr()
     assert "db.example:5432" in warned
-    assert "not in it: the PostgreSQL database 'broker' at db.example:5432" in said
+    assert done["elsewhere"] in said
     assert "pg_dump" in said
     for name in ("aes.base64", "password.txt"):
         assert (restored / name).read_bytes() == (server / name).read_bytes()

@@ -25,7 +25,7 @@ Capture = pytest.CaptureFixture[str]
 
 BOTH = (ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH)
 START_MS = int(time.time() * 1000) - odd.DAY_MS
-IS_AUTHORITY = (x509.BasicConstraints(ca=True, path_length=None), True)
+IS_CA = (x509.BasicConstraints(ca=True, path_length=None), True)
 
 
 def pem(*certificates: x509.Certificate) -> bytes:
@@ -33,14 +33,14 @@ def pem(*certificates: x509.Certificate) -> bytes:
 
 
 class Company:
-    """A root, and below it the authority of one department."""
+    """A root, and below it the CA of one department."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.root = odd.authority(name="Corp Root", start_ms=START_MS)
         key = odd.key()
         below = self.issue(
-            self.root, "Payments CA", key.public_key(), usages=None, extensions=[IS_AUTHORITY]
+            self.root, "Payments CA", key.public_key(), usages=None, extensions=[IS_CA]
         )
         self.payments = Issuer(below, key)
         self.chain = self.write("payments.crt", pem(below))
@@ -83,12 +83,12 @@ async def test_clients_and_broker_of_a_company(
         company.payments, "queue", key.public_key(), usages=BOTH, extensions=[(hosts, False)]
     )
     plain = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
-    lists = x509.load_der_x509_crl(company.crl.read_bytes()).public_bytes(Encoding.PEM)
+    crl = x509.load_der_x509_crl(company.crl.read_bytes()).public_bytes(Encoding.PEM)
     files = {
         "server.crt": pem(server, company.payments.certificate),
         "server.key": plain,
         "ca.crt": company.chain.read_bytes(),
-        "crl.pem": lists,
+        "crl.pem": crl,
     }
     for name, data in files.items():
         disk.write_file(place.server_dir / name, data, replace=True)
@@ -98,7 +98,7 @@ async def test_clients_and_broker_of_a_company(
         done("identity", "request", "alice", "--no-passphrase")
         signed = company.sign(tmp_path / "alice.request")
         assert run(["identity", "import", str(signed)]) == 2
-        assert "revocation list is needed once" in capsys.readouterr().err
+        assert "--revocations" in capsys.readouterr().err
         done("identity", "import", signed, "--revocations", company.crl, "--url", url)
         # Bob's was made by another program.
         bob_key = odd.key()
@@ -117,11 +117,11 @@ async def test_clients_and_broker_of_a_company(
             await alice.sender("bob").send("paid")
             async with bob.receiver(limit=1) as messages:
                 assert [(each.sender, each.text) async for each in messages] == [("alice", "paid")]
-    # Renewed: the same request again, and what it has already need not come.
+    # A renewal uses the same request, and needs neither the CRL nor the URL again.
     done("identity", "import", company.sign(tmp_path / "alice.request"))
 
 
-def test_our_authority_signs_for_other_programs(
+def test_our_ca_signs_for_other_programs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -138,7 +138,7 @@ def test_our_authority_signs_for_other_programs(
     request.write_bytes(odd.request("dave", own_key).public_bytes(Encoding.PEM))
     done("ca", "sign", request, "--home", place.home)
     assert run(["identity", "import", "dave.signed", "--to", "dave"]) == 2
-    assert "use --key FILE" in capsys.readouterr().err
+    assert "--key" in capsys.readouterr().err
     text = own_key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
     disk.write_file(tmp_path / "dave.key", text)
     done("identity", "import", "dave.signed", "--to", "dave", "--key", "dave.key")

@@ -7,15 +7,17 @@ from datetime import datetime, timedelta
 from pathlib import Path
 
 import pytest
-from live import deployment  # noqa: F401
 
 from ciphermq.cli.main import run
 from ciphermq.testing.processes import CommandProcess, free_port
+from cli.live import deployment
 from support.deployment import Deployment
+
+__all__ = ["deployment"]
 
 
 def test_a_killed_broker_delivers_it_in_time(
-    deployment: Deployment,  # noqa: F811
+    deployment: Deployment,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     capfd: pytest.CaptureFixture[str],
@@ -38,8 +40,8 @@ def test_a_killed_broker_delivers_it_in_time(
     try:
         assert run(["keys", "renew", "--identity", "bob"]) == 0
         begun = time.monotonic()
-        at = (datetime.now().astimezone() + timedelta(seconds=4)).replace(tzinfo=None)
-        assert send("delayed", "--delay", "4s") == 0
+        at = (datetime.now().astimezone() + timedelta(seconds=2)).replace(tzinfo=None)
+        assert send("delayed", "--delay", "2s") == 0
         assert send("at a time", "--at", at.isoformat()) == 0
         assert send("tomorrow", "--delay", "1d") == 0
         assert send("at once") == 0
@@ -49,7 +51,7 @@ def test_a_killed_broker_delivers_it_in_time(
         broker = start()
         capfd.readouterr()
         assert run(["receive", "-i", "bob", "--raw", "-n", "3"]) == 0
-        assert time.monotonic() - begun >= 4
+        assert time.monotonic() - begun >= 2
         assert sorted(capfd.readouterr().out.splitlines()) == ["at a time", "at once", "delayed"]
         assert run(["peek", "bob"]) == 0
         head, line = capfd.readouterr().out.splitlines()

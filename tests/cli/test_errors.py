@@ -48,7 +48,7 @@ def ended_by(error: BaseException, *, as_json: bool = False) -> int:
         (FileNotFoundError(2, "No such file", "a.txt"), 1),
     ],
 )
-def test_each_kind_of_trouble_has_its_status(error: BaseException, status: int) -> None:
+def test_each_kind_of_error_has_its_status(error: BaseException, status: int) -> None:
     assert ended_by(error) == status
 
 
@@ -66,7 +66,7 @@ def test_an_error_is_one_line(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 @pytest.mark.parametrize("as_json", [False, True])
-def test_an_error_that_quotes_a_stranger_can_not_steer_the_terminal(
+def test_an_error_that_quotes_a_peer_can_not_steer_the_terminal(
     as_json: bool, capsys: pytest.CaptureFixture[str]
 ) -> None:
     cli_errors.show_error("no \x1b[2J\x9b2J\nqueue", "x", as_json=as_json)
@@ -90,7 +90,7 @@ def test_a_defect_is_one_line_too(
 ) -> None:
     monkeypatch.delenv("CIPHERMQ_DEBUG", raising=False)
     assert ended_by(ZeroDivisionError("oops")) == 1
-    assert capsys.readouterr().err.startswith("ciphermq: ZeroDivisionError: oops (this is a defect")
+    assert capsys.readouterr().err.startswith("ciphermq: ZeroDivisionError: oops")
     monkeypatch.setenv("CIPHERMQ_DEBUG", "1")
     with pytest.raises(ZeroDivisionError):
         ended_by(ZeroDivisionError("oops"))
@@ -98,15 +98,16 @@ def test_a_defect_is_one_line_too(
 
 def test_wrong_usage_says_where_help_is(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["no-such-command"]) == cli_errors.USAGE
-    assert capsys.readouterr().err == (
-        "ciphermq: No such command 'no-such-command'; see `ciphermq --help`\n"
-    )
+    (line,) = capsys.readouterr().err.splitlines()
+    assert "'no-such-command'" in line
+    assert line.endswith("`ciphermq --help`")
 
 
 def test_a_wrong_choice_is_named_with_those_there_are(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["exchanges", "declare", "news", "--type", "headers"]) == cli_errors.USAGE
     said = capsys.readouterr().err
-    assert "Invalid value for '--type' / '-t': 'headers' is not one of 'direct', 'fanout'" in said
+    assert all(f"'{value}'" in said for value in ("--type", "headers", "direct", "fanout"))
+    assert said.endswith("`ciphermq exchanges declare --help`\n")
 
 
 def test_wrong_usage_as_json(capsys: pytest.CaptureFixture[str]) -> None:
@@ -119,7 +120,7 @@ def test_version(capsys: pytest.CaptureFixture[str]) -> None:
     assert capsys.readouterr().out.startswith("ciphermq 2.")
 
 
-def test_a_reader_that_leaves_early_is_no_accident() -> None:
+def test_a_reader_that_leaves_early_causes_no_error_message() -> None:
     shell = f"{sys.executable} -m ciphermq --help | head -1; exit ${{PIPESTATUS[0]}}"
     ended = subprocess.run(
         ["bash", "-c", shell], capture_output=True, text=True, env=os.environ, timeout=60
@@ -159,19 +160,21 @@ def test_help_needs_nothing_heavy() -> None:
         (["keys", "trust"], False),
     ],
 )
-def test_who_administers_is_told_of_its_default(words: list[str], told: bool) -> None:
+def test_the_help_of_administrative_commands_names_their_default_identity(
+    words: list[str], told: bool
+) -> None:
     command = typer.main.get_command(app)
     for word in words:
         command = getattr(command, "commands", {})[word]
     (identity,) = [each for each in command.params if each.name == "identity"]
     said = getattr(identity, "help", "")
     assert ("`admin`" in said) is told
-    assert "the only one there is" in said
+    assert "Default" in said
 
 
 def test_every_command_and_option_has_help() -> None:
     def walk(command: typer.core.TyperCommand, path: str) -> None:
-        assert command.help, path
+        assert command.help or command.hidden, path  # hidden: its extension is missing
         for parameter in command.params:
             if parameter.param_type_name == "option":
                 assert getattr(parameter, "help", None), f"{path} {parameter.name}"

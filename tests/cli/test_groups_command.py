@@ -10,18 +10,21 @@ import pytest
 
 from ciphermq.cli.identities.groups import complete_groups
 from ciphermq.cli.main import run
+from cli.live import copied_deployment
 from cli.stored import run_json
 from support.background import background_broker
-from support.deployment import Deployment, make_deployment
+from support.deployment import Deployment
 
 Capture = pytest.CaptureFixture[str]
 GROUP = "alice/jobs"
 
 
 @pytest.fixture
-def deployment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Deployment]:
+def deployment(
+    tmp_path_factory: pytest.TempPathFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[Deployment]:
     """With a running broker; bob has registered his key."""
-    made = make_deployment(tmp_path, ["alice", "bob", "carol"])
+    made = copied_deployment(tmp_path_factory, tmp_path, "alice", "bob", "carol")
     monkeypatch.setenv("CIPHERMQ_HOME", str(made.home))
     monkeypatch.setenv("CIPHERMQ_IDENTITY", "alice")
     with background_broker(made) as broker:
@@ -45,13 +48,13 @@ def test_the_life_of_a_group(deployment: Deployment, capsys: Capture, tmp_path: 
     assert (status, row["owner"], row["inbox"]) == (0, "alice", True)
 
     assert run(["groups", "renew"]) == 0
-    assert f"The group {GROUP} is renewed, until " in capsys.readouterr().out
+    assert GROUP in capsys.readouterr().out
     status, changed = run_json(capsys, "groups", "remove", GROUP, "bob")
     assert (status, changed["members"]) == (0, ["alice"])
     assert changed["version"] > made["version"]
     assert run_json(capsys, "groups")[1] == [changed]
-    assert run([*words, "--wait", "1"]) == 3
-    assert "may not consume" in capsys.readouterr().err
+    status, error = run_json(capsys, "receive", GROUP, "--identity", "bob", "--wait", "60")
+    assert (status, error["error"]) == (3, "access-refused")
     status, deleted = run_json(capsys, "groups", "delete", GROUP, "--yes")
     assert (status, deleted) == (0, {"group": GROUP, "messages": 0})
     assert run_json(capsys, "groups") == (0, [])

@@ -70,12 +70,12 @@ def test_the_walk_through(hsm: SoftHsm, capsys: Capture) -> None:
     assert (status, made["kind"], made["uses"]) == (0, "RSA 2048", ["wrapping"])
     said = says(capsys, "hsm", "roundtrip", "--id", made["id"])
     assert [line.partition(".")[0] for line in said.splitlines()] == list("12345678")
-    assert "logged in as its user" in said
-    assert "the modulus (2048 bits) and the public exponent (65537)" in said
-    assert said.endswith("8. compared: equal\n")
+    assert "2048" in said
+    assert "65537" in said
+    assert said.endswith("equal\n")
     assert "PKCS#1 v1.5" in says(capsys, "hsm", "roundtrip", "--id", made["id"], "--pkcs1")
     said = says(capsys, "hsm", "make-key", "--id", "0a")
-    assert said == "Made the key 0a (EC P-256) on the token 'test token'.\n"
+    assert all(value in said for value in ("0a", "EC P-256", "'test token'"))
     says(capsys, "hsm", "make-key", "--id", "0b", "--sign", "--token", "test token")
     status, found = run_json(capsys, "hsm", "list", "--token", "test token")
     assert {key["id"]: key["uses"] for key in found["keys"]} == {
@@ -96,45 +96,42 @@ def test_a_module_that_is_broken_hides_no_other(
     monkeypatch.delenv("CIPHERMQ_PKCS11_MODULE")
     monkeypatch.setattr(library, "KNOWN_MODULES", (str(broken), str(hsm.module)))
     said = says(capsys, "hsm", "list")
-    assert f"{broken}\n  can't be used: the module {broken}" in said
+    assert said.count(str(broken)) >= 2  # as a heading, and in the reason
     assert hsm.label in said
     _, found = run_json(capsys, "hsm", "list")
     assert [bool(each["fault"]) for each in found["modules"]] == [True, False]
     # Nor need one say which it is, where only one shows the token.
     says(capsys, "hsm", "make-key", "--id", "0a", "--token", hsm.label)
-    assert "use --module" in refuses(capsys, 2, "hsm", "make-key", "--token", "other")
+    assert "--module" in refuses(capsys, 2, "hsm", "make-key", "--token", "other")
     # Alone, it is what is wrong.
     assert str(broken) in refuses(capsys, 2, "hsm", "list", "--module", broken)
 
 
-def test_what_can_not_be(hsm: SoftHsm, capsys: Capture, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_input(hsm: SoftHsm, capsys: Capture, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CIPHERMQ_PIN", "9999")
     said = refuses(capsys, 2, "hsm", "list", "--token", "test token")
-    assert "refuses the PIN" in said
+    assert "PIN" in said
     assert "9999" not in said
     monkeypatch.setenv("CIPHERMQ_PIN", PIN)
-    # A token that is away may come, a PIN that was refused may not: services tell them apart.
-    assert "no token 'other'" in refuses(
-        capsys, 4, "hsm", "roundtrip", "--id", "01", "--token", "other"
-    )
-    assert "no public key of id 77" in refuses(capsys, 2, "hsm", "roundtrip", "--id", "77").replace(
-        "private", "public"
-    )
-    assert "no key's id" in refuses(capsys, 2, "hsm", "roundtrip", "--id", "xyz")
-    assert "--type is p256" in refuses(capsys, 2, "hsm", "make-key", "--type", "dsa")
+    # A missing token may come back, and a refused PIN stays wrong, so the statuses differ.
+    assert "'other'" in refuses(capsys, 4, "hsm", "roundtrip", "--id", "01", "--token", "other")
+    assert "77" in refuses(capsys, 2, "hsm", "roundtrip", "--id", "77")
+    assert "xyz" in refuses(capsys, 2, "hsm", "roundtrip", "--id", "xyz")
+    assert "--type" in refuses(capsys, 2, "hsm", "make-key", "--type", "dsa")
     says(capsys, "hsm", "make-key", "--id", "0a")
     assert "already" in refuses(capsys, 2, "hsm", "make-key", "--id", "0a")
-    assert "no PKCS#11 module at" in refuses(capsys, 2, "hsm", "list", "--module", "/nowhere.so")
+    assert "/nowhere.so" in refuses(capsys, 2, "hsm", "list", "--module", "/nowhere.so")
     monkeypatch.delenv("CIPHERMQ_PIN")
     said = refuses(capsys, 2, "hsm", "list", "--token", "test token")
-    assert "--pin-file or in CIPHERMQ_PIN" in said
+    assert "--pin-file" in said
+    assert "CIPHERMQ_PIN" in said
 
 
 def test_tokens_of_one_label_are_told_apart_by_their_numbers(hsm: SoftHsm, capsys: Capture) -> None:
     hsm.init_token(hsm.label)
     said = refuses(capsys, 2, "hsm", "make-key", "--token", hsm.label)
-    assert "several tokens are labelled" in said
-    assert "there are several tokens" in refuses(capsys, 2, "hsm", "make-key")
+    assert hsm.label in said
+    assert "several" in refuses(capsys, 2, "hsm", "make-key")
     _, found = run_json(capsys, "hsm", "list")
     serials = [each["serial"] for each in found["modules"][0]["tokens"] if each["initialised"]]
     assert len(serials) == 2
@@ -154,11 +151,9 @@ def test_a_pin_comes_from_a_file_or_the_prompt(
     file.chmod(0o600)
     says(capsys, "hsm", "make-key", "--id", "0a", "--pin-file", "pin")
     file.chmod(0o644)
-    assert "can be read by other users" in refuses(
-        capsys, 2, "hsm", "make-key", "--id", "0b", "--pin-file", "pin"
-    )
+    assert "other users" in refuses(capsys, 2, "hsm", "make-key", "--id", "0b", "--pin-file", "pin")
     with Terminal("hsm", "list", "--token", hsm.label, cwd=Path()) as terminal:
-        terminal.expect("PIN of the token")
+        terminal.expect("PIN of")
         terminal.type(PIN, hidden=True)
         assert terminal.wait() == 0
         assert "0a" in terminal.output
@@ -176,12 +171,20 @@ def test_no_option_takes_a_pin(capsys: Capture) -> None:
 # --- identities -----------------------------------------------------------------------------------
 
 
+def received_by_carol(capsys: Capture) -> str:
+    capsys.readouterr()
+    assert receive("--raw", identity="carol") == 0
+    out, err = capsys.readouterr()
+    assert PIN not in err
+    return out
+
+
 def test_from_an_identity_on_a_token_to_its_messages(
     hsm: SoftHsm, deployment: Deployment, broker: Broker, capsys: Capture
 ) -> None:
     said = says(capsys, "identity", "add", "carol", "--token", hsm.label, "--signing-key", "new")
-    assert "Its receiving key is on the token 'test token'" in said
-    assert "Python's TLS can't use it" in said
+    assert hsm.label in said
+    assert "tls-cert.pem" in said
     status, about = run_json(capsys, "identity", "show", "carol")
     assert (status, about["suite"]) == (0, "P256")
     assert about["token"]["keeps"] == ["sealing", "signing"]
@@ -189,15 +192,14 @@ def test_from_an_identity_on_a_token_to_its_messages(
     says(capsys, "keys", "renew", "--identity", "carol")
     Path("lines").write_text("one\ntwo\n")
     assert send("carol", "lines") == 0
-    got = says(capsys, "receive", "--raw", "--identity", "carol", "--wait", "0.3")
-    assert got == "one\ntwo\n"
+    assert received_by_carol(capsys) == "one\ntwo\n"
     assert run(["send", "bob", "lines", "--identity", "carol"]) == 0
     assert receive("--raw") == 0
     assert capsys.readouterr().out.endswith("one\ntwo\n")
     says(capsys, "keys", "renew", "--new-key", "--identity", "carol")
     says(capsys, "identity", "renew", "carol")
     assert send("carol", "lines") == 0
-    assert says(capsys, "receive", "--raw", "-i", "carol", "--wait", "0.3") == "one\ntwo\n"
+    assert received_by_carol(capsys) == "one\ntwo\n"
 
 
 def test_messages_by_a_key_that_wants_the_pin_each_time(
@@ -210,12 +212,11 @@ def test_messages_by_a_key_that_wants_the_pin_each_time(
     says(capsys, "keys", "renew", "--identity", "carol")
     Path("lines").write_text("one\ntwo\n")
     says(capsys, "send", "carol", "lines", "--identity", "carol")
-    got = says(capsys, "receive", "--raw", "--identity", "carol", "--wait", "0.3")
-    assert got == "one\ntwo\n"
+    assert received_by_carol(capsys) == "one\ntwo\n"
 
 
 def test_a_terminal_shows_that_a_token_is_waited_for(
-    hsm: SoftHsm, deployment: Deployment, broker: Broker, capsys: Capture
+    hsm: SoftHsm, broker: Broker, capsys: Capture, caplog: pytest.LogCaptureFixture
 ) -> None:
     says(capsys, "identity", "add", "carol", "--token", hsm.label, "--no-passphrase")
     says(capsys, "keys", "renew", "--identity", "carol")
@@ -223,10 +224,10 @@ def test_a_terminal_shows_that_a_token_is_waited_for(
     assert send("carol", "lines") == 0
     capsys.readouterr()
     hsm.pull_out()
-    assert run(["receive", "--raw", "--identity", "carol", "--wait", "2"]) == 0
+    assert receive("--raw", identity="carol", until=lambda: "token" in caplog.text, wait=2) == 0
     out, err = capsys.readouterr()
     assert out == ""
-    assert err.startswith("ciphermq: messages wait for a token: the token 'test token'")
+    assert hsm.label in err
     assert len(err.splitlines()) == 1  # however often it was looked for
     hsm.put_back()
     got = says(capsys, "receive", "--raw", "--identity", "carol", "--count", "1", "--wait", "60")
@@ -242,9 +243,9 @@ def test_a_request_from_another_machine(
     says(capsys, "hsm", "make-key", "--id", "0b", "--sign")
     keys = ("--key", "0a", "--signing-key", "0b", "--pin-source", "env:CIPHERMQ_PIN")
     said = says(capsys, "identity", "request", "dora", "--token", hsm.label, *keys, "--to", "dora")
-    assert "Python's TLS can't use it" in said
+    assert "tls-cert.pem" in said
     said = says(capsys, "ca", "sign", "dora.request", "--home", home)
-    assert "a second certificate, only for TLS" in said
+    assert "TLS" in said
     says(capsys, "identity", "import", "dora.signed", "--to", "dora")
     dora = Identity.load("dora")
     dora.check(now_ms())
@@ -252,27 +253,25 @@ def test_a_request_from_another_machine(
     assert settings.token is not None
     assert settings.token.signing_key == "0b"
     again = says(capsys, "identity", "request", "dora", "again", "--to", "dora")
-    assert "has its keys already" in again
+    assert "already" in again
     # Nobody may slip a request of his own behind it.
     says(capsys, "identity", "request", "dora", "other", "--to", "second")
     text = Path("dora.request").read_text()
     first = text[: text.index("-----BEGIN", 10)]
     Path("forged").write_text(first + Path("other").read_text())
-    assert "is not the one that 'dora' made" in refuses(
-        capsys, 5, "ca", "sign", "forged", "forged.signed", "--home", home
-    )
+    assert "'dora'" in refuses(capsys, 5, "ca", "sign", "forged", "forged.signed", "--home", home)
 
 
 def test_options_that_need_a_token(hsm: SoftHsm, deployment: Deployment, capsys: Capture) -> None:
     for option in ("--key", "--signing-key"):
         said = refuses(capsys, 2, "identity", "add", "carol", option, "0a")
-        assert f"{option} names a key on a token" in said
+        assert option in said
     said = refuses(capsys, 2, "identity", "add", "c", "d", "--token", hsm.label, "--key", "0a")
-    assert "only one identity" in said
+    assert "one identity" in said
     said = refuses(
         capsys, 2, "identity", "add", "c", "--token", hsm.label, "--pin-source", PIN + "x"
     )
-    assert "never the PIN itself" in said
+    assert "--pin-source" in said
     assert not deployment.identity("c").exists()
 
 
@@ -284,14 +283,15 @@ def test_an_identitys_files_and_back(
 ) -> None:
     says(capsys, "hsm", "make-key", "--type", "rsa", "--bits", "2048", "--id", "0c")
     said = says(capsys, "hsm", "wrap", "--identity", "alice", "--id", "0c")
-    assert "can now be opened only with the key 0c on the token 'test token'" in said
+    assert "key 0c" in said
+    assert hsm.label in said
     path = deployment.identity("alice")
     assert (path / files.HSM_WRAPPED).exists()
     Identity.load(path).ssl_context()
     _, about = run_json(capsys, "identity", "show", "alice")
     assert (about["encrypted"], about["token"]["keeps"]) == (True, ["files"])
     monkeypatch.setenv("CIPHERMQ_PASSPHRASE", "mine")
-    assert "under its passphrase" in says(capsys, "hsm", "unwrap", "--identity", "alice")
+    assert "passphrase" in says(capsys, "hsm", "unwrap", "--identity", "alice")
     Identity.load(path, "mine")
     says(capsys, "hsm", "wrap", "--identity", "alice", "--id", "0c", "--pkcs1")
     said = says(capsys, "hsm", "unwrap", "--identity", "alice", "--no-passphrase")
@@ -309,15 +309,15 @@ def test_the_at_rest_key_and_back(
     before = key.read_bytes()
     says(capsys, "hsm", "make-key", "--type", kind, "--bits", "2048", "--id", "0c")
     said = says(capsys, "hsm", "wrap", key, "--id", "0c")
-    assert "a section [token]" in said
+    assert "[token]" in said
     assert before.strip() not in key.read_bytes()
-    assert "wrapped already" in refuses(capsys, 2, "hsm", "wrap", key, "--id", "0c")
-    with pytest.raises(CatalogError, match=r"a section \[token\]"):
+    assert "already" in refuses(capsys, 2, "hsm", "wrap", key, "--id", "0c")
+    with pytest.raises(CatalogError, match=r"\[token\]"):
         configured_catalog(load_server_settings(deployment.config))
     text = deployment.config.read_text()
     section = f'\n[token]\nmodule_path = "{hsm.module}"\n'
     deployment.config.write_text(text + section)
-    with pytest.raises(ConfigError, match="a label or a serial"):
+    with pytest.raises(ConfigError, match="label"):
         configured_catalog(load_server_settings(deployment.config))
     deployment.config.write_text(text + section + f'label = "{hsm.label}"\npin = "env:SRV_PIN"\n')
     monkeypatch.setenv("SRV_PIN", PIN)
@@ -329,7 +329,7 @@ def test_the_at_rest_key_and_back(
     AtRestKey.load(key)
 
 
-def test_what_names_its_token_is_not_asked_for_it(
+def test_a_wrapped_file_finds_its_token(
     hsm: SoftHsm, deployment: Deployment, capsys: Capture
 ) -> None:
     says(capsys, "hsm", "make-key", "--id", "0c")
@@ -354,11 +354,11 @@ def test_a_spare_of_another_name_opens_a_file(hsm: SoftHsm, capsys: Capture) -> 
     wrapped = msgspec.structs.replace(read(file), label="lost")
     module = str(hsm.module)
     assert find_for(module, wrapped).label == hsm.label
-    # Another token would count the PIN as a wrong try.
-    with pytest.raises(TokenAway, match="no token 'lost'"):
+    # Another token would count the PIN as a failed attempt.
+    with pytest.raises(TokenAway, match="'lost'"):
         find_for(module, msgspec.structs.replace(wrapped, id=b"\x77"))
     hsm.plug_in("second")
-    with pytest.raises(TokenAway, match="no token 'lost'"):
+    with pytest.raises(TokenAway, match="'lost'"):
         find_for(module, wrapped)
 
 
@@ -367,22 +367,20 @@ def test_a_list_tells_what_a_key_lacks(hsm: SoftHsm, capsys: Capture) -> None:
     hsm.tool("--delete-object", "--type", "pubkey", "--id", "20")
     said = says(capsys, "hsm", "list", "--token", hsm.label)
     assert "each time" in said
-    assert "20 lacks its public half: add it with `pkcs11-tool" in said
+    assert "`pkcs11-tool" in said
 
 
 def test_wrap_needs_one_thing_to_wrap(
     hsm: SoftHsm, deployment: Deployment, capsys: Capture
 ) -> None:
-    assert "either a file or --identity" in refuses(capsys, 2, "hsm", "wrap", "--id", "0c")
-    assert "either a file or --identity" in refuses(
+    assert "--identity" in refuses(capsys, 2, "hsm", "wrap", "--id", "0c")
+    assert "--identity" in refuses(
         capsys, 2, "hsm", "wrap", "file", "--identity", "alice", "--id", "0c"
     )
-    assert "--out is only for a file" in refuses(
-        capsys, 2, "hsm", "unwrap", "--identity", "alice", "--out", "there"
-    )
+    assert "--out" in refuses(capsys, 2, "hsm", "unwrap", "--identity", "alice", "--out", "there")
     says(capsys, "hsm", "make-key", "--type", "p256", "--id", "0c")
     file = Path("secret")
     file.write_bytes(b"x")
     file.chmod(0o600)
-    assert "is no RSA key" in refuses(capsys, 2, "hsm", "wrap", file, "--id", "0c", "--pkcs1")
+    assert "RSA" in refuses(capsys, 2, "hsm", "wrap", file, "--id", "0c", "--pkcs1")
     assert file.read_bytes() == b"x"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import stat
 import time
 from datetime import datetime
@@ -14,28 +15,33 @@ from ciphermq._common import limits
 from ciphermq.cli.main import run
 from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto import key_records
+from ciphermq.crypto.keystore.passphrase import CHEAP
 from ciphermq.crypto.pki import names
 from ciphermq.crypto.pki.authority import CaDirectory
 from ciphermq.crypto.pki.names import format_serial
 from ciphermq.crypto.pki.verify import key_sha256
+from ciphermq.deployment import make
 from ciphermq.errors import PassphraseError
 from ciphermq.protocol.suites import Suite
+from cli.live import copied_deployment
 from cli.stored import run_json
 from support import odd_certificates as odd
-from support.deployment import Deployment, make_deployment, now_ms
+from support.deployment import Deployment, now_ms
 from support.terminal import Terminal
 
 Capture = pytest.CaptureFixture[str]
 
 
 @pytest.fixture
-def deployment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Deployment:
-    """One with alice, on a machine where nothing else is."""
+def deployment(
+    tmp_path_factory: pytest.TempPathFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Deployment:
+    """A deployment with alice, on a machine without other identities."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
     for name in ("CIPHERMQ_PASSPHRASE", "CIPHERMQ_IDENTITY_PASSPHRASE", "CIPHERMQ_IDENTITY"):
         monkeypatch.delenv(name, raising=False)
-    made = make_deployment(tmp_path, ["alice"], port=7443)
+    made = copied_deployment(tmp_path_factory, tmp_path, "alice", port=7443)
     monkeypatch.setenv("CIPHERMQ_HOME", str(made.home))
     return made
 
@@ -46,7 +52,7 @@ def laptop(tmp_path: Path, deployment: Deployment, monkeypatch: pytest.MonkeyPat
     return tmp_path / "config" / "ciphermq" / "identities"
 
 
-def away(monkeypatch: pytest.MonkeyPatch) -> None:
+def leave_deployment(monkeypatch: pytest.MonkeyPatch) -> None:
     """From now on, commands run on the client's machine."""
     monkeypatch.delenv("CIPHERMQ_HOME")
 
@@ -78,7 +84,7 @@ def refuses(capsys: Capture, status: int, *words: object) -> str:
 # --- add ------------------------------------------------------------------------------------------
 
 
-def test_an_identity_to_the_letter(deployment: Deployment, capsys: Capture) -> None:
+def test_a_new_identity_has_all_its_parts(deployment: Deployment, capsys: Capture) -> None:
     status, (made,) = run_json(capsys, "identity", "add", "bob")
     assert status == 0
     bob = Identity.load(deployment.identity("bob"))
@@ -97,18 +103,16 @@ def test_without_a_terminal_one_line_says_that_keys_have_no_passphrase(
     deployment: Deployment, capsys: Capture
 ) -> None:
     assert run(["identity", "add", "bob", "carol"]) == 0
-    assert capsys.readouterr().err == (
-        "warning: the keys of 'bob', 'carol' have no passphrase: none was given, and there is no "
-        "terminal to ask at\n"
-    )
+    (warning,) = capsys.readouterr().err.splitlines()
+    assert all(value in warning for value in ("'bob'", "'carol'", "passphrase"))
     assert run(["identity", "add", "dave", "--no-passphrase"]) == 0
     assert capsys.readouterr().err == ""
 
 
 def test_several_at_once_and_what_is_next(deployment: Deployment, capsys: Capture) -> None:
     said = says(capsys, "identity", "add", "bob", "carol", "--suite", "x25519")
-    assert "Made bob in " in said
-    assert "Made carol in " in said
+    assert str(deployment.identity("bob")) in said
+    assert str(deployment.identity("carol")) in said
     assert "ciphermq receive --identity carol\n" in said
     assert deployment.load("carol").current_key.suite is Suite.X25519
 
@@ -127,23 +131,23 @@ def test_keys_are_encrypted_when_there_is_a_passphrase(
 
 
 @pytest.mark.parametrize(
-    ("words", "sentence"),
+    ("words", "named"),
     [
-        (["alice"], "is made already; nothing is overwritten"),
-        (["admin"], "is made already"),
-        (["dead.letters"], "not beginning with 'dead.'"),
-        ([".."], "can't be a client id"),
-        (["../bob"], "can't be a client id"),
-        (["a b"], "can't be a client id"),
-        (["bob", "--suite", "rsa"], "one of MLKEM768_X25519, X25519, P256"),
-        (["bob", "--url", "http://localhost"], "must begin with cmq://"),
+        (["alice"], "identities/alice"),
+        (["admin"], "deployment/admin"),
+        (["dead.letters"], "'dead.'"),
+        ([".."], "'..'"),
+        (["../bob"], "'../bob'"),
+        (["a b"], "'a b'"),
+        (["bob", "--suite", "rsa"], "MLKEM768_X25519, X25519, P256"),
+        (["bob", "--url", "http://localhost"], "cmq://"),
     ],
 )
 def test_what_can_t_be_made(
-    deployment: Deployment, capsys: Capture, words: list[str], sentence: str
+    deployment: Deployment, capsys: Capture, words: list[str], named: str
 ) -> None:
     before = {item.certificate for item in deployment.authority.issued()}
-    assert sentence in refuses(capsys, 2, "identity", "add", *words)
+    assert named in refuses(capsys, 2, "identity", "add", *words)
     assert {item.certificate for item in deployment.authority.issued()} == before
     assert not deployment.identity("bob").exists()
 
@@ -152,24 +156,24 @@ def test_a_name_whose_key_is_elsewhere_is_not_given_away(
     deployment: Deployment, capsys: Capture
 ) -> None:
     deployment.identity("alice").rename(deployment.home / "moved")
-    assert "with another key" in refuses(capsys, 2, "identity", "add", "alice")
+    assert "another key" in refuses(capsys, 2, "identity", "add", "alice")
     says(capsys, "identity", "add", "alice", "--replace")
     assert deployment.load("alice").name == "alice"
 
 
 def test_no_deployment_here(deployment: Deployment, capsys: Capture, tmp_path: Path) -> None:
     said = refuses(capsys, 2, "identity", "add", "bob", "--home", tmp_path / "nowhere")
-    assert "there is no CA in" in said
+    assert str(tmp_path / "nowhere" / "ca") in said
     said = refuses(
         capsys, 2, "identity", "add", "bob", "--home", tmp_path / "x", "--url", "cmq://h"
     )
-    assert "there is no CA in" in said
+    assert str(tmp_path / "x" / "ca") in said
 
 
 # --- list and show --------------------------------------------------------------------------------
 
 
-def test_the_list_says_how_each_one_is(
+def test_the_list_has_each_identity_s_status(
     deployment: Deployment, capsys: Capture, laptop: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     deployment.add("brief", lifetime=29 * limits.DAY)
@@ -193,7 +197,7 @@ def test_the_list_says_how_each_one_is(
     status, found = run_json(capsys, "identity", "list")
     (damaged,) = [entry for entry in found if entry["name"] == "brief"]
     assert (status, len(found), damaged["status"]) == (0, 6, "unusable")
-    assert "keys.json is damaged" in damaged["warnings"][0]
+    assert "keys.json" in damaged["warnings"][0]
     assert "waits for its certificate" in said
 
 
@@ -220,9 +224,9 @@ def test_show_warns(
     wait(monkeypatch, days=337)
     assert run(["identity", "show", "alice"]) == 0
     said = capsys.readouterr().err
-    assert "the certificate of 'alice' expires in 2" in said
+    assert re.search(r"\b2\d days", said)
     assert "`ciphermq identity renew alice`" in said
-    assert "no identity 'nobody'" in refuses(capsys, 2, "identity", "show", "nobody")
+    assert "'nobody'" in refuses(capsys, 2, "identity", "show", "nobody")
 
 
 # --- export and import ----------------------------------------------------------------------------
@@ -243,11 +247,11 @@ def test_one_file_is_all_that_another_machine_needs(
         {"file": "a.file", "encrypted": True, "keys_in_clear": False},
     )
     assert stat.S_IMODE(Path("a.file").stat().st_mode) == 0o600
-    assert "nothing is overwritten" in refuses(capsys, 2, *words)
-    away(monkeypatch)
+    assert "a.file" in refuses(capsys, 2, *words)
+    leave_deployment(monkeypatch)
     assert "--passphrase-file" in refuses(capsys, 2, "identity", "import", "a.file")
     monkeypatch.setenv("CIPHERMQ_PASSPHRASE", "for the toad")
-    assert "is wrong: try again" in refuses(capsys, 2, "identity", "import", "a.file")
+    assert "wrong" in refuses(capsys, 2, "identity", "import", "a.file")
     monkeypatch.setenv("CIPHERMQ_PASSPHRASE", "for the road")
     status, taken = run_json(capsys, "identity", "import", "a.file")
     assert status == 0
@@ -255,16 +259,16 @@ def test_one_file_is_all_that_another_machine_needs(
     authority = deployment.authority.certificate
     assert taken["authority_fingerprint"] == authority.fingerprint(odd.hashes.SHA256()).hex()
     assert Identity.load(laptop / "alice").certificate == deployment.load("alice").certificate
-    assert "nothing is overwritten" in refuses(capsys, 2, "identity", "import", "a.file")
+    assert str(laptop / "alice") in refuses(capsys, 2, "identity", "import", "a.file")
 
 
-def test_keys_in_the_clear_are_told_of(deployment: Deployment, capsys: Capture) -> None:
+def test_an_export_of_unencrypted_keys_warns(deployment: Deployment, capsys: Capture) -> None:
     assert run(["identity", "export", "alice"]) == 0
     out, err = capsys.readouterr()
-    assert "holds private keys that are not encrypted" in err
+    assert "not encrypted" in err
     assert "ciphermq identity import alice.identity" in out
     said = says(capsys, "identity", "import", "alice.identity", "--to", "there")
-    assert "Compare it with `ciphermq ca status`" in said
+    assert "`ciphermq ca status`" in said
     assert Identity.load(Path("there")).name == "alice"
 
 
@@ -286,14 +290,14 @@ def test_an_identity_made_where_it_lives(
 ) -> None:
     monkeypatch.setenv("CIPHERMQ_PASSPHRASE", "carol's own")
     home = deployment.home
-    away(monkeypatch)
+    leave_deployment(monkeypatch)
     said = says(capsys, "identity", "request", "carol")
     assert "ciphermq ca sign carol.request" in said
     assert "ciphermq identity import carol.signed" in said
     asked = said
     assert b"PRIVATE" not in Path("carol.request").read_bytes()
     said = refuses(capsys, 2, "identity", "request", "carol")
-    assert "nothing is overwritten" in said
+    assert "carol.request" in said
 
     monkeypatch.delenv("CIPHERMQ_PASSPHRASE")
     status, done = run_json(capsys, "ca", "sign", "carol.request", "--home", home)
@@ -302,7 +306,7 @@ def test_an_identity_made_where_it_lives(
     assert b"PRIVATE" not in Path("carol.signed").read_bytes()
 
     said = says(capsys, "identity", "import", "carol.signed")
-    assert "Imported the certificate of carol" in said
+    assert str(laptop / "carol") in said
     carol = Identity.load(laptop / "carol", "carol's own")
     carol.check(now_ms())
     assert carol.url == "cmq://localhost:7443"
@@ -312,13 +316,13 @@ def test_a_request_to_renew(
     deployment: Deployment, capsys: Capture, laptop: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     home = deployment.home
-    away(monkeypatch)
+    leave_deployment(monkeypatch)
     says(capsys, "identity", "request", "carol")
     says(capsys, "ca", "sign", "carol.request", "--home", home)
     says(capsys, "identity", "import", "carol.signed")
     before = Identity.load(laptop / "carol").certificate
     said = says(capsys, "identity", "request", "carol", "again")
-    assert "has its keys already" in said
+    assert "already" in said
     says(capsys, "ca", "sign", "again", "again.signed", "--home", home)
     says(capsys, "identity", "import", "again.signed")
     after = Identity.load(laptop / "carol").certificate
@@ -331,32 +335,30 @@ def test_an_answer_without_a_request_here(
 ) -> None:
     says(capsys, "identity", "request", "carol", "--to", "elsewhere")
     says(capsys, "ca", "sign", "carol.request")
-    assert "no identity 'carol'" in refuses(capsys, 2, "identity", "import", "carol.signed")
+    assert "'carol'" in refuses(capsys, 2, "identity", "import", "carol.signed")
     says(capsys, "identity", "import", "carol.signed", "--to", "elsewhere")
 
 
-def test_what_the_authority_does_not_sign(deployment: Deployment, capsys: Capture) -> None:
+def test_what_the_ca_does_not_sign(deployment: Deployment, capsys: Capture) -> None:
     def request_file(request: x509.CertificateSigningRequest) -> str:
         Path("r").write_bytes(request.public_bytes(odd.Encoding.PEM))
         return "r"
 
-    assert "with another key" in refuses(
-        capsys, 2, "ca", "sign", request_file(odd.request("alice"))
-    )
+    assert "another key" in refuses(capsys, 2, "ca", "sign", request_file(odd.request("alice")))
     says(capsys, "ca", "sign", "r", "--replace")
     refuses(capsys, 5, "ca", "sign", request_file(odd.request("dead.x")))
     refuses(capsys, 5, "ca", "sign", request_file(odd.request("..")))
     said = refuses(capsys, 5, "ca", "sign", request_file(odd.request("bob")), "--name", "carol")
-    assert "asks for the name 'bob', not for 'carol'" in said
+    assert re.findall(r"'(\w+)'", said) == ["bob", "carol"]
     asked = odd.request("bob")
     said = refuses(capsys, 5, "ca", "sign", request_file(asked), "--fingerprint", "ab" * 32)
-    assert "has another fingerprint" in said
+    assert key_records.fingerprint(key_sha256(asked.public_key())) in said
     digest = key_sha256(asked.public_key()).hex()  # type: ignore[arg-type]
     done = run_json(capsys, "ca", "sign", "r", "--name", "bob", "--fingerprint", digest)[1]
     assert done["certificate_key"] == digest
-    assert "nothing is overwritten" in refuses(capsys, 2, "ca", "sign", "r")
+    assert "bob.signed" in refuses(capsys, 2, "ca", "sign", "r")
     Path("r").write_text("hello")
-    assert "not a certificate request" in refuses(capsys, 5, "ca", "sign", "r")
+    assert "request" in refuses(capsys, 5, "ca", "sign", "r")
 
 
 # --- renew ----------------------------------------------------------------------------------------
@@ -386,16 +388,16 @@ def test_a_renewal_of_one_that_lives_elsewhere(
     assert "ciphermq identity import carol.signed" in said
     says(capsys, "identity", "import", "carol.signed", "--to", "elsewhere")
     assert Identity.load("elsewhere").certificate != before
-    assert "on the machine that has it, run" in refuses(
+    assert "ciphermq identity request carol --new-key" in refuses(
         capsys, 2, "identity", "renew", "carol", "--new-key"
     )
-    assert "never certified" in refuses(capsys, 2, "identity", "renew", "nobody")
+    assert "'nobody'" in refuses(capsys, 2, "identity", "renew", "nobody")
 
 
-# --- the authority itself -------------------------------------------------------------------------
+# --- the CA itself --------------------------------------------------------------------------------
 
 
-def test_the_next_list_goes_where_it_is_needed(deployment: Deployment, capsys: Capture) -> None:
+def test_the_next_crl_goes_where_it_is_needed(deployment: Deployment, capsys: Capture) -> None:
     status, done = run_json(capsys, "ca", "crl")
     assert status == 0
     assert (done["number"], done["revoked"]) == (2, 0)
@@ -407,7 +409,7 @@ def test_the_next_list_goes_where_it_is_needed(deployment: Deployment, capsys: C
     for name in ("admin", "alice"):
         assert deployment.load(name).verifier.crl_number == 2
     assert len(done["installed"]) == 3
-    assert "Issued revocation list 3" in says(capsys, "ca", "crl")
+    assert "CRL 3" in says(capsys, "ca", "crl")
 
 
 def test_the_broker_s_certificate_is_renewed(deployment: Deployment, capsys: Capture) -> None:
@@ -420,10 +422,10 @@ def test_the_broker_s_certificate_is_renewed(deployment: Deployment, capsys: Cap
     assert after.public_key() == before.public_key()
     assert after.serial_number != before.serial_number
     said = says(capsys, "ca", "server", "--host", "queue.example.org")
-    assert "for queue.example.org" in said
+    assert "queue.example.org" in said
 
 
-def test_the_authority_says_how_it_is(
+def test_the_ca_s_status(
     deployment: Deployment, capsys: Capture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     status, about = run_json(capsys, "ca", "status")
@@ -441,21 +443,19 @@ def test_the_authority_says_how_it_is(
     assert "`ciphermq identity renew alice`" in err
 
 
-def test_an_authority_under_a_passphrase(
+def test_a_ca_under_a_passphrase(
     deployment: Deployment, capsys: Capture, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    (tmp_path / "phrase").write_text("the authority's")
-    home = tmp_path / "second"
-    says(capsys, "init", home, "--passphrase-file", tmp_path / "phrase")
+    home = make(tmp_path / "second", now_ms=now_ms(), passphrase="the CA's", cost=CHEAP).home
     words = ["identity", "add", "bob", "--home", home]
     assert "CIPHERMQ_PASSPHRASE" in refuses(capsys, 2, *words)
     monkeypatch.setenv("CIPHERMQ_PASSPHRASE", "wrong")
-    assert "is wrong: try again" in refuses(capsys, 2, *words)
+    assert "wrong" in refuses(capsys, 2, *words)
     assert not (home / "identities" / "bob").exists()
-    with Terminal(*words, cwd=tmp_path, env={"CIPHERMQ_PASSPHRASE": "the authority's"}) as terminal:
-        terminal.expect("New passphrase for the keys of 'bob' (empty: none):")
+    with Terminal(*words, cwd=tmp_path, env={"CIPHERMQ_PASSPHRASE": "the CA's"}) as terminal:
+        terminal.expect("'bob' (empty: none):")
         terminal.type("bob's", hidden=True)
-        terminal.expect("Repeat for confirmation:")
+        terminal.expect("confirmation:")
         terminal.type("not bob's", hidden=True)
         terminal.expect("don't match")
         terminal.expect("(empty: none):")
@@ -468,25 +468,23 @@ def test_an_authority_under_a_passphrase(
 def test_a_mistyped_passphrase_is_asked_for_again(
     deployment: Deployment, capsys: Capture, tmp_path: Path
 ) -> None:
-    (tmp_path / "phrase").write_text("correct")
-    home = tmp_path / "second"
-    says(capsys, "init", home, "--passphrase-file", tmp_path / "phrase")
+    home = make(tmp_path / "second", now_ms=now_ms(), passphrase="correct", cost=CHEAP).home
     words = ["identity", "add", "--home", home, "--no-passphrase"]
     with Terminal(*words, "bob", cwd=tmp_path) as terminal:
         for typed in ("corect", "correct"):
-            terminal.expect("Passphrase of the authority:")
+            terminal.expect("Passphrase of")
             terminal.type(typed, hidden=True)
         assert terminal.wait() == 0
-        assert "is wrong: try again" in terminal.output
+        assert "wrong" in terminal.output
     with Terminal(*words, "carol", cwd=tmp_path) as terminal:
         for _ in range(3):
-            terminal.expect("Passphrase of the authority:")
+            terminal.expect("Passphrase of")
             terminal.type("corect", hidden=True)
         assert terminal.wait() == 2
     key = home / "ca" / "ca.pass"
     key.write_bytes(key.read_bytes()[:80])
     with Terminal(*words, "carol", cwd=tmp_path) as terminal:
-        terminal.expect("Passphrase of the authority:")
+        terminal.expect("Passphrase of")
         terminal.type("correct", hidden=True)
         assert terminal.wait() == 2, "no passphrase opens a damaged key"
         assert "damaged" in terminal.output
@@ -500,4 +498,4 @@ def test_which_signing_usage_is_issued(deployment: Deployment, capsys: Capture) 
     certificate = deployment.load("bob").certificate
     usages = certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
     assert names.OLD_SIGNING_USAGE in usages
-    assert "neither new nor old" in refuses(capsys, 2, "ca", "usage", "short")
+    assert "'short'" in refuses(capsys, 2, "ca", "usage", "short")

@@ -29,13 +29,19 @@ def waiting_message(broker, tmp_path: Path, capsys) -> None:
 def test_a_step_that_takes_longer_than_the_timeout_does_not_end_the_run(
     owner, step, monkeypatch, capsys
 ) -> None:
-    real = getattr(owner, step)
+    real, begun, finished = getattr(owner, step), [], []
 
     async def slow(*arguments, **options):
-        await asyncio.sleep(0.5)
+        begun.append(step)
+        await asyncio.sleep(0.2)
+        finished.append(step)
         return await real(*arguments, **options)
 
-    monkeypatch.setattr(owner, step, slow)
+    with monkeypatch.context() as patch:
+        patch.setattr(owner, step, slow)
+        assert receive("--raw", until=lambda: bool(begun), wait=0.05) == 0
+    assert finished
+    # On a slow machine, the delivery itself may take longer than the timeout.
     assert receive("--raw") == 0
     assert capsys.readouterr().out == "one\n"
 
@@ -46,7 +52,7 @@ def test_an_outage_is_not_taken_for_an_empty_queue(monkeypatch, capsys) -> None:
 
     with monkeypatch.context() as outage:
         outage.setattr(BrokerConnection, "consume", refuse)
-        assert receive("--raw") == 1
+        assert receive("--raw", until=lambda: True) == 1
     assert receive("--raw") == 0
     assert capsys.readouterr().out == "one\n"
 

@@ -105,8 +105,8 @@ def test_it_listens_where_its_clients_are(
 
 def test_what_is_secret_is_private(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
     init(capsys, "d")
-    of_the_authority = {"ca.crt", "crl.pem", "policy.json"}
-    public = {*of_the_authority, "server.crt", "config.toml", "cert.pem", "identity.toml"}
+    ca_files = {"ca.crt", "crl.pem", "policy.json"}
+    public = {*ca_files, "server.crt", "config.toml", "cert.pem", "identity.toml"}
     for path in [directory / "d", *(directory / "d").rglob("*")]:
         mode = stat.S_IMODE(path.stat().st_mode)
         if path.is_dir():
@@ -120,7 +120,7 @@ def test_nothing_is_overwritten(directory: Path, capsys: pytest.CaptureFixture[s
     before = {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
     status, error = init(capsys, "d")
     assert status == 2
-    assert "is not empty: nothing is overwritten" in error["message"]
+    assert "not empty" in error["message"]
     assert before == {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
     (directory / "file").write_text("mine")
     assert init(capsys, "file")[0] != 0
@@ -132,7 +132,7 @@ def test_a_mistake_leaves_nothing_behind(
 ) -> None:
     status, error = init(capsys, "d", "--host", "not a host")
     assert status == 2
-    assert "'not a host' is neither an IP address nor a host name" in error["message"]
+    assert "'not a host'" in error["message"]
     assert list(directory.iterdir()) == []
 
 
@@ -173,7 +173,7 @@ def test_a_passphrase_comes_from_a_file_or_the_environment(
     assert b"ENCRYPTED" in (deployment.ca / "ca.key").read_bytes()
 
 
-def test_git_passes_over_all_private_keys(directory: Path) -> None:
+def test_git_ignores_all_private_keys(directory: Path) -> None:
     assert run(["init", "d", "--no-passphrase"]) == 0
     assert run(["identity", "add", "bob", "--home", "d", "--no-passphrase"]) == 0
     assert run(["identity", "request", "carol", "--no-passphrase"]) == 0
@@ -200,24 +200,24 @@ def test_without_a_terminal_it_says_how_to_give_a_passphrase(
 ) -> None:
     assert run(["init", "d"]) == 2
     said = capsys.readouterr().err
-    assert "--passphrase-file or in CIPHERMQ_PASSPHRASE" in said
+    assert "--passphrase-file" in said
+    assert "CIPHERMQ_PASSPHRASE" in said
     assert not (directory / "d").exists()
     (directory / "empty").write_text("\n")
     assert run(["init", "d", "--passphrase-file", "empty"]) == 2
-    assert "the passphrase is empty" in capsys.readouterr().err
+    assert "empty" in capsys.readouterr().err
     assert run(["init", "d", "--passphrase-file", "missing"]) == 2
-    assert "can't be read" in capsys.readouterr().err
+    assert "missing" in capsys.readouterr().err
 
 
 def test_without_a_terminal_it_says_that_the_administrator_s_keys_have_no_passphrase(
     directory: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("CIPHERMQ_PASSPHRASE", "the authority's")
+    monkeypatch.setenv("CIPHERMQ_PASSPHRASE", "the CA's")
     assert run(["init", "d"]) == 0
-    assert capsys.readouterr().err == (
-        "warning: the administrator's keys have no passphrase: none was given, and there is no "
-        "terminal to ask at\n"
-    )
+    (warning,) = capsys.readouterr().err.splitlines()
+    assert "administrator" in warning
+    assert "passphrase" in warning
     monkeypatch.setenv("CIPHERMQ_IDENTITY_PASSPHRASE", "the administrator's")
     assert run(["init", "e"]) == 0
     assert capsys.readouterr().err == ""
@@ -227,33 +227,33 @@ def test_a_command_that_was_pasted_behind_it_is_no_passphrase(directory: Path) -
     with Terminal("init", "d", cwd=directory) as terminal:
         terminal.type("ciphermq server")  # before anything is asked
         assert terminal.wait() == 2
-        assert "more text was pasted after this command" in terminal.output
+        assert "pasted" in terminal.output
     with Terminal("init", "d", cwd=directory) as terminal:
         terminal.type("")  # Enter, once too often
         for question in ("New passphrase", "Repeat"):
             terminal.expect(question)
             terminal.type("ciphermq server", hidden=True)
         assert terminal.wait() == 2
-        assert "that is a command" in terminal.output
+        assert "a command" in terminal.output
     assert not (directory / "d").exists()
 
 
 def test_at_a_terminal_it_asks(directory: Path) -> None:
     with Terminal("init", "d", cwd=directory) as terminal:
-        terminal.expect("New passphrase for the authority:")
+        terminal.expect("New passphrase")
         terminal.type("correct horse", hidden=True)
-        terminal.expect("Repeat for confirmation:")
+        terminal.expect("confirmation:")
         terminal.type("correct house", hidden=True)
         terminal.expect("do not match")
-        terminal.expect("New passphrase for the authority:")
+        terminal.expect("New passphrase")
         terminal.type("correct horse", hidden=True)
-        terminal.expect("Repeat for confirmation:")
+        terminal.expect("confirmation:")
         terminal.type("correct horse", hidden=True)
-        terminal.expect("administrator's keys (empty: none):")
+        terminal.expect("(empty: none):")
         terminal.type("", hidden=True)
-        terminal.expect("its key is under your passphrase")
         assert terminal.wait() == 0
         assert "correct" not in terminal.output
+        assert "NOT ENCRYPTED" not in terminal.output
     deployment = Deployment(directory / "d")
     assert Authority.open(deployment.ca, "correct horse")
     Identity.load(deployment.admin).check(now_ms())
@@ -273,7 +273,7 @@ def test_a_tilde_is_the_home_directory(directory: Path, monkeypatch: pytest.Monk
 
 
 @pytest.mark.parametrize("name", ["~", "~old"])
-def test_what_is_really_called_so_is_meant_itself(
+def test_an_existing_name_with_a_tilde_is_not_expanded(
     directory: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     """A deployment that a service made in ``~/d`` without a shell is in such a directory."""

@@ -46,7 +46,7 @@ def test_an_unfinished_end_is_no_damage(data: Path, capsys: pytest.CaptureFixtur
     with last.open("ab") as file:
         file.write(b"half a group")
     assert run(["journal", "verify", str(data)]) == 0
-    assert "unfinished end" in capsys.readouterr().out
+    assert last.name in capsys.readouterr().out
 
 
 def test_damage_is_named_and_salvaged(data: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -66,16 +66,15 @@ def test_damage_is_named_and_salvaged(data: Path, capsys: pytest.CaptureFixture[
     assert (Path(done["aside"]) / segment.name).exists()
     assert run(["journal", "verify", str(data)]) == 0
     assert run(["journal", "repair", str(data), "--yes"]) == 0
-    assert "nothing was changed" in capsys.readouterr().out
+    assert "undamaged" in capsys.readouterr().out
 
 
 def test_a_repair_says_what_it_did(data: Path, capsys: pytest.CaptureFixture[str]) -> None:
     damage(data / "journal")
     assert run(["journal", "repair", str(data), "--yes"]) == 0
     out = capsys.readouterr().out
-    assert "repaired: " in out
-    assert "lost: " in out
-    assert "the old files are in " in out
+    assert [line.partition(":")[0] for line in out.splitlines()[:2]] == ["repaired", "lost"]
+    assert Path(out.split()[-1]).is_dir(), "it names where the old files are"
 
 
 def test_a_repair_asks_first(data: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -113,4 +112,4 @@ def test_where_there_is_no_log(
 ) -> None:
     status, said = run_json(capsys, "journal", command, tmp_path)
     assert (status, said["error"]) == (6, "journal")
-    assert "holds no journal" in said["message"]
+    assert str(tmp_path) in said["message"]

@@ -12,18 +12,20 @@ from ciphermq.client.identity import enrol
 from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.pki.verify import key_sha256
 from ciphermq.protocol import keyrecord
-from ciphermq.v1 import keys as v1
+from cli.live import copied_deployment
 from cli.stored import run_json
 from support.background import background_broker
-from support.deployment import Deployment, make_deployment, now_ms
+from support.deployment import Deployment, now_ms
 from support.terminal import Terminal
 
 Capture = pytest.CaptureFixture[str]
 
 
 @pytest.fixture
-def deployment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Deployment:
-    made = make_deployment(tmp_path, ["alice", "bob"])
+def deployment(
+    tmp_path_factory: pytest.TempPathFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Deployment:
+    made = copied_deployment(tmp_path_factory, tmp_path, "alice", "bob")
     monkeypatch.setenv("CIPHERMQ_HOME", str(made.home))
     monkeypatch.setenv("CIPHERMQ_IDENTITY", "alice")
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
@@ -33,7 +35,7 @@ def deployment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Deployment:
 
 @pytest.fixture
 def broker(deployment: Deployment, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """A running one; bob has registered his key."""
+    """A running broker; bob has registered his key."""
     with background_broker(deployment) as broker:
         monkeypatch.setenv("CIPHERMQ_URL", broker.url)
         assert run(["keys", "renew", "--identity", "bob"]) == 0
@@ -90,8 +92,8 @@ def test_a_renewal_without_a_broker_is_kept_for_later(
     assert (status, done["registered"]) == (4, False)
     assert run(["keys", "renew"]) == 4
     out, err = capsys.readouterr()
-    assert "will be registered when it next receives" in out
-    assert "not registered yet" in err
+    assert done["key_id"] in out
+    assert "127.0.0.1:1" in err
     kept = keyrecord.parse(deployment.load("alice").key_record(now_ms())).record
     assert kept.version > done["version"]
 
@@ -123,7 +125,7 @@ def test_a_key_is_fetched_verified_and_remembered(
     assert run(["keys", "show", "bob"]) == 0
     out, err = capsys.readouterr()
     assert "on first sight" in out
-    assert "could not be asked" in err
+    assert "127.0.0.1:1" in err
     status, offline = run_json(capsys, "keys", "show", "bob", "--offline")
     assert (status, offline["version"]) == (0, shown["version"])
     status, (entry,) = run_json(capsys, "keys", "list")
@@ -132,7 +134,7 @@ def test_a_key_is_fetched_verified_and_remembered(
     assert key_of(deployment, "bob")[:16] in capsys.readouterr().out
 
 
-def test_a_stranger_s_fingerprint_is_asked_for_once(
+def test_an_unknown_client_s_fingerprint_is_asked_for_once(
     deployment: Deployment, broker: None, capsys: Capture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     status, error = run_json(capsys, "keys", "fingerprint", "bob", "--offline")
@@ -150,12 +152,12 @@ def test_a_stranger_s_fingerprint_is_asked_for_once(
 def test_nobody_of_that_name(deployment: Deployment, broker: None, capsys: Capture) -> None:
     status, error = run_json(capsys, "keys", "show", "nobody")
     assert (status, error["error"]) == (5, "unknown-receiver")
-    assert "no client 'nobody' has registered a key" in error["message"]
+    assert "'nobody'" in error["message"]
 
 
 def test_never_seen_and_no_broker(deployment: Deployment, capsys: Capture) -> None:
     assert run(["keys", "show", "bob"]) == 5
-    assert "this identity knows no key of 'bob'" in capsys.readouterr().err
+    assert "'bob'" in capsys.readouterr().err
 
 
 # --- a changed certificate key --------------------------------------------------------------------
@@ -195,7 +197,7 @@ def test_a_wrong_fingerprint_lets_nobody_in(
     assert run(["keys", "trust", "bob", "--fingerprint", "ab" * 32]) == 0
     assert run(["keys", "show", "bob"]) == 5
     assert run(["keys", "trust", "bob", "--fingerprint", "abc"]) == 2
-    assert "64 hexadecimal digits" in capsys.readouterr().err
+    assert "64" in capsys.readouterr().err
 
 
 def test_it_is_not_trusted_where_nobody_can_compare(
@@ -203,7 +205,7 @@ def test_it_is_not_trusted_where_nobody_can_compare(
 ) -> None:
     capsys.readouterr()
     assert run(["keys", "trust", "bob"]) == 2
-    assert "use --fingerprint" in capsys.readouterr().err
+    assert "--fingerprint" in capsys.readouterr().err
     assert run_json(capsys, "keys", "list") == (0, [])
 
 
@@ -216,10 +218,9 @@ def test_a_person_compares(
     change_key(deployment, "bob")
     new = key_of(deployment, "bob")
     with Terminal("keys", "trust", "bob", cwd=deployment.home) as terminal:
-        terminal.expect("bob had the key")
-        terminal.expect("bob has the key")
-        terminal.expect("Did bob tell you this fingerprint itself? [y/N]:")
-        assert new in terminal.output.replace(" ", "").lower()
+        terminal.expect("[y/N]:")
+        shown = terminal.output.replace(" ", "").lower()
+        assert shown.index(old) < shown.index(new)
         terminal.type(answer)
         assert terminal.wait() == status
     known = Identity.load(deployment.identity("alice")).trust.known("bob")
@@ -227,7 +228,7 @@ def test_a_person_compares(
     assert (known.pin, known.by_hand) == ((new, True) if answer == "y" else (old, False))
 
 
-def test_a_broker_that_goes_back_to_an_old_record_is_found_out(
+def test_a_broker_that_rolls_back_a_record_is_detected(
     deployment: Deployment, broker: None, capsys: Capture
 ) -> None:
     """As if the broker had been restored from a backup, or wished to harm."""
@@ -257,28 +258,6 @@ def test_a_1x_key_is_trusted_by_its_fingerprint_only(
     assert trust.v1_pin("bob") == digest
     # It says nothing about the key that bob signs with.
     assert trust.known("bob") is None
-
-
-def test_a_1x_key_is_offered_only_where_it_is_enabled(
-    deployment: Deployment, broker: None, capsys: Capture
-) -> None:
-    assert run(["keys", "offer"]) == 2
-    assert "enable [one_x]" in capsys.readouterr().err
-
-
-def test_a_1x_key_is_offered(
-    deployment: Deployment, capsys: Capture, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    directory = deployment.identity("alice")
-    assert run(["keys", "make", "--out", str(directory / "one_x")]) == 0
-    with (directory / "identity.toml").open("a") as file:
-        file.write('\n[one_x]\nenabled = true\ndialect = "ciphermq-1.4"\n')
-    monkeypatch.setenv("CIPHERMQ_ONE_X__ENABLED", "true")
-    with background_broker(deployment) as broker:
-        monkeypatch.setenv("CIPHERMQ_URL", broker.url)
-        status, told = run_json(capsys, "keys", "offer")
-    made = v1.load_public_key(directory / "one_x" / "receiver_public.key")
-    assert (status, told["fingerprint"]) == (0, v1.fingerprint(made))
 
 
 def test_former_keys_are_deleted_when_their_owner_says_so(

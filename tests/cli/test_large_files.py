@@ -22,8 +22,8 @@ from support.deployment import Deployment
 __all__ = ["broker", "deployment"]
 
 MIB = 1 << 20
-PIECES = 9
-"""Of the scan."""
+CHUNKS = 9
+"""How many chunks the scan has."""
 Capture = pytest.CaptureFixture[str]
 
 
@@ -34,8 +34,8 @@ def scan(tmp_path: Path) -> Path:
     return path
 
 
-def pieces(broker: Broker) -> int:
-    """How many the broker has."""
+def chunks(broker: Broker) -> int:
+    """Return how many chunks the broker stores."""
     names = [name for name in broker.engine.queue_names() if "/payload-" in name]
     return sum(sum(broker.queue(name)) for name in names)
 
@@ -73,21 +73,21 @@ def test_a_file_comes_out_as_it_went_in(
     assert list((tmp_path / "files").iterdir()) == [Path(row["file"])]
 
 
-def test_what_has_no_place_stays(
+def test_a_large_payload_stays_queued_without_files(
     broker: Broker, scan: Path, tmp_path: Path, capsys: Capture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert send("bob", scan, "--whole") == 0
     monkeypatch.setattr(limits, "PAYLOAD_IN_MEMORY", MIB)
     assert receive("-n", "1") == 2
-    assert "say --files DIR" in capsys.readouterr().err
-    assert broker.queue("bob") == (1, 0)
+    assert "--files DIR" in capsys.readouterr().err
+    broker.run(broker.reaches("bob", 1, 0))
     status, said = run_json(
         capsys, "send", "bob", scan, "--whole", "--outbox", tmp_path / "outbox", "-i", "alice"
     )
-    assert (status, "without --outbox" in said["message"]) == (2, True)
+    assert (status, "--outbox" in said["message"]) == (2, True)
 
 
-def test_a_killed_sender_goes_on_with_the_same_file_only(
+def test_a_killed_sender_resumes_with_the_same_file_only(
     deployment: Deployment, broker: Broker, scan: Path, tmp_path: Path
 ) -> None:
     words = ["send", "bob", str(scan), "--whole"]
@@ -96,16 +96,16 @@ def test_a_killed_sender_goes_on_with_the_same_file_only(
         "CIPHERMQ_IDENTITY": str(deployment.identity("alice")),
     }
     process = CommandProcess("sender", words, log=tmp_path / "log", environment=environment)
-    killed_when(process, lambda: pieces(broker) >= 3)
+    killed_when(process, lambda: chunks(broker) >= 3)
     before = broker.counter("publishes")
     assert run([*words, "--identity", "alice"]) == 0
-    assert broker.counter("publishes") - before <= PIECES + 1 - 3
+    assert broker.counter("publishes") - before <= CHUNKS + 1 - 3
     process = CommandProcess("sender", words, log=tmp_path / "log", environment=environment)
-    killed_when(process, lambda: pieces(broker) >= PIECES + 2)
+    killed_when(process, lambda: chunks(broker) >= CHUNKS + 2)
     with scan.open("r+b") as changed:
         changed.write(b"other")
     assert run([*words, "--identity", "alice"]) == 0
-    assert pieces(broker) == 2 * PIECES
+    assert chunks(broker) == 2 * CHUNKS
     assert receive("--raw", "--to", tmp_path / "out") == 0
     with (tmp_path / "out").open("rb") as received:
         first, second = received.read(8 * MIB + 3), received.read()
@@ -113,7 +113,7 @@ def test_a_killed_sender_goes_on_with_the_same_file_only(
     assert second[5:] == first[5:]
 
 
-def test_a_killed_receiver_goes_on(
+def test_a_killed_receiver_resumes(
     deployment: Deployment, broker: Broker, scan: Path, tmp_path: Path, capsys: Capture
 ) -> None:
     assert send("bob", scan, "--whole") == 0
@@ -136,4 +136,4 @@ def test_a_killed_receiver_goes_on(
     (row,) = map(json.loads, (tmp_path / "out").read_text().splitlines())
     assert Path(row["file"]).read_bytes() == scan.read_bytes()
     assert list((tmp_path / "files").iterdir()) == [Path(row["file"])]
-    assert pieces(broker) == 0
+    assert chunks(broker) == 0

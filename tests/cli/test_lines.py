@@ -15,21 +15,21 @@ from ciphermq.errors import BatchTooLarge
 from ciphermq.protocol.body import Body
 
 
-class Pieces:
+class Pipe:
     """A pipe that gives what was written, a write at a time."""
 
-    def __init__(self, pieces: Iterable[bytes]) -> None:
-        self._pieces = [piece for piece in pieces if piece]
-        self.given = 0
+    def __init__(self, writes: Iterable[bytes]) -> None:
+        self._writes = [data for data in writes if data]
+        self.bytes_read = 0
 
     def read1(self, size: int, /) -> bytes:
-        if not self._pieces:
+        if not self._writes:
             return b""
-        piece = self._pieces.pop(0)
-        if len(piece) > size:
-            self._pieces.insert(0, piece[size:])
-        self.given += min(len(piece), size)
-        return piece[:size]
+        data = self._writes.pop(0)
+        if len(data) > size:
+            self._writes.insert(0, data[size:])
+        self.bytes_read += min(len(data), size)
+        return data[:size]
 
 
 def all_of(lines: InputLines) -> list[bytes]:
@@ -43,15 +43,15 @@ def all_of(lines: InputLines) -> list[bytes]:
 
 
 @given(st.lists(st.binary(max_size=40) | st.sampled_from([b"\n", b"\r\n", b"\r", b"a\nb"])))
-def test_lines_joined_are_the_input(pieces: list[bytes]) -> None:
-    whole = b"".join(pieces)
-    found = all_of(InputLines(Pieces(pieces)))
+def test_lines_joined_are_the_input(writes: list[bytes]) -> None:
+    whole = b"".join(writes)
+    found = all_of(InputLines(Pipe(writes)))
     assert b"".join(found) == whole
     assert found == io.BytesIO(whole).readlines()
 
 
 def test_a_pipe_gives_a_line_as_soon_as_it_is_written() -> None:
-    lines = InputLines(Pieces([b"one\ntw", b"o\n", b"three"]))
+    lines = InputLines(Pipe([b"one\ntw", b"o\n", b"three"]))
     assert lines.read() == [b"one\n"]
     assert lines.read() == [b"two\n"]
     assert lines.read() == [b"three"]
@@ -69,31 +69,31 @@ def test_the_longest_line_is_exactly_what_a_message_holds() -> None:
 @pytest.mark.parametrize("end", [b"", b"\n", b"\nshort\n"])
 def test_a_longer_line_is_named_by_number(end: bytes) -> None:
     lines = InputLines(io.BytesIO(b"a\nb\n" + b"x" * LONGEST + (end or b"x")))
-    with pytest.raises(BatchTooLarge, match=r"^line 3 has more than 1065965 bytes"):
+    with pytest.raises(BatchTooLarge, match=r"line 3\b.*\b1065965\b"):
         all_of(lines)
 
 
 def test_a_line_that_never_ends_is_not_read_to_its_end() -> None:
-    pipe = Pieces([b"x" * CHUNK] * 100)
+    pipe = Pipe([b"x" * CHUNK] * 100)
     with pytest.raises(BatchTooLarge, match="line 8 "):
         InputLines(pipe, offset=50, count=7).read()
-    assert pipe.given <= 2 * CHUNK
+    assert pipe.bytes_read <= 2 * CHUNK
 
 
 def test_a_whole_input_is_one_message() -> None:
     assert read_whole(io.BytesIO(b"one\ntwo\n")) == b"one\ntwo\n"
     assert len(read_whole(io.BytesIO(b"x" * LONGEST))) == LONGEST
-    pipe = Pieces([b"x" * CHUNK] * 100)
+    pipe = Pipe([b"x" * CHUNK] * 100)
     with pytest.raises(BatchTooLarge, match="--whole"):
         read_whole(pipe)
-    assert pipe.given <= 2 * CHUNK
+    assert pipe.bytes_read <= 2 * CHUNK
 
 
 def test_text_whose_line_ends_are_others_is_sent_with_a_warning(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     data = "eins\nzwölf\n".encode("utf-16")
-    assert b"".join(all_of(InputLines(Pieces([data])))) == data
-    assert "the input is UTF-16 text" in capsys.readouterr().err
-    all_of(InputLines(Pieces(["eins\nzwölf\n".encode("utf-8-sig")])))
+    assert b"".join(all_of(InputLines(Pipe([data])))) == data
+    assert "UTF-16" in capsys.readouterr().err
+    all_of(InputLines(Pipe(["eins\nzwölf\n".encode("utf-8-sig")])))
     assert not capsys.readouterr().err

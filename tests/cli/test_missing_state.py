@@ -13,6 +13,7 @@ import sqlite3
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from functools import partial
 from itertools import takewhile
 from pathlib import Path
 from typing import Any
@@ -23,7 +24,6 @@ from ciphermq._common import disk
 from ciphermq._common.limits import KIB
 from ciphermq.cli.broker import archive, serve
 from ciphermq.cli.main import run
-from ciphermq.cluster.move.contents import count_messages
 from ciphermq.errors import CatalogError, CipherMQError, ConfigError, JournalDamaged
 from ciphermq.protocol.topology import QueueSpec
 from ciphermq.server.engine.embedded import EmbeddedEngine, EmbeddedOptions, StoreOptions
@@ -86,7 +86,16 @@ def fill(journal: Path) -> None:
 
 def waiting(server: Path) -> int:
     journal = load_server_settings(server / "config.toml").storage.journal_directory
-    return asyncio.run(count_messages(journal))
+
+    async def count() -> int:
+        engine = EmbeddedEngine(journal, options=EmbeddedOptions(store=StoreOptions(reserve=0)))
+        await engine.start()
+        try:
+            return sum(info.messages_ready + info.messages_delayed for info in engine.queues())
+        finally:
+            await engine.stop()
+
+    return asyncio.run(count())
 
 
 @pytest.fixture(autouse=True)
@@ -503,26 +512,33 @@ def test_a_restore_that_is_killed_at_any_file_can_be_run_again(
 # --- PostgreSQL, and released versions ------------------------------------------------------------
 
 
-def test_a_catalog_in_postgresql(server: Path, capsys: Capture) -> None:
+def use_database(server: Path, postgres: Postgres, database: str) -> None:
     config = server / "config.toml"
-    embedded = config.read_text()
+    values = {"host": "127.0.0.1", "port": postgres.port, "user": USER}
+    values |= {"password": PASSWORD, "dbname": database}
+    lines = "".join(f"{key} = {json.dumps(value)}\n" for key, value in values.items())
+    embedded = config.read_text().partition("\n[database]\n")[0]
+    config.write_text(f"{embedded}\n[database]\n{lines}")
+
+
+@pytest.mark.needs("cluster")
+def test_a_move_to_a_cluster_needs_the_old_catalog(server: Path) -> None:
     with Postgres(required_binaries()) as postgres:
+        asyncio.run(postgres.execute("CREATE DATABASE moved"))
+        use_database(server, postgres, "moved")
+        MoveFile(server / "data" / "engine-move.json").ask("rabbitmq")
+        remove(server / "data" / "catalog.db")
+        with pytest.raises(CatalogError, match=str(server / "data" / "catalog.db")):
+            start(server)
 
-        def use(database: str) -> None:
-            values = {"host": "127.0.0.1", "port": postgres.port, "user": USER}
-            values |= {"password": PASSWORD, "dbname": database}
-            lines = "".join(f"{key} = {json.dumps(value)}\n" for key, value in values.items())
-            config.write_text(f"{embedded}\n[database]\n{lines}")
 
+def test_a_catalog_in_postgresql(server: Path, capsys: Capture) -> None:
+    with Postgres(required_binaries()) as postgres:
+        use = partial(use_database, server, postgres)
         for name in ("first", "second", "third"):
             asyncio.run(postgres.execute(f"CREATE DATABASE {name}"))
         use("first")
-        MoveFile(server / "data" / "engine-move.json").ask("rabbitmq")
-        catalog = (server / "data" / "catalog.db").rename(server / "aside")
-        with pytest.raises(CatalogError, match=str(server / "data" / "catalog.db")):
-            start(server)
-        remove(server / "data" / "engine-move.json")
-        catalog.unlink()
+        remove(server / "data" / "catalog.db")
         start(server)  # without a move, a change of the configuration is no loss
         use("second")
         for _ in range(2):
@@ -545,6 +561,7 @@ def test_a_catalog_in_postgresql(server: Path, capsys: Capture) -> None:
     assert run(["journal", "verify", str(server)]) == 0, "also while the database is down"
 
 
+@pytest.mark.needs("cluster")
 def test_a_server_of_a_cluster_may_lose_its_data_directory(server: Path) -> None:
     config = server / "config.toml"
     settings = load_server_settings(config)

@@ -1,4 +1,4 @@
-"""What commands print."""
+"""How commands print JSON, tables and fields."""
 
 from __future__ import annotations
 

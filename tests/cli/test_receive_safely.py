@@ -34,7 +34,7 @@ def test_exec_runs_only_for_what_is_accepted(broker: Broker, tmp_path: Path) -> 
     options = ["--from", "carol, ali*", "--route", "bob", "--max-size", "1kB"]
     assert receive(*options, "-n", 1, "--exec", f"cat >> {tmp_path}/ran") == 0
     assert (tmp_path / "ran").read_text() == "alice\n"
-    assert broker.queue("dead.bob") == (2, 0)
+    broker.run(broker.reaches("dead.bob", 2, 0))
     assert send("bob", file_with(tmp_path, b"direct\n")) == 0
     assert receive("--route", "exchange:orders", "--exec", f"cat >> {tmp_path}/ran") == 0
     assert (tmp_path / "ran").read_text() == "alice\n"
@@ -94,7 +94,7 @@ def test_the_command_gets_no_secret(
     assert "=withheld" not in environment
 
 
-def test_nor_the_variable_that_an_identity_names_for_its_pin(
+def test_the_command_does_not_get_the_variable_that_an_identity_names_for_its_pin(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("CARD", "1234")

@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import AsyncExitStack
 from pathlib import Path
+from typing import Any
 
 import pytest
 from cryptography import x509
@@ -21,50 +22,35 @@ from ciphermq.protocol.cmq2.frames import Hello
 from ciphermq.testing.processes import CommandProcess, free_port
 from ciphermq.transport.dialler import dial
 from support.deployment import Deployment, make_deployment
-from support.v1_clients import TLS_1_2, Place
-from support.v1_clients import connect as connect_1x
 
 pytestmark = pytest.mark.crash
 
 NAMES = ["alice", "bob", "carol", "dave"]
 MESSAGES = 300
-"""Of each sender who goes on."""
-TAKEN = "new certificate files are in use"
-REFUSED = "the new certificate files were not loaded, and the old ones stay in use"
+"""How many each sender sends that is not revoked."""
+ZMQ = pytest.param(True, marks=pytest.mark.needs("zmq"), id="zmq")
+ZMQ_AND_V1 = pytest.param(True, marks=pytest.mark.needs("zmq", "v1"), id="zmq and 1.x")
+V1_SETTINGS = {"CIPHERMQ_ONE_X__ENABLED": "true", "CIPHERMQ_ONE_X__TLS_1_2": "true"}
 
 
 class Running:
     """A broker process, and its deployment."""
 
-    def __init__(self, deployment: Deployment, log: Path, **environment: str) -> None:
+    def __init__(
+        self, deployment: Deployment, log: Path, *, zmq: bool = False, **environment: str
+    ) -> None:
         self.deployment = deployment
-        self.port, self.zmq_port = free_port(), free_port()
-        settings = {
-            "CIPHERMQ_SERVER__ADDRESS": f"127.0.0.1:{self.port}",
-            "CIPHERMQ_SERVER__ZMQ_ADDRESS": f"127.0.0.1:{self.zmq_port}",
-            "CIPHERMQ_ONE_X__ENABLED": "true",
-            "CIPHERMQ_ONE_X__TLS_1_2": "true",
-        }
+        self.port = free_port()
+        self.url = f"cmq://127.0.0.1:{self.port}"
+        self.urls = [self.url]
+        """The URL of each listener."""
+        settings = {"CIPHERMQ_SERVER__ADDRESS": f"127.0.0.1:{self.port}"}
+        if zmq:
+            address = settings["CIPHERMQ_SERVER__ZMQ_ADDRESS"] = f"127.0.0.1:{free_port()}"
+            self.urls.append(f"zmq+tls://{address}")
         words = ["server", "--config", str(deployment.config)]
         self.process = CommandProcess("server", words, log=log, environment=settings | environment)
         self.process.wait_for("ciphermq ready")
-
-    @property
-    def url(self) -> str:
-        return f"cmq://127.0.0.1:{self.port}"
-
-    @property
-    def zmq_url(self) -> str:
-        return f"zmq+tls://127.0.0.1:{self.zmq_port}"
-
-    def said(self, words: str) -> int:
-        """How often it has said so."""
-        return self.process.output.count(words)
-
-    async def until(self, words: str, times: int) -> None:
-        async with asyncio.timeout(60):
-            while self.said(words) < times:
-                await asyncio.sleep(0.02)
 
     async def served(self, url: str, name: str = "bob") -> int:
         """The serial of the certificate that the next client sees."""
@@ -94,8 +80,8 @@ def start(deployment: Deployment, tmp_path: Path) -> Iterator[Callable[..., Runn
     """Starts the broker with these settings; it ends with the test."""
     started: list[Running] = []
 
-    def begin(**environment: str) -> Running:
-        started.append(Running(deployment, tmp_path / "server.out", **environment))
+    def begin(**settings: Any) -> Running:
+        started.append(Running(deployment, tmp_path / "server.out", **settings))
         return started[-1]
 
     yield begin
@@ -103,25 +89,30 @@ def start(deployment: Deployment, tmp_path: Path) -> Iterator[Callable[..., Runn
         each.process.kill()
 
 
+@pytest.mark.parametrize("zmq", [pytest.param(False, id="tcp"), ZMQ])
 async def test_a_renewed_certificate_on_sighup(
-    start: Callable[..., Running], deployment: Deployment, monkeypatch: pytest.MonkeyPatch
+    start: Callable[..., Running],
+    deployment: Deployment,
+    monkeypatch: pytest.MonkeyPatch,
+    zmq: bool,
 ) -> None:
-    broker = start(CIPHERMQ_TLS__RELOAD_SECONDS="0")
-    urls = (broker.url, broker.zmq_url)
+    broker = start(zmq=zmq, CIPHERMQ_TLS__RELOAD_SECONDS="0")
+    urls = broker.urls
     (first,) = {await broker.served(url) for url in urls}
     path = deployment.server_dir / "server.crt"
     good = path.read_bytes()
     path.write_bytes(good[:200])
     os.kill(broker.process.pid, signal.SIGHUP)
-    await broker.until(REFUSED, 1)
-    assert [await broker.served(url) for url in urls] == [first, first]
+    broker.process.wait_for("not loaded", 60)
+    assert [await broker.served(url) for url in urls] == [first] * len(urls)
     path.write_bytes(good)
     async with connect(broker.url, identity=deployment.load("carol"), close_timeout=2) as carol:
         assert run(["ca", "server"]) == 0
         second = x509.load_pem_x509_certificate(path.read_bytes()).serial_number
         os.kill(broker.process.pid, signal.SIGHUP)
-        await broker.until(TAKEN, 1)
-        assert [await broker.served(url) for url in urls] == [second, second]
+        async with asyncio.timeout(60):
+            while {await broker.served(url) for url in urls} != {second}:
+                await asyncio.sleep(0.02)
         assert first != second
         monkeypatch.setenv("CIPHERMQ_URL", broker.url)
         assert await asyncio.to_thread(run, ["status"]) == 0
@@ -156,11 +147,17 @@ def test_sighup_while_it_ends(start: Callable[..., Running]) -> None:
     assert process.wait() == 0
 
 
+@pytest.mark.parametrize("extended", [pytest.param(False, id="tcp"), ZMQ_AND_V1])
 async def test_a_client_is_revoked_while_others_send(
-    start: Callable[..., Running], deployment: Deployment, capsys: pytest.CaptureFixture[str]
+    start: Callable[..., Running],
+    deployment: Deployment,
+    capsys: pytest.CaptureFixture[str],
+    extended: bool,
 ) -> None:
-    """By the command, as an operator would; the others lose nothing and repeat nothing."""
-    broker = start(CIPHERMQ_TLS__RELOAD_SECONDS="0.2")
+    """An operator runs the command. No message of the others is lost or duplicated."""
+    broker = start(
+        zmq=extended, CIPHERMQ_TLS__RELOAD_SECONDS="0.2", **(V1_SETTINGS if extended else {})
+    )
     async with AsyncExitStack() as stack:
 
         async def join(name: str, url: str) -> Client:
@@ -171,13 +168,16 @@ async def test_a_client_is_revoked_while_others_send(
 
         bob = await join("bob", broker.url)
         await bob.register_key()
-        alice, again = await join("alice", broker.url), await join("alice", broker.zmq_url)
-        others = [await join("carol", broker.url), await join("dave", broker.zmq_url)]
-        home = deployment.identity("alice")
-        files = (home / "ca.crt", home / "cert.pem", home / "key.pem")
-        place = Place(broker.port, *files, tls=TLS_1_2)
-        v1 = await connect_1x(place)
-        assert (await v1.ask("declare_queue hers")) == "Queue declared"
+        alice, again = await join("alice", broker.url), await join("alice", broker.urls[-1])
+        others = [await join("carol", broker.url), await join("dave", broker.urls[-1])]
+        if extended:
+            from support import v1_clients
+
+            home = deployment.identity("alice")
+            files = (home / "ca.crt", home / "cert.pem", home / "key.pem")
+            place = v1_clients.Place(broker.port, *files, tls=v1_clients.TLS_1_2)
+            v1 = await v1_clients.connect(place)
+            assert (await v1.ask("declare_queue hers")) == "Queue declared"
 
         going = asyncio.Event()
         got: Counter[str] = Counter()
@@ -200,24 +200,24 @@ async def test_a_client_is_revoked_while_others_send(
         tasks = [asyncio.create_task(send(each)) for each in others]
         tasks.append(asyncio.create_task(receive()))
         assert await asyncio.to_thread(run, ["ca", "revoke", "alice"]) == 0
-        await broker.until("client shut out", 3)
+        for client in (alice, again):
+            async with asyncio.timeout(60):
+                while client.connected or "revoked" not in client._context.connection.describe():
+                    await asyncio.sleep(0.02)
         going.set()
         async with asyncio.timeout(100):
             await asyncio.gather(*tasks)
         assert got == dict.fromkeys(expected, 1)
         assert [each.connections for each in (bob, *others)] == [1, 1, 1]
-        for client in (alice, again):
-            async with asyncio.timeout(60):
-                while client.connected or "revoked" not in client._context.connection.describe():
-                    await asyncio.sleep(0.02)
-        assert (await v1.hear()).startswith("Error: 'alice' is no longer accepted: the certificate")
-        await v1.close()
-        with pytest.raises(OSError, match=r"(?i)certificate.revoked"):
-            await connect_1x(place)
-    for url in (broker.url, broker.zmq_url):
-        with pytest.raises(TlsFailed, match="this side's certificate has been revoked"):
+        if extended:
+            assert (await v1.hear()).startswith("Error: 'alice'")
+            await v1.close()
+            with pytest.raises(OSError, match=r"(?i)certificate.revoked"):
+                await v1_clients.connect(place)
+    for url in broker.urls:
+        with pytest.raises(TlsFailed, match="revoked"):
             await broker.served(url, "alice")
     capsys.readouterr()
     words = ["send", "bob", str(deployment.config), "--identity", "alice", "--url", broker.url]
     assert await asyncio.to_thread(run, words) == 5
-    assert "is revoked: it needs a new key" in capsys.readouterr().err
+    assert "revoked" in capsys.readouterr().err

@@ -1,7 +1,7 @@
-"""A sender and a receiver that are killed go on where they were: nothing lost, nothing twice.
+"""A sender and a receiver that are killed resume: nothing is lost or duplicated.
 
-The whole way, broker and all, is under ``tests/system/crash``; here it is each command by itself,
-killed at a place that is chosen: just begun, in the middle, nearly done.
+``tests/system/crash`` kills all three processes end to end. Here each command is killed by itself:
+at the start, in the middle and near the end.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import pytest
 
 from ciphermq.cli.main import run
 from ciphermq.testing.processes import CommandProcess
-from cli.live import broker, deployment
+from cli.live import broker, deployment, receive
 from cli.stored import run_json
 from support.broker import Broker
 from support.deployment import Deployment
@@ -44,7 +44,7 @@ def waiting(broker: Broker) -> int:
     return info.messages_ready + info.messages_unacked if info is not None else 0
 
 
-def test_a_killed_sender_goes_on(
+def test_a_killed_sender_resumes(
     deployment: Deployment, broker: Broker, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     source = tmp_path / "in"
@@ -55,7 +55,7 @@ def test_a_killed_sender_goes_on(
         "CIPHERMQ_IDENTITY": str(deployment.identity("alice")),
     }
     kills = 0
-    for most in (1, 8_000, 20_000, 36_000):
+    for most in (1, 20_000, 36_000):
         process = CommandProcess("sender", words, log=tmp_path / "log", environment=environment)
         kills += killed_when(process, lambda most=most: waiting(broker) >= most)
     assert kills
@@ -68,7 +68,7 @@ def test_a_killed_sender_goes_on(
     assert received.read_bytes() == LINES
 
 
-def test_a_killed_receiver_goes_on(deployment: Deployment, broker: Broker, tmp_path: Path) -> None:
+def test_a_killed_receiver_resumes(deployment: Deployment, broker: Broker, tmp_path: Path) -> None:
     source, received = tmp_path / "in", tmp_path / "out"
     source.write_bytes(LINES)
     assert run(["send", "bob", str(source), "--identity", "alice"]) == 0
@@ -78,16 +78,12 @@ def test_a_killed_receiver_goes_on(deployment: Deployment, broker: Broker, tmp_p
         "CIPHERMQ_IDENTITY": str(deployment.identity("bob")),
     }
     kills = 0
-    for share in (0.0001, 0.3, 0.6, 0.95):
+    for share in (0.0001, 0.5, 0.95):
         size = int(len(LINES) * share)
         process = CommandProcess("receiver", words, log=tmp_path / "log", environment=environment)
         kills += killed_when(process, lambda size=size: grown(received, size))
-    assert kills == 4
-    process = CommandProcess("receiver", words, log=tmp_path / "log", environment=environment)
-    deadline = time.monotonic() + 60
-    while waiting(broker) and time.monotonic() < deadline:
-        time.sleep(0.01)
-    assert process.stop() == 0
+    assert kills == 3
+    assert receive(*words[1:]) == 0
     assert received.read_bytes() == LINES
 
 

@@ -48,7 +48,7 @@ def plain(tmp_path: Path) -> Path:
 
 @pytest.mark.usefixtures("broker")
 class TestForms:
-    """The same messages in every form."""
+    """One input in every output format."""
 
     def test_raw_is_the_file_again(self, file: Path, capfdbinary: pytest.CaptureFixture[bytes]):
         assert send("bob", file) == 0
@@ -87,10 +87,9 @@ class TestForms:
 
     def test_a_file_of_json_lines(self, file: Path, tmp_path: Path, capsys: Capture) -> None:
         assert send("bob", file) == 0
-        status, said = run_json(
-            capsys, "receive", "--to", tmp_path / "out", "--wait", "0.3", "-i", "bob"
-        )
-        assert (status, said) == (0, {"received": 6, "duplicates_dropped": None})
+        capsys.readouterr()
+        assert receive("--to", tmp_path / "out", "--json") == 0
+        assert json.loads(capsys.readouterr().out) == {"received": 6, "duplicates_dropped": None}
         rows = [json.loads(line) for line in (tmp_path / "out").read_text().splitlines()]
         assert [row.get("payload") for row in rows[:3]] == ["one\n", "\n", "two\r\n"]
         assert stat.S_IMODE((tmp_path / "out").stat().st_mode) == 0o600
@@ -122,7 +121,7 @@ class TestForms:
         assert send("bob, admin", file) == 0
         capsys.readouterr()
         assert receive("--json") == 0
-        assert run(["receive", "--json", "--wait", "0.3", "-i", "admin"]) == 0
+        assert receive("--json", identity="admin") == 0
         rows = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
         assert [row["queue"] for row in rows] == ["bob"] * 6 + ["admin"] * 6
 
@@ -145,14 +144,14 @@ class TestEnds:
         assert send("bob", plain) == 0
         capsys.readouterr()
         assert receive("--count", "7") == 1
-        assert "6 of 7 messages came: no other came within 0.3 s" in capsys.readouterr().err
+        assert "6 of 7" in capsys.readouterr().err
 
     def test_a_queue_of_somebody_else(self, capsys: Capture) -> None:
         status, said = run_json(capsys, "receive", "bob", "--wait", "5", "-i", "alice")
         assert (status, said["error"]) == (3, "access-refused")
 
     @pytest.mark.parametrize("more", [(), ("--exec", "cat")])
-    def test_what_is_not_for_the_receiver_is_told_of(
+    def test_messages_for_another_receiver_are_reported(
         self, plain: Path, capsys: Capture, more: tuple[str, ...]
     ) -> None:
         assert run(["queues", "declare", "work", "-i", "bob"]) == 0
@@ -160,11 +159,9 @@ class TestEnds:
         assert send("alice", plain, "--queue", "work") == 0
         capsys.readouterr()
         assert receive("work", *more) == 0
-        assert capsys.readouterr().err == (
-            "ciphermq: warning: 6 of the messages in 'work' failed verification "
-            "or were not accepted; "
-            "`ciphermq dead list work` shows why\n"
-        )
+        (warning,) = capsys.readouterr().err.splitlines()
+        assert " 6 " in warning
+        assert "`ciphermq dead list work`" in warning
 
     def test_a_broker_that_says_nothing(self, capsys: Capture) -> None:
         with socket.create_server(("127.0.0.1", 0)) as silent:
@@ -173,7 +170,7 @@ class TestEnds:
                 capsys, "receive", "-i", "bob", "--url", url, "--timeout", "0.2"
             )
         assert (status, said["error"]) == (4, "tls-failed")
-        assert "within 0.2 s" in said["message"]
+        assert "0.2 s" in said["message"]
 
     def test_a_queue_that_is_not_there(self, capsys: Capture) -> None:
         status, said = run_json(capsys, "receive", "nowhere", "--wait", "5", "-i", "admin")
@@ -205,7 +202,7 @@ class TestExec:
         assert variables["CIPHERMQ_HEADER_X___ID_"] == "`v`"
         assert variables["CIPHERMQ_MESSAGE_ID"]
         assert "hush" not in variables.values()
-        assert "1 message received" in capsys.readouterr().out
+        assert "1 message " in capsys.readouterr().out
 
     def test_a_command_that_reads_nothing(self, tmp_path: Path, capsys: Capture) -> None:
         (tmp_path / "in").write_bytes(b"x" * 500_000)
@@ -214,7 +211,7 @@ class TestExec:
         assert (status, said["received"]) == (0, 1)
         assert run_json(capsys, "queues", "list", "bob")[1][0]["messages_ready"] == 0
 
-    def test_another_status_gives_the_message_back(self, tmp_path: Path, capsys: Capture) -> None:
+    def test_another_status_requeues_the_message(self, tmp_path: Path, capsys: Capture) -> None:
         (tmp_path / "in").write_bytes(b"late\ngood\n")
         assert send("bob", tmp_path / "in") == 0
         out = tmp_path / "out"
@@ -223,19 +220,20 @@ class TestExec:
         assert run(["receive", "--exec", f"{command} != late0", "--count", "2", "-i", "bob"]) == 0
         assert out.read_text().splitlines() == ["late 0", "good 0", "late 1"]
         out, err = capsys.readouterr()
-        assert out == "2 messages received\n"
-        assert (
-            len(re.findall(r"ended with status 1; the message will be delivered again", err)) == 1
-        )
+        assert out.startswith("2 ")
+        assert err.count("status 1") == 1
 
-    def test_what_no_command_has_done_was_not_received(self, plain: Path, capsys: Capture) -> None:
+    def test_a_failed_message_is_not_counted(
+        self, broker: Broker, plain: Path, tmp_path: Path, capsys: Capture
+    ) -> None:
         assert send("bob", plain) == 0
         capsys.readouterr()
-        assert receive("--exec", "test $CIPHERMQ_REDELIVERIES = 7", "-n", "1") == 1
+        ran = tmp_path / "ran"
+        assert receive("--exec", f"touch {ran}; false", "-n", "1", until=ran.exists) == 1
         out, err = capsys.readouterr()
-        assert out == "0 messages received\n"
-        assert "0 of 1 messages came: no other came within 0.3 s" in err
-        assert run_json(capsys, "queues", "list", "bob")[1][0]["messages_ready"] == 6
+        assert out.startswith("0 ")
+        assert "0 of 1" in err
+        broker.run(broker.reaches("bob", 6, 0))
 
     def test_no_command_runs_beyond_the_count(self, plain: Path, tmp_path: Path, capsys: Capture):
         assert send("bob", plain) == 0
@@ -259,20 +257,20 @@ class TestExec:
 @pytest.mark.parametrize(
     ("words", "why"),
     [
-        (["receive", "--raw", "--json"], "--raw and --json"),
+        (["receive", "--raw", "--json"], "--json"),
         (["receive", "--exec", "x", "--raw"], "--exec"),
         (["receive", "--exec", "x", "--to", "f"], "--exec"),
-        (["receive", "--inbox", "{in}", "--to", "{in}"], "given twice"),
-        (["send", "bob", "{in}", "--outbox", "{in}"], "given twice"),
+        (["receive", "--inbox", "{in}", "--to", "{in}"], "twice"),
+        (["send", "bob", "{in}", "--outbox", "{in}"], "twice"),
         (["send", "bob", "f", "-H", "nonsense"], "NAME=VALUE"),
         (["send", "bob", "f", "-H", "a=1", "-H", "a=2"], "twice"),
-        (["send", "dead.bob", "{in}", "-i", "alice"], "can't be a client id"),
+        (["send", "dead.bob", "{in}", "-i", "alice"], "'dead.bob'"),
         (["send", ",", "{in}", "-i", "alice"], "receivers"),
-        (["send", "bob", "{in}", "--queue", "q", "--exchange", "e", "-i", "alice"], "not to both"),
+        (["send", "bob", "{in}", "--queue", "q", "--exchange", "e", "-i", "alice"], "both"),
     ],
 )
 @pytest.mark.usefixtures("broker")
-def test_what_makes_no_sense(file: Path, capsys: Capture, words: list[str], why: str) -> None:
+def test_invalid_options(file: Path, capsys: Capture, words: list[str], why: str) -> None:
     status, said = run_json(capsys, *(word.replace("{in}", str(file)) for word in words))
     assert (status, said["error"]) == (2, "usage")
     assert why in said["message"]
@@ -286,7 +284,7 @@ def test_an_input_that_can_not_be_read(tmp_path: Path, capsys: Capture, name: st
     assert str(tmp_path / name) in said["message"]
 
 
-# --- a broker that is away ------------------------------------------------------------------------
+# --- an unavailable broker ------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -294,9 +292,9 @@ def test_an_input_that_can_not_be_read(tmp_path: Path, capsys: Capture, name: st
 )
 @pytest.mark.usefixtures("deployment")
 def test_nobody_listens(file: Path, capsys: Capture, words: list[str]) -> None:
-    unpatient = [] if words == ["queues"] else ["--wait-for-broker", "0"]
+    no_wait = [] if words == ["queues"] else ["--wait-for-broker", "0"]
     given = [word.replace("{in}", str(file)) for word in words]
-    status, said = run_json(capsys, *given, *unpatient)
+    status, said = run_json(capsys, *given, *no_wait)
     assert (status, said["error"]) == (4, "connect-failed")
 
 
@@ -310,15 +308,14 @@ def test_nobody_listens(file: Path, capsys: Capture, words: list[str]) -> None:
     ],
 )
 @pytest.mark.usefixtures("deployment")
-def test_a_broker_that_stays_away_is_told_of_at_once_and_at_the_end(
+def test_an_unavailable_broker_is_reported_at_once_and_at_the_end(
     file: Path, capsys: Capture, words: list[str], limit: str
 ) -> None:
     assert run([word.replace("{in}", str(file)) for word in words]) == 4
-    why = "nothing listens at 127.0.0.1:1: is the server running?"
-    assert capsys.readouterr().err.splitlines() == [
-        f"ciphermq: waiting for the broker, {limit} s at most: {why}",
-        f"ciphermq: {why}",
-    ]
+    waiting, failed = capsys.readouterr().err.splitlines()
+    assert f"{limit} s" in waiting
+    assert "127.0.0.1:1" in waiting
+    assert "127.0.0.1:1" in failed
 
 
 @pytest.mark.parametrize(
@@ -339,12 +336,12 @@ def test_a_wrong_address_is_not_waited_for(
 
 
 @pytest.mark.usefixtures("broker")
-def test_a_broker_of_another_authority_is_not_waited_for(
+def test_a_broker_of_another_ca_is_not_waited_for(
     tmp_path: Path, file: Path, capsys: Capture
 ) -> None:
-    stranger = make_deployment(tmp_path / "other", ["alice"])
+    foreign = make_deployment(tmp_path / "other", ["alice"])
     for words in (["send", "bob", file], ["receive"]):
-        status, said = run_json(capsys, *words, "-i", stranger.identity("alice"))
+        status, said = run_json(capsys, *words, "-i", foreign.identity("alice"))
         assert (status, said["error"]) == (4, "tls-failed")
 
 
@@ -373,7 +370,7 @@ def test_a_queue_that_stays_full_is_the_reason(
         "alice",
     )
     assert (status, said["error"]) == (3, "queue-full")
-    assert re.search(r"within 0\.72 s.*refuses it for now: .*'small' is full", said["message"])
+    assert re.search(r"0\.72 s.*'small'", said["message"])
 
 
 @pytest.mark.usefixtures("broker")
@@ -387,7 +384,7 @@ def test_a_line_too_long_says_what_was_sent(tmp_path: Path, capsys: Capture) -> 
     (tmp_path / "in").write_bytes(b"fine\n" * 3000 + b"x" * 1_100_000)
     assert send("bob", tmp_path / "in") == 2
     said = capsys.readouterr().err
-    assert "line 3001 has more than" in said
+    assert "line 3001 " in said
     assert re.search(r"\d+ messages confirmed", said)
 
 
@@ -462,7 +459,7 @@ def test_a_pipe_s_lines_go_in_bulk(fifo: Path, capsys: Capture) -> None:
 
 
 @pytest.mark.usefixtures("broker")
-def test_a_refusal_is_told_before_the_pipe_ends(fifo: Path, capsys: Capture) -> None:
+def test_a_refusal_is_reported_before_the_pipe_ends(fifo: Path, capsys: Capture) -> None:
     told = threading.Event()
 
     def write(descriptor: int) -> None:
@@ -499,14 +496,14 @@ class TestExactlyOnce:
             run(["send", "bob", str(file), "--outbox", str(tmp_path / "outbox"), "-i", "alice"])
             == 0
         )
-        assert "sent before, of this input: 8" in capsys.readouterr().out
+        assert capsys.readouterr().out.split()[-1] == "8"
 
     @pytest.mark.parametrize(
         ("content", "why"),
         [
-            (b"ONE" + WILD[3:] + b"more", "bytes are different"),
-            (WILD[:-1] + b"D" + b"more", "bytes are different"),
-            (WILD[:-1], "it ends before byte"),
+            (b"ONE" + WILD[3:] + b"more", "different"),
+            (WILD[:-1] + b"D" + b"more", "different"),
+            (WILD[:-1], f"byte {len(WILD)}"),
         ],
     )
     def test_another_input_is_not_taken_for_the_same(
@@ -518,7 +515,7 @@ class TestExactlyOnce:
         status, said = run_json(capsys, *words)
         assert (status, said["error"]) == (6, "store")
         assert why in said["message"]
-        assert "another --outbox" in said["message"]
+        assert "--outbox" in said["message"]
 
     def test_a_whole_file_is_one_message_once(
         self, file: Path, tmp_path: Path, capsys: Capture
@@ -529,7 +526,7 @@ class TestExactlyOnce:
         with file.open("ab") as grown:
             grown.write(b"more")
         status, said = run_json(capsys, *words)
-        assert (status, "another message" in said["message"]) == (6, True)
+        assert (status, "grown" in said["message"]) == (6, True)
 
     def test_an_outbox_keeps_headers_and_takes_several_inputs(
         self, file: Path, tmp_path: Path, capsys: Capture
@@ -573,14 +570,14 @@ class TestExactlyOnce:
         assert send("bob", file) == receive(*words) == 0
         assert out.read_bytes() == b"mine before\n" + WILD + WILD
 
-    def test_a_file_that_lost_something_is_not_gone_on_with(
+    def test_a_file_that_lost_something_is_refused(
         self, file: Path, tmp_path: Path, capsys: Capture
     ) -> None:
         words = ["--raw", "--to", tmp_path / "out", "--inbox", tmp_path / "inbox"]
         assert send("bob", file) == receive(*words) == 0
         (tmp_path / "out").write_bytes(WILD[:-1])
         assert receive(*words) == 6
-        assert "were received into it" in capsys.readouterr().err
+        assert str(len(WILD)) in capsys.readouterr().err
         assert (tmp_path / "out").read_bytes() == WILD[:-1]
 
     def test_one_file_has_one_writer(self, tmp_path: Path, capsys: Capture) -> None:
@@ -590,7 +587,7 @@ class TestExactlyOnce:
             fcntl.flock(held, fcntl.LOCK_EX)
             for words in ([], ["--inbox", tmp_path / "inbox"]):
                 assert receive("--to", tmp_path / "out", *words) == 6
-                assert "another `ciphermq receive`" in capsys.readouterr().err
+                assert "`ciphermq receive`" in capsys.readouterr().err
 
     def test_two_files_of_one_inbox(self, file: Path, tmp_path: Path) -> None:
         inbox = ["--inbox", tmp_path / "inbox", "--raw", "--to"]

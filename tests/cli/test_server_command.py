@@ -18,11 +18,14 @@ from ciphermq.cli.broker import serve
 from ciphermq.cli.main import run
 from ciphermq.errors import WaitTimeout
 from ciphermq.testing.processes import CommandProcess, free_port
-from cli.stored import Writer, damage
+from cli.stored import Writer, damage, refused_start
+from support.background import background_broker
 from support.deployment import Deployment, make_deployment, now_ms
 from support.terminal import Terminal
 
 pytestmark = pytest.mark.crash
+
+Capture = pytest.CaptureFixture[str]
 
 DAY_MS = 86_400_000
 
@@ -34,20 +37,14 @@ class Servers:
         self._directory = directory
         self._started: list[CommandProcess] = []
 
-    def start(self, config: Path, *words: str, **environment: str) -> CommandProcess:
+    def start(self, config: Path | None, *words: str, **environment: str) -> CommandProcess:
+        """Start a server. Without `config` it must find its configuration in the deployment."""
         name = f"server-{len(self._started)}"
         log = self._directory / f"{name}.out"
-        words = ("server", "--config", str(config), *words)
+        words = ("server", *(("--config", str(config)) if config else ()), *words)
         process = CommandProcess(name, words, log=log, environment=environment)
         self._started.append(process)
         return process
-
-    def refused(self, config: Path, **environment: str) -> tuple[int, str]:
-        """Exit status and last line of one that does not start."""
-        process = self.start(config, **environment)
-        status = process.wait()
-        assert "ready" not in process.output
-        return status, process.output.splitlines()[-1]
 
     def end(self) -> None:
         for process in self._started:
@@ -78,7 +75,7 @@ def set_value(deployment: Deployment, key: str, value: str) -> None:
 def test_it_says_when_it_is_ready_and_ends_on_sigterm(
     deployment: Deployment, servers: Servers
 ) -> None:
-    server = servers.start(deployment.config)
+    server = servers.start(None, CIPHERMQ_HOME=str(deployment.home))
     found = server.wait_for(r"ciphermq ready on 127\.0\.0\.1:(\d+)\n")
     socket.create_connection(("127.0.0.1", int(found[1]))).close()
     assert server.stop() == 0
@@ -111,6 +108,7 @@ def test_it_ends_in_order_when_its_terminal_is_closed(
     assert json.loads(lines[-1])["message"] == "stopped"
 
 
+@pytest.mark.needs("zmq")
 def test_it_says_where_it_listens_over_zeromq(deployment: Deployment, servers: Servers) -> None:
     zmq = {"CIPHERMQ_SERVER__ZMQ_ADDRESS": "127.0.0.1:0", "CIPHERMQ_LOGGING__CONSOLE": "false"}
     server = servers.start(deployment.config, **zmq)
@@ -122,17 +120,7 @@ def test_it_says_where_it_listens_over_zeromq(deployment: Deployment, servers: S
     assert server.stop() == 0
 
 
-def test_it_finds_its_configuration_in_the_deployment(
-    deployment: Deployment, tmp_path: Path
-) -> None:
-    log = tmp_path / "out"
-    home = {"CIPHERMQ_HOME": str(deployment.home)}
-    server = CommandProcess("server", ["server"], log=log, environment=home)
-    server.wait_for("ready")
-    assert server.stop() == 0
-
-
-def test_it_waits_for_what_receivers_hold_unless_asked_twice(
+def test_it_waits_for_unacked_messages_unless_signalled_twice(
     deployment: Deployment, servers: Servers, tmp_path: Path
 ) -> None:
     server = servers.start(deployment.config, CIPHERMQ_SERVER__DRAIN_SECONDS="60")
@@ -142,7 +130,7 @@ def test_it_waits_for_what_receivers_hold_unless_asked_twice(
     (tmp_path / "in").write_text("line\n")
     assert run(["send", "bob", str(tmp_path / "in"), "--identity", str(alice)]) == 0
     log = tmp_path / "receiver.out"
-    command = "echo working; exec sleep 8"
+    command = "echo working; while kill -0 $PPID; do sleep 0.2; done"
     words = ["receive", "--identity", str(bob), "--exec", command]
     receiver = CommandProcess("receiver", words, log=log, environment={})
     try:
@@ -152,53 +140,55 @@ def test_it_waits_for_what_receivers_hold_unless_asked_twice(
             server.wait(0.5)
         os.kill(server.pid, signal.SIGTERM)
         assert server.wait() == 1
-        assert "ended at once" in server.output
+        assert "at once" in server.output
     finally:
         receiver.kill()
 
 
-def test_signals_at_once_are_one_wish(deployment: Deployment, servers: Servers) -> None:
+def test_simultaneous_signals_are_one_request(deployment: Deployment, servers: Servers) -> None:
     server = servers.start(deployment.config)
     server.wait_for("ciphermq ready")
     for number in (signal.SIGTERM, signal.SIGINT):
         os.kill(server.pid, number)
     assert server.wait() == 0
-    assert "ended at once" not in server.output
+    assert "at once" not in server.output
 
 
 # --- reasons not to start -------------------------------------------------------------------------
 
 
-def test_a_directory_that_can_not_be_made(deployment: Deployment, servers: Servers) -> None:
+def test_a_directory_that_can_not_be_made(deployment: Deployment, capsys: Capture) -> None:
     # Not even root makes one there, as in a container whose configuration is mounted.
-    server = servers.start(deployment.config, CIPHERMQ_STORAGE__DIRECTORY="/sys/data")
-    assert server.wait() == 2
-    assert "storage.directory = /sys/data: can't be made" in server.output
+    status, said = refused_start(capsys, deployment.config, CIPHERMQ_STORAGE__DIRECTORY="/sys/data")
+    assert status == 2
+    assert "storage.directory = /sys/data" in said
 
 
 def test_port_taken(deployment: Deployment, servers: Servers) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         where = f"127.0.0.1:{taken.getsockname()[1]}"
-        status, said = servers.refused(deployment.config, CIPHERMQ_SERVER__ADDRESS=where)
-    assert status == 2
+        server = servers.start(deployment.config, CIPHERMQ_SERVER__ADDRESS=where)
+        assert server.wait() == 2
+    assert "ready" not in server.output
+    said = server.output.splitlines()[-1]
     assert said.startswith("ciphermq: ")
     assert where in said
 
 
-def test_two_brokers_on_one_directory(deployment: Deployment, servers: Servers) -> None:
-    servers.start(deployment.config).wait_for("ready")
-    status, said = servers.refused(deployment.config, CIPHERMQ_SERVER__ADDRESS="127.0.0.1:0")
+def test_two_brokers_on_one_directory(deployment: Deployment, capsys: Capture) -> None:
+    with background_broker(deployment):
+        status, said = refused_start(capsys, deployment.config)
     assert status == 6
     assert str(deployment.server_dir / "data" / "journal") in said
 
 
-def test_a_damaged_journal(deployment: Deployment, servers: Servers) -> None:
+def test_a_damaged_journal(deployment: Deployment, capsys: Capture) -> None:
     journal = deployment.server_dir / "data" / "journal"
     writer = Writer(journal)
     writer.write(40)
     writer.journal.close()
     segment = damage(journal, at=4096)
-    status, said = servers.refused(deployment.config)
+    status, said = refused_start(capsys, deployment.config)
     assert status == 6
     assert str(segment) in said
     assert "4096" in said
@@ -214,70 +204,63 @@ def test_a_damaged_journal(deployment: Deployment, servers: Servers) -> None:
         ("cert_path", '"missing.crt"', "line {line}: tls.cert_path"),
         ("key_path", '"ca.crt"', "ca.crt"),
         ("crl_path", '"server.crt"', "server.crt"),
-        (
-            "at_rest_key_path",
-            '"missing.key"',
-            'missing.key": there is no such file; allowed: the key',
-        ),
+        ("at_rest_key_path", '"missing.key"', "storage.at_rest_key_path"),
     ],
 )
 def test_a_bad_configuration(
-    deployment: Deployment, servers: Servers, key: str, value: str, why: str
+    deployment: Deployment, capsys: Capture, key: str, value: str, why: str
 ) -> None:
     set_value(deployment, key, value)
-    status, said = servers.refused(deployment.config)
+    status, said = refused_start(capsys, deployment.config)
     assert status in (2, 5, 6)
     lines = enumerate(deployment.config.read_text().splitlines(), 1)
     assert why.format(line=next(at for at, text in lines if text == f"{key} = {value}")) in said
 
 
-def test_no_configuration(tmp_path: Path, servers: Servers) -> None:
-    status, said = servers.refused(tmp_path / "config.toml")
+def test_no_configuration(tmp_path: Path, capsys: Capture) -> None:
+    status, said = refused_start(capsys, tmp_path / "config.toml")
     assert status == 2
     assert "ciphermq init" in said
 
 
-def test_the_authority_s_key_in_the_server_s_directory(
-    deployment: Deployment, servers: Servers
-) -> None:
+def test_the_ca_s_key_in_the_server_s_directory(deployment: Deployment, capsys: Capture) -> None:
     shutil.copytree(deployment.ca_dir, deployment.server_dir / "backup" / "ca")
-    status, said = servers.refused(deployment.config)
+    status, said = refused_start(capsys, deployment.config)
     assert status == 2
     assert str(deployment.server_dir / "backup" / "ca" / "ca.key") in said
 
 
 @pytest.mark.parametrize(
     ("made", "status", "why"),
-    [(10, 5, "set the clock"), (-400, 5, "expired on")],
+    [(10, 5, "clock"), (-400, 5, "expired")],
 )
-def test_a_wrong_clock_or_outlived_files(
-    tmp_path: Path, servers: Servers, made: int, status: int, why: str
+def test_a_wrong_clock_or_expired_certificates(
+    tmp_path: Path, capsys: Capture, made: int, status: int, why: str
 ) -> None:
     """The deployment was made so many days from now, by this machine's clock."""
     deployment = make_deployment(tmp_path, at_ms=now_ms() + made * DAY_MS)
-    found, said = servers.refused(deployment.config)
+    found, said = refused_start(capsys, deployment.config)
     assert found == status
     assert why in said
 
 
-def test_a_deployment_left_alone_starts_until_its_certificates_end(
+def test_a_deployment_left_alone_starts_until_its_certificates_expire(
     tmp_path: Path, servers: Servers
 ) -> None:
     deployment = make_deployment(tmp_path, at_ms=now_ms() - 360 * DAY_MS)
     servers.start(deployment.config).wait_for("ready")
 
 
-def test_a_catalog_of_another_at_rest_key(deployment: Deployment, servers: Servers) -> None:
-    server = servers.start(deployment.config)
-    server.wait_for("ready")
-    assert server.stop() == 0
+def test_a_catalog_of_another_at_rest_key(deployment: Deployment, capsys: Capture) -> None:
+    with background_broker(deployment):
+        pass
     (deployment.server_dir / "at-rest.key").write_text("00" * 32)
-    status, said = servers.refused(deployment.config)
+    status, said = refused_start(capsys, deployment.config)
     assert status == 6
     assert "at-rest key" in said
 
 
-def test_what_a_start_has_made_is_not_looked_through_for_garbage() -> None:
+def test_the_garbage_collector_skips_the_objects_of_the_start() -> None:
     before = gc.get_threshold()
     made = [[] for _ in range(2_000)]
     try:

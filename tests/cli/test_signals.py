@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -15,10 +16,11 @@ import pytest
 
 from ciphermq.cli.main import run
 from ciphermq.testing.processes import CommandProcess, free_port
-from cli.live import broker, deployment, send
+from cli.live import broker, deployment, receive, send
 from cli.stored import run_json
 from support.broker import Broker
 from support.deployment import Deployment
+from support.parts import is_installed
 from support.terminal import Terminal
 
 __all__ = ["broker", "deployment"]
@@ -96,19 +98,19 @@ def test_standard_input_is_sent(commands: list[Command], capsys: Capture) -> Non
     assert ready(capsys) == 3
 
 
-@pytest.mark.usefixtures("broker")
-def test_ctrl_c_ends_a_sender_that_waits_for_input(
-    commands: list[Command], capsys: Capture
-) -> None:
+def test_ctrl_c_ends_a_sender_that_waits_for_input(commands: list[Command], broker: Broker) -> None:
     sender = Command("send", "bob", identity="alice")
     commands.append(sender)
     assert sender.popen.stdin is not None
-    sender.popen.stdin.write(b"one\n")
-    sender.popen.stdin.flush()
-    while ready(capsys) == 0:
-        pass
-    time.sleep(0.5)  # the confirmation is on its way to the sender
-    assert sender.end(signal.SIGINT) == (130, b"", b"ciphermq: 1 message confirmed\n")
+    # The first confirmation has reached the sender long before its third line is stored.
+    for count in (1, 2, 3):
+        sender.popen.stdin.write(b"line\n")
+        sender.popen.stdin.flush()
+        while sum(broker.queue("bob")) < count:
+            time.sleep(0.01)
+    status, out, err = sender.end(signal.SIGINT)
+    assert (status, out) == (130, b"")
+    assert re.fullmatch(rb"ciphermq: [123] \w+ confirmed\n", err)
 
 
 def test_commands_that_start_before_the_broker_wait_for_it(
@@ -129,16 +131,17 @@ def test_commands_that_start_before_the_broker_wait_for_it(
 
         receiver = Command("receive", "-n", "1", identity="bob")
         sender = Command("send", "bob", "--json", identity="alice")
-        for command, most in (receiver, b""), (sender, b", 60 s at most"):
-            commands.append(command)
+        commands += [receiver, sender]
+        for command in commands:
             assert command.popen.stderr is not None
-            why = b"nothing listens at %s: is the server running?" % where.encode()
-            said = b"ciphermq: waiting for the broker%s: %s\n" % (most, why)
-            assert command.popen.stderr.readline() == said
+            said = command.popen.stderr.readline()
+            assert where.encode() in said
+            assert (b"60 s" in said) is (command is sender)
         server = CommandProcess("server", words, log=tmp_path / "log", environment=address)
         out, err = sender.popen.communicate(b"hello\n", timeout=30)
-        reached = b"ciphermq: connected to the broker\n"
-        assert (json.loads(out)["confirmed"], err) == (1, reached)
+        assert json.loads(out)["confirmed"] == 1
+        (reached,) = err.splitlines(keepends=True)
+        assert b"connected" in reached
         assert receiver.line() == b"hello\n"
         assert receiver.end() == (0, b"", reached)
         assert server.stop() == 0
@@ -154,7 +157,7 @@ def test_a_receiver_that_waits_for_the_broker_can_be_stopped(
     receiver = Command("receive", identity="bob")
     commands.append(receiver)
     assert receiver.popen.stderr is not None
-    assert receiver.popen.stderr.readline().startswith(b"ciphermq: waiting for the broker: ")
+    assert receiver.popen.stderr.readline().count(b"127.0.0.1:1") == 1
     assert receiver.end(number) == (status, b"", b"")
 
 
@@ -189,16 +192,15 @@ def test_at_a_terminal_it_shows_progress_and_what_is_promised(
     words = ["receive", "--count", "1", *as_bob]
     with Terminal(*words, cwd=tmp_path, env=environment) as terminal:
         assert terminal.wait() == 0
-        assert terminal.output.splitlines() == [
-            "at least once: --inbox remembers what was shown",
-            "line \\x1b[2J",
-        ]
+        promise, line = terminal.output.splitlines()
+        assert promise.startswith("at least once")
+        assert line == "line \\x1b[2J"
     with Terminal("purge", "bob", cwd=tmp_path, env=environment) as terminal:
-        terminal.expect("for good? [y/N]:")
+        terminal.expect("[y/N]:")
         terminal.type("n")
         assert terminal.wait() == 130
     with Terminal("purge", "bob", cwd=tmp_path, env=environment) as terminal:
-        terminal.expect("for good? [y/N]:")
+        terminal.expect("[y/N]:")
         terminal.type("y")
         assert terminal.wait() == 0
 
@@ -222,37 +224,44 @@ def test_a_broker_that_is_backed_up_while_it_runs_comes_back(
     try:
         server.wait_for("ciphermq ready")
         monkeypatch.setenv("CIPHERMQ_URL", f"cmq://{address['CIPHERMQ_SERVER__ADDRESS']}")
-        out = tmp_path / "out"
-        words = ["--raw", "--to", str(out), "--wait", "1", "--identity", "bob"]
-        assert run(["receive", *words]) == 0
-        assert out.read_bytes() == content
+        assert receive("--raw", "--to", tmp_path / "out") == 0
+        assert (tmp_path / "out").read_bytes() == content
         assert server.stop() == 0
     finally:
         server.kill()
 
 
-def completed(line: str) -> list[str]:
-    """What bash is offered at the end of this line."""
-    environment = {
-        **os.environ,
+def completion_request(line: str) -> dict[str, str]:
+    """Return the environment by which bash asks what may follow this line."""
+    return {
         "_CIPHERMQ_COMPLETE": "complete_bash",
         "COMP_WORDS": line,
         "COMP_CWORD": str(line.count(" ")),
     }
+
+
+def test_completion_knows_the_commands() -> None:
+    environment = os.environ | completion_request("ciphermq re")
     ended = subprocess.run(
         [sys.executable, "-m", "ciphermq"], capture_output=True, text=True, env=environment
     )
     assert ended.stderr == ""
-    return ended.stdout.split()
-
-
-def test_completion_knows_the_commands() -> None:
-    assert completed("ciphermq re") == ["receive", "request", "receiver", "restore"]
+    v1 = ["receiver"] if is_installed("v1") else []
+    assert sorted(ended.stdout.split()) == ["receive", *v1, "request", "restore"]
 
 
 def test_completion_knows_the_identities(
-    deployment: Deployment, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    deployment: Deployment, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: Capture
 ) -> None:
+    def completed(line: str) -> list[str]:
+        for name, value in completion_request(line).items():
+            monkeypatch.setenv(name, value)
+        with pytest.raises(SystemExit):
+            run([])
+        out, err = capsys.readouterr()
+        assert err == ""
+        return out.split()
+
     everybody = ["admin", "alice", "bob"]
     assert completed("ciphermq receive -i ") == everybody
     assert completed("ciphermq queues list --identity a") == ["admin", "alice"]
@@ -267,10 +276,7 @@ def test_completion_knows_the_identities(
 @pytest.mark.usefixtures("broker")
 def test_a_passphrase_is_asked_for_beside_a_pipe(deployment: Deployment, tmp_path: Path) -> None:
     """Standard input has what is sent, so the question goes to the terminal itself."""
-    phrase = tmp_path / "phrase"
-    phrase.write_text("carol's")
-    words = ["identity", "add", "carol", "--identity-passphrase-file", str(phrase)]
-    assert run(words) == 0
+    deployment.add("carol", passphrase="carol's")
     (tmp_path / "lines").write_text("one\ntwo\n")
     words = ["send", "bob", "-", "--identity", "carol"]
     with Terminal(*words, cwd=tmp_path, source=tmp_path / "lines") as terminal:

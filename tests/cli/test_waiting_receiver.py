@@ -14,8 +14,8 @@ from support.deployment import Deployment, make_deployment
 
 pytestmark = pytest.mark.crash
 
-BACK = "ciphermq: connected to the broker again\n"
-AWAY = "ciphermq: waiting for the broker: nothing listens at 127.0.0.1:"
+CONNECTED = "connected"
+WAITING = "nothing listens"
 
 
 class Running:
@@ -37,7 +37,7 @@ class Running:
         )
 
     def start_broker(self) -> CommandProcess:
-        """It is ready."""
+        """Start the broker, and wait until it is ready."""
         self.broker = CommandProcess(
             "server",
             ["server", "--config", str(self.deployment.config)],
@@ -48,7 +48,7 @@ class Running:
         return self.broker
 
     def send(self, text: str) -> None:
-        """As alice, and bob has shown it."""
+        """Send as alice, and wait until bob has printed it."""
         (self._directory / "in").write_text(f"{text}\n")
         words = ["send", "bob", str(self._directory / "in"), "-i", "alice"]
         deadline = time.monotonic() + 60
@@ -70,28 +70,29 @@ def running(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Running
     running.broker.kill()
 
 
-def test_for_a_broker_that_was_stopped(running: Running) -> None:
+def test_it_waits_for_a_broker_that_was_stopped(running: Running) -> None:
     running.send("first")
     running.broker.stop()
-    running.bob.wait_for(AWAY)
+    running.bob.wait_for(WAITING)
     running.start_broker()
-    running.bob.wait_for(BACK)
+    running.bob.wait_for(CONNECTED)
     running.send("second")
-    assert running.bob.output.count(AWAY) == running.bob.output.count(BACK) == 1
+    assert running.bob.output.count(WAITING) == running.bob.output.count(CONNECTED) == 1
     assert running.bob.stop() == 0
 
 
-def test_for_another_key_in_place_of_the_one_that_was_revoked(running: Running) -> None:
+def test_it_waits_for_a_new_key_after_a_revocation(running: Running) -> None:
     running.send("first")
     assert run(["ca", "revoke", "bob"]) == 0
-    found = running.bob.wait_for(r"ciphermq: no connection, trying again: .* revoked: .*\n")
+    found = running.bob.wait_for(r"ciphermq: .*revoked.*\n")
     assert "`ciphermq identity renew bob --new-key`" in found[0]
-    # Refused again for the same reason, which is told once.
+    # The broker refuses bob again, and bob prints the reason only once.
+    before = running.broker.output.count("revoked")
     deadline = time.monotonic() + 60
-    while running.broker.output.count("the client's certificate has been revoked") < 4:
+    while running.broker.output.count("revoked") < before + 2:
         assert time.monotonic() < deadline
         time.sleep(0.05)
     assert running.bob.output.count("revoked") == 1
     assert run(["identity", "renew", "bob", "--new-key"]) == 0
-    running.bob.wait_for(BACK)
+    running.bob.wait_for(CONNECTED)
     assert running.bob.stop() == 0

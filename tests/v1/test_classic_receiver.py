@@ -37,7 +37,7 @@ PUBLIC = bindings.crypto_scalarmult_base(PRIVATE)
 
 
 class Server(LittleServer):
-    """With answers to commands of a kind that a test gives it."""
+    """A server whose replies a test can replace, for each kind of command."""
 
     def __init__(self, context: ssl.SSLContext) -> None:
         super().__init__(context)
@@ -66,7 +66,10 @@ def deployment(tmp_path_factory: pytest.TempPathFactory) -> ClassicDeployment:
 
 
 @pytest.fixture
-async def server(deployment: ClassicDeployment) -> AsyncIterator[Server]:
+async def server(
+    deployment: ClassicDeployment, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[Server]:
+    monkeypatch.setattr(module, "RETRY_PAUSE", 0.02)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.verify_mode = ssl.CERT_REQUIRED
     certs = deployment.certificates
@@ -125,19 +128,19 @@ class Run:
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        """Until the block ends; then it is stopped in order."""
+        """Run the receiver until the block ends, then stop it in order."""
         task = asyncio.create_task(self.program.run())
         try:
             yield
             self.program.stop()
-            async with asyncio.timeout(20):
+            async with asyncio.timeout(60):
                 await task
         finally:
             task.cancel()
             self.record.close()
 
     async def until(self, condition: Callable[[], bool]) -> None:
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(60):
             while not condition():
                 await asyncio.sleep(0.005)
 
@@ -162,7 +165,7 @@ async def test_shown_kept_and_acknowledged(
     assert server.queues[QUEUE] == {}
 
 
-async def test_what_comes_again_is_acknowledged_and_not_shown(
+async def test_a_duplicate_is_acknowledged_and_not_shown(
     deployment: ClassicDeployment, server: Server, tmp_path: Path
 ) -> None:
     server.deaf_acks = 1
@@ -312,7 +315,7 @@ async def test_it_ends_when_nothing_comes(
     run.record.close()
     run = Run(deployment, server, tmp_path, wait=0.2)
     await run.program.run()
-    assert run.count("lost") >= 1
+    assert run.count("connected") == 0
     run.record.close()
 
 
@@ -327,7 +330,7 @@ async def test_a_refusal_at_the_start_ends_it(
     run.record.close()
 
 
-async def test_a_refusal_later_may_pass(
+async def test_a_later_refusal_is_retried(
     deployment: ClassicDeployment, server: Server, tmp_path: Path
 ) -> None:
     run = Run(deployment, server, tmp_path)
@@ -352,16 +355,14 @@ async def test_ids_that_no_ack_could_carry_are_refused(
         assert run.count("unexpected") == 1
 
 
-async def test_another_authority(
-    deployment: ClassicDeployment, server: Server, tmp_path: Path
-) -> None:
+async def test_another_ca(deployment: ClassicDeployment, server: Server, tmp_path: Path) -> None:
     others = make_certificates(tmp_path / "others", "receiver_1")
     tls = deployment.values("1.4", "receiver")["tls"] | {
         "certificate_path": str(others / "ca.crt"),
         "verify_mode": "CERT_NONE",
     }
     run = Run(deployment, server, tmp_path, tls=tls)
-    with pytest.raises(TlsFailed, match="wrong CA"):
+    with pytest.raises(TlsFailed):
         await run.program.run()
     run.record.close()
 

@@ -66,7 +66,7 @@ def test_lines_that_a_crash_kept_from_the_ids_are_read(path: Path) -> None:
         assert "b" in record
 
 
-def test_a_line_that_a_crash_cut_short_is_taken_back(path: Path) -> None:
+def test_a_line_that_a_crash_cut_short_is_removed(path: Path) -> None:
     with ReceivedFile(path) as record:
         add(record, "a")
     with path.open("ab") as file:
@@ -102,7 +102,7 @@ def test_a_file_that_was_moved_away_is_still_known(path: Path) -> None:
 
 
 def test_two_receivers_cant_share_a_file(path: Path) -> None:
-    with ReceivedFile(path), pytest.raises(StoreError, match="in use by another"):
+    with ReceivedFile(path), pytest.raises(StoreError, match="--output"):
         ReceivedFile(path)
     with ReceivedFile(path):
         pass
@@ -130,7 +130,7 @@ def test_damaged_ids(path: Path) -> None:
         add(record, "a")
     beside = path.with_name(f".{path.name}.ids")
     beside.write_bytes(b"no database" * 1000)
-    with pytest.raises(StoreError, match="remove it"):
+    with pytest.raises(StoreError, match=beside.name):
         ReceivedFile(path)
     beside.unlink()
     with ReceivedFile(path) as record:

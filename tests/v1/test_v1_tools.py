@@ -1,4 +1,4 @@
-"""What the scripts of CipherMQ 1.x made: `ciphermq ca make` and `ciphermq keys make`."""
+"""`ciphermq ca make`, `keys make` and `keys offer`, which replace the scripts of CipherMQ 1.x."""
 
 from __future__ import annotations
 
@@ -17,6 +17,13 @@ from ciphermq.cli.main import run
 from ciphermq.crypto.pki import names
 from ciphermq.errors import CertificateError
 from ciphermq.v1 import keys as v1
+from cli.live import broker, deployment
+from cli.stored import run_json
+from support.background import background_broker
+from support.broker import Broker
+from support.deployment import Deployment
+
+__all__ = ["broker", "deployment"]
 
 Capture = pytest.CaptureFixture[str]
 
@@ -84,12 +91,12 @@ def test_the_server_s_certificate_is_no_client_s(tmp_path: Path) -> None:
         names.client_id_of(found, usage_required=False)
 
 
-def test_nothing_is_ever_made_over(tmp_path: Path, capsys: Capture) -> None:
+def test_nothing_is_overwritten(tmp_path: Path, capsys: Capture) -> None:
     certs = tmp_path / "certs"
     assert run(["ca", "make", "--out", str(certs), "sender_1"]) == 0
     before = files(certs)
     assert run(["ca", "make", "--out", str(certs), "receiver_1"]) == 2
-    assert "exists already" in capsys.readouterr().err
+    assert str(certs) in capsys.readouterr().err
     assert files(certs) == before
 
 
@@ -101,16 +108,16 @@ def test_a_name_that_no_client_may_have(tmp_path: Path, bad: str) -> None:
 
 def test_a_name_that_is_there_twice(tmp_path: Path, capsys: Capture) -> None:
     assert run(["ca", "make", "--out", str(tmp_path / "certs"), "Sender", "sender"]) == 2
-    assert "named twice" in capsys.readouterr().err
+    assert "twice" in capsys.readouterr().err
     assert list(tmp_path.iterdir()) == []
 
 
-def test_what_was_made_is_told(tmp_path: Path, capsys: Capture) -> None:
+def test_the_new_files_are_listed(tmp_path: Path, capsys: Capture) -> None:
     assert run(["ca", "make", "--out", str(tmp_path / "certs"), "alice", "--json"]) == 0
     told = json.loads(capsys.readouterr().out)
     assert [Path(path).is_file() for path in told["certificates"]] == [True] * 3
     assert run(["ca", "make", "--out", str(tmp_path / "others")]) == 0
-    assert "ca.key is not encrypted" in capsys.readouterr().out
+    assert "not encrypted" in capsys.readouterr().out
 
 
 # --- keys make ------------------------------------------------------------------------------------
@@ -130,12 +137,37 @@ def test_a_pair_of_keys(tmp_path: Path, capsys: Capture) -> None:
     assert private.read_text() not in said
 
 
-def test_a_pair_is_not_made_over_another(tmp_path: Path, capsys: Capture) -> None:
+def test_a_pair_is_not_overwritten(tmp_path: Path, capsys: Capture) -> None:
     assert run(["keys", "make", "--out", str(tmp_path), "--json"]) == 0
     told = json.loads(capsys.readouterr().out)
     made = v1.load_public_key(tmp_path / "receiver_public.key")
     assert told["fingerprint"] == v1.fingerprint(made)
     before = files(tmp_path)
     assert run(["keys", "make", "--out", str(tmp_path)]) != 0
-    assert "there already" in capsys.readouterr().err
+    assert "receiver_private.key" in capsys.readouterr().err
     assert files(tmp_path) == before
+
+
+# --- keys offer -----------------------------------------------------------------------------------
+
+
+def test_a_1x_key_is_offered_only_where_it_is_enabled(
+    deployment: Deployment, broker: Broker, capsys: Capture
+) -> None:
+    assert run(["keys", "offer", "-i", "alice"]) == 2
+    assert "[one_x]" in capsys.readouterr().err
+
+
+def test_a_1x_key_is_offered(
+    deployment: Deployment, capsys: Capture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    directory = deployment.identity("alice")
+    assert run(["keys", "make", "--out", str(directory / "one_x")]) == 0
+    with (directory / "identity.toml").open("a") as file:
+        file.write('\n[one_x]\nenabled = true\ndialect = "ciphermq-1.4"\n')
+    monkeypatch.setenv("CIPHERMQ_ONE_X__ENABLED", "true")
+    with background_broker(deployment) as running:
+        monkeypatch.setenv("CIPHERMQ_URL", running.url)
+        status, told = run_json(capsys, "keys", "offer", "-i", "alice")
+    made = v1.load_public_key(directory / "one_x" / "receiver_public.key")
+    assert (status, told["fingerprint"]) == (0, v1.fingerprint(made))

@@ -60,7 +60,7 @@ class SmallBroker:
         return sent
 
     def take_free_space(self) -> None:
-        """As another program does."""
+        """Fill the disk, as another program would."""
         with contextlib.suppress(OSError), (self.disk / "other").open("ab", buffering=0) as file:
             while True:
                 file.write(bytes(4096))
@@ -72,7 +72,7 @@ class SmallBroker:
                 row["messages_ready"] for row in admin.rows("queues") if row["name"] == queue
             )
 
-    def wait_for_room(self) -> None:
+    def wait_for_free_space(self) -> None:
         deadline = time.monotonic() + 60
         reserve = self.disk / "data" / "journal" / "reserve"
         while reserve.stat().st_size < 12 * MIB or shutil.disk_usage(self.disk).free < MIB:
@@ -118,6 +118,6 @@ def test_an_operator_gets_out_without_deleting_a_file(
     else:
         with broker.connect("bob") as bob, bob.receiver(limit=12) as messages:
             assert [message.payload for message in messages] == [MESSAGE] * 12
-    broker.wait_for_room()
+    broker.wait_for_free_space()
     assert (broker.waiting("bob"), broker.waiting("alice")) == (0, kept)
     assert broker.send_until_full("bob", 2) == 2

@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 import pytest
 
+from ciphermq.cli.common.errors import CONNECTION
 from ciphermq.testing.processes import CommandProcess, TemporaryDeployment, free_port
 
 pytestmark = [pytest.mark.crash, pytest.mark.slow, pytest.mark.timeout(400)]
@@ -25,7 +26,7 @@ pytestmark = [pytest.mark.crash, pytest.mark.slow, pytest.mark.timeout(400)]
 FIRST, SEEDS = (int(n) for n in os.environ.get("CRASH_SEEDS", "1+1").split("+"))
 """``CRASH_SEEDS=100+40 make test ARGS=tests/system/crash`` tries forty others."""
 POINTS = 14
-PATIENCE = 60.0
+STALL_TIMEOUT = 60.0
 
 
 class Kill(NamedTuple):
@@ -84,40 +85,36 @@ class Run:
 
     def watch(self) -> Iterator[int]:
         """The size of what has come out, until it is all and the sender says it is done."""
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + STALL_TIMEOUT
         size, total = -1, self.source.stat().st_size
         while size < total or self.running["sender"].running:
             if self.size != size:
-                size, deadline = self.size, time.monotonic() + PATIENCE
+                size, deadline = self.size, time.monotonic() + STALL_TIMEOUT
             assert time.monotonic() < deadline, self.outputs()
             for name in ("sender", "receiver"):
-                self.mend(name)
+                self.restart_if_ended(name)
             assert self.running["broker"].running, self.outputs()
             yield size
             time.sleep(0.003)
 
-    def mend(self, name: str) -> None:
-        """Start a client again that found the broker away for longer than it cares to wait."""
+    def restart_if_ended(self, name: str) -> None:
+        """Restart a client that has ended because the broker was unavailable."""
         process = self.running[name]
         if process.running or (name == "sender" and process.wait() == 0):
             return
-        assert (
-            "can't be reached" in process.output
-            or "nothing listens" in process.output
-            or ("ended the connection" in process.output)
-        ), self.outputs()
+        assert process.wait() == CONNECTION, self.outputs()
         self.start(name)
 
     def kill(self, kill: Kill) -> None:
         time.sleep(kill.delay)
         if kill.victim == "sender" and not self.running["sender"].running:
             kill = kill._replace(victim="receiver")
-        self.strike(kill.victim)
+        self.kill_and_restart(kill.victim)
         if kill.again is not None:
             time.sleep(kill.again)
-            self.strike(kill.victim)
+            self.kill_and_restart(kill.victim)
 
-    def strike(self, victim: str) -> None:
+    def kill_and_restart(self, victim: str) -> None:
         self.running[victim].kill()
         self.kills += 1
         self.start(victim)
@@ -155,11 +152,11 @@ def test_a_file_survives_every_kill(seed: int, tmp_path: Path) -> None:
         for size in run.watch():
             while kills and size >= kills[0].at:
                 run.kill(kills.pop(0))
-        # The last receiver may have found the broker away, with nobody left to start another: the
+        # The last receiver may have ended in an outage, with nobody left to start another: the
         # file was whole already. One that starts now finds the broker there.
         run.running["broker"].wait_for("ciphermq ready on")
-        run.mend("receiver")
-        run.strike("receiver")
+        run.restart_if_ended("receiver")
+        run.kill_and_restart("receiver")
         stage.wait_until_empty("bob")
         # One that is just starting again has no handler for SIGTERM yet.
         assert run.running["receiver"].stop() in {0, -signal.SIGTERM}

@@ -1,7 +1,8 @@
-"""What a message says is nowhere between its two ends: on no wire, in no file of the broker."""
+"""A message's plaintext is on no wire and in no file of the broker."""
 
 from __future__ import annotations
 
+import asyncio
 import base64
 from collections.abc import Iterator
 from pathlib import Path
@@ -48,7 +49,7 @@ def contents(directory: Path) -> dict[Path, bytes]:
 
 
 def spellings(secret: bytes) -> list[bytes]:
-    """As it is, and as a dump or an encoder would have it."""
+    """Return the secret as it is, and in common encodings."""
     return [
         secret,
         secret.hex().encode(),
@@ -80,15 +81,23 @@ async def test_a_marker_is_in_no_packet_and_in_no_file(stage: TemporaryDeploymen
     assert len(wire.to_client) > COUNT // 2 * len(MARKER)
 
 
-async def test_a_stolen_disk_opens_nothing(stage: TemporaryDeployment) -> None:
-    """Whoever has the broker's whole directory, its keys among it, still has no key to a batch."""
-    broker = stage.broker()
-    await exchange(stage, f"cmq://localhost:{stage.port}")
-    assert broker.stop() == 0
-    stolen = contents(stage.deployment.server)
+@pytest.fixture(scope="module")
+def stopped(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TemporaryDeployment]:
+    """A deployment whose broker has carried messages, and has stopped."""
+    directory = tmp_path_factory.mktemp("stopped") / "stage"
+    with TemporaryDeployment(directory, ["alice", "bob"], port=free_port()) as stage:
+        broker = stage.broker()
+        asyncio.run(exchange(stage, stage.url))
+        assert broker.stop() == 0
+        yield stage
+
+
+def test_a_stolen_disk_opens_nothing(stopped: TemporaryDeployment) -> None:
+    """The broker's whole directory, its keys included, has no key to a batch."""
+    stolen = contents(stopped.deployment.server)
 
     for name in ("alice", "bob"):
-        directory = stage.deployment.identity(name)
+        directory = stopped.deployment.identity(name)
         private = [directory / "key.pem", *(directory / "sealing").glob("*.key")]
         assert len(private) >= 2
         for path in private:
@@ -98,17 +107,13 @@ async def test_a_stolen_disk_opens_nothing(stage: TemporaryDeployment) -> None:
                 assert len(line) < 32 or not any(line in data for data in stolen.values()), path
 
 
-async def test_key_records_on_a_stolen_disk_are_encrypted(stage: TemporaryDeployment) -> None:
-    broker = stage.broker()
-    await exchange(stage, f"cmq://localhost:{stage.port}")
-    assert broker.stop() == 0
-
-    public = ciphermq.Identity.load(stage.deployment.identity("bob")).current_key.public_key
-    for path, data in contents(stage.deployment.server / "data").items():
+async def test_key_records_on_a_stolen_disk_are_encrypted(stopped: TemporaryDeployment) -> None:
+    public = ciphermq.Identity.load(stopped.deployment.identity("bob")).current_key.public_key
+    for path, data in contents(stopped.deployment.server / "data").items():
         assert public[:32] not in data, path
 
     # It is there, for whoever has the at-rest key, which can be kept on another disk.
-    storage = load_server_settings(stage.deployment.config).storage
+    storage = load_server_settings(stopped.deployment.config).storage
     catalog = SqliteCatalog(storage.catalog_path, AtRestKey.load(storage.at_rest_key_path))
     await catalog.start()
     assert public in (await catalog.get_key("bob") or b"")

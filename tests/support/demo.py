@@ -1,0 +1,50 @@
+"""Runs ``ciphermq demo`` as a process, and finds the processes that it starts."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+ELSEWHERE = {
+    "CIPHERMQ_URL": "cmq://127.0.0.1:1",
+    "CIPHERMQ_IDENTITY": "nobody",
+    "CIPHERMQ_STORAGE__DIRECTORY": "/nowhere",
+    "CIPHERMQ_SERVER__ADDRESS": "192.0.2.1:1",
+}
+"""Settings of another deployment, which the demo must ignore."""
+
+
+def start(directory: Path, *words: str) -> subprocess.Popen[str]:
+    """The demo, with its temporary directories in `directory`, in a process group of its own."""
+    return subprocess.Popen(
+        [sys.executable, "-m", "ciphermq", "demo", *words],
+        env={**os.environ, **ELSEWHERE, "TMPDIR": str(directory), "COLUMNS": "100"},
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+        start_new_session=True,
+    )
+
+
+def processes_in(directory: Path) -> list[str]:
+    """Command lines of the processes that work in `directory`."""
+    found = []
+    for path in Path("/proc").glob("[0-9]*/cmdline"):
+        try:
+            command = path.read_bytes().replace(b"\0", b" ").decode(errors="replace")
+        except OSError:
+            continue  # it has ended meanwhile
+        if str(directory) in command:
+            found.append(command)
+    return found
+
+
+def until(condition: Callable[[], bool], what: str) -> None:
+    deadline = time.monotonic() + 120
+    while not condition():
+        assert time.monotonic() < deadline, what
+        time.sleep(0.01)
