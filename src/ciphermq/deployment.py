@@ -2,7 +2,7 @@
 
 ::
 
-    DIR/ca/            the authority: needed to issue, best kept offline
+    DIR/ca/            the CA: needed to issue, best kept offline
     DIR/server/        all that the broker's machine needs: certificate, key, config.toml, data/
     DIR/admin/         the administrator's identity
     DIR/identities/    the others

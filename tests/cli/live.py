@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from ciphermq.cli.main import run
-from ciphermq.cli.messages import receive_run
+from ciphermq.cli.messages import grouping
 from ciphermq.client import Client, Receiver
 from support.background import background_broker
 from support.broker import TIMEOUT, Broker
@@ -67,7 +67,7 @@ def receive(
 
     The idle timeout only starts then, so a slow delivery can't end the run early.
     """
-    make_receiver, wait_unless_idle = Client.receiver, receive_run._wait_unless_idle
+    make_receiver, wait_unless_idle = Client.receiver, grouping._wait_unless_idle
     clients: list[Client] = []
 
     def note_client(client: Client, *arguments: Any, **options: Any) -> Receiver:
@@ -95,5 +95,5 @@ def receive(
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Client, "receiver", note_client)
-        patch.setattr(receive_run, "_wait_unless_idle", wait_then_idle)
+        patch.setattr(grouping, "_wait_unless_idle", wait_then_idle)
         return run(["receive", *map(str, words), "--identity", identity, "--wait", str(wait)])

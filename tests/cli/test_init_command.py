@@ -12,7 +12,7 @@ import pytest
 from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from ciphermq.cli.common.options import read_passphrase_file
+from ciphermq.cli.common.passphrases import read_passphrase_file
 from ciphermq.cli.main import run
 from ciphermq.client.connecting import load_identity
 from ciphermq.client.identity.identity import Identity

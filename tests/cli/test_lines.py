@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ciphermq._common import limits
-from ciphermq.cli.messages.input import CHUNK, LONGEST, InputLines, read_whole
+from ciphermq.cli.messages.lines import LONGEST_PAYLOAD, READ_SIZE, InputLines, read_whole
 from ciphermq.errors import BatchTooLarge
 from ciphermq.protocol.body import Body
 
@@ -59,7 +59,7 @@ def test_a_pipe_gives_a_line_as_soon_as_it_is_written() -> None:
 
 
 def test_the_longest_line_is_exactly_what_a_message_holds() -> None:
-    line = b"x" * (LONGEST - 1) + b"\n"
+    line = b"x" * (LONGEST_PAYLOAD - 1) + b"\n"
     (found,) = all_of(InputLines(io.BytesIO(line)))
     assert len(Body.of_payloads([found], 0).data) == limits.MAX_PLAINTEXT
     with pytest.raises(BatchTooLarge):
@@ -68,25 +68,25 @@ def test_the_longest_line_is_exactly_what_a_message_holds() -> None:
 
 @pytest.mark.parametrize("end", [b"", b"\n", b"\nshort\n"])
 def test_a_longer_line_is_named_by_number(end: bytes) -> None:
-    lines = InputLines(io.BytesIO(b"a\nb\n" + b"x" * LONGEST + (end or b"x")))
+    lines = InputLines(io.BytesIO(b"a\nb\n" + b"x" * LONGEST_PAYLOAD + (end or b"x")))
     with pytest.raises(BatchTooLarge, match=r"line 3\b.*\b1065965\b"):
         all_of(lines)
 
 
 def test_a_line_that_never_ends_is_not_read_to_its_end() -> None:
-    pipe = Pipe([b"x" * CHUNK] * 100)
+    pipe = Pipe([b"x" * READ_SIZE] * 100)
     with pytest.raises(BatchTooLarge, match="line 8 "):
         InputLines(pipe, offset=50, count=7).read()
-    assert pipe.bytes_read <= 2 * CHUNK
+    assert pipe.bytes_read <= 2 * READ_SIZE
 
 
 def test_a_whole_input_is_one_message() -> None:
     assert read_whole(io.BytesIO(b"one\ntwo\n")) == b"one\ntwo\n"
-    assert len(read_whole(io.BytesIO(b"x" * LONGEST))) == LONGEST
-    pipe = Pipe([b"x" * CHUNK] * 100)
+    assert len(read_whole(io.BytesIO(b"x" * LONGEST_PAYLOAD))) == LONGEST_PAYLOAD
+    pipe = Pipe([b"x" * READ_SIZE] * 100)
     with pytest.raises(BatchTooLarge, match="--whole"):
         read_whole(pipe)
-    assert pipe.bytes_read <= 2 * CHUNK
+    assert pipe.bytes_read <= 2 * READ_SIZE
 
 
 def test_text_whose_line_ends_are_others_is_sent_with_a_warning(

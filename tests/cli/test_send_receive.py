@@ -107,7 +107,7 @@ class TestForms:
         assert run_json(capsys, *send_it, "--whole")[1]["confirmed"] == 1
 
     def test_a_terminal_can_not_be_steered(self) -> None:
-        from ciphermq.cli.messages.outputs import Form, renderer
+        from ciphermq.cli.messages.formats import Form, renderer
 
         class Batch:
             payloads = (b"a\tb\x1b[2J\xff\n", b"two\nlines\r\n")

@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from ciphermq.cli.messages import input as inputs
+from ciphermq.cli.messages.input import Input
+from ciphermq.cli.messages.lines import InputLines
 from ciphermq.client.payloads.reader import SourceReader
 from ciphermq.errors import UsageError
 from cli.live import broker, deployment, receive, send
@@ -39,7 +40,7 @@ def test_non_blocking_standard_input_is_waited_for(monkeypatch: pytest.MonkeyPat
     former = os.dup(0)
     os.dup2(reading, 0)
     try:
-        lines = inputs.InputLines(inputs.Input("-"))
+        lines = InputLines(Input("-"))
         assert list(iter(lines.read, [])) == [[b"one\n"], [b"two\n"]]
     finally:
         os.dup2(former, 0)
@@ -50,10 +51,10 @@ def test_non_blocking_standard_input_is_waited_for(monkeypatch: pytest.MonkeyPat
 def test_a_file_that_is_truncated_gives_no_half_line(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(inputs, "CHUNK", 6)
+    monkeypatch.setattr("ciphermq.cli.messages.lines.READ_SIZE", 6)
     (tmp_path / "in").write_bytes(b"one\ntwo\n")
-    with closing(inputs.Input(str(tmp_path / "in"))) as source:
-        lines = inputs.InputLines(source)
+    with closing(Input(str(tmp_path / "in"))) as source:
+        lines = InputLines(source)
         assert lines.read() == [b"one\n"]
         (tmp_path / "in").write_bytes(b"")
         with pytest.raises(UsageError):

@@ -20,10 +20,11 @@ from ciphermq.v1.client_settings import ReceiverFile, load_client_file
 from ciphermq.v1.keys import V1Key
 from ciphermq.v1.message import Dialect
 from ciphermq.v1.programs import receiver as module
-from ciphermq.v1.programs.peer import V1Peer, dialect_of, find_own_key
+from ciphermq.v1.programs.key_files import find_own_key
+from ciphermq.v1.programs.peer import V1Peer, dialect_of
 from ciphermq.v1.programs.receiver import V1Receiver
 from ciphermq.v1.programs.record import ReceivedFile
-from ciphermq.v1.protocol import messages as speech
+from ciphermq.v1.protocol import messages as protocol
 from ciphermq.v1.protocol.codec import encode_reply
 from ciphermq.v1.protocol.messages import Command, ErrorReply, InvalidCommand, MessageReply, Reply
 from ciphermq.v1.seal import seal_message
@@ -47,7 +48,7 @@ class Server(LittleServer):
     def _answer(
         self, command: Command | InvalidCommand, writer: asyncio.StreamWriter
     ) -> list[Reply]:
-        if isinstance(command, speech.V1Ack):
+        if isinstance(command, protocol.V1Ack):
             self.acks.append(command.message_id)
         if self.instead.get(type(command)):
             return self.instead[type(command)].pop(0)
@@ -115,7 +116,7 @@ class Run:
             wait=wait,
         )
 
-    def _say(self, event: str, line: str, /, **facts: Any) -> None:
+    def _say(self, event: str, line: str, /, **fields: Any) -> None:
         self.said.append((event, line))
 
     def count(self, event: str) -> int:
@@ -212,7 +213,7 @@ async def test_an_ack_that_nobody_confirms_is_sent_again(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(module, "ACK_TIMEOUT", 0.05)
-    server.instead[speech.V1Ack] = [[], [], [], []]
+    server.instead[protocol.V1Ack] = [[], [], [], []]
     server.push(message("one", "m-1"))
     run = Run(deployment, server, tmp_path)
     async with run.running():
@@ -319,7 +320,7 @@ async def test_it_ends_when_nothing_comes(
     run.record.close()
 
 
-@pytest.mark.parametrize("kind", [speech.RegisterKey, speech.V1Consume])
+@pytest.mark.parametrize("kind", [protocol.RegisterKey, protocol.V1Consume])
 async def test_a_refusal_at_the_start_ends_it(
     deployment: ClassicDeployment, server: Server, tmp_path: Path, kind: type
 ) -> None:
@@ -336,7 +337,7 @@ async def test_a_later_refusal_is_retried(
     run = Run(deployment, server, tmp_path)
     async with run.running():
         await run.until(lambda: run.count("subscribed") == 1)
-        server.instead[speech.RegisterKey] = [[ErrorReply("the catalog is away")]]
+        server.instead[protocol.RegisterKey] = [[ErrorReply("the catalog is away")]]
         await server.stop()
         await server.start()
         server.push(message("text", "m-1"))

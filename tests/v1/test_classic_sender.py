@@ -20,8 +20,9 @@ from ciphermq.errors import ConnectFailed, PinnedKeyChanged, Unfinished, Unknown
 from ciphermq.v1 import message
 from ciphermq.v1.client_settings import SenderFile, load_client_file
 from ciphermq.v1.programs import sender as module
-from ciphermq.v1.programs.peer import ReceiverKeyFiles, V1Peer, dialect_of
-from ciphermq.v1.programs.sender import V1Sender, _pause
+from ciphermq.v1.programs.key_files import ReceiverKeyFiles
+from ciphermq.v1.programs.peer import V1Peer, dialect_of
+from ciphermq.v1.programs.sender import V1Sender, _backoff
 from ciphermq.v1.protocol import messages
 from ciphermq.v1.protocol.messages import (
     Command,
@@ -77,7 +78,7 @@ async def server(
     deployment: ClassicDeployment, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[Server]:
     monkeypatch.setattr(module, "RETRY_PAUSE", 0.02)
-    monkeypatch.setattr(module, "_pause", lambda _: 0.02)
+    monkeypatch.setattr(module, "_backoff", lambda _: 0.02)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.verify_mode = ssl.CERT_REQUIRED
     certs = deployment.certificates
@@ -119,7 +120,7 @@ class Run:
         dialect = dialect_of(file, None, v1_5=False)
         self.program = V1Sender(file, V1Peer.of(file), keys, dialect, self._say, count=count)
 
-    def _say(self, event: str, line: str, /, **facts: Any) -> None:
+    def _say(self, event: str, line: str, /, **fields: Any) -> None:
         self.said.append((event, line))
 
     @property
@@ -226,18 +227,18 @@ async def test_a_refusal_is_about_the_message_it_names(
     run = Run(deployment, server, tmp_path)
     program = run.program
     program._sealing = {"receiver_1": bytes.fromhex("09" * 32)}
-    parcels = list(program._parcels())[:3]
-    for number, parcel in enumerate(parcels):
-        parcel.group = number
-        program._out[parcel.message_id] = parcel
-    program._take(ErrorReply(f"no room for message {parcels[1].message_id}"))
-    assert list(program._again) == [parcels[1]]
-    program._take(ErrorReply("no room"))
-    assert list(program._again) == [parcels[1], parcels[0]]
-    program._take(messages.StoredReply(parcels[2].message_id))
-    assert program._out == {}
-    program._take(messages.StoredReply(parcels[2].message_id))
-    program._take(messages.FixedReply.UNKNOWN_COMMAND)
+    outgoing = list(program._messages())[:3]
+    for number, each in enumerate(outgoing):
+        each.group = number
+        program._in_flight[each.message_id] = each
+    program._handle(ErrorReply(f"no room for message {outgoing[1].message_id}"))
+    assert list(program._retries) == [outgoing[1]]
+    program._handle(ErrorReply("no room"))
+    assert list(program._retries) == [outgoing[1], outgoing[0]]
+    program._handle(messages.StoredReply(outgoing[2].message_id))
+    assert program._in_flight == {}
+    program._handle(messages.StoredReply(outgoing[2].message_id))
+    program._handle(messages.FixedReply.UNKNOWN_COMMAND)
     assert run.events["unexpected"] == 2
 
 
@@ -290,5 +291,5 @@ async def test_what_is_declared(
 
 
 def test_the_backoff_doubles_up_to_a_limit() -> None:
-    pauses = [_pause(tries) for tries in (1, 2, 3, 100_000)]
+    pauses = [_backoff(attempts) for attempts in (1, 2, 3, 100_000)]
     assert pauses == [1.0, 2.0, 4.0, limits.RECONNECT_BACKOFF_MAX]

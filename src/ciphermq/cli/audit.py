@@ -52,8 +52,8 @@ def verify(
 ) -> None:
     """Read a whole trail and say what is wrong with it. Changes nothing; a broker may be running.
 
-    Only a head that a client has kept proves that the trail was not written anew: what comes after
-    the newest one proves nothing.
+    Only a head that a client has kept proves that the trail was not written anew: entries after the
+    newest one are unproven.
     """
     import msgspec
 

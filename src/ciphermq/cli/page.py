@@ -8,13 +8,10 @@ from typing import Annotated, Final
 import typer
 
 from ciphermq._common import limits
-from ciphermq.cli.common.connecting import (
-    ConnectionOptions,
-    connected,
-    load_identity,
-    with_administration,
-)
-from ciphermq.cli.common.options import JsonOption, run
+from ciphermq.cli.common.connecting import connected, load_identity
+from ciphermq.cli.common.connection_options import ConnectionOptions, with_administration
+from ciphermq.cli.common.loop import run
+from ciphermq.cli.common.options import JsonOption
 from ciphermq.cli.common.output import print_json
 
 _HERE: Final = ("127.0.0.1", "[::1]", "::1", "localhost")
@@ -37,18 +34,18 @@ def page(
 ) -> None:
     """Print a link to the broker's page with which a browser may change things. It works once.
 
-    Without a link the page only shows, and only to who is on the broker's machine."""
+    Without a link the page is read-only, and open only on the broker's machine."""
     from ciphermq.protocol.cmq2 import frames
     from ciphermq.transport.address import parse_url
 
     identity = load_identity(access, administers=True)
 
-    async def invitation() -> dict[str, str]:
+    async def ask_for_link() -> dict[str, str]:
         async with connected(access, identity) as client:
             found: dict[str, str] = await client.ask(frames.Page)
             return found
 
-    found = run(invitation())
+    found = run(ask_for_link())
     host, _, port = found["address"].rpartition(":")
     broker = parse_url(access.url or identity.url)[0]
     if base is None:

@@ -9,8 +9,10 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from ciphermq._common import limits
-from ciphermq.cli.common.connecting import ConnectionOptions, connected, load_identity, with_access
-from ciphermq.cli.common.options import JsonOption, run
+from ciphermq.cli.common.connecting import connected, load_identity
+from ciphermq.cli.common.connection_options import ConnectionOptions, with_access
+from ciphermq.cli.common.loop import run
+from ciphermq.cli.common.options import JsonOption
 from ciphermq.cli.common.values import DurationParser
 from ciphermq.cli.messages.send import parse_headers
 from ciphermq.errors import UsageError
@@ -75,8 +77,9 @@ def request(
 
 
 async def _request(access: ConnectionOptions, identity: Identity, plan: Plan) -> None:
-    from ciphermq.cli.messages.input import Input, read_whole
-    from ciphermq.cli.messages.outputs import Form, render_message
+    from ciphermq.cli.messages.formats import Form, render_message
+    from ciphermq.cli.messages.input import Input
+    from ciphermq.cli.messages.lines import read_whole
 
     source = Input(plan.file)
     try:

@@ -97,7 +97,7 @@ def _must_ask_again(note: MoveNote | None, *, absent: bool) -> bool:
 
 def _check(settings: ServerSettings, path: Path) -> bool:
     """Return whether there is anything to move; raise an error that names any obstacle."""
-    from ciphermq.cli.common.options import run
+    from ciphermq.cli.common.loop import run
     from ciphermq.cluster.assembly import cluster_options
     from ciphermq.cluster.move.contents import is_empty, read_topology
 

@@ -65,7 +65,7 @@ class Place(NamedTuple):
 
     address: str = "127.0.0.1"
     enter: tuple[str, ...] = ()
-    """What stands before a command to run it there, such as ``nsenter`` and its arguments."""
+    """The prefix that runs a command there, such as ``nsenter`` and its arguments."""
 
 
 HERE: Final = Place()

@@ -2,7 +2,7 @@
 
 ::
 
-    ca.crt      ca.key              the authority; its key is not encrypted
+    ca.crt      ca.key              the CA; its key is not encrypted
     server.crt  server.key
     clients/NAME/client.crt  clients/NAME/client.key
 
@@ -46,7 +46,7 @@ def make(directory: Path, clients: Sequence[str], *, hosts: Sequence[str], now_m
             _fill(made, clients, hosts, now_ms)
     except FileExistsError as error:
         raise AuthorityError(
-            f"{directory} exists already and is not empty. A new authority never replaces one: "
+            f"{directory} exists already and is not empty. A new CA never replaces one: "
             "name a new directory"
         ) from error
     except OSError as error:

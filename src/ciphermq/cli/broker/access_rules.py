@@ -7,7 +7,8 @@ from typing import Annotated
 
 import typer
 
-from ciphermq.cli.common.connecting import ConnectionOptions, ask, with_administration
+from ciphermq.cli.common.connecting import ask
+from ciphermq.cli.common.connection_options import ConnectionOptions, with_administration
 from ciphermq.cli.common.errors import REFUSED
 from ciphermq.cli.common.options import JsonOption
 from ciphermq.cli.common.output import printable, report
@@ -28,7 +29,7 @@ class ActionName(StrEnum):
 @with_administration
 def check(
     access: ConnectionOptions,
-    client: Annotated[str, typer.Argument(metavar="CLIENT", help="Whom it is about.")],
+    client: Annotated[str, typer.Argument(metavar="CLIENT", help="The client to ask about.")],
     action: Annotated[
         ActionName, typer.Argument(metavar="ACTION", help=f"One of {', '.join(ActionName)}.")
     ],
@@ -39,7 +40,7 @@ def check(
 ) -> None:
     """Say whether a client may do something, by which rule, or which rule would allow it.
 
-    The broker answers by the rules that count at this moment. The status is 0 if it is allowed,
+    The broker answers by its current rules. The status is 0 if it is allowed,
     else 3. A client may ask about itself, an administrator about everybody.
     """
     from ciphermq.errors import UsageError

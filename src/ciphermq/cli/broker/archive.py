@@ -186,7 +186,7 @@ def restore(
 
 
 def _obstacle(places: Placement, files: dict[str, File]) -> Path | None:
-    """Return a file that is in the way. One that equals the backup's is not."""
+    """Return a file that the restore would overwrite, unless it equals the backup's."""
     wanted = {places.of(name): file for name, file in files.items()}
     there = [*wanted, places.catalog, *places.journal.glob("[!.]*")]
     there.append(places.catalog.with_name(f"{places.catalog.name}-wal"))
@@ -223,7 +223,7 @@ def _restore_file(backup: Path, name: str, file: File, path: Path) -> None:
 
 
 def _rolled_back(config: Path, made: str) -> list[str]:
-    """Return what a restore has undone of the decisions about who may do what."""
+    """Return warnings about the revocations and access changes that a restore has rolled back."""
     settings = load_server_settings(config, secrets=False)
     found = []
     if (crl := settings.tls.crl_path) is not None:

@@ -64,19 +64,19 @@ def restore(
     ] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Put a backup back in place, and check every byte of it.
+    """Restore a backup, and check every byte of it.
 
     A restored broker delivers messages again that were acknowledged after the backup; an Inbox
-    recognises them. Restore a catalog in PostgreSQL with pg_restore.
+    deduplicates them. Restore a catalog in PostgreSQL with pg_restore.
 
     The CRL and the access rules are those of the backup, too. Bring them up to date before you
     start the broker, or keys that were revoked since then connect again.
     """
-    from ciphermq.cli.broker.archive import restore as put_back
+    from ciphermq.cli.broker.archive import restore as restore_archive
     from ciphermq.cli.common.output import bar
 
     with bar("restoring", shown=not as_json) as progress:
-        done = put_back(backup, directory, in_place=in_place, progress=progress)
+        done = restore_archive(backup, directory, in_place=in_place, progress=progress)
     _show("restored to", done, as_json=as_json)
 
 

@@ -8,7 +8,8 @@ from typing import Annotated
 import typer
 
 from ciphermq.cli.broker.server import ConfigOption
-from ciphermq.cli.common.options import HomeOption, JsonOption, home_directory, run
+from ciphermq.cli.common.loop import run
+from ciphermq.cli.common.options import HomeOption, JsonOption, home_directory
 from ciphermq.cli.common.output import print_json, printable
 from ciphermq.errors import ConfigError
 

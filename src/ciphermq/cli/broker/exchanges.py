@@ -7,7 +7,8 @@ from typing import Annotated
 
 import typer
 
-from ciphermq.cli.common.connecting import ConnectionOptions, ask, list_rows, with_administration
+from ciphermq.cli.common.connecting import ask, list_rows
+from ciphermq.cli.common.connection_options import ConnectionOptions, with_administration
 from ciphermq.cli.common.options import DefaultsToList, JsonOption
 from ciphermq.cli.common.output import print_json, print_table, report, warn_of_pattern
 
@@ -17,7 +18,7 @@ group = typer.Typer(
 
 
 class ExchangeKind(StrEnum):
-    """The types of exchange, with the values of `model.topology.ExchangeType`."""
+    """The types of exchange, with the values of `protocol.topology.ExchangeType`."""
 
     DIRECT = "direct"
     FANOUT = "fanout"

@@ -29,13 +29,13 @@ def health(
         str | None,
         typer.Option(
             "--url",
-            help="Ask there, such as a proxy's http://127.0.0.1:9419, instead of the broker of "
-            "--config.",
+            help="Ask this address instead of the broker of --config, such as a proxy's "
+            "http://127.0.0.1:9419.",
             show_default=False,
         ),
     ] = None,
     live: Annotated[
-        bool, typer.Option("--live", help="Only whether it answers, ready or not.")
+        bool, typer.Option("--live", help="Check only liveness: whether it answers, ready or not.")
     ] = False,
     timeout: Annotated[
         float,

@@ -67,7 +67,8 @@ def locate(path: Path) -> tuple[Path, BrokerStorage | None]:
 
 
 def _inspect(storage: BrokerStorage | None) -> Inspection:
-    """Look at all but the journal's contents, and read the whole of a catalog in SQLite."""
+    """Check the broker's storage except for the journal's contents. A SQLite catalog is read
+    whole."""
     import asyncio
 
     from ciphermq.server.catalog.copying import find_damage
@@ -160,7 +161,7 @@ def repair(
         check_acceptable(storage, found)
     others = _problems(found)
     lost = "".join(f"{problem.describe()}. " for problem in others)
-    confirm(f"{lost}Keep everything undamaged of {journal}, and give up the rest?", yes=yes)
+    confirm(f"{lost}Keep everything undamaged of {journal}, and discard the rest?", yes=yes)
     done = Repaired(changed=False, records=0, lost=[], snapshot="", aside=None)
     if not others or tools.has_log(OsFiles(), journal) or any(journal.glob("repaired-*")):
         with bar("salvaging", shown=not as_json) as progress:
@@ -214,7 +215,7 @@ def start_empty(
 
 @group.command()
 def stats(directory: DirectoryArgument, as_json: JsonOption = False) -> None:
-    """Show figures for each segment. Changes nothing; a broker may be running."""
+    """Show the size and counts of each segment. Changes nothing; a broker may be running."""
     import msgspec
 
     from ciphermq.server.journal import tools

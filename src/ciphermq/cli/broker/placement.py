@@ -38,7 +38,7 @@ _LOGS: Final = {
     "logs/debug.log": ("logging", "debug_file_path"),
     "logs/error.log": ("logging", "error_file_path"),
 }
-"""Not in a backup; but a broker restored elsewhere must not write to the logs of the first."""
+"""Logs are not backed up, but a broker restored elsewhere must not write to the original's."""
 _SECTION: Final = re.compile(r"\s*\[+\s*([^\]]*?)\s*\]")
 
 
@@ -71,13 +71,15 @@ class Placement:
 
     def _load(self) -> None:
         self.settings = load_server_settings(self._config, secrets=False)
-        self._paths = {name: self._now(path) for name, path in _configured(self.settings).items()}
+        self._paths = {
+            name: self._during_restore(path) for name, path in _configured(self.settings).items()
+        }
         self.data = self._paths[_DATA]
         self.journal = self.data / self.settings.storage.journal_directory.name
         self.catalog = self.data / self.settings.storage.catalog_path.name
 
-    def _now(self, path: Path) -> Path:
-        """An absolute path may lead into the target, which doesn't exist yet."""
+    def _during_restore(self, path: Path) -> Path:
+        """Map a path in the target, which doesn't exist yet, to the temporary directory."""
         path = path.resolve()
         inside = path.is_relative_to(self._target)
         return self._work / path.relative_to(self._target) if inside else path
@@ -114,7 +116,7 @@ class Placement:
         moved = {
             name: path
             for name, path in _configured(self.settings, keys).items()
-            if self.is_outside(self._now(path)) and not _in_environment(keys[name])
+            if self.is_outside(self._during_restore(path)) and not _in_environment(keys[name])
         }
         if not moved:
             return []
@@ -126,7 +128,7 @@ class Placement:
         said = []
         for name, former in moved.items():
             setting = ".".join(keys[name])
-            if self.is_outside(self._now(_configured(self.settings, keys)[name])):
+            if self.is_outside(self._during_restore(_configured(self.settings, keys)[name])):
                 raise UsageError(
                     f"{setting} of the backup's configuration is {former}, outside of "
                     f"{self._target}, and can't be changed: use --in-place to restore it there"

@@ -1,23 +1,16 @@
-"""``ciphermq queues``: list, show, declare, update, delete; and ``purge``, ``peek``, ``dead``."""
+"""``ciphermq queues``: list, show, declare, update, delete; and ``ciphermq purge``."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
 from enum import StrEnum
-from typing import TYPE_CHECKING, Annotated, Any, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from ciphermq._common import limits
-from ciphermq.cli.common.connecting import (
-    ConnectionOptions,
-    ask,
-    connected,
-    list_rows,
-    load_identity,
-    with_administration,
-)
-from ciphermq.cli.common.options import DefaultsToList, JsonOption, YesOption, confirm, run
+from ciphermq.cli.common.connecting import administer, ask, list_rows
+from ciphermq.cli.common.connection_options import ConnectionOptions, with_administration
+from ciphermq.cli.common.options import DefaultsToList, JsonOption, YesOption, confirm
 from ciphermq.cli.common.output import (
     counted,
     moment,
@@ -27,12 +20,11 @@ from ciphermq.cli.common.output import (
     report,
 )
 from ciphermq.cli.common.values import DurationParser, SizeParser
-from ciphermq.errors import NotFound, UsageError
+from ciphermq.errors import UsageError
 
 if TYPE_CHECKING:
     from ciphermq.client.client import Client
 
-T = TypeVar("T")
 
 group = typer.Typer(
     name="queues", cls=DefaultsToList, help="List, show, declare, update and delete queues."
@@ -89,14 +81,16 @@ def _kind(name: str, *, inbox: bool) -> str:
 
 MaxMessagesOption = Annotated[
     int | None,
-    typer.Option(min=1, help="Most messages in it. More are refused.", show_default=False),
+    typer.Option(
+        min=1, help="Maximum number of messages in it. More are refused.", show_default=False
+    ),
 ]
 MaxBytesOption = Annotated[
     int | None,
     typer.Option(
         parser=SizeParser(min=1),
         metavar="SIZE",
-        help="Most sealed bytes in it. More are refused.",
+        help="Maximum sealed bytes in it. More are refused.",
         show_default=False,
     ),
 ]
@@ -117,11 +111,17 @@ DeadLetterExchangeOption = Annotated[
 ]
 DeadLetterKeyOption = Annotated[
     str | None,
-    typer.Option(help="Their routing key, instead of their own.", show_default=False),
+    typer.Option(
+        help="The routing key for dead letters, instead of their own.", show_default=False
+    ),
 ]
 MaxTriesOption = Annotated[
     int | None,
-    typer.Option(min=1, help="Failed tries until a message is dead.", show_default=False),
+    typer.Option(
+        min=1,
+        help="Failed delivery attempts until a message becomes a dead letter.",
+        show_default=False,
+    ),
 ]
 AckTimeoutOption = Annotated[
     float | None,
@@ -229,7 +229,7 @@ def update(
         await client.update_queue(queue, **changes)
         return await client.queue_info(queue)
 
-    _print_queue(_administer(access, change), as_json=as_json)
+    _print_queue(administer(access, change), as_json=as_json)
 
 
 @group.command()
@@ -238,7 +238,7 @@ def show(
     access: ConnectionOptions, queue: QueueOrInboxArgument, as_json: JsonOption = False
 ) -> None:
     """Show a queue's properties, what is in it, and its bindings."""
-    _print_queue(_administer(access, lambda client: client.queue_info(queue)), as_json=as_json)
+    _print_queue(administer(access, lambda client: client.queue_info(queue)), as_json=as_json)
 
 
 def _print_queue(info: dict[str, Any], *, as_json: bool) -> None:
@@ -284,17 +284,6 @@ def _duration(milliseconds: int) -> str | None:
     return f"{milliseconds // units[unit]}{unit}"
 
 
-def _administer(access: ConnectionOptions, work: Callable[[Client], Awaitable[T]]) -> T:
-    """Connect, by default as the administrator, and return what `work` does."""
-    identity = load_identity(access, administers=True)
-
-    async def connect_and_work() -> T:
-        async with connected(access, identity) as client:
-            return await work(client)
-
-    return run(connect_and_work())
-
-
 def _given(*values: int | str | None) -> dict[str, Any]:
     """The properties that have a value; `values` are in the order of `PropertyOption`."""
     pairs = zip(PropertyOption, values, strict=True)
@@ -329,9 +318,6 @@ def delete(
     report(said, {"queue": queue, "messages": lost}, as_json=as_json)
 
 
-dead = typer.Typer(name="dead", cls=DefaultsToList, help="Dead letters: show them, put them back.")
-
-
 @with_administration
 def purge(
     access: ConnectionOptions,
@@ -339,164 +325,10 @@ def purge(
     yes: YesOption = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Remove all waiting messages from a queue, for good. Messages that receivers hold stay."""
+    """Remove all waiting messages from a queue, for good. Unacked messages stay."""
     from ciphermq.protocol.cmq2 import frames
 
     confirm(f"Remove all messages that wait in {queue!r}, for good?", yes=yes)
     removed = ask(access, frames.Purge, queue=queue)
     said = f"{counted(removed, 'message')} removed from {queue!r}"
     report(said, {"queue": queue, "messages": removed}, as_json=as_json)
-
-
-@with_administration
-def peek(
-    access: ConnectionOptions,
-    queue: QueueArgument,
-    count: Annotated[
-        int, typer.Option("--count", "-n", min=1, max=limits.MAX_PEEK, help="Batches to show.")
-    ] = 10,
-    as_json: JsonOption = False,
-) -> None:
-    """Show the headers of a queue's first batches. Only their receiver can see more."""
-    rows = _peeked(access, queue, count)
-    if as_json:
-        print_json(rows)
-    else:
-        _print_batches(rows)
-
-
-@dead.command("list")
-@with_administration
-def list_dead(
-    access: ConnectionOptions,
-    queue: Annotated[
-        str | None,
-        typer.Argument(
-            metavar="QUEUE",
-            help="The queue whose dead letters to show.  [default: how many each queue has]",
-            show_default=False,
-        ),
-    ] = None,
-    count: Annotated[
-        int, typer.Option("--count", "-n", min=1, max=limits.MAX_PEEK, help="Batches to show.")
-    ] = 100,
-    as_json: JsonOption = False,
-) -> None:
-    """List dead letters and their reasons. `dead` alone does the same."""
-    from ciphermq.protocol.ids import DEAD_PREFIX
-
-    if queue is not None:
-        rows = _peeked(access, dead_queue(queue), count)
-        if as_json:
-            print_json(rows)
-        else:
-            _print_batches(rows)
-        return
-    rows = list_rows(access, "queues", DEAD_PREFIX)
-    if as_json:
-        print_json(rows)
-        return
-    print_table(
-        ("queue", "dead letters", "batches", "bytes"),
-        (
-            [row["name"].removeprefix(DEAD_PREFIX)]
-            + [row[column] for column in ("messages_ready", "batches", "bytes")]
-            for row in rows
-        ),
-    )
-
-
-@dead.command()
-@with_administration
-def redrive(
-    access: ConnectionOptions,
-    queue: QueueArgument,
-    count: Annotated[
-        int | None,
-        typer.Option("--count", "-n", min=1, help="Messages, oldest first.  [default: all]"),
-    ] = None,
-    as_json: JsonOption = False,
-) -> None:
-    """Put a queue's dead letters back where they were, unchanged, after the cause is corrected.
-
-    Those stay whose queue is full or deleted, or is another client's by now.
-    """
-    dead = dead_queue(queue)
-
-    async def put_back(client: Client) -> tuple[int, int]:
-        try:
-            moved = await client.redrive(dead, count)
-        except NotFound:
-            if not await _has_no_dead_letters(client, dead):
-                raise
-            return 0, 0
-        rows = [row async for row in client.rows("queues", dead) if row["name"] == dead]
-        return moved, sum(row["messages_ready"] for row in rows)
-
-    moved, left = _administer(access, put_back)
-    said = f"{counted(moved, 'message')} put back from {dead!r}"
-    if left and count is None:
-        said += f"; {left:,} still there: the queue is full or deleted, or another client's"
-    report(said, {"queue": queue, "messages": moved, "left": left}, as_json=as_json)
-
-
-def dead_queue(queue: str) -> str:
-    """The dead-letter queue of `queue`, or `queue` itself if it is one."""
-    from ciphermq.protocol.ids import DEAD_PREFIX
-
-    return queue if queue.startswith(DEAD_PREFIX) else DEAD_PREFIX + queue
-
-
-async def _has_no_dead_letters(client: Client, dead: str) -> bool:
-    """Whether `dead` is the dead-letter queue of an existing queue, and was not made yet."""
-    from ciphermq.protocol.ids import DEAD_PREFIX
-
-    async def exists(name: str) -> bool:
-        return name in [row["name"] async for row in client.rows("queues", name)]
-
-    return await exists(dead.removeprefix(DEAD_PREFIX)) and not await exists(dead)
-
-
-def _peeked(access: ConnectionOptions, queue: str, count: int) -> list[dict[str, Any]]:
-    """The first batches of a queue, with ids and times formatted for people."""
-    from ciphermq.protocol.ids import message_id
-
-    async def look(client: Client) -> list[dict[str, Any]]:
-        try:
-            return await client.peek(queue, count)
-        except NotFound:
-            if await _has_no_dead_letters(client, queue):
-                return []
-            raise
-
-    rows = _administer(access, look)
-    for row in rows:
-        row["batch_id"] = message_id(row["batch_id"], 0)
-        for name in ("created", "expires", "published"):
-            row[name] = moment(row.pop(f"{name}_ms"))
-        row["due"] = moment(row.pop("due_ms", None))
-        if row["dead"]:
-            row["dead"]["at"] = moment(row["dead"].pop("at_ms", None))
-    return list(rows)
-
-
-def _print_batches(rows: list[dict[str, Any]]) -> None:
-    columns = ["batch", "messages", "bytes", "from", "to", "key", "published", "tries"]
-    delayed = any(row["due"] for row in rows)
-    if delayed:
-        columns += ["due"]
-    dead_letters = any(row["dead"] for row in rows)
-    if dead_letters:
-        columns += ["from queue", "reason", "detail"]
-    table = []
-    for row in rows:
-        cells = [row["batch_id"], row["messages"], row["size"], row["sender"]]
-        cells += [",".join(row["receivers"]), row["routing_key"] or None]
-        cells += [row["published"], row["redeliveries"]]
-        if delayed:
-            cells += [row["due"]]
-        if dead_letters:
-            why = row["dead"] or {}
-            cells += [why.get("queue"), why.get("reason"), why.get("detail") or None]
-        table.append(cells)
-    print_table(columns, table)

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from ciphermq._common.terminal import has_terminal
-from ciphermq.cli.common.options import run
+from ciphermq.cli.common.loop import run
 from ciphermq.cli.common.output import print_json
 from ciphermq.server.assembly import assemble
 from ciphermq.server.journal import OsFiles

@@ -29,7 +29,7 @@ def server(
     """Run a broker. It prints one line when it is ready, and its log to standard error. SIGTERM
     or Ctrl-C stops it in order, and so does closing its terminal.
 
-    The broker reads replaced certificates, revocation lists and access rules within seconds, and
+    The broker reads replaced certificates, CRLs and access rules within seconds, and
     at once on SIGHUP.
 
     Every value of the configuration can be overridden by CIPHERMQ_SECTION__KEY in the

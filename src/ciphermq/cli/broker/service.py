@@ -45,14 +45,14 @@ StartLimitIntervalSec=0
 [Service]
 User={user}
 ExecStart={command}
-# New certificates and revocation lists are loaded at once; without this, within 5 seconds.
+# New certificates and CRLs are loaded at once; without this, within 5 seconds.
 ExecReload=/bin/kill -HUP $MAINPID
 Restart=on-failure
 RestartSec=2
 # Status 2 needs a person: a wrong setting, or a PIN that a token refused. Restarting would try
 # that PIN until the token locks.
 RestartPreventExitStatus=2
-# SIGTERM drains: no new work, deliveries in hand may finish, then the journal is closed.
+# SIGTERM drains: no new work, unacked deliveries may finish, then the journal is closed.
 TimeoutStopSec=60
 LimitNOFILE=65536
 # The files that the broker makes are readable by this user alone.

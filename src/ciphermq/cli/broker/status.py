@@ -1,4 +1,4 @@
-"""``ciphermq status`` and ``ciphermq trace``."""
+"""``ciphermq status``: a broker's counters, connections and consumers."""
 
 from __future__ import annotations
 
@@ -8,19 +8,13 @@ from typing import Annotated, Any
 
 import typer
 
-from ciphermq.cli.common.connecting import (
-    ConnectionOptions,
-    ask,
-    connected,
-    list_rows,
-    load_identity,
-    with_administration,
-)
+from ciphermq.cli.common.connecting import ask, list_rows
+from ciphermq.cli.common.connection_options import ConnectionOptions, with_administration
 from ciphermq.cli.common.identities import describe
-from ciphermq.cli.common.options import JsonOption, home_directory, run
+from ciphermq.cli.common.options import JsonOption, home_directory
 from ciphermq.cli.common.output import moment, print_fields, print_json, print_table, printable
 from ciphermq.cli.identities.ca import warnings_of
-from ciphermq.errors import CipherMQError, NotFound, UsageError
+from ciphermq.errors import CipherMQError
 
 
 @with_administration
@@ -36,7 +30,7 @@ def status(
 ) -> None:
     """Show the broker's counters: server, engine, journal, catalog and log.
 
-    Warnings go to standard error: certificates and revocation lists that end soon, on the
+    Warnings go to standard error: certificates and CRLs that expire soon, on the
     broker or in the deployment directory here, and the command that renews them."""
     from ciphermq.protocol.cmq2 import frames
 
@@ -49,7 +43,7 @@ def status(
         return
     parts = ask(access, frames.Status)
     warnings = [str(sentence) for sentence in parts.get("warnings", {}).values()]
-    for sentence in dict.fromkeys([*warnings, *_ending_here(access)]):
+    for sentence in dict.fromkeys([*warnings, *_local_expiry_warnings(access)]):
         print(f"ciphermq: warning: {printable(sentence)}", file=sys.stderr)
     if as_json:
         print_json(parts)
@@ -60,13 +54,13 @@ def status(
         _print_counters(counters)
 
 
-def _ending_here(access: ConnectionOptions) -> list[str]:
+def _local_expiry_warnings(access: ConnectionOptions) -> list[str]:
     """Warnings about what expires soon in the deployment, as far as it is on this machine."""
     from ciphermq.deployment import ADMINISTRATOR, Deployment
 
     deployment = Deployment(home_directory(access.home))
     found = []
-    with suppress(CipherMQError):  # the authority may be on another machine, as it should
+    with suppress(CipherMQError):  # the CA may be on another machine, as it should
         found += warnings_of(deployment, deployment.authority().revocation_list())
     for path in deployment.identity_directories():
         if path.name == (access.identity or ADMINISTRATOR):
@@ -93,52 +87,3 @@ def _print_rows(rows: list[dict[str, Any]]) -> None:
             row["since"] = moment(row.pop("since_ms"))
     columns = list(rows[0]) if rows else ["client"]
     print_table([column.replace("_", " ") for column in columns], [[*row.values()] for row in rows])
-
-
-@with_administration
-def trace(
-    access: ConnectionOptions,
-    message: Annotated[
-        str, typer.Argument(metavar="MESSAGE_ID", help="A message's id, or its batch's.")
-    ],
-    as_json: JsonOption = False,
-) -> None:
-    """Show what became of a message's batch: published, delivered, acknowledged, dead.
-
-    The broker keeps this for some days, for each batch, without content. A message of CipherMQ
-    1.x has its own row and id (the header `message_id` where it was received).
-    """
-    from ciphermq.protocol.ids import batch_of
-    from ciphermq.protocol.v1_format import is_message_id
-
-    if not is_message_id(message):
-        raise UsageError(f"{message!r} is not a message id: those have no white space")
-    identity = load_identity(access, administers=True)
-
-    async def work() -> dict[str, Any] | None:
-        async with connected(access, identity) as client:
-            return await client.trace(message)
-
-    found = run(work())
-    if found is None:
-        raise NotFound(
-            f"the broker has no record of {message}: it was never published there, it is too old, "
-            "or this identity may not see it"
-        )
-    if batch_of(message) is not None and "message_id" not in found:
-        found = _batch(message, found)
-    if as_json:
-        print_json(found)
-    else:
-        print_fields({name.replace("_", " "): value for name, value in found.items()})
-
-
-def _batch(message: str, found: dict[str, Any]) -> dict[str, Any]:
-    """A batch's row with ids and times formatted for people."""
-    from ciphermq.protocol.ids import message_id, parse_message_id
-
-    batch_id, index = parse_message_id(message)
-    row = found | {"batch_id": message_id(batch_id, 0), "index": index}
-    for name in [name for name in row if name.endswith("_ms")]:
-        row[name.removesuffix("_ms")] = moment(row.pop(name))
-    return row

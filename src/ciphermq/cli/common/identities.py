@@ -39,7 +39,7 @@ ReplaceOption = Annotated[
     bool,
     typer.Option(
         "--replace",
-        help="Certify the name although the authority knows another key for it, which is lost.",
+        help="Certify the name although the CA knows another key for it, which was lost.",
     ),
 ]
 SuiteOption = Annotated[
@@ -68,9 +68,7 @@ def suite_named(name: str | None) -> Suite | None:
 def open_authority(deployment: Deployment, passphrase_file: Path | None) -> Authority:
     """Open the deployment's CA, with its passphrase if it needs one."""
     needed = deployment.authority().encrypted
-    return passphrases.unlock(
-        passphrase_file, "the authority", deployment.open_authority, needed=needed
-    )
+    return passphrases.unlock(passphrase_file, "the CA", deployment.open_authority, needed=needed)
 
 
 def check_new(path: Path) -> Path:
@@ -99,7 +97,7 @@ def describe(path: Path) -> dict[str, Any]:
     return view.describe(path, now_ms())
 
 
-def home_words(home: Path | None) -> str:
+def home_option(home: Path | None) -> str:
     """The option ``--home DIR`` for a suggested command; empty when the command finds `home`
     without it."""
     if home is None or os.environ.get(HOME_VARIABLE) == str(home):
@@ -108,5 +106,5 @@ def home_words(home: Path | None) -> str:
 
 
 def until(entry: dict[str, Any]) -> str:
-    """The words "valid until" and the date, for an identity."""
+    """Return "valid until" and the date on which an identity expires."""
     return f"valid until {entry['not_after'][:10]}"

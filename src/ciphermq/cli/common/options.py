@@ -1,19 +1,16 @@
-"""Options that several commands share, shell completion, and the handling of prompts and
-passphrases."""
+"""Options that several commands share, with their defaults, checks and shell completion."""
 
 from __future__ import annotations
 
-import os
 import sys
-from collections.abc import Coroutine
 from pathlib import Path
-from typing import Annotated, Any, Final, TypeVar
+from typing import Annotated, Any, Final
 
 import typer
 import typer.core
 
 from ciphermq._common import textfile
-from ciphermq.errors import PassphraseError, UsageError
+from ciphermq.errors import UsageError
 
 
 def complete_identities(ctx: typer.Context, incomplete: str) -> list[str]:
@@ -30,8 +27,6 @@ def complete_identities(ctx: typer.Context, incomplete: str) -> list[str]:
         return []
     return [name for name in dict.fromkeys(found) if name.startswith(incomplete)]
 
-
-T = TypeVar("T")
 
 HOME_VARIABLE: Final = "CIPHERMQ_HOME"
 PASSPHRASE_VARIABLE: Final = "CIPHERMQ_PASSPHRASE"  # noqa: S105  (the name, not the value)
@@ -124,36 +119,3 @@ def check_apart(option: str, path: Path | None, *others: Path | None) -> None:
     """Raise `UsageError` when the file of `option` is also given for another purpose."""
     if path is not None and path.resolve() in [each.resolve() for each in others if each]:
         raise UsageError(f"{option} {path}: this file is given twice, and can't be both")
-
-
-def run(work: Coroutine[Any, Any, T]) -> T:
-    """Run `work` on uvloop and return its result. Ctrl-C cancels `work` and is raised."""
-    import asyncio
-
-    import uvloop
-
-    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        return runner.run(work)
-
-
-def read_passphrase_file(path: Path) -> str:
-    """Read the first line of `path` that is not blank, without its end."""
-    try:
-        with textfile.open_text(textfile.with_home(path)) as file:
-            return textfile.first_line(file)
-    except OSError as error:
-        raise PassphraseError(
-            f"{path}: the passphrase file can't be read: {error.strerror}"
-        ) from error
-    except UnicodeDecodeError:
-        raise PassphraseError(
-            f"{path}: the passphrase file is not UTF-8 text: save it as UTF-8"
-        ) from None
-
-
-def given_passphrase(path: Path | None) -> str | None:
-    """The passphrase from the option or the environment, without asking; None when neither has
-    one."""
-    if path is not None:
-        return read_passphrase_file(path)
-    return os.environ.get(PASSPHRASE_VARIABLE)

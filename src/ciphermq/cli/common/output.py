@@ -66,10 +66,10 @@ def print_fields(fields: Mapping[str, object]) -> None:
         print(f"{printable(name):<{width}}  {_cell(value)}")
 
 
-def report(sentence: str, facts: Mapping[str, Any], *, as_json: bool) -> None:
-    """Print what a command did: a sentence for people, or the facts for programs."""
+def report(sentence: str, fields: Mapping[str, Any], *, as_json: bool) -> None:
+    """Print what a command did: a sentence for people, or the fields for programs."""
     if as_json:
-        print_json(facts)
+        print_json(fields)
     else:
         print(printable(sentence))
 

@@ -12,14 +12,15 @@ from typing import Annotated, Final, TypeVar
 
 import typer
 
+from ciphermq._common import textfile
 from ciphermq._common.terminal import can_ask
-from ciphermq.cli.common.options import PASSPHRASE_VARIABLE, given_passphrase, read_passphrase_file
+from ciphermq.cli.common.options import PASSPHRASE_VARIABLE
 from ciphermq.errors import PassphraseError, SecretDamaged
 
 _T = TypeVar("_T")
 Given = Callable[[Path | None], str | None]
 
-_TRIES: Final = 3
+_ATTEMPTS: Final = 3
 """How many times a user may type an existing passphrase."""
 
 _asked = False
@@ -28,11 +29,11 @@ and not from a paste."""
 
 IDENTITY_VARIABLE: Final = "CIPHERMQ_IDENTITY_PASSPHRASE"
 
-AuthorityPassphraseOption = Annotated[
+CaPassphraseOption = Annotated[
     Path | None,
     typer.Option(
         "--passphrase-file",
-        help="File whose first line is the authority's passphrase. Otherwise "
+        help="File whose first line is the CA's passphrase. Otherwise "
         f"{PASSPHRASE_VARIABLE}, otherwise a prompt.",
         show_default=False,
     ),
@@ -58,8 +59,31 @@ NewIdentityPassphraseOption = Annotated[
 ]
 
 
+def read_passphrase_file(path: Path) -> str:
+    """Read the first line of `path` that is not blank, without its end."""
+    try:
+        with textfile.open_text(textfile.with_home(path)) as file:
+            return textfile.first_line(file)
+    except OSError as error:
+        raise PassphraseError(
+            f"{path}: the passphrase file can't be read: {error.strerror}"
+        ) from error
+    except UnicodeDecodeError:
+        raise PassphraseError(
+            f"{path}: the passphrase file is not UTF-8 text: save it as UTF-8"
+        ) from None
+
+
+def given_passphrase(path: Path | None) -> str | None:
+    """The passphrase from the option or the environment, without asking; None when neither has
+    one."""
+    if path is not None:
+        return read_passphrase_file(path)
+    return os.environ.get(PASSPHRASE_VARIABLE)
+
+
 def given_for_identity(file: Path | None) -> str | None:
-    """Like `given_passphrase`, for commands that also ask for the CA's passphrase."""
+    """Like `given_passphrase`, for an identity's keys in a command that also opens the CA."""
     return read_passphrase_file(file) if file is not None else os.environ.get(IDENTITY_VARIABLE)
 
 
@@ -84,7 +108,7 @@ def unlock(
     """
     phrase = given_passphrase(file) if needed else None
     if needed and phrase is None:
-        for _ in range(_TRIES - 1):
+        for _ in range(_ATTEMPTS - 1):
             phrase = _ask(f"Passphrase of {what}")
             try:
                 return open_with(phrase)
@@ -96,12 +120,12 @@ def unlock(
     return open_with(phrase)
 
 
-def new_authority(file: Path | None) -> str:
+def new_for_ca(file: Path | None) -> str:
     """The passphrase to encrypt the CA's key with."""
     given = given_passphrase(file)
     if given is not None:
         return given
-    return _no_command(_ask("New passphrase for the authority", confirm=True))
+    return _no_command(_ask("New passphrase for the CA", confirm=True))
 
 
 def new(file: Path | None, what: str, *, given: Given = given_passphrase) -> str | None:
@@ -127,7 +151,7 @@ def _ask(prompt: str, *, confirm: bool = False) -> str:
             f"{prompt[0].lower()}{prompt[1:]}: there is no terminal; give it with "
             f"--passphrase-file or in {PASSPHRASE_VARIABLE}"
         )
-    _check_nothing_waits(prompt)
+    _check_no_typeahead(prompt)
     return str(typer.prompt(prompt, hide_input=True, confirmation_prompt=confirm, err=True))
 
 
@@ -137,7 +161,7 @@ def _ask_optional(what: str) -> str | None:
     if not sys.stdin.isatty():
         return None
     question = f"New passphrase for {what} (empty: none)"
-    _check_nothing_waits(question)
+    _check_no_typeahead(question)
     while typed := _no_command(_hidden(question)):
         if _hidden("Repeat for confirmation") == typed:
             return typed
@@ -145,7 +169,7 @@ def _ask_optional(what: str) -> str | None:
     return None
 
 
-def _check_nothing_waits(prompt: str) -> None:
+def _check_no_typeahead(prompt: str) -> None:
     """Raise `PassphraseError` when lines were typed before the prompt.
 
     These are usually commands that were pasted together with this one. The prompt would drop them

@@ -14,6 +14,7 @@ from ciphermq.errors import PinError, UsageError
 if TYPE_CHECKING:
     from ciphermq.client.identity.tokens import TokenPlan
     from ciphermq.crypto.keystore.pkcs11.address import TokenAddress
+    from ciphermq.crypto.keystore.pkcs11.pin import Pin
     from ciphermq.crypto.keystore.pkcs11.token import Token
     from ciphermq.crypto.keystore.pkcs11.wrapping import Wrapped
 
@@ -83,12 +84,8 @@ IdOption = Annotated[
 ]
 Pkcs1Option = Annotated[
     bool,
-    typer.Option("--pkcs1", help="For an RSA key of an old device: PKCS#1 v1.5 instead of OAEP."),
+    typer.Option("--pkcs1", help="Use PKCS#1 v1.5 instead of OAEP, for an old device's RSA key."),
 ]
-
-
-if TYPE_CHECKING:
-    from ciphermq.crypto.keystore.pkcs11.pin import Pin
 
 
 def pin(file: Path | None, what: str) -> Pin:
@@ -177,7 +174,7 @@ def plan(
     )
 
 
-def say_what_is_kept(plan: TokenPlan | None) -> None:
+def print_kept_keys(plan: TokenPlan | None) -> None:
     """Print which keys of a new identity are on the token, and which can't be."""
     if plan is None:
         return

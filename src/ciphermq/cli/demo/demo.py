@@ -88,7 +88,7 @@ def demo(
     """Send real lines through a broker that is killed on the way, and count what comes out.
 
     Makes a deployment of its own, runs broker, sender and receiver as processes over mutual TLS,
-    and leaves nothing running. The exit status is 0 only if no line was lost or shown twice.
+    and leaves nothing running. The exit status is 0 only if no line was lost or delivered twice.
 
     `--cluster` needs RabbitMQ and PostgreSQL on this machine, and takes about a minute. It starts
     both in temporary directories, on free ports of the loopback.

@@ -27,12 +27,12 @@ if TYPE_CHECKING:
 
 _SENDER: Final = "alice"
 _RECEIVER: Final = "bob"
-_RECEIVER_DIES_AT: Final = 0.3
-_BROKER_DIES_AT: Final = 0.6
+_KILL_RECEIVER_AT: Final = 0.3
+_KILL_BROKER_AT: Final = 0.6
 """The shares of the data after which each process is killed. The broker is killed after the
 receiver, so that one receiver sees and counts all redeliveries."""
-_TICK: Final = 0.005
-_PATIENCE: Final = 120.0
+_POLL_INTERVAL: Final = 0.005
+_STALL_TIMEOUT: Final = 120.0
 """Seconds without any progress after which the run fails, even on a slow machine."""
 
 
@@ -75,7 +75,7 @@ def run_broker_demo(
         ReportRow("received", f"{result.received:,}"),
         ReportRow("SIGKILLs", f"{result.kills}"),
         ReportRow("duplicates dropped", f"{result.duplicates_dropped:,}"),
-        ReportRow("shown twice", f"{result.shown_twice:,}", decisive=True),
+        ReportRow("delivered twice", f"{result.shown_twice:,}", decisive=True),
         ReportRow("lost", f"{result.lost:,}", decisive=True),
         ReportRow("checksums", "equal" if result.checksum_equal else "DIFFERENT", decisive=True),
         ReportRow("messages a second, with restarts", f"{result.messages_per_second:,}"),
@@ -115,23 +115,23 @@ class DemoRun:
         self._console = console
         self._sent = directory / "sent.txt"
         self._received = directory / "received.txt"
-        self._deaths = [
-            (_RECEIVER_DIES_AT, self._kill_receiver),
-            (_BROKER_DIES_AT, self._kill_broker),
+        self._planned_kills = [
+            (_KILL_RECEIVER_AT, self._kill_receiver),
+            (_KILL_BROKER_AT, self._kill_broker),
         ] * kill
         self._kills = 0
         self._broker: CommandProcess
         self._receiver: CommandProcess
 
     def run(self) -> DemoResult:
-        lines, whence = real_lines(self._messages)
+        lines, source = real_lines(self._messages)
         self._sent.write_bytes(b"".join(lines))
-        self._say(f"{len(lines):,} lines of {whence}")
+        self._say(f"{len(lines):,} lines of {source}")
         clients = [_SENDER, _RECEIVER]
         with TemporaryDeployment(
             self._directory / "run", clients, port=free_port(), plans=self._plans()
-        ) as stage:
-            return self._play(stage, lines)
+        ) as deployment:
+            return self._run_processes(deployment, lines)
 
     def _plans(self) -> dict[str, TokenPlan]:
         if not self._softhsm:
@@ -142,54 +142,54 @@ class DemoRun:
         self._say(f"{_RECEIVER}'s key is made on {made.token} of SoftHSM, and stays there")
         return {_RECEIVER: made.plan()}
 
-    def _play(self, stage: TemporaryDeployment, lines: list[bytes]) -> DemoResult:
-        self._broker = stage.broker()
+    def _run_processes(self, deployment: TemporaryDeployment, lines: list[bytes]) -> DemoResult:
+        self._broker = deployment.broker()
         self._say("a broker listens, for mutual TLS only")
-        stage.register(_RECEIVER)
-        self._receiver = self._start_receiver(stage)
+        deployment.register(_RECEIVER)
+        self._receiver = self._start_receiver(deployment)
         began = time.monotonic()
-        sender = self._start_sender(stage)
+        sender = self._start_sender(deployment)
         with self._progress() as progress:
             bar = progress.add_task("received", total=len(lines))
             for share in self._shares(sender):
                 progress.update(bar, completed=int(share * len(lines)))
-                if self._deaths and share >= self._deaths[0][0]:
-                    self._deaths.pop(0)[1](stage)
+                if self._planned_kills and share >= self._planned_kills[0][0]:
+                    self._planned_kills.pop(0)[1](deployment)
         took = time.monotonic() - began
         confirmed = json.loads(sender.output.splitlines()[-1])["confirmed"]
-        stage.wait_until_empty(_RECEIVER)
+        deployment.wait_until_empty(_RECEIVER)
         self._receiver.stop()
         self._broker.stop()
-        came_again = re.search(r"(\d+) came again", self._receiver.output)
-        dropped = int(came_again[1]) if came_again else 0
+        duplicates = re.search(r"(\d+) duplicate", self._receiver.output)
+        dropped = int(duplicates[1]) if duplicates else 0
         return self._compare(lines, confirmed, dropped, took)
 
-    # --- the players ----------------------------------------------------------------------------
+    # --- processes ------------------------------------------------------------------------------
 
-    def _start_sender(self, stage: TemporaryDeployment) -> CommandProcess:
+    def _start_sender(self, deployment: TemporaryDeployment) -> CommandProcess:
         outbox = str(self._directory / "outbox.sqlite")
         words = ("send", _RECEIVER, str(self._sent), "--outbox", outbox, "--json")
-        return stage.start("sender", *words, identity=_SENDER)
+        return deployment.start("sender", *words, identity=_SENDER)
 
-    def _start_receiver(self, stage: TemporaryDeployment) -> CommandProcess:
+    def _start_receiver(self, deployment: TemporaryDeployment) -> CommandProcess:
         inbox = str(self._directory / "inbox.sqlite")
         words = ("receive", "--inbox", inbox, "--raw", "--to", str(self._received))
-        return stage.start("receiver", *words, identity=_RECEIVER)
+        return deployment.start("receiver", *words, identity=_RECEIVER)
 
-    def _kill_broker(self, stage: TemporaryDeployment) -> None:
+    def _kill_broker(self, deployment: TemporaryDeployment) -> None:
         self._broker.kill()
         self._kills += 1
         self._say("the broker is killed with SIGKILL, and started again")
-        self._broker = stage.broker()
+        self._broker = deployment.broker()
 
-    def _kill_receiver(self, stage: TemporaryDeployment) -> None:
+    def _kill_receiver(self, deployment: TemporaryDeployment) -> None:
         self._receiver.kill()
         self._kills += 1
         self._say("the receiver is killed with SIGKILL, and started again")
-        stage.wait_for_consumers(0)
-        self._receiver = self._start_receiver(stage)
+        deployment.wait_for_consumers(0)
+        self._receiver = self._start_receiver(deployment)
         # The broker is killed next, and a receiver that is still starting would not wait for it.
-        stage.wait_for_consumers(1)
+        deployment.wait_for_consumers(1)
 
     # --- watching -------------------------------------------------------------------------------
 
@@ -198,15 +198,15 @@ class DemoRun:
         ended."""
         total = self._sent.stat().st_size
         size, changed = 0, time.monotonic()
-        while size < total or sender.running or self._deaths:
+        while size < total or sender.running or self._planned_kills:
             yield min(size / total, 1.0)
-            time.sleep(_TICK)
+            time.sleep(_POLL_INTERVAL)
             before, size = size, self._received.stat().st_size if self._received.exists() else 0
             if size != before:
                 changed = time.monotonic()
-            elif time.monotonic() - changed > _PATIENCE:
+            elif time.monotonic() - changed > _STALL_TIMEOUT:
                 raise Unfinished(
-                    f"nothing was received for {_PATIENCE:g} s, with {size} of {total} bytes "
+                    f"nothing was received for {_STALL_TIMEOUT:g} s, with {size} of {total} bytes "
                     "received; with --keep DIR the logs are left in DIR/run"
                 )
             for process in (self._broker, self._receiver, sender):
@@ -216,20 +216,20 @@ class DemoRun:
 
     def _compare(self, lines: list[bytes], confirmed: int, dropped: int, took: float) -> DemoResult:
         result = self._received.read_bytes()
-        came = result.splitlines(keepends=True)
-        missing, extra = Counter(lines), Counter(came)
-        missing.subtract(came)
+        received = result.splitlines(keepends=True)
+        missing, extra = Counter(lines), Counter(received)
+        missing.subtract(received)
         extra.subtract(lines)
         return DemoResult(
             sent=len(lines),
             confirmed=confirmed,
-            received=len(came),
+            received=len(received),
             duplicates_dropped=dropped,
             lost=(+missing).total(),
             shown_twice=(+extra).total(),
             checksum_equal=_checksum(result) == _checksum(self._sent.read_bytes()),
             kills=self._kills,
-            messages_per_second=round(len(came) / took),
+            messages_per_second=round(len(received) / took),
         )
 
     def _progress(self) -> Progress:
@@ -255,14 +255,14 @@ def _checksum(data: bytes) -> str:
 def real_lines(count: int) -> tuple[list[bytes], str]:
     """Get `count` lines of text from this machine, and the name of their source: word lists, lists
     of installed files, or else Python's library. The lines are repeated if there are fewer."""
-    for whence, paths in (
+    for source, paths in (
         ("words of /usr/share/dict", Path("/usr/share/dict").glob("*")),
         ("this machine's package lists", Path("/var/lib/dpkg/info").glob("*.list")),
         ("Python's own library", Path(sysconfig.get_path("stdlib")).rglob("*.py")),
     ):
         found = list(itertools.islice(_lines_of(paths), count))
         if found:
-            return list(itertools.islice(itertools.cycle(found), count)), whence
+            return list(itertools.islice(itertools.cycle(found), count)), source
     raise Unfinished("this machine has no text to send: not even Python's own library")
 
 

@@ -1,4 +1,4 @@
-"""``ciphermq ca``: the authority's commands for identities made elsewhere and for brokers."""
+"""``ciphermq ca``: the CA's commands for identities made elsewhere and for brokers."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from ciphermq.cli.common.identities import (
     NoPassphraseOption,
     ReplaceOption,
     check_new,
-    home_words,
+    home_option,
     open_authority,
     write_new,
 )
@@ -23,7 +23,7 @@ from ciphermq.cli.common.options import HomeOption, JsonOption, home_directory
 from ciphermq.cli.common.output import print_fields, print_json
 from ciphermq.cli.extensions import add_command, command_of
 from ciphermq.cli.identities import revocation
-from ciphermq.cli.identities.revocation import handing_out
+from ciphermq.cli.identities.crl_distribution import distributing_crl
 from ciphermq.errors import AuthorityError, CertificateError, UsageError
 
 if TYPE_CHECKING:
@@ -67,7 +67,7 @@ def sign(
         ),
     ] = None,
     home: HomeOption = None,
-    passphrase_file: passphrases.AuthorityPassphraseOption = None,
+    passphrase_file: passphrases.CaPassphraseOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Certify an identity that was made on its own machine, or with --host a server.
@@ -116,7 +116,7 @@ def sign(
     if companion is not None:
         check_companion(asked, companion)
     second = None
-    with handing_out(deployment, authority):
+    with distributing_crl(deployment, authority):
         if host:
             certificate = authority.issue_server(host, request_key(asked), now_ms=now)
         else:
@@ -162,7 +162,7 @@ def server(
         ),
     ] = None,
     home: HomeOption = None,
-    passphrase_file: passphrases.AuthorityPassphraseOption = None,
+    passphrase_file: passphrases.CaPassphraseOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Give the broker a new certificate for another year; its key stays."""
@@ -171,7 +171,7 @@ def server(
 
     deployment = layout.Deployment(home_directory(home))
     authority = open_authority(deployment, passphrase_file)
-    with handing_out(deployment, authority):
+    with distributing_crl(deployment, authority):
         certificate = layout.renew_server(
             deployment, authority, now_ms=now_ms(), hosts=tuple(host or ())
         )
@@ -203,7 +203,7 @@ def usage(
     """Choose the extended key usage of certificates that may sign: new, which programs in Go
     can read, or old.
 
-    Older releases of CipherMQ know only the old one, and an authority that they made keeps it,
+    Older releases of CipherMQ know only the old one, and a CA that they made keeps it,
     so that they accept what others sign. After all are upgraded, choose new.
     """
     from msgspec import structs
@@ -228,7 +228,7 @@ def usage(
 
 
 def status(home: HomeOption = None, as_json: JsonOption = False) -> None:
-    """Show the authority's fingerprint and dates, its revocation list, and what ends soon."""
+    """Show the CA's fingerprint and dates, its CRL, and what expires soon."""
     from ciphermq.client.identity import view
     from ciphermq.client.identity.enrol import fingerprint_of
     from ciphermq.crypto.key_records import fingerprint
@@ -248,7 +248,7 @@ def status(home: HomeOption = None, as_json: JsonOption = False) -> None:
         "not_after": view.spell(authority.certificate.not_valid_after_utc),
         "clients": len({item.name for item in issued if item.is_client}),
         "certificates": len(issued),
-        "revocation_list": revocation.about(newest),
+        "revocation_list": revocation.crl_fields(newest),
     }
     if as_json:
         print_json({**about, "warnings": warnings})
@@ -273,12 +273,12 @@ def adopt(
     ],
     no_passphrase: NoPassphraseOption = False,
     home: HomeOption = None,
-    passphrase_file: passphrases.AuthorityPassphraseOption = None,
+    passphrase_file: passphrases.CaPassphraseOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Use the authority of a CipherMQ 1.x deployment to make identities for its server.
+    """Use the CA of a CipherMQ 1.x deployment to make identities for its server.
 
-    Makes ca/ in the deployment directory, with a first revocation list. The two files stay as
+    Makes ca/ in the deployment directory, with a first CRL. The two files stay as
     they are. The certificates that it has issued are not known here, so don't give a client's
     name again.
     """
@@ -296,7 +296,7 @@ def adopt(
         why = formats.explain(certificate) or f": {error}"
         raise AuthorityError(f"{certificate} can't be read as a certificate{why}") from error
     opened = keyfile.read_key(key, None)
-    passphrase = None if no_passphrase else passphrases.new_authority(passphrase_file)
+    passphrase = None if no_passphrase else passphrases.new_for_ca(passphrase_file)
     try:
         Authority.adopt(deployment.ca, found, opened, passphrase=passphrase, now_ms=now_ms())
     except FileExistsError as error:
@@ -306,11 +306,11 @@ def adopt(
         print_json({"directory": str(deployment.ca), "files": [str(file) for file in files]})
         return
     print(f"Made {deployment.ca} of {found.subject.rfc4514_string()}. Next:")
-    print("  ciphermq identity add admin --url cmq://HOST:PORT" + home_words(home))
+    print("  ciphermq identity add admin --url cmq://HOST:PORT" + home_option(home))
 
 
 def warnings_of(deployment: Deployment, newest: RevocationList) -> list[str]:
-    """Warnings about what expires soon: the authority, its revocation list, the broker's
+    """Warnings about what expires soon: the CA, its CRL, the broker's
     certificate, and the newest certificate of each client."""
     from cryptography import x509
 
@@ -339,7 +339,7 @@ def warnings_of(deployment: Deployment, newest: RevocationList) -> list[str]:
 group = typer.Typer(
     name="ca",
     no_args_is_help=True,
-    help="Certify requests, revoke certificates, show what was issued.",
+    help="The certificate authority (CA): certify requests, revoke, show what was issued.",
 )
 group.command()(sign)
 group.command("list")(revocation.list_)

@@ -9,8 +9,10 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 import typer
 
 from ciphermq._common import limits
-from ciphermq.cli.common.connecting import ConnectionOptions, connected, load_identity, with_access
-from ciphermq.cli.common.options import DefaultsToList, JsonOption, YesOption, home_directory, run
+from ciphermq.cli.common.connecting import connected, load_identity
+from ciphermq.cli.common.connection_options import ConnectionOptions, with_access
+from ciphermq.cli.common.loop import run
+from ciphermq.cli.common.options import DefaultsToList, JsonOption, YesOption, home_directory
 from ciphermq.cli.common.output import moment, print_fields, print_json, print_table, report
 from ciphermq.cli.common.values import DurationParser
 
@@ -60,7 +62,7 @@ def list_(access: ConnectionOptions, as_json: JsonOption = False) -> None:
         print_json(entries)
         return
     rows = [(each["group"], ", ".join(each["members"]), each["not_after"]) for each in entries]
-    print_table(("group", "members", "record ends"), rows)
+    print_table(("group", "members", "record expires"), rows)
 
 
 def show(
@@ -92,8 +94,8 @@ def create(
                 unit="d", min=1, max=limits.MAX_KEY_RECORD_LIFETIME // limits.DAY, whole=True
             ),
             metavar="DAYS",
-            help="How long each record is valid: so long a hostile broker can hide from senders "
-            "that a member was removed, and so long they can send while you are away.",
+            help="How long each record is valid. A malicious broker can hide a member's removal "
+            "from senders for that long, and they can send for that long while you are offline.",
         ),
     ] = limits.GROUP_RECORD_DAYS,
     as_json: JsonOption = False,

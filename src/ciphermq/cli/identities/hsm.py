@@ -61,8 +61,8 @@ def list_(
     pin_file: PinFileOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Modules, slots and tokens; with --token (it asks the PIN) the keys there, and what each may
-    be used for here."""
+    """List modules, slots and tokens. With --token, which needs the PIN, also list its keys and
+    what each may be used for."""
     import msgspec
 
     from ciphermq.crypto.keystore.pkcs11 import discovery, library
@@ -145,7 +145,7 @@ def make_key(
     sign: Annotated[
         bool, typer.Option("--sign", help="A P-256 key that signs: for a certificate.")
     ] = False,
-    bits: Annotated[int, typer.Option(min=2048, max=4096, help="Of an RSA key.")] = 3072,
+    bits: Annotated[int, typer.Option(min=2048, max=4096, help="The size of an RSA key.")] = 3072,
     key_id: Annotated[
         str | None,
         typer.Option("--id", metavar="ID", help="In hexadecimal.  [default: a random one]"),
@@ -209,7 +209,7 @@ def wrap(
         wrap_identity(path, opened_token, chosen, phrase=phrase, pin_source=pin_source, pkcs1=pkcs1)
         done = path
     else:
-        assert file is not None  # noqa: S101 - `_one_of` saw to it
+        assert file is not None  # noqa: S101 - `_one_of` has checked it
         opened_token = tokens.open_token(module, token, pin_file)
         done = check_new(out) if out is not None else file
         wrap_file(file, done, opened_token, chosen, pkcs1=pkcs1)
@@ -249,7 +249,7 @@ def unwrap(
         unwrap_identity(path, opened_token, phrase=phrase)
         done, state = path, "not encrypted" if phrase is None else "under its passphrase"
     else:
-        assert file is not None  # noqa: S101 - `_one_of` saw to it
+        assert file is not None  # noqa: S101 - `_one_of` has checked it
         opened_token = tokens.open_token(module, token, pin_file, wrapped=read(file))
         done, state = check_new(out) if out is not None else file, "not encrypted"
         unwrap_file(file, done, opened_token)
@@ -290,7 +290,7 @@ def _state(token: Any) -> str:
         return "not initialised"
     if token.pin_locked:
         return "PIN locked"
-    return "one try left for the PIN" if token.pin_last_try else "ready"
+    return "one attempt left for the PIN" if token.pin_last_try else "ready"
 
 
 group = typer.Typer(name="hsm", no_args_is_help=True, help="Keys on a hardware token (PKCS#11).")

@@ -19,7 +19,7 @@ from ciphermq.cli.common.identities import (
     SuiteOption,
     check_new,
     describe,
-    home_words,
+    home_option,
     open_authority,
     suite_named,
     until,
@@ -28,7 +28,7 @@ from ciphermq.cli.common.identities import (
 from ciphermq.cli.common.options import HomeOption, JsonOption, complete_identities, home_directory
 from ciphermq.cli.common.output import print_fields, print_json, print_table
 from ciphermq.cli.identities import transfer
-from ciphermq.cli.identities.revocation import handing_out
+from ciphermq.cli.identities.crl_distribution import distributing_crl
 from ciphermq.errors import AuthorityError, CipherMQError, UsageError
 
 if TYPE_CHECKING:
@@ -41,7 +41,7 @@ def add(
     suite: SuiteOption = None,
     replace: ReplaceOption = False,
     home: HomeOption = None,
-    passphrase_file: passphrases.AuthorityPassphraseOption = None,
+    passphrase_file: passphrases.CaPassphraseOption = None,
     identity_passphrase_file: passphrases.NewIdentityPassphraseOption = None,
     no_passphrase: NoPassphraseOption = False,
     token: tokens.KeepOnTokenOption = None,
@@ -52,7 +52,7 @@ def add(
     pin_source: tokens.PinSourceOption = "prompt",
     as_json: JsonOption = False,
 ) -> None:
-    """Make an identity where the authority is: certificate, keys, and all else that a client
+    """Make an identity where the CA is: certificate, keys, and all else that a client
     needs."""
     from ciphermq.client.identity import enrol
     from ciphermq.deployment import Deployment
@@ -83,7 +83,7 @@ def add(
             )
     made = []
     for name, path in paths.items():
-        with handing_out(deployment, authority):
+        with distributing_crl(deployment, authority):
             enrol.create(
                 path,
                 name=name,
@@ -105,15 +105,15 @@ def add(
         return
     for entry in made:
         print(f"Made {entry['name']} in {entry['directory']}, {until(entry)}.")
-    tokens.say_what_is_kept(plan)
+    tokens.print_kept_keys(plan)
     name = shlex.quote(names[-1])
-    at = home_words(home)
+    at = home_option(home)
     print(f"\nNext:\n  ciphermq receive --identity {name}{at}")
     print(f"  ciphermq identity export {name}{at}       to take it to another machine")
 
 
 def list_(home: HomeOption = None, as_json: JsonOption = False) -> None:
-    """List all identities on this machine and, if the authority is here, those that it knows
+    """List all identities on this machine and, if the CA is here, those that it knows
     elsewhere."""
     from ciphermq.client.identity import files
     from ciphermq.deployment import Deployment
@@ -189,7 +189,7 @@ def renew(
         str | None, typer.Option(help="The broker's URL for that file.", show_default=False)
     ] = None,
     home: HomeOption = None,
-    passphrase_file: passphrases.AuthorityPassphraseOption = None,
+    passphrase_file: passphrases.CaPassphraseOption = None,
     identity_passphrase_file: passphrases.IdentityPassphraseOption = None,
     as_json: JsonOption = False,
 ) -> None:
@@ -220,7 +220,7 @@ def renew(
             given=passphrases.given_for_identity,
             needed=(path / files.WRAPPED).exists(),
         )
-    with handing_out(deployment, authority):
+    with distributing_crl(deployment, authority):
         if new_key:
             renewed = enrol.renew_with_new_key(
                 path, authority=authority, now_ms=now_ms(), passphrase=phrase
@@ -259,7 +259,7 @@ def _described(path: Path) -> dict[str, Any]:
 
 
 def _elsewhere(deployment: Deployment, here: set[str]) -> list[dict[str, Any]]:
-    """Clients that the authority has certified and whose identities are on other machines."""
+    """Clients that the CA has certified and whose identities are on other machines."""
     from ciphermq.client.identity import view
     from ciphermq.crypto.pki import revoke
 

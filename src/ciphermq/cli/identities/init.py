@@ -1,4 +1,4 @@
-"""``ciphermq init``: make an authority, a broker's directory and an administrator at once."""
+"""``ciphermq init``: make a CA, a broker's directory and an administrator at once."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import typer
 
 from ciphermq._common.clock import now_ms
 from ciphermq.cli.common import passphrases
-from ciphermq.cli.common.identities import home_words
+from ciphermq.cli.common.identities import home_option
 from ciphermq.cli.common.options import HOME_VARIABLE, JsonOption
 from ciphermq.cli.common.output import print_json
 from ciphermq.errors import UsageError
@@ -45,7 +45,7 @@ def init(
             show_default=False,
         ),
     ] = None,
-    passphrase_file: passphrases.AuthorityPassphraseOption = None,
+    passphrase_file: passphrases.CaPassphraseOption = None,
     identity_passphrase_file: passphrases.NewIdentityPassphraseOption = None,
     no_passphrase: Annotated[
         bool,
@@ -55,7 +55,7 @@ def init(
     ] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Make an authority, a broker's directory and an administrator's identity."""
+    """Make a certificate authority (CA), a broker's directory and an administrator's identity."""
     from ciphermq import deployment
     from ciphermq.client.identity.enrol import fingerprint_of
     from ciphermq.crypto.key_records import fingerprint
@@ -63,9 +63,9 @@ def init(
     if directory.is_dir() and any(directory.iterdir()):
         raise UsageError(f"{directory} is not empty: nothing is overwritten; choose another name")
     hosts = tuple(host or deployment.DEFAULT_HOSTS)
-    authority_passphrase = admin_passphrase = None
+    ca_passphrase = admin_passphrase = None
     if not no_passphrase:
-        authority_passphrase = passphrases.new_authority(passphrase_file)
+        ca_passphrase = passphrases.new_for_ca(passphrase_file)
         admin_passphrase = passphrases.new(
             identity_passphrase_file,
             "the administrator's keys",
@@ -74,7 +74,7 @@ def init(
     made = deployment.make(
         directory,
         now_ms=now_ms(),
-        passphrase=authority_passphrase,
+        passphrase=ca_passphrase,
         hosts=hosts,
         listen=listen,
         port=port,
@@ -93,19 +93,19 @@ def init(
                 "config": str(made.config),
                 "admin": str(made.admin),
                 "authority_fingerprint": digest.hex(),
-                "authority_encrypted": authority_passphrase is not None,
+                "authority_encrypted": ca_passphrase is not None,
             }
         )
         return
     protection = "its key is under your passphrase"
-    if authority_passphrase is None:
+    if ca_passphrase is None:
         protection = "its key is NOT ENCRYPTED (--no-passphrase): not for production"
-    at = "" if directory == _DEFAULT else home_words(directory)
+    at = "" if directory == _DEFAULT else home_option(directory)
     server = "" if directory == _DEFAULT else f" --config {shlex.quote(str(made.config))}"
     print(
         f"""Made a deployment in {made.home}:
 
-  ca/           the authority; {protection}.
+  ca/           the certificate authority; {protection}.
                 It is needed only to issue. Keep it offline, and back it up.
   server/       all that the broker's machine needs. Copy this there, and nothing else.
   admin/        the administrator's identity
@@ -113,7 +113,7 @@ def init(
 
 Clients find the broker at {url}
 (its certificate is for {", ".join(hosts)}).
-Authority's fingerprint, to compare by telephone:
+The CA's fingerprint, to compare by telephone:
   {fingerprint(digest)}
 
 Next:

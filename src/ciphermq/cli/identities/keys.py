@@ -12,9 +12,11 @@ import typer
 from ciphermq._common.clock import now_ms
 from ciphermq._common.extensions import Seam
 from ciphermq._common.limits import DAY
-from ciphermq.cli.common.connecting import ConnectionOptions, connected, load_identity, with_access
+from ciphermq.cli.common.connecting import connected, load_identity
+from ciphermq.cli.common.connection_options import ConnectionOptions, with_access
 from ciphermq.cli.common.errors import exit_status
-from ciphermq.cli.common.options import JsonOption, home_directory, run
+from ciphermq.cli.common.loop import run
+from ciphermq.cli.common.options import JsonOption, home_directory
 from ciphermq.cli.common.output import (
     counted,
     moment,
@@ -218,7 +220,7 @@ def trust(
         trust_file = _trust_file(access)
     else:
         # Checked first, so that the command doesn't connect only to ask for --fingerprint.
-        _check_somebody_is_there()
+        _check_terminal()
         identity = load_identity(access)
         trust_file = identity.trust
         digest = _offered(access, identity, name)
@@ -305,7 +307,7 @@ def export(
 ) -> None:
     """Write your own signed key record into a folder that sealing proxies and `ciphermq.amqp` read.
 
-    The folder also gets the records of your groups, and your revocation lists. None of it is
+    The folder also gets the records of your groups, and your CRLs. None of it is
     secret."""
     export_records = RECORD_EXPORTS.get("amqp", needed_by="ciphermq keys export", extension="amqp")
     written = export_records(load_identity(access), folder)
@@ -344,7 +346,7 @@ def prune(
 # --- helpers --------------------------------------------------------------------------------------
 
 
-def _check_somebody_is_there() -> None:
+def _check_terminal() -> None:
     # With neither a user to compare nor a fingerprint, any key that a broker offers would be
     # trusted.
     if not sys.stdin.isatty():

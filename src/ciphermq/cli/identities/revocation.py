@@ -1,22 +1,24 @@
 """``ciphermq ca list``, ``revoke`` and ``crl``: issued certificates, their revocation, and the
-revocation list."""
+CRL."""
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from ciphermq._common.clock import now_ms
 from ciphermq.cli.common import passphrases
-from ciphermq.cli.common.identities import home_words, open_authority
+from ciphermq.cli.common.identities import home_option, open_authority
 from ciphermq.cli.common.options import HomeOption, JsonOption, home_directory
 from ciphermq.cli.common.output import counted, print_json, print_table, printable
 from ciphermq.cli.common.values import DurationParser
-from ciphermq.errors import CipherMQError, IdentityError, UsageError
+from ciphermq.cli.identities.crl_distribution import (
+    check_distributed,
+    distribute_crl,
+)
+from ciphermq.errors import UsageError
 
 if TYPE_CHECKING:
     from cryptography import x509
@@ -35,10 +37,10 @@ def list_(
     home: HomeOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """List every certificate that the authority issued: for whom, until when, and whether it is
+    """List every certificate that the CA issued: for whom, until when, and whether it is
     revoked.
 
-    Revoked certificates that the authority doesn't know, as after `ca adopt`, are at the end,
+    Revoked certificates that the CA doesn't know, as after `ca adopt`, are at the end,
     without a name.
     """
     from ciphermq.crypto.pki import revoke as revoking
@@ -57,7 +59,7 @@ def list_(
             entry["use"],
             entry["serial"],
             entry["not_after"] and entry["not_after"][:10],
-            entry["status"] if entry["revoked"] is None else _since(entry),
+            entry["status"] if entry["revoked"] is None else _revocation_text(entry),
         )
         for entry in found
     ]
@@ -85,17 +87,17 @@ def revoke(
         bool,
         typer.Option(
             "--unknown",
-            help="Also accept serial numbers that the authority doesn't know, as after `ca adopt`.",
+            help="Also accept serial numbers that the CA doesn't know, as after `ca adopt`.",
         ),
     ] = False,
     home: HomeOption = None,
-    passphrase_file: passphrases.AuthorityPassphraseOption = None,
+    passphrase_file: passphrases.CaPassphraseOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Revoke certificates, for good: write the next revocation list and copy it where it is
+    """Revoke certificates, for good: write the next CRL and copy it where it is
     needed here.
 
-    A running broker with the new list ends their connections within seconds, and clients refuse
+    A running broker with the new CRL closes their connections within seconds, and clients refuse
     what they signed. If one of the arguments matches no certificate, nothing is done. The command
     can be repeated.
     """
@@ -112,19 +114,19 @@ def revoke(
         serials = [target.serial for target in fresh]
         crl = authority.issue_crl(now_ms=now_ms(), revoke=serials, reason=flag)
     # Also when nothing new is revoked: an earlier run may have been stopped before this step.
-    places, missed = hand_out(deployment, authority)
+    places, missed = distribute_crl(deployment, authority)
     if as_json:
         entries = [
-            {**_facts(target.serial, target.issued), "already": target not in fresh}
+            {**_certificate_fields(target.serial, target.issued), "already": target not in fresh}
             for target in targets
         ]
-        print_json({"revoked": entries, "revocation_list": about(crl), "installed": places})
+        print_json({"revoked": entries, "revocation_list": crl_fields(crl), "installed": places})
     else:
         for target in targets:
-            _say(target, already=target not in fresh)
-        _say_list(crl, places, deployment, issued=bool(fresh))
-    _warn(deployment, targets, home_words(home))
-    check_handed_out(missed)
+            _print_revoked(target, already=target not in fresh)
+        _print_crl(crl, places, deployment, issued=bool(fresh))
+    _warn(deployment, targets, home_option(home))
+    check_distributed(missed)
 
 
 def crl(
@@ -133,27 +135,27 @@ def crl(
         typer.Option(
             parser=DurationParser(unit="d", whole=True),
             metavar="DAYS",
-            help="Days that this list and later ones are valid; 0: as long as the issued "
+            help="Days that this CRL and later ones are valid; 0: as long as the issued "
             "certificates.  [default: as before, at first 0]",
             show_default=False,
         ),
     ] = None,
     home: HomeOption = None,
-    passphrase_file: passphrases.AuthorityPassphraseOption = None,
+    passphrase_file: passphrases.CaPassphraseOption = None,
     as_json: JsonOption = False,
     number_in_batches: Annotated[
         bool | None,
         typer.Option(
             "--number-in-batches/--no-number-in-batches",
-            help="Have clients put the number of this list and later ones into each batch, so "
-            "that receivers notice a hidden list.  [default: as before; on for a new CA]",
+            help="Have clients put the number of this CRL and later ones into each batch, so "
+            "that receivers notice a withheld CRL.  [default: as before; on for a new CA]",
             show_default=False,
         ),
     ] = None,
 ) -> None:
-    """Issue the next revocation list, and copy it where it is needed here.
+    """Issue the next certificate revocation list (CRL), and copy it where it is needed here.
 
-    The list is valid for as long as the issued certificates. With fewer --days a malicious
+    The CRL is valid for as long as the issued certificates. With fewer --days a malicious
     broker can hide a revocation for that long at most, and a timer must run this command more
     often.
     """
@@ -163,24 +165,22 @@ def crl(
     from ciphermq.deployment import Deployment
 
     if days is not None and days > MOST_DAYS:
-        raise UsageError(
-            f"--days {days}: the authority itself is valid for {MOST_DAYS} days at most"
-        )
+        raise UsageError(f"--days {days}: the CA itself is valid for {MOST_DAYS} days at most")
     deployment = Deployment(home_directory(home))
     authority = open_authority(deployment, passphrase_file)
     if days is not None:
         authority.choose(structs.replace(authority.policy, list_days=days))
     new = authority.issue_crl(now_ms=now_ms(), number_in_batches=number_in_batches)
-    places, missed = hand_out(deployment, authority)
+    places, missed = distribute_crl(deployment, authority)
     if as_json:
-        print_json({**about(new), "installed": places})
+        print_json({**crl_fields(new), "installed": places})
     else:
-        _say_list(new, places, deployment, issued=True)
-    check_handed_out(missed)
+        _print_crl(new, places, deployment, issued=True)
+    check_distributed(missed)
 
 
-def about(crl: RevocationList) -> dict[str, Any]:
-    """The facts of a revocation list, for output."""
+def crl_fields(crl: RevocationList) -> dict[str, Any]:
+    """Describe a CRL for output."""
     from ciphermq.client.identity import view
     from ciphermq.crypto.pki import dates
 
@@ -192,33 +192,33 @@ def about(crl: RevocationList) -> dict[str, Any]:
     }
 
 
-# --- in words -------------------------------------------------------------------------------------
+# --- as text --------------------------------------------------------------------------------------
 
 
-def _say(target: RevocationTarget, *, already: bool) -> None:
-    facts = _facts(target.serial, target.issued)
-    whose = facts["name"] or "a certificate that the authority doesn't know"
-    until = f", valid until {facts['not_after'][:10]}" if facts["not_after"] else ""
+def _print_revoked(target: RevocationTarget, *, already: bool) -> None:
+    fields = _certificate_fields(target.serial, target.issued)
+    whose = fields["name"] or "a certificate that the CA doesn't know"
+    until = f", valid until {fields['not_after'][:10]}" if fields["not_after"] else ""
     done = "Was revoked already" if already else "Revoked"
-    print(f"{done}: {printable(whose)}, serial {facts['serial']}{until}.")
+    print(f"{done}: {printable(whose)}, serial {fields['serial']}{until}.")
 
 
-def _say_list(
+def _print_crl(
     crl: RevocationList, places: list[str], deployment: Deployment, *, issued: bool
 ) -> None:
     from ciphermq.crypto.pki import dates
     from ciphermq.crypto.pki.authority import REVOCATION_LIST
 
-    done = "Issued" if issued else "It is on"
+    done = "Issued" if issued else "It is in"
     print(
-        f"{done} revocation list {crl.number}, until {dates.to_text(crl.next_update_ms)}, with "
+        f"{done} CRL {crl.number}, until {dates.to_text(crl.next_update_ms)}, with "
         f"{counted(len(crl.serials), 'certificate')} on it."
     )
     for place in places:
         print(f"  installed in {place}")
     print(
         f"A broker on another machine needs {deployment.ca / REVOCATION_LIST} too, in place of "
-        "its own list;\nit reads it within seconds, without a restart. Clients get it from their "
+        "its own CRL;\nit reads it within seconds, without a restart. Clients get it from their "
         "broker."
     )
 
@@ -262,10 +262,11 @@ def _warn(deployment: Deployment, targets: list[RevocationTarget], at: str) -> N
         print(f"warning: {sentence}", file=sys.stderr)
 
 
-# --- facts ----------------------------------------------------------------------------------------
+# --- as JSON
+# ----------------------------------------------------------------------------------------
 
 
-def _facts(serial: int, issued: Issued | None) -> dict[str, Any]:
+def _certificate_fields(serial: int, issued: Issued | None) -> dict[str, Any]:
     from ciphermq.client.identity import view
     from ciphermq.crypto.pki import names
 
@@ -283,74 +284,13 @@ def _described(each: CertificateStatus) -> dict[str, Any]:
 
     when = each.revoked_ms
     return {
-        **_facts(each.serial, each.issued),
+        **_certificate_fields(each.serial, each.issued),
         "status": each.state(now_ms()),
         "revoked": None if when is None else view.spell(dates.from_ms(when)),
         "reason": each.reason,
     }
 
 
-def _since(entry: dict[str, Any]) -> str:
+def _revocation_text(entry: dict[str, Any]) -> str:
     reason = f" ({entry['reason']})" if entry["reason"] else ""
     return f"revoked {entry['revoked'][:10]}{reason}"
-
-
-if TYPE_CHECKING:
-    from ciphermq.crypto.pki.authority import CaDirectory
-    from ciphermq.deployment import Deployment
-
-
-def hand_out(deployment: Deployment, authority: CaDirectory) -> tuple[list[str], list[str]]:
-    """Copy the newest list to the broker's directory and to the identities on this machine. Returns
-    where it was copied, and where that failed, with the reason."""
-    from ciphermq._common import disk
-    from ciphermq.client.identity import enrol
-    from ciphermq.crypto.pki.authority import REVOCATION_LIST
-
-    # The lock keeps two simultaneous commands from leaving the older list with the broker.
-    with authority.newest_crl() as crl:
-        text = (authority.path / REVOCATION_LIST).read_bytes()
-        places, missed = [], []
-        broker = [deployment.server] if deployment.server.is_dir() else []
-        for path in [*broker, *deployment.identity_directories()]:
-            try:
-                if path == deployment.server:
-                    name = path / REVOCATION_LIST
-                    disk.write_file(name, text, mode=disk.PUBLIC, replace=True)
-                else:
-                    enrol.install_crl(path, crl)
-            except (CipherMQError, OSError) as error:
-                missed.append(f"{path} ({error})")
-            else:
-                places.append(str(path))
-    return places, missed
-
-
-def check_handed_out(missed: list[str], then: str = "repeat the command") -> None:
-    """Raise `IdentityError` if the new list could not be copied everywhere; it says what to do
-    `then`."""
-    if missed:
-        raise IdentityError(
-            "the revocation list is issued and valid, but could not be copied to "
-            f"{', '.join(missed)}: correct that and {then}"
-        )
-
-
-@contextmanager
-def handing_out(deployment: Deployment, authority: CaDirectory) -> Iterator[None]:
-    """Wrap the issuing of certificates. This renews the revocation list if it would expire before
-    them; the new list is then copied, which is reported on standard error."""
-    from ciphermq.crypto.pki import dates
-
-    before = authority.revocation_list().number
-    yield
-    new = authority.revocation_list()
-    if new.number == before:
-        return
-    _, missed = hand_out(deployment, authority)
-    print(
-        f"The revocation list was renewed too, until {dates.to_text(new.next_update_ms)}; a broker "
-        f"on another machine needs {deployment.ca / 'crl.pem'}.",
-        file=sys.stderr,
-    )
-    check_handed_out(missed, "run `ciphermq ca crl`")

@@ -76,29 +76,29 @@ def import_(
         Path,
         typer.Argument(
             help="What `identity export`, `identity renew` or `ca sign` wrote; or a certificate of "
-            "another authority, with those above it (PEM)."
+            "another CA, with those above it (PEM)."
         ),
     ],
     authority: Annotated[
         Path | None,
-        typer.Option(help="For PEM: the issuer's certificate, if not in FILE.", show_default=False),
+        typer.Option(
+            help="With PEM: the issuer's certificate, if not in FILE.", show_default=False
+        ),
     ] = None,
     revocations: Annotated[
         Path | None,
-        typer.Option(
-            help="For PEM: the issuer's revocation list. Needed once.", show_default=False
-        ),
+        typer.Option(help="With PEM: the issuer's CRL. Needed once.", show_default=False),
     ] = None,
     key: Annotated[
         Path | None,
         typer.Option(
-            help="For a certificate: its private key, if `identity request` did not make it here.",
+            help="The certificate's private key, if `identity request` did not make it here.",
             show_default=False,
         ),
     ] = None,
     url: Annotated[
         str | None,
-        typer.Option(help="For PEM: the broker's URL. Needed once.", show_default=False),
+        typer.Option(help="With PEM: the broker's URL. Needed once.", show_default=False),
     ] = None,
     to: _ToOption = None,
     home: HomeOption = None,
@@ -113,7 +113,7 @@ def import_(
 
     text = bundle.read(file)
     if pem_files.is_pem(text):
-        got = pem_files.bundle_of(
+        imported = pem_files.bundle_of(
             text,
             authority=pem_files.read(authority),
             lists=pem_files.read(revocations),
@@ -121,46 +121,48 @@ def import_(
         )
     elif (authority, revocations, url) != (None,) * 3:
         raise UsageError(
-            f"{file} has its own authority, list and URL: these options are only for PEM files"
+            f"{file} has its own CA, CRL and URL: these options are only for PEM files"
         )
     else:
         needed = bundle.needs_passphrase(text)
-        got = passphrases.unlock(
+        imported = passphrases.unlock(
             passphrase_file, str(file), lambda phrase: bundle.unpack(text, phrase), needed=needed
         )
-    if key is not None and got.kind != "certificate":
+    if key is not None and imported.kind != "certificate":
         raise UsageError(f"{file} has its own keys: --key is only for a certificate")
-    path = to or _own_place(got.name, home, required=got.kind == "certificate" and key is None)
+    path = to or _own_place(
+        imported.name, home, required=imported.kind == "certificate" and key is None
+    )
     if pem_files.is_pem(text):
-        pem_files.check_complete(got, path)
+        pem_files.check_complete(imported, path)
     if key is not None:
         encrypted = b"ENCRYPTED" in pem_files.read(key)
         phrase = passphrases.existing(passphrase_file, str(key), needed=encrypted)
-        pem_files.make_identity(path, got, key, phrase, now_ms())
-    elif got.kind == "certificate":
+        pem_files.make_identity(path, imported, key, phrase, now_ms())
+    elif imported.kind == "certificate":
         if not (path / files.SETTINGS).is_file():
             raise IdentityNotFound(
                 f"no identity in {path} made the request for this certificate. If another program "
                 "made its key, use --key FILE"
             )
-        enrol.install_certificate(got, path, now_ms())
+        enrol.install_certificate(imported, path, now_ms())
     else:
         if path.exists() and any(path.iterdir()):
             raise UsageError(
                 f"{path} exists, and nothing is overwritten. To renew its certificate alone, "
-                f"import what `ciphermq identity renew {got.name} --out FILE` writes"
+                f"import what `ciphermq identity renew {imported.name} --out FILE` writes"
             )
-        enrol.import_identity(got, path, now_ms())
+        enrol.import_identity(imported, path, now_ms())
     entry = describe(path)
-    believed = fingerprint_of(names.load(files.read_authorities(path)[0]))
+    ca_digest = fingerprint_of(names.load(files.read_authorities(path)[0]))
     if as_json:
-        print_json({**entry, "authority_fingerprint": believed.hex()})
+        print_json({**entry, "authority_fingerprint": ca_digest.hex()})
         return
-    what = "the certificate of " if got.kind == "certificate" else ""
-    print(f"Imported {what}{got.name} in {path}, {until(entry)}; its broker is {entry['url']}")
-    print("It trusts the authority with this fingerprint. Compare it with `ciphermq ca status`:")
-    print(f"  {fingerprint(believed)}")
-    print(f"Next:\n  ciphermq receive --identity {shlex.quote(str(to or got.name))}")
+    what = "the certificate of " if imported.kind == "certificate" else ""
+    print(f"Imported {what}{imported.name} in {path}, {until(entry)}; its broker is {entry['url']}")
+    print("It trusts the CA with this fingerprint. Compare it with `ciphermq ca status`:")
+    print(f"  {fingerprint(ca_digest)}")
+    print(f"Next:\n  ciphermq receive --identity {shlex.quote(str(to or imported.name))}")
 
 
 def request(
@@ -182,7 +184,7 @@ def request(
         bool,
         typer.Option(
             "--new-key",
-            help="For an identity that exists: another certificate key and sealing key, as after a "
+            help="Give an existing identity a new certificate key and sealing key, as after a "
             "revocation. Have the request signed with --replace.",
         ),
     ] = False,
@@ -197,7 +199,7 @@ def request(
     """Make an identity on the machine that uses it. Only the request for its certificate leaves
     this machine.
 
-    For an identity that exists, a request to renew its certificate.
+    If the identity exists, this writes a request to renew its certificate.
     """
     from ciphermq.client.identity import enrol, files
     from ciphermq.crypto.key_records import fingerprint as spell
@@ -233,19 +235,18 @@ def request(
         result = {"name": name, "directory": str(path), "request": str(file)}
         print_json({**result, "certificate_key": digest.hex()})
         return
-    tokens.say_what_is_kept(plan)
+    tokens.print_kept_keys(plan)
     print(
         f"{done}\nFingerprint of its certificate key, to compare where the request is signed:\n  "
         f"{spell(digest)}"
     )
-    print("Next, where the authority is (the file holds no secret):")
+    print("Next, where the CA is (the file holds no secret):")
     print(f"  ciphermq ca sign {file}\nand then, here, with what that wrote:")
     print(f"  ciphermq identity import {name}.signed")
 
 
 def _own_place(name: str, home: Path | None, *, required: bool) -> Path:
-    """The directory of the identity; if there is none and it is not `required`, that for a new
-    one."""
+    """Return the identity's directory. If it has none and none is `required`, return a new one."""
     from ciphermq.client.identity import files
     from ciphermq.crypto.pki.names import check_issuable
 

@@ -1,119 +1,16 @@
-"""Splits input into messages: one for each line, line end included, or one for the whole input.
-
-A line keeps the bytes that end it, exactly as in the file (the last may have none), so the payloads
-of a file joined together are the file again. Only a line feed ends a line; a lone carriage return
-is content. Line ends in UTF-16 are different: such input is split at the same byte, so that joining
-still gives the same file, and a warning is printed.
-"""
+"""The file or the standard input that a command sends."""
 
 from __future__ import annotations
 
 import io
 import os
 import stat
-import sys
 from collections.abc import Callable
-from typing import Final, Protocol, TypeVar
+from typing import Final, TypeVar
 
-from ciphermq._common import limits, textfile
 from ciphermq._common.threads import in_daemon_thread
 from ciphermq.client.payloads.reader import SourceReader
-from ciphermq.errors import BatchTooLarge, UsageError
-from ciphermq.protocol.body import HEAD_SIZE, MESSAGE_OVERHEAD
-
-CHUNK: Final = limits.MIB
-"""The bytes read at once: far more than a batch holds, so that lines are handled in bulk."""
-
-LONGEST: Final = limits.MAX_PLAINTEXT - HEAD_SIZE - MESSAGE_OVERHEAD
-"""The largest payload of a message without headers, in bytes."""
-
-
-class RawInput(Protocol):
-    """A binary input whose `read1` makes at most one read, like `io.BufferedReader`."""
-
-    def read1(self, size: int, /) -> bytes: ...
-
-
-class InputLines:
-    """Reads lines in bulk: each `read` returns the lines that are complete after one read of the
-    source.
-
-    So lines from a pipe are returned as soon as they are written, and lines of a file by the
-    thousand. `offset` is the byte after the last returned line.
-    """
-
-    def __init__(self, source: RawInput, *, offset: int = 0, count: int = 0) -> None:
-        """The source is at byte `offset`, after `count` lines."""
-        self._source = source
-        self._rest = bytearray()
-        self._ended = False
-        self.offset = offset
-        self.count = count
-
-    def read(self) -> list[bytes]:
-        """Return the next lines; none at the end. `BatchTooLarge` for a line that no message can
-        hold."""
-        while not self._ended:
-            chunk = self._source.read1(CHUNK)
-            if not chunk:
-                self._ended = True
-                return self._given([bytes(self._rest)] if self._rest else [])
-            if not self.offset and not self._rest:
-                _warn_of_wide_letters(chunk)
-            self._rest += chunk
-            end = self._rest.rfind(b"\n", len(self._rest) - len(chunk)) + 1
-            if end:
-                lines = io.BytesIO(self._rest[:end]).readlines()
-                del self._rest[:end]
-                self._check(len(self._rest), len(lines))
-                return self._given(lines)
-            # Checked before the line's end is found: it may have none.
-            self._check(len(self._rest), 0)
-        return []
-
-    def _given(self, lines: list[bytes]) -> list[bytes]:
-        if lines:
-            longest = max(lines, key=len)
-            self._check(len(longest), lines.index(longest))
-        self.offset += sum(map(len, lines))
-        self.count += len(lines)
-        return lines
-
-    def _check(self, size: int, before: int) -> None:
-        if size > LONGEST:
-            raise BatchTooLarge(
-                f"line {self.count + before + 1} has more than {LONGEST} bytes, the most in one "
-                "message: send the file in smaller parts"
-            )
-
-
-def _warn_of_wide_letters(beginning: bytes) -> None:
-    """Warn if the input is text in an encoding that can't be split at line feeds."""
-    encoding = textfile.encoding_of(beginning).upper()
-    if not encoding.startswith("UTF-8"):
-        print(
-            f"ciphermq: warning: the input is {encoding} text, so lines would end within a "
-            f"character: send it --whole, or as UTF-8 (iconv -f {encoding} -t UTF-8)",
-            file=sys.stderr,
-        )
-
-
-def read_whole(
-    source: RawInput,
-    most: int = LONGEST,
-    instead: str = "send it in smaller parts, or each line as a message, without --whole",
-) -> bytes:
-    """Read the whole source as one message. `BatchTooLarge`, which says what to do `instead`, as
-    soon as it has more than `most` bytes."""
-    whole = bytearray()
-    while chunk := source.read1(CHUNK):
-        whole += chunk
-        if len(whole) > most:
-            raise BatchTooLarge(
-                f"the input has more than {most} bytes, the most in one message here: {instead}"
-            )
-    return bytes(whole)
-
+from ciphermq.errors import UsageError
 
 T = TypeVar("T")
 
@@ -152,7 +49,7 @@ class Input:
         return self._reader.read_some(size)
 
     def read(self, size: int, /) -> bytes:
-        """The same, as a file object's."""
+        """Like `read1`, for callers that expect a file object."""
         return self.read1(size)
 
     def seek(self, offset: int) -> None:

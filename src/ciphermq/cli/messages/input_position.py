@@ -1,7 +1,7 @@
 """Remembers in an Outbox how much of an input was read, so that a killed ``send`` resumes there.
 
 The lines of one read and the new position are committed in one transaction. So after a run that
-was killed, the next one goes on at the byte where it stopped: no line is left out or added twice.
+was killed, the next one resumes at the byte where it stopped: no line is left out or added twice.
 
 This requires the same input. So the position is stored with digests of the first bytes and of
 those just before it, and an input with other bytes there is refused. An input that has grown

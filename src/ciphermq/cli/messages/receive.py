@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from ciphermq.cli.common.connecting import BrokerWaitOption, ConnectionOptions, with_access
+from ciphermq.cli.common.connection_options import BrokerWaitOption, ConnectionOptions, with_access
 from ciphermq.cli.common.options import JsonOption
 from ciphermq.cli.common.values import DurationParser, SizeParser
 
@@ -67,7 +67,7 @@ def receive(
         Path | None,
         typer.Option(
             "--inbox",
-            help="Remember in this file which messages are done, and don't show them again. With "
+            help="Remember in this file which messages are done, and drop their duplicates. With "
             "--to, the target has each message exactly once, even after a crash.",
         ),
     ] = None,
@@ -78,7 +78,7 @@ def receive(
             metavar="COMMAND",
             help="Run this command for each message, with the payload on standard input and "
             "CIPHERMQ_* in the environment. Exit status 0 acknowledges the message, any "
-            "other returns it. It can run more than once for a message.",
+            "other requeues it. It can run more than once for a message.",
         ),
     ] = None,
     reply: Annotated[
@@ -149,7 +149,7 @@ def receive(
     tries again, so it goes on when the identity's directory has a new certificate.
     """
     from ciphermq.cli.common.connecting import load_identity
-    from ciphermq.cli.common.options import run
+    from ciphermq.cli.common.loop import run
     from ciphermq.cli.common.output import warn_of_pattern
     from ciphermq.cli.messages.receive_run import ReceivePlan, receive_as_planned
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import signal
 import sys
-from collections.abc import AsyncIterator, Collection
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, suppress
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
 from dataclasses import dataclass
 from itertools import chain, groupby
 from pathlib import Path
@@ -14,20 +14,17 @@ from typing import TYPE_CHECKING, Final
 
 from ciphermq._common import limits
 from ciphermq._common.threads import in_thread
-from ciphermq.cli.common.connecting import ConnectionOptions, connected
+from ciphermq.cli.common.connecting import connected
+from ciphermq.cli.common.connection_options import ConnectionOptions
 from ciphermq.cli.common.output import counted, printable, report
 from ciphermq.cli.messages.executing import Command, keep_renewing
-from ciphermq.cli.messages.outputs import (
-    AppendedFile,
-    Form,
-    KeptFile,
-    StreamOutput,
-    file_of,
-    renderer,
-    sync_file,
+from ciphermq.cli.messages.formats import Form, file_of, renderer
+from ciphermq.cli.messages.grouping import (
+    batch_groups,
 )
+from ciphermq.cli.messages.outputs import AppendedFile, KeptFile, StreamOutput, sync_file
 from ciphermq.client import Inbox
-from ciphermq.errors import BatchTooLarge, CipherMQError, Unfinished
+from ciphermq.errors import BatchTooLarge, Unfinished
 
 if TYPE_CHECKING:
     from ciphermq.cli.messages.outputs import Output
@@ -74,7 +71,7 @@ async def receive_as_planned(
         output = None if plan.command is not None else _open_output(plan, inbox)
         if output is not None:
             stack.callback(output.close)
-        _say_what_is_promised(plan)
+        _print_guarantee(plan)
         try:
             await run.receive(access, identity, output)
         finally:
@@ -101,7 +98,7 @@ def _open_output(plan: ReceivePlan, inbox: Inbox | None) -> Output:
     return KeptFile(plan.to, renderer(form, files=plan.files), inbox, plan.inbox)
 
 
-def _say_what_is_promised(plan: ReceivePlan) -> None:
+def _print_guarantee(plan: ReceivePlan) -> None:
     """On a terminal, print when a message may be delivered twice: users tend to expect exactly
     once."""
     if not sys.stderr.isatty():
@@ -109,7 +106,7 @@ def _say_what_is_promised(plan: ReceivePlan) -> None:
     if plan.command is not None:
         print("at least once: a crash can run the command again for a message", file=sys.stderr)
     elif plan.inbox is None:
-        print("at least once: --inbox remembers what was shown", file=sys.stderr)
+        print("at least once: --inbox drops duplicates", file=sys.stderr)
 
 
 class _ReceiveRun:
@@ -183,8 +180,10 @@ class _ReceiveRun:
         queue = plan.queue or client.name
         try:
             async with receiver:
-                async for batches in groups(receiver, self.stop, idle=plan.wait, linger=linger):
-                    self._say_what_was_refused(receiver, queue)
+                async for batches in batch_groups(
+                    receiver, self.stop, idle=plan.wait, linger=linger
+                ):
+                    self._warn_of_refused(receiver, queue)
                     if output is None:
                         await self._execute(receiver, batches)
                         continue
@@ -198,7 +197,7 @@ class _ReceiveRun:
                         self.received += len(batch)
                         batch.ack()
         finally:
-            self._say_what_was_refused(receiver, queue)
+            self._warn_of_refused(receiver, queue)
 
     async def _write_large(
         self, receiver: Receiver, output: Output, batch: Batch, file: Path
@@ -214,7 +213,7 @@ class _ReceiveRun:
         finally:
             renewing.cancel()
 
-    def _say_what_was_refused(self, receiver: Receiver, queue: str) -> None:
+    def _warn_of_refused(self, receiver: Receiver, queue: str) -> None:
         if (new := receiver.refused - self._refused) > 0:
             self._refused = receiver.refused
             print(
@@ -227,11 +226,11 @@ class _ReceiveRun:
     async def _execute(self, receiver: Receiver, batches: list[Batch]) -> None:
         for message in chain.from_iterable(batches):
             if self.stop.is_set():
-                return  # the other messages are returned to the queue
+                return  # the other messages are requeued
             try:
                 status = await self._answer(message, receiver)
             except BatchTooLarge as error:
-                said = f"no reply, and the message comes again if it has tries left: {error}"
+                said = f"no reply; the message is requeued if it has attempts left: {error}"
                 print(f"ciphermq: message {message.id}: {said}", file=sys.stderr)
                 message.nack()
                 continue
@@ -245,7 +244,7 @@ class _ReceiveRun:
             else:
                 print(
                     f"ciphermq: message {message.id}: the command ended with status {status}; the "
-                    "message will be delivered again, unless this was its last try",
+                    "message is requeued, unless this was its last delivery attempt",
                     file=sys.stderr,
                 )
                 message.nack()
@@ -264,12 +263,12 @@ class _ReceiveRun:
 
     def show(self) -> None:
         """Print how many messages came, for runs that don't write them to standard output."""
-        repeated = self._inbox.duplicates if self._inbox is not None else None
+        duplicates = self._inbox.duplicates if self._inbox is not None else None
         said = f"{counted(self.received, 'message')} received"
-        if repeated:
-            said += f"; {repeated} came again and were ignored"
-        facts = {"received": self.received, "duplicates_dropped": repeated}
-        report(said, facts, as_json=self._plan.as_json)
+        if duplicates:
+            said += f"; {counted(duplicates, 'duplicate')} dropped"
+        fields = {"received": self.received, "duplicates_dropped": duplicates}
+        report(said, fields, as_json=self._plan.as_json)
 
     def _end(self) -> None:
         self.stop.set()
@@ -278,80 +277,6 @@ class _ReceiveRun:
 
     def _interrupt(self) -> None:
         if self.interrupted:
-            raise KeyboardInterrupt  # second Ctrl-C: unacknowledged messages come again
+            raise KeyboardInterrupt  # second Ctrl-C: unacked messages are redelivered
         self.interrupted = True
         self._end()
-
-
-_IDLE_STEPS: Final = 4
-"""The idle timeout is counted in steps, so that a pause of this process uses up only one."""
-
-
-async def _wait_unless_idle(
-    receiver: Receiver, tasks: Collection[asyncio.Task[object]], idle: float | None
-) -> None:
-    """Wait until one of `tasks` is done, or the receiver has been idle for `idle` seconds.
-
-    The time to subscribe, to open a batch or to fetch a large payload is not idle time: over a
-    slow link, or with a slow token, the run would end although messages are waiting.
-
-    Raises `Unfinished` if the broker had no consumer in all that time, so that a script can tell
-    an outage from an empty queue.
-    """
-    if not idle:  # 0 is for runs that only subscribe or unsubscribe, and must take nothing
-        await asyncio.wait(tasks, timeout=idle, return_when=asyncio.FIRST_COMPLETED)
-        return
-    step = idle / _IDLE_STEPS
-    idle_steps, consumed = 0, False
-    while idle_steps < _IDLE_STEPS:
-        done, _ = await asyncio.wait(tasks, timeout=step, return_when=asyncio.FIRST_COMPLETED)
-        if done:
-            return
-        idle_steps = idle_steps + 1 if receiver.source.idle else 0
-        consumed = consumed or receiver.source.consuming
-    if not consumed:
-        raise Unfinished(
-            f"queue {receiver.source.queue!r} could not be consumed within {idle:g} s, and may "
-            "have messages"
-        )
-
-
-_MOST: Final = 64
-"""The most batches in a group; the receiver's prefetch limits their messages and bytes."""
-
-
-async def groups(
-    receiver: Receiver, stop: asyncio.Event, *, idle: float | None, linger: float
-) -> AsyncIterator[list[Batch]]:
-    """Yield groups of batches, which the caller settles, until `stop` is set, the receiver's limit
-    is reached, or none has come for `idle` seconds.
-
-    A group is complete when no further batch comes within `linger` seconds; 0: at once. Errors of
-    `Receiver.next_batch` are raised after the batches that came before them.
-    """
-    stopped = asyncio.create_task(stop.wait())
-    try:
-        while True:
-            asking = asyncio.create_task(receiver.next_batch())
-            try:
-                await _wait_unless_idle(receiver, (asking, stopped), idle)
-            finally:
-                asking.cancel()  # harmless when it is done; otherwise nothing has come
-            if not asking.done() or stopped.done():
-                return
-            first = asking.result()
-            if first is None:
-                return
-            group = [first]
-            # No `next_batch` may be pending while the group is written: it would delay
-            # acknowledgements. If it fails here, its error is raised by the next call.
-            with suppress(TimeoutError, CipherMQError):
-                while linger and len(group) < _MOST:
-                    async with asyncio.timeout(linger):
-                        batch = await receiver.next_batch()
-                    if batch is None:
-                        break
-                    group.append(batch)
-            yield group
-    finally:
-        stopped.cancel()

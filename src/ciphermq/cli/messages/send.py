@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from ciphermq.cli.common.connecting import BrokerWaitOption, ConnectionOptions, with_access
+from ciphermq.cli.common.connection_options import BrokerWaitOption, ConnectionOptions, with_access
 from ciphermq.cli.common.options import JsonOption
 from ciphermq.cli.common.values import DurationParser, TimeParser
 from ciphermq.errors import UsageError
@@ -30,7 +30,7 @@ def send(
     access: ConnectionOptions,
     to: Annotated[
         str,
-        typer.Argument(metavar="TO", help="Its receiver: a client, or several with commas."),
+        typer.Argument(metavar="TO", help="The receiver: a client, or several with commas."),
     ],
     file: Annotated[
         str, typer.Argument(metavar="FILE", help="What to send; - is standard input.")
@@ -40,7 +40,7 @@ def send(
         typer.Option(
             "--whole",
             help="Send everything as one message of any size, not each line. After a crash the "
-            "same command goes on with a large file.",
+            "same command resumes a large file.",
         ),
     ] = False,
     queue: Annotated[
@@ -74,7 +74,7 @@ def send(
         typer.Option(
             parser=DurationParser(),
             metavar="DURATION",
-            help="Have the broker deliver it so much later: 90 (seconds), 5m, 1h30m, 2d.",
+            help="Have the broker deliver it after this delay: 90 (seconds), 5m, 1h30m, 2d.",
             show_default=False,
         ),
     ] = None,
@@ -93,7 +93,7 @@ def send(
         typer.Option(
             "--outbox",
             help="Remember in this file what was read and what was confirmed: after a crash the "
-            "same command goes on exactly where it stopped.",
+            "same command resumes exactly where it stopped.",
         ),
     ] = None,
     confirm_timeout: Annotated[
@@ -114,7 +114,8 @@ def send(
     key `keys trust --one-x` has pinned, gets each line as a 1.x message without its line end.
     """
     from ciphermq.cli.common.connecting import load_identity
-    from ciphermq.cli.common.options import check_apart, run
+    from ciphermq.cli.common.loop import run
+    from ciphermq.cli.common.options import check_apart
     from ciphermq.cli.messages.send_run import SendPlan
 
     check_apart("--outbox", outbox, Path(file))
@@ -131,7 +132,7 @@ def send(
         delay=delay,
         at=at,
         outbox=outbox,
-        patience=confirm_timeout,
+        confirm_timeout=confirm_timeout,
         broker_wait=confirm_timeout if wait_for_broker is None else wait_for_broker,
     )
     run(_send(access, load_identity(access), plan, as_json=as_json))
@@ -177,13 +178,13 @@ def _show(run: DirectRun, seconds: float, *, as_json: bool) -> None:
         said += f" ({rate:,.0f}/s)"
     if before:
         said += f"; sent before, of this input: {before}"
-    facts = {
+    fields = {
         "messages": run.total,
         "confirmed": run.confirmed,
         "seconds": round(seconds, 3),
         "messages_per_second": round(rate, 1),
     }
-    report(said, facts, as_json=as_json)
+    report(said, fields, as_json=as_json)
 
 
 def parse_headers(given: list[str]) -> dict[str, str]:

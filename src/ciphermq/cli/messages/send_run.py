@@ -18,8 +18,9 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from ciphermq._common import limits
 from ciphermq._common.extensions import Seam
-from ciphermq.cli.messages.input import STANDARD_INPUT, InputLines, read_whole
+from ciphermq.cli.messages.input import STANDARD_INPUT
 from ciphermq.cli.messages.input_position import InputPosition
+from ciphermq.cli.messages.lines import InputLines, read_whole
 from ciphermq.errors import WaitTimeout
 from ciphermq.protocol.message import OutgoingMessage
 
@@ -30,12 +31,12 @@ if TYPE_CHECKING:
     from ciphermq.client.sending.relay import Relay
 
 
-_BACKLOG: Final = 64 * limits.MIB
+_MAX_BACKLOG: Final = 64 * limits.MIB
 """The bytes added to an Outbox before waiting until its relay has sent them. This limits the size
 of the Outbox's file."""
 
 _WITHOUT_OUTBOX: Final = (
-    "send a file without --outbox; after a crash, the same command goes on with it all the same"
+    "send a file without --outbox; after a crash, the same command still resumes it"
 )
 
 Advance = Callable[[int, int | None], None]
@@ -91,7 +92,7 @@ class SendRun:
         self._plan = plan
         self._source = source
         self._advance = advance
-        self._patience: asyncio.Timeout | None = None
+        self._timeout: asyncio.Timeout | None = None
 
     async def send_directly(self, client: Client) -> None:
         """Send everything without an Outbox and wait for the confirmations; raises the error that
@@ -103,7 +104,7 @@ class SendRun:
             exchange=plan.exchange,
             routing_key=plan.key,
             ttl=plan.ttl,
-            timeout=plan.patience,
+            timeout=plan.confirm_timeout,
         )
         if plan.whole:
             await self._whole(sender)
@@ -111,7 +112,7 @@ class SendRun:
             lines = InputLines(self._source)
             await self._in_bulk(sender, chain.from_iterable(iter(lambda: self._next(lines), [])))
         else:
-            await self._as_it_comes(sender)
+            await self._stream(sender)
 
     async def _whole(self, sender: Sender) -> None:
         """Send all of the input as one message, of any size."""
@@ -127,15 +128,15 @@ class SendRun:
         self.confirmed = self.total = 1
 
     async def _in_bulk(self, sender: Sender, payloads: Iterable[bytes]) -> None:
-        messages = self._dressed(payloads) if self._plan.dressed else payloads
+        messages = self._with_metadata(payloads) if self._plan.has_metadata else payloads
         await sender.send_many(
             messages, progress=self._confirmed_so_far, delay=self._plan.delay, at=self._plan.at
         )
         self.total = self.confirmed
 
-    async def _as_it_comes(self, sender: Sender) -> None:
+    async def _stream(self, sender: Sender) -> None:
         await sender.send_chunks(
-            self._as_written(InputLines(self._source)),
+            self._read_pipe(InputLines(self._source)),
             progress=self._confirmed_so_far,
             prompt=True,
             delay=self._plan.delay,
@@ -143,10 +144,10 @@ class SendRun:
         )
         self.total = self.confirmed
 
-    async def _as_written(self, lines: InputLines) -> AsyncIterator[Chunk]:
+    async def _read_pipe(self, lines: InputLines) -> AsyncIterator[Chunk]:
         """Yield the messages of each read of a pipe."""
         while found := await self._source.reading(lambda: self._next(lines)):
-            yield list(self._dressed(found)) if self._plan.dressed else list(found)
+            yield list(self._with_metadata(found)) if self._plan.has_metadata else list(found)
 
     async def send_through(self, outbox: Outbox, client: Client) -> None:
         """Add the new part of the input to `outbox`, and send everything in it.
@@ -169,7 +170,7 @@ class SendRun:
                     position.advance(database, found)
                 self.total = position.messages
                 unsent += sum(map(len, found))
-                if unsent > _BACKLOG:
+                if unsent > _MAX_BACKLOG:
                     await self._drained(relay, client)
                     unsent = 0
             await self._drained(relay, client)
@@ -190,7 +191,7 @@ class SendRun:
     def _add(self, outbox: Outbox, payloads: Sequence[bytes]) -> None:
         plan = self._plan
         outbox.add_many(
-            self._dressed(payloads) if plan.dressed else payloads,
+            self._with_metadata(payloads) if plan.has_metadata else payloads,
             to=plan.to,
             queue=plan.queue,
             exchange=plan.exchange,
@@ -216,11 +217,11 @@ class SendRun:
             sending.cancel()
 
     async def _drained(self, relay: Relay, client: Client) -> None:
-        """Wait until everything is confirmed, but no longer than the plan's `patience` without a
-        confirmation."""
-        limit = self._plan.patience
+        """Wait until everything is confirmed, but no longer than the plan's `confirm_timeout`
+        without a confirmation."""
+        limit = self._plan.confirm_timeout
         try:
-            async with asyncio.timeout(limit) as self._patience:
+            async with asyncio.timeout(limit) as self._timeout:
                 await relay.drained()
         except TimeoutError:
             refusal = relay.refusal
@@ -232,10 +233,10 @@ class SendRun:
             kind = WaitTimeout if refusal is None else type(refusal)
             raise kind(
                 f"no confirmation within {limit:g} s: the broker at {client.url} {state}; what is "
-                "not confirmed is in the Outbox, and the same command goes on with it"
+                "not confirmed is in the Outbox, and the same command resumes it"
             ) from None
         finally:
-            self._patience = None
+            self._timeout = None
 
     # --- parts ------------------------------------------------------------------------------
 
@@ -247,11 +248,11 @@ class SendRun:
 
     def _confirmed_so_far(self, confirmed: int) -> None:
         self.confirmed = confirmed
-        if self._patience is not None:
+        if self._timeout is not None:
             now = asyncio.get_running_loop().time()
-            self._patience.reschedule(now + self._plan.patience)
+            self._timeout.reschedule(now + self._plan.confirm_timeout)
 
-    def _dressed(self, payloads: Iterable[bytes]) -> Iterator[OutgoingMessage]:
+    def _with_metadata(self, payloads: Iterable[bytes]) -> Iterator[OutgoingMessage]:
         """Add the planned headers and content type to the payloads."""
         plan = self._plan
         for payload in payloads:
@@ -281,12 +282,12 @@ class SendPlan:
     delay: float | None
     at: datetime | None
     outbox: Path | None
-    patience: float
+    confirm_timeout: float
     """Seconds to wait for a confirmation."""
     broker_wait: float
     """Seconds to wait for a broker that can't be reached at the start."""
 
     @property
-    def dressed(self) -> bool:
+    def has_metadata(self) -> bool:
         """Whether the messages have headers or a content type."""
         return bool(self.headers or self.content_type)

@@ -25,7 +25,7 @@ def _run(directory: Path, *, seconds: int, keep: Path | None, console: Console) 
         ReportRow("received", f"{result.received:,}"),
         ReportRow("SIGKILLs", f"{result.kills}"),
         ReportRow("duplicates dropped", f"{result.duplicates_dropped:,}"),
-        ReportRow("shown twice", f"{result.shown_twice:,}", decisive=True),
+        ReportRow("delivered twice", f"{result.shown_twice:,}", decisive=True),
         ReportRow("lost", f"{result.lost:,}", decisive=True),
         ReportRow("longest time without a message", f"{result.longest_pause_seconds} s"),
     )

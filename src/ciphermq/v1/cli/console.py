@@ -26,7 +26,7 @@ _PROBLEMS: Final = frozenset(
 )
 _DETAILS: Final = frozenset({"ack", "confirmed", "declared", "retry", "duplicate"})
 _TEXT: Final = "message"
-"""The fact that holds a message's text."""
+"""The field that holds a message's text."""
 
 _log = get_logger("client")
 
@@ -53,22 +53,22 @@ class V1Console:
                 _log.error("the program ends", reason=str(error))
             self._logs.stop()
 
-    def say(self, event: str, line: str, /, **facts: Any) -> None:
+    def say(self, event: str, line: str, /, **fields: Any) -> None:
         """Show an event, and log it."""
         now = datetime.now().astimezone()
         if self._as_json:
-            told = {} if facts else {"text": line}
-            print_json({"time": now.isoformat(), "event": event, **told, **facts})
+            text = {} if fields else {"text": line}
+            print_json({"time": now.isoformat(), "event": event, **text, **fields})
         else:
             # In one write, so that other output can't come between.
             sys.stdout.write(f"[{now:%Y-%m-%d %H:%M:%S}] [{self._program}] {printable(line)}\n")
             sys.stdout.flush()
         if self._logs is not None:
-            self._log(event, line, facts)
+            self._log(event, line, fields)
 
-    def _log(self, event: str, line: str, facts: dict[str, Any]) -> None:
-        kept = {name: value for name, value in facts.items() if name != _TEXT}
-        said = line if len(kept) == len(facts) else line.partition(": ")[0]
+    def _log(self, event: str, line: str, fields: dict[str, Any]) -> None:
+        kept = {name: value for name, value in fields.items() if name != _TEXT}
+        said = line if len(kept) == len(fields) else line.partition(": ")[0]
         if event in _PROBLEMS:
             _log.error(said, **kept)
         elif event in _DETAILS:

@@ -7,8 +7,10 @@ from typing import Annotated
 
 import typer
 
-from ciphermq.cli.common.connecting import ConnectionOptions, connected, load_identity, with_access
-from ciphermq.cli.common.options import JsonOption, run
+from ciphermq.cli.common.connecting import connected, load_identity
+from ciphermq.cli.common.connection_options import ConnectionOptions, with_access
+from ciphermq.cli.common.loop import run
+from ciphermq.cli.common.options import JsonOption
 from ciphermq.cli.common.output import print_json
 
 
@@ -38,7 +40,7 @@ def make(
 def offer(access: ConnectionOptions, as_json: JsonOption = False) -> None:
     """Register your key for messages of CipherMQ 1.x, so that its senders can seal to it.
 
-    For an identity whose identity.toml enables [one_x], at a broker that does too.
+    Both the identity's identity.toml and the broker must enable [one_x].
     """
     from ciphermq.v1 import keys as v1
 

@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Annotated, Final, TypeVar
 
 import typer
 
-from ciphermq.cli.common.options import JsonOption, run
+from ciphermq.cli.common.loop import run
+from ciphermq.cli.common.options import JsonOption
 from ciphermq.cli.common.values import DurationParser
 from ciphermq.errors import Unfinished, UsageError
 
@@ -60,11 +61,12 @@ def sender(
     """Send messages as the sender of CipherMQ 1.x does, from its own config.json.
 
     The messages are those that its section `sender` describes. Each is sent until the server has
-    acknowledged it; the status is 0 only if all were. For anything else there is `ciphermq send`.
+    acknowledged it; the status is 0 only if all were. `ciphermq send` sends other data.
     """
     from ciphermq.v1.cli.console import V1Console
     from ciphermq.v1.client_settings import SenderFile
-    from ciphermq.v1.programs.peer import ReceiverKeyFiles, V1Peer, dialect_of
+    from ciphermq.v1.programs.key_files import ReceiverKeyFiles
+    from ciphermq.v1.programs.peer import V1Peer, dialect_of
     from ciphermq.v1.programs.sender import V1Sender
 
     file = _load(config, SenderFile, dialect)
@@ -119,7 +121,8 @@ def receiver(
     """
     from ciphermq.v1.cli.console import V1Console
     from ciphermq.v1.client_settings import ReceiverFile
-    from ciphermq.v1.programs.peer import V1Peer, dialect_of, find_own_key
+    from ciphermq.v1.programs.key_files import find_own_key
+    from ciphermq.v1.programs.peer import V1Peer, dialect_of
     from ciphermq.v1.programs.receiver import V1Receiver
     from ciphermq.v1.programs.record import ReceivedFile
 

@@ -7,7 +7,7 @@ import codecs
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
-from ciphermq.cli.messages.input import InputLines, read_whole
+from ciphermq.cli.messages.lines import InputLines, read_whole
 from ciphermq.errors import Unroutable, UsageError
 
 if TYPE_CHECKING:
@@ -114,10 +114,10 @@ class V1SendRun:
     async def _post(self, client: Client, payload: bytes, key: str) -> asyncio.Future[str]:
         (to,) = self._plan.to
         answer = await client.v1.post(to, payload, exchange=self._plan.exchange, routing_key=key)
-        answer.add_done_callback(self._landed)
+        answer.add_done_callback(self._count_confirmed)
         return answer
 
-    def _landed(self, answer: asyncio.Future[str]) -> None:
+    def _count_confirmed(self, answer: asyncio.Future[str]) -> None:
         if not answer.cancelled() and answer.exception() is None:
             self.confirmed += 1
             self.total = self.confirmed

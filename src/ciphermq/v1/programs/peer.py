@@ -2,26 +2,23 @@
 
 from __future__ import annotations
 
-import hmac
 import ssl
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, Protocol
 
 from cryptography import x509
 
-from ciphermq._common import disk, limits
+from ciphermq._common import limits
 from ciphermq._common.threads import in_thread
 from ciphermq.crypto.keystore import formats
 from ciphermq.crypto.pki import names
-from ciphermq.errors import ConfigError, IdentityError, PinnedKeyChanged
+from ciphermq.errors import ConfigError, IdentityError
 from ciphermq.protocol.v1_format import PayloadCipher, SessionSeal
-from ciphermq.v1 import keys
 from ciphermq.v1.client.connection import V1ClientConnection
 from ciphermq.v1.client_settings import BindingPart, ClientFile, Generation
-from ciphermq.v1.keys import PRIVATE_FILE, V1Key
 from ciphermq.v1.message import Dialect
 from ciphermq.v1.protocol import messages
 from ciphermq.v1.protocol.codec import encode_reply
@@ -35,9 +32,9 @@ RETRY_PAUSE: Final = 1.0
 
 
 class Reporter(Protocol):
-    """Reports an event: as a line for the console, and as facts for programs."""
+    """Reports an event: as a line for the console, and as fields for programs."""
 
-    def __call__(self, event: str, line: str, /, **facts: Any) -> None:
+    def __call__(self, event: str, line: str, /, **fields: Any) -> None:
         """`event`: one word for what happened; `line`: the text of 1.x."""
 
 
@@ -146,75 +143,3 @@ def _client_id(path: Path) -> str:
         why = formats.explain(path) or f": {error}"
         raise IdentityError(f"{path} can't be read as a certificate{why}") from error
     return names.client_id_of(certificate, usage_required=False)
-
-
-_OF_1_5: Final = Path("../../create_ca_key/Rust_Key_Maker_X25519")
-"""The only place where receivers of 1.5 look, relative to their own directory."""
-_OF_1_4_2: Final = Path("..") / _OF_1_5
-"""The same for that version's receivers, which are one directory deeper."""
-_PLACES: Final = (Path("keys"), Path("certs"), Path(), _OF_1_5, _OF_1_4_2)
-
-
-class OwnKey(NamedTuple):
-    """A receiver's private key, and its file."""
-
-    key: V1Key
-    path: Path
-    of_1_5: bool
-    """Whether only a receiver of 1.5 would have found it."""
-
-
-def find_own_key(base: Path, given: Path | None) -> OwnKey:
-    """The key in the file `given`, or in the first of 1.x's places under `base` that has one.
-    Raises `IdentityError` when there is none."""
-    if given is not None:
-        return OwnKey(V1Key.load(given), given, of_1_5=False)
-    for place in _PLACES:
-        path = base / place / PRIVATE_FILE
-        if path.exists():
-            return OwnKey(V1Key.load(path), path, of_1_5=place == _OF_1_5)
-    places = ", ".join(str(base / place / PRIVATE_FILE) for place in _PLACES)
-    raise IdentityError(
-        f"there is no private key; it was looked for in {places}. Name it with --key, or make "
-        f"a pair with `ciphermq keys make --out {base / _PLACES[0]}`"
-    )
-
-
-class ReceiverKeyFiles:
-    """The receivers' public keys as the server last sent them, each in a file.
-
-    Nothing proves that a key from the server is right. A changed key can be noticed, though: it may
-    mean an attack (man in the middle).
-    """
-
-    def __init__(self, base: Path, generation: Generation, *, accept_new: bool) -> None:
-        self._directory = base / ("certs" if generation is Generation.V1_4_0 else "keys")
-        self._accept_new = accept_new
-
-    def path(self, receiver: str) -> Path:
-        """The file of `receiver`. A client id can't contain a path."""
-        return self._directory / f"{receiver}_public.key"
-
-    def load(self, receiver: str) -> bytes | None:
-        """The key from an earlier run; None if there is none. `IdentityError` for an invalid
-        file."""
-        path = self.path(receiver)
-        return keys.load_public_key(path) if path.exists() else None
-
-    def take(self, receiver: str, key: bytes) -> bool:
-        """Store the key that the server sends now; returns whether it has changed.
-        `PinnedKeyChanged` for a changed key, unless new keys are accepted."""
-        before = self.load(receiver)
-        if before is not None and hmac.compare_digest(before, key):
-            return False
-        if before is not None and not self._accept_new:
-            raise PinnedKeyChanged(
-                f"the key of {receiver!r} had the fingerprint {keys.fingerprint(before)}, and the "
-                f"server has the key {keys.fingerprint(key)} now. Ask its owner, not through the "
-                "server, which one is right. If it is the new one, use --accept-new-keys once; "
-                f"otherwise somebody may be reading the messages ({self.path(receiver)})"
-            )
-        self._directory.mkdir(parents=True, exist_ok=True)
-        text = keys.write_public_key(key).encode()
-        disk.write_file(self.path(receiver), text, mode=disk.PUBLIC, replace=True)
-        return before is not None

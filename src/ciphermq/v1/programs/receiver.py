@@ -4,8 +4,8 @@ Each message goes through these steps in order: it is opened, written to disk, s
 If the server missed the ack and sends the message again, it is acknowledged again and not shown. A
 message that can't be opened is reported and stays on the server.
 
-An unconfirmed ack is sent again. After the last try the message stays on the server too, and comes
-again with the next connection.
+An unconfirmed ack is sent again. After the last attempt the message stays on the server too, and is
+redelivered on the next connection.
 """
 
 from __future__ import annotations
@@ -35,14 +35,14 @@ from ciphermq.v1.limits import MAX_V1_BATCH
 from ciphermq.v1.message import Dialect
 from ciphermq.v1.programs.peer import RETRY_PAUSE, Reporter, V1Peer, declare, spell
 from ciphermq.v1.programs.record import ReceivedFile, ReceivedMessage
-from ciphermq.v1.protocol import messages as speech
+from ciphermq.v1.protocol import messages as protocol
 from ciphermq.v1.protocol.messages import FixedReply, MessageReply, Reply
 from ciphermq.v1.seal import open_message
 
 ACK_TIMEOUT: Final = 10.0
 """Seconds until an unconfirmed ack is sent again."""
-ACK_TRIES: Final = 3
-_FAREWELL: Final = 2.0
+ACK_ATTEMPTS: Final = 3
+_CLOSE_TIMEOUT: Final = 2.0
 """Seconds to wait for the last confirmations when the receiver is stopped."""
 
 
@@ -71,14 +71,14 @@ class _Acks:
         return next((due for due, _ in self._sent.values()), None)
 
     def overdue(self, now: float) -> tuple[list[str], list[str]]:
-        """The ids whose acks must be sent again, and those with too many tries."""
-        late = [(each, tries) for each, (due, tries) in self._sent.items() if due <= now]
+        """The ids whose acks must be sent again, and those with too many attempts."""
+        late = [(each, attempts) for each, (due, attempts) in self._sent.items() if due <= now]
         for message_id, _ in late:
             del self._sent[message_id]
-        again = [each for each, tries in late if tries < ACK_TRIES]
-        tries = dict(late)
-        self._sent.update((each, (now + ACK_TIMEOUT, tries[each] + 1)) for each in again)
-        return again, [each for each, tries in late if tries >= ACK_TRIES]
+        again = [each for each, attempts in late if attempts < ACK_ATTEMPTS]
+        attempts = dict(late)
+        self._sent.update((each, (now + ACK_TIMEOUT, attempts[each] + 1)) for each in again)
+        return again, [each for each, attempts in late if attempts >= ACK_ATTEMPTS]
 
 
 class V1Receiver:
@@ -123,9 +123,9 @@ class V1Receiver:
     async def run(self) -> None:
         """Run until stopped, or until the requested messages have come.
 
-        Connects again every second while the server is away. Raises `TlsFailed` and `Refused` only
-        before the first subscription: later they may be temporary. `StoreError` when the file can't
-        be written.
+        Connects again every second while the server is unavailable. Raises `TlsFailed` and
+        `Refused` only before the first subscription: later they may be temporary. `StoreError` when
+        the file can't be written.
         """
         self._latest = time.monotonic()
         while not self._done:
@@ -164,43 +164,45 @@ class V1Receiver:
 
     async def _receive(self) -> None:
         connecting = asyncio.ensure_future(self._subscribe())
-        line = await self._unless_stopped(connecting)
-        if line is None:
+        connection = await self._unless_stopped(connecting)
+        if connection is None:
             return
         self._acks = _Acks()
         try:
             while not self._done:
-                await self._hear(line)
-            await self._farewell(line)
+                await self._read_replies(connection)
+            await self._await_confirmations(connection)
         finally:
-            await line.close()
+            await connection.close()
             self._say("closed", "Connection closed")
 
     async def _subscribe(self) -> V1ClientConnection:
-        line = await self._peer.connect(limits.CONNECT_TIMEOUT)
+        connection = await self._peer.connect(limits.CONNECT_TIMEOUT)
         try:
-            self._say("connected", f"TLS connection established. Cipher: {line.cipher}")
-            await self._register(line)
+            self._say("connected", f"TLS connection established. Cipher: {connection.cipher}")
+            await self._register(connection)
             binding = BindingPart(
                 queue_name=self._file.queue_name,
                 exchange_name=self._file.exchange_name,
                 routing_key=self._file.routing_key,
             )
-            await declare(line, binding, self._say)
+            await declare(connection, binding, self._say)
             self._say("subscribing", f"Subscribing to queue {self._file.queue_name}")
-            reply = await line.ask(speech.V1Consume(self._file.queue_name), limits.REQUEST_TIMEOUT)
+            reply = await connection.ask(
+                protocol.V1Consume(self._file.queue_name), limits.REQUEST_TIMEOUT
+            )
             self._say("subscribed", f"Server response for subscription: {spell(reply)}")
             if reply is not FixedReply.SUBSCRIBED:
                 raise Refused(f"queue {self._file.queue_name!r} can't be read: {spell(reply)}")
         except BaseException:
-            line.abort()
+            connection.abort()
             raise
         self._subscribed = True
-        return line
+        return connection
 
-    async def _register(self, line: V1ClientConnection) -> None:
+    async def _register(self, connection: V1ClientConnection) -> None:
         public_key = write_public_key(self._key.public_key)
-        reply = await line.ask(speech.RegisterKey(public_key), limits.REQUEST_TIMEOUT)
+        reply = await connection.ask(protocol.RegisterKey(public_key), limits.REQUEST_TIMEOUT)
         said = spell(reply)
         self._say("registered", f"Server response for public key registration: {said}", reply=said)
         if reply is not FixedReply.KEY_REGISTERED:
@@ -222,43 +224,45 @@ class V1Receiver:
                 connecting.cancel()
                 await asyncio.gather(connecting, return_exceptions=True)
 
-    async def _hear(self, line: V1ClientConnection) -> None:
+    async def _read_replies(self, connection: V1ClientConnection) -> None:
         """Handle the next replies, and overdue acks."""
         times = [self._acks.next_time(), self._idle_end()]
         due = min((each for each in times if each is not None), default=None)
-        hearing = asyncio.ensure_future(line.hear())
+        reading = asyncio.ensure_future(connection.hear())
         stopped = asyncio.ensure_future(self._stop.wait())
         try:
             await asyncio.wait(
-                (hearing, stopped),
+                (reading, stopped),
                 timeout=None if due is None else max(0.0, due - time.monotonic()),
                 return_when=asyncio.FIRST_COMPLETED,
             )
-            replies = hearing.result() if hearing.done() else []
+            replies = reading.result() if reading.done() else []
         finally:
             stopped.cancel()
-            hearing.cancel()
-            await asyncio.gather(hearing, return_exceptions=True)
-        await self._take(line, replies)
-        await self._ack_again(line)
+            reading.cancel()
+            await asyncio.gather(reading, return_exceptions=True)
+        await self._handle(connection, replies)
+        await self._ack_again(connection)
 
     def _idle_end(self) -> float | None:
         return None if self._wait is None else self._latest + self._wait
 
-    async def _farewell(self, line: V1ClientConnection) -> None:
-        """Wait a moment for the last confirmations; unconfirmed messages come again later."""
+    async def _await_confirmations(self, connection: V1ClientConnection) -> None:
+        """Wait a moment for the last confirmations; the other messages are redelivered later."""
         try:
-            async with asyncio.timeout(_FAREWELL):
+            async with asyncio.timeout(_CLOSE_TIMEOUT):
                 while len(self._acks):
-                    self._hear_acks(await line.hear())
+                    self._handle_confirmations(await connection.hear())
         except (TimeoutError, TransportError, RemoteProtocolError):
             return
 
     # --- received messages ------------------------------------------------------------------
 
-    async def _take(self, line: V1ClientConnection, replies: list[Reply]) -> None:
+    async def _handle(self, connection: V1ClientConnection, replies: list[Reply]) -> None:
         messages = [reply for reply in replies if isinstance(reply, MessageReply)]
-        self._hear_acks(reply for reply in replies if not isinstance(reply, MessageReply))
+        self._handle_confirmations(
+            reply for reply in replies if not isinstance(reply, MessageReply)
+        )
         settled = []
         fresh: dict[str, ReceivedMessage] = {}
         for message in messages:
@@ -277,7 +281,7 @@ class V1Receiver:
             settled.append(message.message_id)
         if fresh:
             self._keep(list(fresh.values()))
-        await self._acknowledge(line, self._acks.send(settled, time.monotonic()))
+        await self._acknowledge(connection, self._acks.send(settled, time.monotonic()))
 
     def _full(self, more: int) -> bool:
         return self._count is not None and self.received + more >= self._count
@@ -337,23 +341,23 @@ class V1Receiver:
 
     # --- acks -------------------------------------------------------------------------------
 
-    async def _acknowledge(self, line: V1ClientConnection, message_ids: list[str]) -> None:
+    async def _acknowledge(self, connection: V1ClientConnection, message_ids: list[str]) -> None:
         for message_id in message_ids:
             self._say("ack", f"Sending ACK for message {message_id}", message_id=message_id)
-        line.say(*map(speech.V1Ack, message_ids))
-        await line.drain()
+        connection.say(*map(protocol.V1Ack, message_ids))
+        await connection.drain()
 
-    async def _ack_again(self, line: V1ClientConnection) -> None:
-        again, given_up = self._acks.overdue(time.monotonic())
-        for message_id in given_up:
+    async def _ack_again(self, connection: V1ClientConnection) -> None:
+        again, failed = self._acks.overdue(time.monotonic())
+        for message_id in failed:
             self._say(
                 "ack_failed", f"Failed to acknowledge message {message_id}", message_id=message_id
             )
-        await self._acknowledge(line, again)
+        await self._acknowledge(connection, again)
 
-    def _hear_acks(self, replies: Iterable[Reply]) -> None:
+    def _handle_confirmations(self, replies: Iterable[Reply]) -> None:
         for reply in replies:
-            if isinstance(reply, speech.AcknowledgedReply):
+            if isinstance(reply, protocol.AcknowledgedReply):
                 if self._acks.confirmed(reply.message_id):
                     self._say(
                         "confirmed",

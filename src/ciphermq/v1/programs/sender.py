@@ -1,9 +1,9 @@
 """The sender of CipherMQ 1.x: sends messages to each of its receivers until they are acknowledged.
 
 A window of messages is sent before the first ACK is read; without an ACK, the same bytes are sent
-again. A try counts when the server refuses, does not answer in time, or ends the connection before
-any ACK. A connection lost after an ACK does not count, so a server may be restarted any number of
-times.
+again. An attempt counts when the server refuses, does not answer in time, or ends the connection
+before any ACK. A connection lost after an ACK does not count, so a server may be restarted any
+number of times.
 """
 
 from __future__ import annotations
@@ -33,19 +33,13 @@ from ciphermq.v1.client_settings import Generation, SenderFile
 from ciphermq.v1.keys import read_public_key
 from ciphermq.v1.limits import MAX_V1_COMMANDS
 from ciphermq.v1.message import Dialect
-from ciphermq.v1.programs.peer import (
-    RETRY_PAUSE,
-    ReceiverKeyFiles,
-    Reporter,
-    V1Peer,
-    declare,
-    spell,
-)
+from ciphermq.v1.programs.key_files import ReceiverKeyFiles
+from ciphermq.v1.programs.peer import RETRY_PAUSE, Reporter, V1Peer, declare, spell
 from ciphermq.v1.protocol import messages
 from ciphermq.v1.protocol.messages import Command, Reply
 from ciphermq.v1.seal import seal_message
 
-_AWAY: Final = (ConnectFailed, ConnectionLost, WaitTimeout)
+_UNAVAILABLE: Final = (ConnectFailed, ConnectionLost, WaitTimeout)
 """The errors while a server restarts."""
 _FOR_MESSAGE: Final = " for message "
 
@@ -60,7 +54,7 @@ class V1OutgoingMessage:
     sealed: bytes
     group: int
     """Number of its command: in 1.4.0 several messages share one."""
-    tries: int = 0
+    attempts: int = 0
     due: float = 0.0
     """When it may be tried again, on the monotonic clock."""
 
@@ -89,25 +83,26 @@ class V1Sender:
         self._window = min(self._pace.max_inflight, MAX_V1_COMMANDS)
         self._sealing: dict[str, bytes] = {}
         self._new: Iterator[list[V1OutgoingMessage]] = iter(())
-        self._again: deque[V1OutgoingMessage] = deque()
-        self._out: dict[str, V1OutgoingMessage] = {}
+        self._retries: deque[V1OutgoingMessage] = deque()
+        self._in_flight: dict[str, V1OutgoingMessage] = {}
         self._groups = 0
         self._progress = False
         self.acknowledged = 0
         self.failed: list[str] = []
-        """Ids of messages that were given up."""
+        """Ids of messages whose attempts all failed."""
         self.without_key: list[str] = []
         """Receivers without a known key."""
 
     async def run(self) -> None:
         """Send all messages.
 
-        Raises `Unfinished` when some were given up, a `TransportError` when the server stays away,
-        a `KeyRecordError` (such as `PinnedKeyChanged`) when a receiver's key must not be used.
+        Raises `Unfinished` when some have failed, a `TransportError` when the server stays
+        unavailable, a `KeyRecordError` (such as `PinnedKeyChanged`) when a receiver's key must not
+        be used.
         """
         begun = time.monotonic()
         await self._fetch_keys()
-        self._new = self._groups_of(self._parcels())
+        self._new = self._groups_of(self._messages())
         while not await self._send_over_one_connection():
             pass
         seconds = time.monotonic() - begun
@@ -135,15 +130,15 @@ class V1Sender:
     async def _fetch_keys(self) -> None:
         """Get the receivers' keys from the server, or else from an earlier run."""
         wanted = list(dict.fromkeys(self._file.receiver_client_ids))
-        away: TransportError | None = None
+        failure: TransportError | None = None
         for attempt in range(self._pace.max_retries):
             if attempt:
-                await asyncio.sleep(_pause(attempt))
+                await asyncio.sleep(_backoff(attempt))
             try:
                 await self._ask_for_keys([one for one in wanted if one not in self._sealing])
-                away = None
-            except _AWAY as error:
-                away = error
+                failure = None
+            except _UNAVAILABLE as error:
+                failure = error
                 self._say("failed", f"Failed to fetch public keys: {error}")
             if len(self._sealing) == len(wanted):
                 return
@@ -152,8 +147,8 @@ class V1Sender:
                 self._sealing[receiver] = key
                 self._say("key", f"Using the saved key of {receiver}", receiver=receiver)
         self.without_key = [one for one in wanted if one not in self._sealing]
-        if not self._sealing and away is not None:
-            raise away
+        if not self._sealing and failure is not None:
+            raise failure
         if not self._sealing:
             raise UnknownReceiver(
                 f"there is no key of {', '.join(wanted)}, from the server or from an earlier run: "
@@ -161,10 +156,10 @@ class V1Sender:
             )
 
     async def _ask_for_keys(self, receivers: list[str]) -> None:
-        line = await self._connect("for fetching public keys")
+        connection = await self._connect("for fetching public keys")
         try:
             for receiver in receivers:
-                reply = await line.ask(messages.GetKey(receiver), self._pace.ack_timeout_secs)
+                reply = await connection.ask(messages.GetKey(receiver), self._pace.ack_timeout_secs)
                 if not isinstance(reply, messages.PublicKeyReply):
                     said = spell(reply)
                     self._say("no_key", f"No key of {receiver}: {said}", receiver=receiver)
@@ -175,38 +170,40 @@ class V1Sender:
                 self._say("key", f"{what} for {receiver}", receiver=receiver, changed=changed)
                 self._sealing[receiver] = key
         finally:
-            await line.close()
+            await connection.close()
 
     # --- connections ------------------------------------------------------------------------
 
     async def _connect(self, purpose: str) -> V1ClientConnection:
-        """Connect and declare the bindings; tries again for ``tcp_connect_timeout_secs`` while the
-        server is away."""
+        """Connect and declare the bindings; retries for ``tcp_connect_timeout_secs`` while the
+        server is unavailable."""
         limit = self._pace.tcp_connect_timeout_secs
         deadline = time.monotonic() + limit
         while True:
             try:
                 return await self._open(purpose, deadline - time.monotonic())
-            except _AWAY as error:
+            except _UNAVAILABLE as error:
                 if time.monotonic() + RETRY_PAUSE >= deadline:
                     raise
                 self._say("away", f"Connection failed: {error}")
             await asyncio.sleep(RETRY_PAUSE)
 
     async def _open(self, purpose: str, limit: float) -> V1ClientConnection:
-        line = await self._peer.connect(limit)
+        connection = await self._peer.connect(limit)
         try:
-            self._say("connected", f"TLS connection established {purpose}. Cipher: {line.cipher}")
+            self._say(
+                "connected", f"TLS connection established {purpose}. Cipher: {connection.cipher}"
+            )
             for binding in self._file.declared:
-                await declare(line, binding, self._say)
+                await declare(connection, binding, self._say)
         except BaseException:
-            line.abort()
+            connection.abort()
             raise
-        return line
+        return connection
 
     # --- messages ---------------------------------------------------------------------------
 
-    def _parcels(self) -> Iterator[V1OutgoingMessage]:
+    def _messages(self) -> Iterator[V1OutgoingMessage]:
         """All messages, each sealed only when it is needed."""
         for number in range(1, self._count + 1):
             # All 128 bits: with the 32 bits of 1.x, two of some ten thousand messages may have the
@@ -245,78 +242,80 @@ class V1Sender:
         )
         return V1OutgoingMessage(message_id, receiver, self._file.key_for(receiver), sealed, 0)
 
-    def _groups_of(self, parcels: Iterator[V1OutgoingMessage]) -> Iterator[list[V1OutgoingMessage]]:
+    def _groups_of(
+        self, outgoing: Iterator[V1OutgoingMessage]
+    ) -> Iterator[list[V1OutgoingMessage]]:
         """Group the messages into commands: one in each, or in 1.4.0 up to the batch size."""
         most = self._pace.batch_size if self._file.generation is Generation.V1_4_0 else 1
         group: list[V1OutgoingMessage] = []
-        for parcel in parcels:
-            if group and (len(group) == most or parcel.routing_key != group[0].routing_key):
+        for message in outgoing:
+            if group and (len(group) == most or message.routing_key != group[0].routing_key):
                 yield self._numbered(group)
                 group = []
-            group.append(parcel)
+            group.append(message)
         if group:
             yield self._numbered(group)
 
     def _numbered(self, group: list[V1OutgoingMessage]) -> list[V1OutgoingMessage]:
         self._groups += 1
-        for parcel in group:
-            parcel.group = self._groups
+        for message in group:
+            message.group = self._groups
         return group
 
     # --- sending ----------------------------------------------------------------------------
 
     async def _send_over_one_connection(self) -> bool:
         """Send until everything is answered, which returns True, or the connection fails."""
-        line = await self._connect("for sending messages")
+        connection = await self._connect("for sending messages")
         self._progress = False
         try:
-            while await self._fill(line):
+            while await self._fill(connection):
                 try:
                     async with asyncio.timeout(self._pace.ack_timeout_secs):
-                        replies = await line.hear()
+                        replies = await connection.hear()
                 except TimeoutError:
                     raise WaitTimeout(f"no ACK within {self._pace.ack_timeout_secs:g} s") from None
                 for reply in replies:
-                    self._take(reply)
-        except (*_AWAY, RemoteProtocolError) as error:
-            line.abort()
+                    self._handle(reply)
+        except (*_UNAVAILABLE, RemoteProtocolError) as error:
+            connection.abort()
             self._lost(error)
             return False
         except BaseException:
-            line.abort()
+            connection.abort()
             raise
-        await line.close()
+        await connection.close()
         self._say("closed", "Connection closed")
         return True
 
-    async def _fill(self, line: V1ClientConnection) -> bool:
+    async def _fill(self, connection: V1ClientConnection) -> bool:
         """Fill the window; returns whether answers are outstanding."""
-        while len(self._out) < self._window:
+        while len(self._in_flight) < self._window:
             group = await self._next_group()
             if not group:
                 break
-            self._out.update((parcel.message_id, parcel) for parcel in group)
-            line.say(self._command(group))
-            await line.drain()
-            await self._rest(group)
-        return bool(self._out)
+            self._in_flight.update((message.message_id, message) for message in group)
+            connection.say(self._command(group))
+            await connection.drain()
+            await self._pace_batches(group)
+        return bool(self._in_flight)
 
     async def _next_group(self) -> list[V1OutgoingMessage]:
-        """The next messages: repeated ones that are due, else new ones; [] means to wait for
+        """The next messages: retries that are due, else new ones; [] means to wait for
         answers."""
         now = time.monotonic()
-        if self._again and self._again[0].due <= now:
-            return self._numbered([self._again.popleft()])
+        if self._retries and self._retries[0].due <= now:
+            return self._numbered([self._retries.popleft()])
         if (group := next(self._new, None)) is not None:
             return group
-        if self._again and not self._out:
-            await asyncio.sleep(max(0.0, self._again[0].due - now))
-            return self._numbered([self._again.popleft()])
+        if self._retries and not self._in_flight:
+            await asyncio.sleep(max(0.0, self._retries[0].due - now))
+            return self._numbered([self._retries.popleft()])
         return []
 
-    async def _rest(self, group: list[V1OutgoingMessage]) -> None:
+    async def _pace_batches(self, group: list[V1OutgoingMessage]) -> None:
         """Pause after each batch."""
-        if group[-1].tries or not self._pace.batch_delay_ms:
+        if group[-1].attempts or not self._pace.batch_delay_ms:
             return
         if self._file.generation is Generation.V1_4_0 or self._groups % self._pace.batch_size == 0:
             await asyncio.sleep(self._pace.batch_delay_ms / 1000)
@@ -325,75 +324,77 @@ class V1Sender:
         exchange, key = self._file.exchange_name, group[0].routing_key
         if len(group) == 1:
             return messages.V1Publish(exchange, key, group[0].sealed)
-        array = b"[" + b", ".join(parcel.sealed for parcel in group) + b"]"
+        array = b"[" + b", ".join(message.sealed for message in group) + b"]"
         return messages.V1PublishBatch(exchange, key, array)
 
     # --- answers ----------------------------------------------------------------------------
 
-    def _take(self, reply: Reply) -> None:
+    def _handle(self, reply: Reply) -> None:
         if isinstance(reply, messages.StoredReply):
-            parcel = self._out.pop(reply.message_id, None)
-            if parcel is None:
+            message = self._in_flight.pop(reply.message_id, None)
+            if message is None:
                 self._say("unexpected", f"Unexpected ACK for message {reply.message_id}")
                 return
             self._progress = True
             self.acknowledged += 1
             self._say(
                 "acknowledged",
-                f"Server ACK received for message {parcel.message_id}",
-                message_id=parcel.message_id,
+                f"Server ACK received for message {message.message_id}",
+                message_id=message.message_id,
             )
             return
         said = spell(reply)
-        for parcel in self._meant(reply):
-            del self._out[parcel.message_id]
-            self._try_again(parcel, said)
+        for message in self._refused_by(reply):
+            del self._in_flight[message.message_id]
+            self._retry(message, said)
 
-    def _meant(self, reply: Reply) -> list[V1OutgoingMessage]:
+    def _refused_by(self, reply: Reply) -> list[V1OutgoingMessage]:
         """The messages that a refusal is about: the one it names, or else the oldest command's,
         since answers come in the order of commands."""
         if isinstance(reply, messages.ErrorReply):
             _, named, message_id = reply.reason.rpartition(_FOR_MESSAGE)
-            if named and message_id in self._out:
-                return [self._out[message_id]]
-        oldest = next(iter(self._out.values()), None)
+            if named and message_id in self._in_flight:
+                return [self._in_flight[message_id]]
+        oldest = next(iter(self._in_flight.values()), None)
         if oldest is None:
             self._say("unexpected", f"Unexpected server response: {spell(reply)}")
             return []
-        return [parcel for parcel in self._out.values() if parcel.group == oldest.group]
+        return [message for message in self._in_flight.values() if message.group == oldest.group]
 
     def _lost(self, error: Exception) -> None:
         """The connection has failed: send its unanswered messages again, before new ones."""
-        out, self._out = list(self._out.values()), {}
+        out, self._in_flight = list(self._in_flight.values()), {}
         self._say("lost", f"Connection lost: {error}", unacknowledged=len(out))
         counts = not self._progress or isinstance(error, WaitTimeout)
-        waiting, self._again = self._again, deque()
-        for parcel in out:
+        waiting, self._retries = self._retries, deque()
+        for message in out:
             if counts:
-                self._try_again(parcel, str(error), pause=False)
+                self._retry(message, str(error), pause=False)
             else:
-                parcel.due = 0.0
-                self._again.append(parcel)
-        self._again.extend(waiting)
+                message.due = 0.0
+                self._retries.append(message)
+        self._retries.extend(waiting)
 
-    def _try_again(self, parcel: V1OutgoingMessage, why: str, *, pause: bool = True) -> None:
-        """Count a failed try, and schedule the next one if any is left."""
-        parcel.tries += 1
-        facts = {"message_id": parcel.message_id, "reason": why, "tries": parcel.tries}
-        tries = f"{parcel.tries}/{self._pace.max_retries}"
-        if parcel.tries < self._pace.max_retries:
-            parcel.due = time.monotonic() + _pause(parcel.tries) if pause else 0.0
-            self._again.append(parcel)
-            self._say("retry", f"No ACK for message {parcel.message_id} ({tries}): {why}", **facts)
+    def _retry(self, message: V1OutgoingMessage, why: str, *, pause: bool = True) -> None:
+        """Count a failed attempt, and schedule the next one if any is left."""
+        message.attempts += 1
+        fields = {"message_id": message.message_id, "reason": why, "tries": message.attempts}
+        attempts = f"{message.attempts}/{self._pace.max_retries}"
+        if message.attempts < self._pace.max_retries:
+            message.due = time.monotonic() + _backoff(message.attempts) if pause else 0.0
+            self._retries.append(message)
+            self._say(
+                "retry", f"No ACK for message {message.message_id} ({attempts}): {why}", **fields
+            )
             return
-        self.failed.append(parcel.message_id)
+        self.failed.append(message.message_id)
         self._say(
             "given_up",
-            f"Failed to send message {parcel.message_id} after {parcel.tries} attempts: {why}",
-            **facts,
+            f"Failed to send message {message.message_id} after {message.attempts} attempts: {why}",
+            **fields,
         )
 
 
-def _pause(tries: int) -> float:
-    """Seconds to wait after this many tries: doubles each time, as in 1.x, but with a limit."""
-    return min(2.0 ** min(tries - 1, 32), limits.RECONNECT_BACKOFF_MAX)
+def _backoff(attempts: int) -> float:
+    """Seconds to wait after this many attempts: doubles each time, as in 1.x, but with a limit."""
+    return min(2.0 ** min(attempts - 1, 32), limits.RECONNECT_BACKOFF_MAX)

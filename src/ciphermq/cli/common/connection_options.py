@@ -1,0 +1,93 @@
+"""The options of the commands that connect to a broker."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Callable
+from pathlib import Path
+from typing import Annotated, Any, Final, NamedTuple
+
+import typer
+
+from ciphermq.cli.common.options import (
+    AdministratorOption,
+    HomeOption,
+    IdentityOption,
+    PassphraseFileOption,
+    UrlOption,
+)
+from ciphermq.cli.common.tokens import PinFileOption
+from ciphermq.cli.common.values import DurationParser
+
+_DEFAULT_TIMEOUT: Final = 30.0
+
+TimeoutOption = Annotated[
+    float,
+    typer.Option(
+        "--timeout",
+        parser=DurationParser(min=0.1, forever=True),
+        metavar="DURATION",
+        help="Longest wait for the broker's answer.",
+    ),
+]
+BrokerWaitOption = Annotated[
+    float | None,
+    typer.Option(
+        "--wait-for-broker",
+        parser=DurationParser(min=0, forever=True),
+        metavar="DURATION",
+        help="Longest wait for a broker that can't be reached; 0: none.",
+        show_default=False,
+    ),
+]
+
+
+class ConnectionOptions(NamedTuple):
+    """The identity and the broker that the options name."""
+
+    identity: str | None
+    url: str | None
+    home: Path | None
+    passphrase_file: Path | None
+    timeout: float
+    pin_file: Path | None = None
+
+
+def _access(
+    *,
+    identity: IdentityOption = None,
+    url: UrlOption = None,
+    home: HomeOption = None,
+    passphrase_file: PassphraseFileOption = None,
+    pin_file: PinFileOption = None,
+    timeout: TimeoutOption = _DEFAULT_TIMEOUT,
+) -> ConnectionOptions:
+    return ConnectionOptions(identity, url, home, passphrase_file, timeout, pin_file)
+
+
+def with_access(
+    command: Callable[..., None], *, identity: Any = IdentityOption
+) -> Callable[..., None]:
+    """Add the connection options to `command`, which gets them as its first parameter, a
+    `ConnectionOptions`."""
+    signature = inspect.signature(command, eval_str=True)
+    own = list(signature.parameters.values())[1:]
+    options = dict(inspect.signature(_access, eval_str=True).parameters)
+    options["identity"] = options["identity"].replace(annotation=identity)
+
+    @functools.wraps(command)
+    def wrapper(**given: Any) -> None:
+        access = _access(**{name: given.pop(name) for name in options})
+        command(access, **given)
+
+    keyword = inspect.Parameter.KEYWORD_ONLY
+    wrapper.__signature__ = signature.replace(  # type: ignore[attr-defined]
+        parameters=[*(each.replace(kind=keyword) for each in own), *options.values()]
+    )
+    return wrapper
+
+
+def with_administration(command: Callable[..., None]) -> Callable[..., None]:
+    """Like `with_access`, but the command uses the administrator's identity by default."""
+    return with_access(command, identity=AdministratorOption)

@@ -1,0 +1,52 @@
+"""Prints to standard error when a command waits for the broker or a token, and when that ends.
+
+The client logs these events, but a command has no log.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Final
+
+from ciphermq.cli.common.output import printable
+
+_LOGGERS: Final = ("ciphermq.client.token", "ciphermq.client.connection")
+
+
+class _NoticeHandler(logging.Handler):
+    """Prints a log record to standard error like the command's other messages."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        from ciphermq._common.telemetry.record import RECORD_FIELDS
+
+        event, fields = getattr(record, RECORD_FIELDS)
+        reason = f": {fields['reason']}" if "reason" in fields else ""
+        notify(f"{event}{reason}")
+
+
+@contextmanager
+def printing_notices() -> Iterator[None]:
+    """Within the block, print when the client waits for a token or the broker, and when that is
+    back: nothing else would explain why the command has stopped."""
+    handler = _NoticeHandler()
+    loggers = [logging.getLogger(name) for name in _LOGGERS]
+    former = [logger.level for logger in loggers]
+    for logger in loggers:
+        logger.setLevel(logging.INFO)
+        logger.addHandler(handler)
+    try:
+        yield
+    finally:
+        for logger, level in zip(loggers, former, strict=True):
+            logger.removeHandler(handler)
+            logger.setLevel(level)
+
+
+def notify(text: str) -> None:
+    """Print a line to standard error. It may quote text from a broker."""
+    # Sending and receiving must go on when standard error has no reader any more.
+    with suppress(OSError):
+        print(printable(f"ciphermq: {text}"), file=sys.stderr, flush=True)

@@ -1,0 +1,128 @@
+"""Formats received messages as text, JSON or raw bytes."""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Callable
+from enum import StrEnum
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from ciphermq.cli.common.output import json_text, moment, printable
+from ciphermq.cli.messages import kept_files
+from ciphermq.errors import UsageError
+
+if TYPE_CHECKING:
+    from ciphermq.client.receiving.messages import Batch, Message
+
+Renderer = Callable[["Batch"], bytes]
+
+
+class Form(StrEnum):
+    """The output formats for messages."""
+
+    TEXT = "text"
+    """One line for each message: its own line end is replaced by one line feed."""
+    JSON = "json"
+    """One JSON object for each message, on one line, with the payload and everything known about
+    the message."""
+    RAW = "raw"
+    """The payloads one after another, unchanged."""
+
+
+def renderer(form: Form, *, terminal: bool = False, files: Path | None = None) -> Renderer:
+    """The function that formats a batch; for a `terminal` it escapes control characters. Payloads
+    in files are moved to the directory `files`."""
+    write = _renderer(form, terminal=terminal)
+
+    def render(batch: Batch) -> bytes:
+        file = file_of(batch)
+        if file is None:
+            return write(batch)
+        message = batch[0]
+        if files is None:
+            raise UsageError(
+                f"message {message.id} has {file.stat().st_size} bytes: say --files DIR to have "
+                "such content in files, or --raw to have only the content"
+            )
+        kept = kept_files.keep(file, files, message.id, message.sender or "")
+        if form is Form.JSON:
+            return _json_line(describe(message, kept), terminal=terminal)
+        return f"{kept}\n".encode()
+
+    return render
+
+
+def file_of(batch: Batch) -> Path | None:
+    """The file that has the payload of the batch's only message, if one has."""
+    return batch[0].file if len(batch) == 1 else None
+
+
+def _renderer(form: Form, *, terminal: bool) -> Renderer:
+    if form is Form.RAW:
+        return lambda batch: b"".join(batch.payloads)
+    if form is Form.JSON and terminal:
+        return lambda batch: b"".join(render_message(each, form, terminal=True) for each in batch)
+    if form is Form.JSON:
+        encode = msgspec.json.Encoder().encode_lines
+        return lambda batch: encode([describe(message) for message in batch])
+    line = _safe_line if terminal else _line
+    return lambda batch: b"".join(map(line, batch.payloads))
+
+
+def render_message(message: Message, form: Form, *, terminal: bool = False) -> bytes:
+    """Format a single message, as `renderer` does."""
+    if form is Form.RAW:
+        return message.payload
+    if form is Form.JSON:
+        return _json_line(describe(message), terminal=terminal)
+    return (_safe_line if terminal else _line)(message.payload)
+
+
+def _json_line(described: dict[str, Any], *, terminal: bool) -> bytes:
+    # JSON leaves control characters beyond ASCII as they are, and a terminal obeys them.
+    return (json_text(described).encode() if terminal else msgspec.json.encode(described)) + b"\n"
+
+
+def _line(payload: bytes) -> bytes:
+    return payload.removesuffix(b"\n").removesuffix(b"\r") + b"\n"
+
+
+def _safe_line(payload: bytes) -> bytes:
+    text = payload.decode(errors="backslashreplace").removesuffix("\n").removesuffix("\r")
+    return "\n".join(map(_keep_tabs, text.split("\n"))).encode() + b"\n"
+
+
+def _keep_tabs(line: str) -> str:
+    return "\t".join(map(printable, line.split("\t")))
+
+
+def describe(message: Message, file: Path | None = None) -> dict[str, Any]:
+    """A message's members for JSON: ``payload`` as text, ``payload_base64`` if it is not UTF-8, or
+    the path of the ``file`` that has it."""
+    described: dict[str, Any] = {
+        "id": message.id,
+        "sender": message.sender,
+        "verified": message.verified,
+        "queue": message.queue,
+        "sent": moment(message.sent_ms),
+        "redeliveries": message.redeliveries,
+        "content_type": message.content_type,
+        "headers": dict(message.headers),
+    }
+    if message.dead is not None:
+        described["dead"] = {
+            "queue": message.dead.queue,
+            "reason": message.dead.reason,
+            "detail": message.dead.detail,
+        }
+    if file is not None:
+        return {**described, "file": str(file)}
+    payload = message.payload
+    try:
+        described["payload"] = payload.decode()
+    except UnicodeDecodeError:
+        described["payload_base64"] = base64.b64encode(payload).decode()
+    return described

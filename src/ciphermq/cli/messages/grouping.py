@@ -1,0 +1,86 @@
+"""Takes a receiver's batches in groups, so that one sync covers several, until it is idle."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Collection
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from ciphermq.errors import CipherMQError, Unfinished
+
+if TYPE_CHECKING:
+    from ciphermq.client import Batch, Receiver
+
+_IDLE_STEPS: Final = 4
+"""The idle timeout is counted in steps, so that a pause of this process uses up only one."""
+
+
+async def _wait_unless_idle(
+    receiver: Receiver, tasks: Collection[asyncio.Task[object]], idle: float | None
+) -> None:
+    """Wait until one of `tasks` is done, or the receiver has been idle for `idle` seconds.
+
+    The time to subscribe, to open a batch or to fetch a large payload is not idle time: over a
+    slow link, or with a slow token, the run would end although messages are waiting.
+
+    Raises `Unfinished` if the broker had no consumer in all that time, so that a script can tell
+    an outage from an empty queue.
+    """
+    if not idle:  # 0 is for runs that only subscribe or unsubscribe, and must take nothing
+        await asyncio.wait(tasks, timeout=idle, return_when=asyncio.FIRST_COMPLETED)
+        return
+    step = idle / _IDLE_STEPS
+    idle_steps, consumed = 0, False
+    while idle_steps < _IDLE_STEPS:
+        done, _ = await asyncio.wait(tasks, timeout=step, return_when=asyncio.FIRST_COMPLETED)
+        if done:
+            return
+        idle_steps = idle_steps + 1 if receiver.source.idle else 0
+        consumed = consumed or receiver.source.consuming
+    if not consumed:
+        raise Unfinished(
+            f"queue {receiver.source.queue!r} could not be consumed within {idle:g} s, and may "
+            "have messages"
+        )
+
+
+_MAX_GROUP_SIZE: Final = 64
+"""The most batches in a group; the receiver's prefetch limits their messages and bytes."""
+
+
+async def batch_groups(
+    receiver: Receiver, stop: asyncio.Event, *, idle: float | None, linger: float
+) -> AsyncIterator[list[Batch]]:
+    """Yield groups of batches, which the caller settles, until `stop` is set, the receiver's limit
+    is reached, or none has come for `idle` seconds.
+
+    A group is complete when no further batch comes within `linger` seconds; 0: at once. Errors of
+    `Receiver.next_batch` are raised after the batches that came before them.
+    """
+    stopped = asyncio.create_task(stop.wait())
+    try:
+        while True:
+            asking = asyncio.create_task(receiver.next_batch())
+            try:
+                await _wait_unless_idle(receiver, (asking, stopped), idle)
+            finally:
+                asking.cancel()  # harmless when it is done; otherwise nothing has come
+            if not asking.done() or stopped.done():
+                return
+            first = asking.result()
+            if first is None:
+                return
+            group = [first]
+            # No `next_batch` may be pending while the group is written: it would delay
+            # acknowledgements. If it fails here, its error is raised by the next call.
+            with suppress(TimeoutError, CipherMQError):
+                while linger and len(group) < _MAX_GROUP_SIZE:
+                    async with asyncio.timeout(linger):
+                        batch = await receiver.next_batch()
+                    if batch is None:
+                        break
+                    group.append(batch)
+            yield group
+    finally:
+        stopped.cancel()
