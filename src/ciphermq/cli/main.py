@@ -15,7 +15,7 @@ from typing import Annotated, Final
 import typer
 
 from ciphermq._common import textfile
-from ciphermq.cli import audit, page, request
+from ciphermq.cli import audit
 from ciphermq.cli.broker import (
     access_rules,
     backup,
@@ -24,6 +24,7 @@ from ciphermq.cli.broker import (
     exchanges,
     health,
     journal,
+    page,
     peek,
     queues,
     server,
@@ -35,7 +36,7 @@ from ciphermq.cli.common.errors import ending
 from ciphermq.cli.demo import demo
 from ciphermq.cli.extensions import Command, add_command, command_of
 from ciphermq.cli.identities import ca, groups, hsm, identity, init, keys
-from ciphermq.cli.messages import receive, send
+from ciphermq.cli.messages import receive, request, send
 from ciphermq.version import __version__
 
 COMMANDS: Final[Mapping[str, tuple[Command, ...]]] = {
