@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Collection, Iterator
-from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -18,17 +17,17 @@ from support.background import background_broker
 from support.broker import TIMEOUT, Broker
 from support.deployment import Deployment, make_deployment
 
-
-@cache
-def _template(factory: pytest.TempPathFactory, clients: tuple[str, ...], port: int) -> Deployment:
-    return make_deployment(factory.mktemp("template"), clients, port=port)
+_TEMPLATES: dict[tuple[tuple[str, ...], int], Deployment] = {}
+"""One deployment for each list of clients and port."""
 
 
 def copied_deployment(
     factory: pytest.TempPathFactory, tmp_path: Path, *clients: str, port: int = 0
 ) -> Deployment:
     """Return a deployment of the test's own. A copy costs less than new keys."""
-    return _template(factory, clients, port).copy(tmp_path / "deployment")
+    if (clients, port) not in _TEMPLATES:
+        _TEMPLATES[clients, port] = make_deployment(factory.mktemp("template"), clients, port=port)
+    return _TEMPLATES[clients, port].copy(tmp_path / "deployment")
 
 
 @pytest.fixture
