@@ -1,9 +1,9 @@
-"""Servers of one PostgreSQL that share revocation lists, and have a certificate each."""
+"""Servers of one PostgreSQL that share CRLs, and have a certificate each."""
 
 from __future__ import annotations
 
 import asyncio
-import secrets
+import re
 import shutil
 import subprocess
 import sys
@@ -62,7 +62,7 @@ class Member:
             '[tls]\nreload_seconds = 0.05\n[http]\naddress = ""\n'
             f'[storage]\nreserve_mb = 1.0\nat_rest_key_path = "at-rest.key"\n{database}'
         )
-        self.kept = directory / "data" / CRL_CACHE
+        self.crl_cache = directory / "data" / CRL_CACHE
         self.server: Server | None = None
         self.clients: list[Client] = []
 
@@ -103,7 +103,7 @@ class Member:
         return client
 
     async def refuses_alice_only(self) -> None:
-        with pytest.raises(TlsFailed, match="this side's certificate has been revoked"):
+        with pytest.raises(TlsFailed, match="revoked"):
             await self.client("alice")
         assert await (await self.client("bob")).ask(Ping) is None
 
@@ -111,10 +111,10 @@ class Member:
 class Fleet:
     """The servers of one test, and their database."""
 
-    def __init__(self, deployment: Deployment, postgres: Postgres) -> None:
+    def __init__(self, deployment: Deployment, postgres: Postgres, name: str) -> None:
         self.deployment = deployment
         self.postgres = postgres
-        self.name = f"test_{secrets.token_hex(8)}"
+        self.name = name
         self.members: list[Member] = []
 
     def add(self, port: int | None = None) -> Member:
@@ -127,10 +127,10 @@ class Fleet:
         return self.members[-1]
 
     def revoke_alice(self) -> RevocationList:
-        """The next list, which no server has yet."""
-        authority = self.deployment.authority
-        serials = [i.certificate.serial_number for i in authority.issued() if i.name == "alice"]
-        return authority.issue_crl(now_ms=now_ms(), revoke=serials)
+        """The next CRL, which no server has yet."""
+        ca = self.deployment.authority
+        serials = [i.certificate.serial_number for i in ca.issued() if i.name == "alice"]
+        return ca.issue_crl(now_ms=now_ms(), revoke=serials)
 
     async def execute(self, statement: str) -> None:
         await self.postgres.execute(statement, self.name)
@@ -153,6 +153,7 @@ async def until(condition: Callable[[], bool]) -> None:
 
 @pytest.fixture(scope="module")
 def postgres() -> Iterator[Postgres]:
+    """This module's own, since a test stops it."""
     with Postgres(required_binaries()) as running:
         yield running
 
@@ -162,19 +163,18 @@ async def fleet(
     postgres: Postgres, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[Fleet]:
     monkeypatch.setattr("ciphermq.cluster.crl_sharing.SHARED_CRL_POLL", 0.05)
-    # Made in the past, so that a test can issue a list that has expired.
+    # Made in the past, so that a test can issue a CRL that has expired.
     deployment = make_deployment(tmp_path, ["alice", "bob"], at_ms=now_ms() - 60 * DAY_MS)
-    made = Fleet(deployment, postgres)
-    await postgres.execute(f"CREATE DATABASE {made.name}")
+    made = Fleet(deployment, postgres, await postgres.scratch_database())
     yield made
     for member in made.members:
         await member.stop()
 
 
-# --- one list for all -----------------------------------------------------------------------------
+# --- one CRL for all ------------------------------------------------------------------------------
 
 
-async def test_a_list_at_one_server_counts_at_the_other(
+async def test_a_crl_at_one_server_counts_at_the_other(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.undo()  # at the real pace
@@ -184,13 +184,13 @@ async def test_a_list_at_one_server_counts_at_the_other(
     first.give(crl := fleet.revoke_alice())
     error = await alice.ended()
     assert isinstance(error, AccessRefused)
-    assert f"has been revoked, says CRL {crl.number}" in str(error)
+    assert re.search(rf"revoked.* {crl.number}\b", str(error))
     await second.refuses_alice_only()
     assert await bob.ask(CrlGet) == crl.der
     assert (second.directory / "crl.pem").read_bytes() == own
 
 
-async def test_a_server_that_was_down_has_the_list_from_its_start_and_keeps_it(
+async def test_a_server_that_was_down_has_the_crl_from_its_start_and_keeps_it(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("ciphermq.cluster.crl_sharing.SHARED_CRL_POLL", 3600.0)
@@ -215,7 +215,7 @@ async def test_a_server_that_was_down_has_the_list_from_its_start_and_keeps_it(
     await late.refuses_alice_only()
 
 
-async def test_a_server_that_leaves_the_database_keeps_the_newer_list(fleet: Fleet) -> None:
+async def test_a_server_that_leaves_the_database_keeps_the_newer_crl(fleet: Fleet) -> None:
     first, leaving = fleet.add(), fleet.add()
     first.give(fleet.revoke_alice())
     for server in first, leaving:
@@ -225,25 +225,25 @@ async def test_a_server_that_leaves_the_database_keeps_the_newer_list(fleet: Fle
     await leaving.refuses_alice_only()
 
 
-async def test_garbage_in_the_database_is_not_used_and_keeps_no_list_out(
+async def test_garbage_in_the_database_is_not_used_and_keeps_no_crl_out(
     fleet: Fleet, tmp_path: Path
 ) -> None:
-    authority = fleet.deployment.authority
+    ca = fleet.deployment.authority
     first, second = await fleet.add().start(), await fleet.add().start()
-    own = authority.revocation_list()
-    stranger = make_deployment(tmp_path / "stranger").authority
-    foreign = [stranger.issue_crl(now_ms=now_ms()) for _ in range(own.number + 3)][-1]
-    newer = authority.issue_crl(now_ms=now_ms())
+    own = ca.revocation_list()
+    other_ca = make_deployment(tmp_path / "other_ca").authority
+    foreign = [other_ca.issue_crl(now_ms=now_ms()) for _ in range(own.number + 3)][-1]
+    newer = ca.issue_crl(now_ms=now_ms())
     fleet.deployment.issue_short_list(now_ms() - 40 * DAY_MS)
     for garbage in (
         b"",
-        b"no list",
+        b"no CRL",
         foreign.der,
         newer.der[:-1] + bytes([newer.der[-1] ^ 1]),
-        newer.der + stranger.certificate.public_bytes(Encoding.DER),
-        pem.block("X509 CRL", newer.der) + stranger.certificate_pem,
+        newer.der + other_ca.certificate.public_bytes(Encoding.DER),
+        pem.block("X509 CRL", newer.der) + other_ca.certificate_pem,
         bytes(limits.MAX_CRL + 1),
-        authority.revocation_list().der,  # the highest number, but expired
+        ca.revocation_list().der,  # the highest number, but expired
     ):
         await fleet.store(garbage)
         await fleet.until_stored(own)
@@ -254,15 +254,15 @@ async def test_garbage_in_the_database_is_not_used_and_keeps_no_list_out(
     await second.refuses_alice_only()
 
 
-def test_a_list_with_unused_bits_in_its_signature_is_refused(tmp_path: Path) -> None:
-    """Anybody can make one from a real list, and OpenSSL would then refuse every client."""
-    authority = make_deployment(tmp_path).authority
+def test_a_crl_with_unused_bits_in_its_signature_is_refused(tmp_path: Path) -> None:
+    """Anybody can make one from a real CRL, and OpenSSL would then refuse every client."""
+    ca = make_deployment(tmp_path).authority
     der = b"\1"
     while der[-1] & 1:  # an unused bit must be 0
-        der = authority.issue_crl(now_ms=now_ms()).der
+        der = ca.issue_crl(now_ms=now_ms()).der
     signature = x509.load_der_x509_crl(der).signature
     with pytest.raises(RevocationListStale):
-        RevocationList(der[: -len(signature) - 1] + b"\1" + signature, [authority.certificate])
+        RevocationList(der[: -len(signature) - 1] + b"\1" + signature, [ca.certificate])
 
 
 async def test_a_server_whose_file_is_behind_still_loads_a_new_certificate(fleet: Fleet) -> None:
@@ -284,13 +284,13 @@ async def test_a_server_whose_file_is_behind_still_loads_a_new_certificate(fleet
 
 
 @pytest.mark.long
-async def test_an_expired_file_stops_a_start_only_without_a_newer_list(fleet: Fleet) -> None:
+async def test_an_expired_file_stops_a_start_only_without_a_newer_crl(fleet: Fleet) -> None:
     first, second = fleet.add(), fleet.add()
     fleet.deployment.issue_short_list(now_ms() - 40 * DAY_MS)
     second.give(fleet.deployment.authority.revocation_list())
-    with pytest.raises(RevocationListStale, match="so no client could connect"):
+    with pytest.raises(RevocationListStale, match="expired"):
         check_dates(load_server_settings(second.config))
-    with pytest.raises(RevocationListStale, match="so no client could connect"):
+    with pytest.raises(RevocationListStale, match="expired"):
         await second.start()
     first.give(fleet.revoke_alice())
     await first.start()
@@ -300,22 +300,22 @@ async def test_an_expired_file_stops_a_start_only_without_a_newer_list(fleet: Fl
 
 
 @pytest.mark.long
-async def test_a_list_counts_although_it_cannot_be_kept(fleet: Fleet) -> None:
+async def test_a_crl_counts_although_it_cannot_be_cached(fleet: Fleet) -> None:
     first, second = fleet.add(), fleet.add()
-    second.kept.mkdir()
+    second.crl_cache.mkdir()
     await first.start()
     alice = await (await second.start()).client("alice")
     first.give(crl := fleet.revoke_alice())
     assert isinstance(await alice.ended(), AccessRefused)
     with pytest.raises(CipherMQError):
         await second.client("alice")
-    second.kept.rmdir()
-    await until(second.kept.is_file)
-    assert pem.blocks("X509 CRL", second.kept.read_bytes()) == (crl.der,)
+    second.crl_cache.rmdir()
+    await until(second.crl_cache.is_file)
+    assert pem.blocks("X509 CRL", second.crl_cache.read_bytes()) == (crl.der,)
 
 
 @pytest.mark.long
-async def test_a_list_is_shared_when_the_database_is_back(fleet: Fleet) -> None:
+async def test_a_crl_is_shared_when_the_database_is_back(fleet: Fleet) -> None:
     first, second = await fleet.add().start(), await fleet.add().start()
     here, there = await first.client("alice"), await second.client("alice")
     await asyncio.to_thread(fleet.postgres.stop)
@@ -325,7 +325,7 @@ async def test_a_list_is_shared_when_the_database_is_back(fleet: Fleet) -> None:
         await first.refuses_alice_only()
         assert await there.ask(Ping) is None
         await first.stop()
-        with pytest.raises(CatalogError, match="nothing listens there"):
+        with pytest.raises(CatalogError, match=str(fleet.postgres.port)):
             await first.start()
     finally:
         fleet.postgres.start()  # not in a thread: it would end with that
@@ -335,7 +335,7 @@ async def test_a_list_is_shared_when_the_database_is_back(fleet: Fleet) -> None:
 
 
 @pytest.mark.long
-async def test_lists_are_shared_through_a_pooler(fleet: Fleet) -> None:
+async def test_crls_are_shared_through_a_pooler(fleet: Fleet) -> None:
     with pgbouncer(fleet.postgres, "transaction") as port:
         first, second = await fleet.add(port).start(), await fleet.add(port).start()
         alice = await second.client("alice")

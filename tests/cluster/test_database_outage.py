@@ -12,7 +12,6 @@ from typing import Any
 
 import pytest
 
-import ciphermq.kombu  # noqa: F401  (it registers the transport)
 from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
 from ciphermq.client import Client, connect
@@ -31,14 +30,11 @@ from ciphermq.protocol.grouprecord import GroupRecord
 from ciphermq.server.catalog import AtRestKey, PostgresCatalog
 from ciphermq.server.server import Server
 from ciphermq.server.settings import DatabaseSection
-from kombu import Connection, Exchange, Producer, Queue
 from support.broker import Broker
 from support.deployment import Deployment, make_deployment
 from support.postgres import PASSWORD, USER, DatabaseLink, Postgres, database_link
 from support.rabbitmq import Vhost
-from support.rabbitmq_kit import blue, options, postgres, rabbitmq, rabbitmq_shared, vhost
-
-__all__ = ["blue", "postgres", "rabbitmq", "rabbitmq_shared", "vhost"]
+from support.rabbitmq_kit import options
 
 pytestmark = pytest.mark.timeout(500)  # the first test waits for RabbitMQ's start
 
@@ -108,8 +104,7 @@ class Site:
 @pytest.fixture
 async def site(tmp_path: Path, postgres: Postgres, vhost: Vhost) -> AsyncIterator[Site]:
     deployment = make_deployment(tmp_path / "deployment", ["alice", "bob", "carol"])
-    database = f"test_{secrets.token_hex(8)}"
-    await postgres.execute(f"CREATE DATABASE {database}")
+    database = await postgres.scratch_database()
     async with database_link(postgres.port) as link, AsyncExitStack() as stack:
         site = Site(deployment, link, stack)
         site.linked = await site.server(tmp_path / "linked", vhost, link.port, database)
@@ -142,6 +137,9 @@ async def ask_and_answer(alice: Client, bob: Client) -> str:
 
 def kombu_round_trip(site: Site) -> Any:
     """Connect, declare, publish and get, as Celery does with a task."""
+    import ciphermq.kombu  # noqa: F401  (it registers the transport)
+    from kombu import Connection, Exchange, Producer, Queue
+
     with Connection(f"{site.linked.url}/?identity={site.deployment.identity('bob')}") as connection:
         queue = Queue("celery", Exchange("celery", "direct"), routing_key="celery")
         Producer(connection).publish(
@@ -153,6 +151,7 @@ def kombu_round_trip(site: Site) -> Any:
             return message.payload
 
 
+@pytest.mark.needs("kombu")
 @pytest.mark.parametrize("fault", ["refuses", "hangs"])
 async def test_what_needs_nothing_new_goes_on_and_the_rest_waits(
     site: Site, postgres: Postgres, fault: str

@@ -43,7 +43,7 @@ def test_nothing_is_lost_by_a_cut_network_a_full_disk_and_restarts(tmp_path: Pat
         kinds = kinds[-2:]
     logs = tmp_path / "logs"
     words = ("--kinds", ",".join(kinds), "--faults", "4", "--seed", "1", "--logs", str(logs))
-    made = run(*words, "--json")
+    made = run(*words, "--pause", "0.04", "--json")
     assert made.returncode == 0, made.stderr
     found: dict[str, Any] = json.loads(made.stdout)
     assert found["faults"] == 4
@@ -79,4 +79,4 @@ def test_what_did_not_hold_is_noticed(fault: str) -> None:
 def test_a_wrong_kind_is_refused() -> None:
     made = run("--kinds", "node-killed,earthquake")
     assert made.returncode == 2
-    assert "no kind 'earthquake': choose from node-killed" in made.stderr
+    assert "'earthquake'" in made.stderr

@@ -9,9 +9,7 @@ from pathlib import Path
 import pytest
 
 import ciphermq
-from cluster.test_servers_on_rabbitmq import Servers, blue, rabbitmq, rabbitmq_shared, servers
-
-__all__ = ["blue", "rabbitmq", "rabbitmq_shared", "servers"]
+from support.cluster_servers import Servers
 
 pytestmark = pytest.mark.crash
 

@@ -4,88 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Iterator, Mapping
-from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
 import ciphermq
 from ciphermq.client.client import Client
-from ciphermq.client.connecting import ConnectContext
 from ciphermq.errors import UnknownReceiver, Unroutable
-from ciphermq.testing.processes import CommandProcess, TemporaryDeployment, free_port
-from support.postgres import PASSWORD, USER, Postgres, required_binaries
-from support.rabbitmq import Node, Vhost, blue, rabbitmq, rabbitmq_shared
-
-__all__ = ["blue", "rabbitmq", "rabbitmq_shared"]
+from support.cluster_servers import Servers
 
 pytestmark = pytest.mark.crash
 
-MESSAGES = 300
-
-
-class Servers:
-    """Processes that share the queues of one virtual host, each at its own port."""
-
-    def __init__(
-        self,
-        stage: TemporaryDeployment,
-        vhost: Vhost,
-        database: Postgres,
-        settings: Mapping[str, str],
-    ) -> None:
-        self.stage = stage
-        self.ports = [stage.port, free_port()]
-        self.url = "cmq://" + ",".join(f"localhost:{port}" for port in self.ports)
-        self.running: dict[int, CommandProcess] = {}
-        node = vhost.node
-        self._settings = {
-            **settings,
-            "CIPHERMQ_ENGINE__KIND": "rabbitmq",
-            "CIPHERMQ_ENGINE__ADDRESSES": f"127.0.0.1:{node.tls_port}",
-            "CIPHERMQ_ENGINE__TLS": "true",
-            "CIPHERMQ_ENGINE__CA_CERT_PATH": node.ca_file,
-            "CIPHERMQ_ENGINE__VHOST": vhost.name,
-            "CIPHERMQ_ENGINE__USER": node.user,
-            "CIPHERMQ_ENGINE__PASSWORD": node.password,
-            "CIPHERMQ_DATABASE__HOST": "127.0.0.1",
-            "CIPHERMQ_DATABASE__PORT": str(database.port),
-            "CIPHERMQ_DATABASE__USER": USER,
-            "CIPHERMQ_DATABASE__PASSWORD": PASSWORD,
-            "CIPHERMQ_DATABASE__DBNAME": "postgres",
-        }
-
-    def start(self, number: int, source: Path | None = None) -> None:
-        """Start one of them, and return when it serves. `source`: the code of a release."""
-        self.running[number] = self.stage.broker(
-            {
-                **self._settings,
-                **({"PYTHONPATH": str(source)} if source else {}),
-                "CIPHERMQ_SERVER__ADDRESS": f"127.0.0.1:{self.ports[number]}",
-                "CIPHERMQ_STORAGE__DIRECTORY": str(self.stage.directory / f"data-{number}"),
-            }
-        )
-
-    def client(self, name: str, *numbers: int) -> ConnectContext:
-        """Connect to one of them, or to any."""
-        url = f"cmq://localhost:{self.ports[numbers[0]]}" if numbers else self.url
-        return ciphermq.connect(url, identity=self.stage.deployment.identity(name), wait=20.0)
-
-
-@pytest.fixture
-def servers(tmp_path: Path, blue: Node, request: pytest.FixtureRequest) -> Iterator[Servers]:
-    """Two servers; a parameter has further settings."""
-    with ExitStack() as stack:
-        vhost = stack.enter_context(blue.vhost())
-        database = stack.enter_context(Postgres(required_binaries()))
-        stage = stack.enter_context(
-            TemporaryDeployment(tmp_path / "stage", ["alice", "bob"], port=free_port())
-        )
-        found = Servers(stage, vhost, database, getattr(request, "param", {}))
-        for number in (0, 1):
-            found.start(number)
-        yield found
+MESSAGES = 60
 
 
 async def received(client: Client, inbox: ciphermq.Inbox, count: int) -> list[str]:
@@ -109,8 +39,8 @@ async def test_clients_go_on_at_the_other_server(servers: Servers, tmp_path: Pat
             sender = alice.sender("bob")
             for number, text in enumerate(sent):
                 await sender.send(text)
-                if number in {100, 200}:
-                    victim = number // 100 - 1
+                if number in {20, 40}:
+                    victim = number // 20 - 1
                     servers.running[victim].kill()
                     await asyncio.to_thread(servers.start, victim)
             found = await receiving

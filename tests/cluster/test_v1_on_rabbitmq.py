@@ -8,10 +8,8 @@ import json
 
 import pytest
 
-from cluster.test_servers_on_rabbitmq import Servers, blue, rabbitmq, rabbitmq_shared, servers
+from support.cluster_servers import Servers
 from support.v1_clients import Lines, Place, connect
-
-__all__ = ["blue", "rabbitmq", "rabbitmq_shared", "servers"]
 
 pytestmark = [pytest.mark.crash, pytest.mark.long]
 

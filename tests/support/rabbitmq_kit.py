@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-import secrets
+import asyncio
 from collections.abc import AsyncIterator, Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -11,25 +12,29 @@ from ciphermq.cluster.catalog.topology import PostgresTopology
 from ciphermq.cluster.engine import ClusterOptions
 from ciphermq.server.catalog.postgres_pool import PostgresPool
 from ciphermq.server.settings import DatabaseSection
-from support.postgres import PASSWORD, USER, Postgres, required_binaries
-from support.rabbitmq import Node, Vhost, blue, newer, rabbitmq, rabbitmq_alone, rabbitmq_shared
-
-__all__ = ["blue", "newer", "rabbitmq", "rabbitmq_alone", "rabbitmq_shared"]
-
-
-@pytest.fixture(scope="module")
-def postgres() -> Iterator[Postgres]:
-    with Postgres(required_binaries()) as running:
-        yield running
+from support.postgres import PASSWORD, USER, Postgres, shared_postgres
+from support.rabbitmq import Node, Vhost
 
 
 @pytest.fixture
-async def topology(postgres: Postgres) -> AsyncIterator[PostgresTopology]:
-    """What the servers of one test share."""
-    name = f"test_{secrets.token_hex(8)}"
-    await postgres.execute(f"CREATE DATABASE {name}")
+def postgres() -> Postgres:
+    return shared_postgres()
+
+
+@pytest.fixture
+def database(postgres: Postgres) -> DatabaseSection:
+    """An empty database for one test."""
+    # In a thread, so that the test's own event loop stays the current one.
+    with ThreadPoolExecutor(1) as thread:
+        name = thread.submit(asyncio.run, postgres.scratch_database()).result()
     where = {"host": "127.0.0.1", "port": postgres.port, "user": USER, "password": PASSWORD}
-    pool = PostgresPool(DatabaseSection.model_validate({**where, "dbname": name}))
+    return DatabaseSection.model_validate({**where, "dbname": name})
+
+
+@pytest.fixture
+async def topology(database: DatabaseSection) -> AsyncIterator[PostgresTopology]:
+    """What the servers of one test share."""
+    pool = PostgresPool(database)
     await pool.start()
     yield PostgresTopology(pool)
     await pool.stop()

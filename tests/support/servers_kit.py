@@ -21,8 +21,11 @@ WAIT = 90.0
 
 
 @asynccontextmanager
-async def running(vhost: Vhost, topology: PostgresTopology) -> AsyncIterator[RabbitEngine]:
-    engine = RabbitEngine(options(vhost), topology)
+async def running(
+    vhost: Vhost, topology: PostgresTopology, /, **changes: object
+) -> AsyncIterator[RabbitEngine]:
+    """Run an engine; `changes` replace its `ClusterOptions`."""
+    engine = RabbitEngine(options(vhost, **changes), topology)
     await engine.start()
     try:
         yield engine
@@ -56,7 +59,7 @@ async def eventually(holds: Callable[[], bool | Awaitable[bool]]) -> None:
 
 
 async def send(engine: RabbitEngine, request: PublishRequest) -> None:
-    """Publish as a client does: again after a refusal for now."""
+    """Publish as a client does: retry after a temporary refusal."""
     async with asyncio.timeout(WAIT):
         while True:
             with suppress(Unavailable, AfterRefusal):

@@ -2,25 +2,17 @@
 
 from __future__ import annotations
 
-import secrets
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
 
 from ciphermq.client import Client
-from support.cluster_kit import Cluster
+from ciphermq.server.settings import DatabaseSection
+from cluster.adversaries.honest_server import Cluster
 from support.deployment import Deployment, make_deployment
-from support.postgres import Postgres, required_binaries
-from support.rabbitmq import Node, blue, rabbitmq, rabbitmq_shared
-
-__all__ = ["blue", "rabbitmq", "rabbitmq_shared"]
-
-
-@pytest.fixture(scope="module")
-def postgres() -> Iterator[Postgres]:
-    with Postgres(required_binaries()) as running:
-        yield running
+from support.postgres import Postgres
+from support.rabbitmq import Vhost
 
 
 @pytest.fixture
@@ -29,17 +21,16 @@ def deployment(tmp_path: Path) -> Deployment:
 
 
 @pytest.fixture
-async def cluster(deployment: Deployment, postgres: Postgres, blue: Node) -> AsyncIterator[Cluster]:
+async def cluster(
+    deployment: Deployment, vhost: Vhost, postgres: Postgres, database: DatabaseSection
+) -> AsyncIterator[Cluster]:
     """A server with a virtual host and a database of its own."""
-    database = f"test_{secrets.token_hex(8)}"
-    await postgres.execute(f"CREATE DATABASE {database}")
-    with blue.vhost() as vhost:
-        server = Cluster(deployment, vhost, postgres, database)
-        await server.start()
-        try:
-            yield server
-        finally:
-            await server.stop()
+    server = Cluster(deployment, vhost, postgres, database.dbname)
+    await server.start()
+    try:
+        yield server
+    finally:
+        await server.stop()
 
 
 @pytest.fixture

@@ -16,8 +16,8 @@ from ciphermq.errors import (
     KeyRecordSwapped,
     Refused,
 )
+from cluster.adversaries.honest_server import Cluster
 from support.adversary_kit import FROM_ALICE, SECRET, Impostor, key_record, received, shows
-from support.cluster_kit import Cluster
 from support.retries import without_retries
 from support.sealing import MemoryAuthority
 

@@ -14,6 +14,7 @@ from ciphermq.client import Client
 from ciphermq.cluster.engine.messages import HEADER
 from ciphermq.errors import BadSignature, UntrustedSender
 from ciphermq.protocol import envelope, ids
+from cluster.adversaries.honest_server import Cluster
 from support.adversary_kit import (
     FROM_ALICE,
     SECRET,
@@ -27,7 +28,6 @@ from support.adversary_kit import (
     received,
     shows,
 )
-from support.cluster_kit import Cluster
 from support.sealing import MemoryAuthority
 
 

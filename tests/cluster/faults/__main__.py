@@ -23,7 +23,7 @@ def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="make faults ARGS=…",
         description="Kill, cut off, fill up and restart the parts of a cluster, and count the "
-        "messages that were lost, shown twice or out of order. The exit status is 0 if none was.",
+        "messages that were lost, delivered twice or out of order. The exit status is 0 if none.",
         epilog=f"kinds of faults: {', '.join(KINDS)}",
     )
     parser.add_argument("--faults", type=int, default=20, help="how many (%(default)s)")
@@ -41,7 +41,7 @@ def _arguments() -> argparse.Namespace:
         default=[],
         metavar="FOLDER",
         help="a RabbitMQ from conda-forge in place of the installed one; given several times, the "
-        "nodes take them in turns, and the oldest must be first",
+        "nodes take them round-robin, and the oldest must be first",
     )
     usual = StageOptions()
     parser.add_argument(
@@ -63,7 +63,7 @@ def _arguments() -> argparse.Namespace:
         default=usual.timeout,
         help="seconds after which a node counts as stuck, or a message as missing (%(default)s)",
     )
-    parser.add_argument("--json", action="store_true", help="print the figures as one JSON object")
+    parser.add_argument("--json", action="store_true", help="print the results as one JSON object")
     parser.add_argument("--logs", type=Path, help="a new directory for the logs, if it didn't hold")
     options = parser.parse_args()
     if options.kinds:
@@ -116,7 +116,7 @@ def _show(result: Result) -> None:
         f"{result.confirmed:,} messages confirmed, {result.received:,} received, "
         f"{result.duplicates_dropped:,} duplicates dropped, {result.lost:,} lost, "
         f"{result.stuck:,} stuck until a change of leaders, "
-        f"{result.shown_twice:,} shown twice, {result.out_of_order:,} out of order"
+        f"{result.shown_twice:,} delivered twice, {result.out_of_order:,} out of order"
     )
 
 

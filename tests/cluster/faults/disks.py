@@ -37,5 +37,5 @@ class SmallDisk:
                         raise
 
     def empty(self) -> None:
-        """Give back what `fill` has taken."""
+        """Free what `fill` has taken."""
         self._ballast.unlink(missing_ok=True)

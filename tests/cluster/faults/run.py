@@ -64,7 +64,7 @@ class Result(msgspec.Struct):
         self.out_of_order += traffic.out_of_order
 
     def as_dict(self) -> dict[str, Any]:
-        """All figures, for JSON."""
+        """All results, for JSON."""
         return {"faults": self.faults, "held": self.held, **msgspec.to_builtins(self)}
 
 

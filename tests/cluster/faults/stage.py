@@ -1,4 +1,4 @@
-"""What faults happen to: three RabbitMQ nodes and two servers, with messages on the way.
+"""What faults happen to: three RabbitMQ nodes and two servers, with messages in flight.
 
 If this program is isolated, each node and each server is on a host of its own, and each node's data
 are on a small disk of their own.
@@ -29,8 +29,8 @@ DISK_ALARM: Final = 50 * MB
 """A node takes no messages while it has less space."""
 
 _SETTINGS: Final = {
-    # So that a cut of some seconds is a long one already: nodes give up others after a minute
-    # otherwise.
+    # So that a cut of some seconds is a long one already: nodes disconnect from others after a
+    # minute otherwise.
     "net_ticktime": "10",
     "disk_free_limit.absolute": str(DISK_ALARM),
     # It would be larger than the disk.
@@ -50,7 +50,7 @@ class StageOptions(NamedTuple):
     """What a run can choose of its cluster."""
 
     prefixes: Sequence[Path] = ()
-    """Other installations of RabbitMQ, which the nodes take in turns."""
+    """Other installations of RabbitMQ, which the nodes take round-robin."""
     partitions: str = "pause_minority"
     """RabbitMQ's ``cluster_partition_handling``."""
     pause: float = 0.005
@@ -154,15 +154,15 @@ class Stage:
         """
         restarted: list[str] = []
         deadline = time.monotonic() + self.timeout
-        # RabbitMQ's figures of queues are some seconds old, its check of each node is exact.
-        while (ill := self._ill()) or not all(map(self.cluster.is_spare, self.nodes)):
-            ended = [node for node in ill if not node.running]
+        # RabbitMQ's statistics of queues are some seconds old, its check of each node is exact.
+        while (unhealthy := self._unhealthy()) or not all(map(self.cluster.is_spare, self.nodes)):
+            ended = [node for node in unhealthy if not node.running]
             if ended or time.monotonic() > deadline:
                 # After a full disk, a replica can stay behind, and no node says which.
                 others = [node for node in self.nodes if node.name not in restarted]
-                node = next(iter([*ended, *ill, *others]), self.nodes[0])
+                node = next(iter([*ended, *unhealthy, *others]), self.nodes[0])
                 if len(restarted) == len(self.nodes):
-                    raise NoRecovery(f"the cluster does not recover: {node.name} is ill")
+                    raise NoRecovery(f"the cluster does not recover: {node.name} is unhealthy")
                 node.kill()
                 node.start()
                 restarted.append(node.name)
@@ -173,7 +173,7 @@ class Stage:
 
     def _replace_what_does_not_start(self, node: RabbitNode) -> None:
         deadline = time.monotonic() + self.timeout / 3
-        while node in self._ill():
+        while node in self._unhealthy():
             if time.monotonic() > deadline:
                 self.replace_replicas(node)
                 return
@@ -200,20 +200,20 @@ class Stage:
                 queues = json.dumps(node.api("GET", "queues"), indent=1)
                 (self._directory / node.name / "log" / "queues.log").write_text(queues)
 
-    def _ill(self) -> list[RabbitNode]:
+    def _unhealthy(self) -> list[RabbitNode]:
         """The nodes that don't serve, that another one misses, or that lack a queue's replica."""
-        ill = set()
+        unhealthy = set()
         for node in self.nodes:
             try:
                 for seen in node.api("GET", "nodes"):
                     if not seen["running"]:
-                        ill.add(seen["name"])
-                    ill.update(seen.get("partitions", ()))
+                        unhealthy.add(seen["name"])
+                    unhealthy.update(seen.get("partitions", ()))
                 for queue in node.api("GET", "queues"):
-                    ill.update(set(queue.get("members", ())) - set(queue.get("online", ())))
+                    unhealthy.update(set(queue.get("members", ())) - set(queue.get("online", ())))
             except (OSError, Unfinished):
-                ill.add(node.erlang_name)
-        return [node for node in self.nodes if node.erlang_name in ill]
+                unhealthy.add(node.erlang_name)
+        return [node for node in self.nodes if node.erlang_name in unhealthy]
 
 
 def _evaluate(node: RabbitNode, expression: str) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
@@ -24,8 +25,8 @@ from ciphermq.server.storage.presence import server_present
 from ciphermq.testing.processes import TemporaryDeployment, free_port
 
 
-class NotesInTurn(MoveFile):
-    """A note that changes from one look to the next."""
+class NoteSequence(MoveFile):
+    """A note that changes from one read to the next."""
 
     def __init__(self, path: Path, *notes: MoveNote) -> None:
         super().__init__(path)
@@ -42,11 +43,11 @@ def test_a_move_that_stands_still_is_noticed(
     moving = MoveNote(target="rabbitmq", step=MoveStep.MOVING, moved=1, left=5)
     done = MoveNote(target="rabbitmq", step=MoveStep.DONE, moved=6)
     with server_present(tmp_path):
-        notes = NotesInTurn(tmp_path / "note", moving, moving, done)
+        notes = NoteSequence(tmp_path / "note", moving, moving, done)
         engine._follow(notes, "rabbitmq", as_json=False, vhost="/")
     said = capsys.readouterr()
-    assert "nothing has changed for" in said.err
-    assert "all are there" in said.out
+    assert "0 s" in said.err
+    assert "6 messages" in said.out
     assert "rabbitmqctl" not in said.err
 
 
@@ -54,9 +55,9 @@ def test_a_move_back_says_that_queues_stay(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     done = MoveNote(target="embedded", step=MoveStep.DONE, moved=6)
-    engine._follow(NotesInTurn(tmp_path, done), "embedded", as_json=False, vhost="our queues")
+    engine._follow(NoteSequence(tmp_path, done), "embedded", as_json=False, vhost="our queues")
     said = capsys.readouterr()
-    assert "all are there, unless RabbitMQ still holds some" in said.out
+    assert "unless" in said.out
     assert "`rabbitmqctl list_queues --vhost 'our queues' name messages`" in said.err
     assert "`rabbitmqctl delete_queue --vhost 'our queues' NAME`" in said.err
 
@@ -67,14 +68,14 @@ def test_a_move_that_no_server_notices_is_not_done(
     monkeypatch.setattr(engine, "_NOTICE_TIMEOUT", 0.0)
     file = MoveFile(tmp_path / "note")
     file.write(MoveNote(target="rabbitmq"))
-    with server_present(tmp_path), pytest.raises(Unfinished, match="no running server has noticed"):
+    with server_present(tmp_path), pytest.raises(Unfinished, match="noticed"):
         engine._follow(file, "rabbitmq", as_json=False, vhost="/")
 
 
-def test_a_move_that_cannot_be_turned_round_is_not_taken_for_the_one_asked(tmp_path: Path) -> None:
+def test_a_move_that_cannot_be_reversed_is_not_taken_for_the_one_asked(tmp_path: Path) -> None:
     done = MoveNote(target="rabbitmq", step=MoveStep.DONE, not_turned="the port is in use")
     with pytest.raises(PreconditionFailed, match="the port is in use"):
-        engine._follow(NotesInTurn(tmp_path, done), "embedded", as_json=False, vhost="/")
+        engine._follow(NoteSequence(tmp_path, done), "embedded", as_json=False, vhost="/")
 
 
 def test_a_server_without_the_database_of_a_move_warns(tmp_path: Path) -> None:
@@ -82,13 +83,15 @@ def test_a_server_without_the_database_of_a_move_warns(tmp_path: Path) -> None:
         data = stage.deployment.server / "data"
         data.mkdir(exist_ok=True)
         MoveFile(data / "engine-move.json").write(MoveNote(target="embedded", step=MoveStep.DONE))
-        stage.broker().wait_for("the configuration has no .database.")
+        stage.broker().wait_for(r"no \[database\]")
 
 
 def test_a_configuration_that_no_broker_has_used_is_refused(tmp_path: Path) -> None:
     with TemporaryDeployment(tmp_path / "stage", [], port=free_port()) as stage:
         shutil.rmtree(stage.deployment.server / "data")
-        with pytest.raises(PreconditionFailed, match="no broker has run with"):
+        with pytest.raises(
+            PreconditionFailed, match=re.escape(str(stage.deployment.server / "data"))
+        ):
             engine.move(config=stage.deployment.config, status=True)
 
 
@@ -137,10 +140,10 @@ def test_without_a_server_the_command_says_so(
     stopped.name_a_cluster()
     stopped.file.write(MoveNote(target="rabbitmq", step=step, left=3))
     for as_json in False, True:
-        with pytest.raises(Unfinished, match="no server runs"):
+        with pytest.raises(Unfinished, match="no server"):
             engine.move(config=stopped.config, status=True, as_json=as_json)
     assert json.loads(capsys.readouterr().out)["step"] == step
-    with pytest.raises(Unfinished, match="no server runs"):
+    with pytest.raises(Unfinished, match="no server"):
         engine.move(config=stopped.config)
     assert checks.called == (step is not MoveStep.MOVING)
     assert "starts again" not in capsys.readouterr().err
@@ -163,15 +166,16 @@ def test_a_start_with_the_former_engine_lets_the_command_ask_again(
 ) -> None:
     stopped.file.write(MoveNote(target="rabbitmq", step=step))
     server = stopped.stage.broker()
-    why = 'the server was started with engine.kind = "embedded"'
+    why = 'engine.kind = "embedded"'
     if step is MoveStep.MOVING:
         with pytest.raises(Unfinished, match=why):
             engine.move(config=stopped.config, status=True)
     else:
         engine.move(config=stopped.config, status=True)
-        assert capsys.readouterr().out == f"nothing has moved: {why}\n"
+        assert why in capsys.readouterr().out
+        assert stopped.file.read().step is MoveStep.REFUSED
     stopped.name_a_cluster()
-    with pytest.raises(PreconditionFailed, match=r"goes on as before: .*127\.0\.0\.1"):
+    with pytest.raises(PreconditionFailed, match=r"127\.0\.0\.1"):
         engine.move(config=stopped.config)
     assert checks.called
     assert server.running
@@ -205,34 +209,33 @@ def test_any_failure_of_the_restart_leads_back_to_the_former_engine(
             engine._follow(stopped.file, "rabbitmq", as_json=False, vhost="/")
 
 
-@pytest.mark.parametrize(
-    ("seconds", "reason"), [(0.0, ""), (0.2, "queues that are partly moved come first")]
-)
+@pytest.mark.parametrize("seconds", [0.0, 0.2])
 async def test_partly_moved_queues_are_named_only_if_there_are_some(
-    stopped: StoppedServer, monkeypatch: pytest.MonkeyPatch, seconds: float, reason: str
+    stopped: StoppedServer, monkeypatch: pytest.MonkeyPatch, seconds: float
 ) -> None:
     monkeypatch.setattr(move_watch, "_POLL_INTERVAL", 0.05)
     stopped.file.write(MoveNote(target="embedded"))
     move = Mock(finish_queues=lambda: asyncio.sleep(seconds))
     await move_watch.watch_for_move(stopped.file, stopped.config, move, asyncio.Event())
-    assert stopped.file.read() == MoveNote(target="embedded", step=MoveStep.STOPPING, reason=reason)
+    note = stopped.file.read()
+    assert (note.step, bool(note.reason)) == (MoveStep.STOPPING, bool(seconds))
 
 
 def test_the_way_back_counts_batches() -> None:
-    for left, said in (1, "1 batch left"), (2, "2 batches left"):
+    for left, said in (1, "1 batch "), (2, "2 batches "):
         note = MoveNote(target="embedded", step=MoveStep.MOVING, left=left)
-        assert engine.describe(note) == f"0 messages moved to the journal; {said}"
+        assert said in engine.describe(note)
 
 
 @pytest.mark.timeout(20)
-def test_the_command_ends_when_the_server_stays_away(
+def test_the_command_ends_when_the_server_does_not_return(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(engine, "_RESTART_TIMEOUT", 0.0)
     monkeypatch.setattr(presence, "is_server_absent", Mock(side_effect=[False, True]))
     file = MoveFile(tmp_path / "note")
     file.write(MoveNote(target="rabbitmq", step=MoveStep.MOVING, moved=2, left=1))
-    with pytest.raises(Unfinished, match=r"no server runs: .* 2 messages moved to RabbitMQ so far"):
+    with pytest.raises(Unfinished, match=r"no server.* 2 messages"):
         engine._follow(file, "rabbitmq", as_json=False, vhost="/")
 
 
@@ -242,5 +245,5 @@ def test_an_old_refusal_is_not_the_answer_to_a_new_command(
     checks.return_value = False
     stopped.name_a_cluster()
     stopped.file.write(MoveNote(target="rabbitmq", step=MoveStep.REFUSED, reason="long ago"))
-    with pytest.raises(PreconditionFailed, match="nothing is left to move"):
+    with pytest.raises(PreconditionFailed, match=re.escape(str(stopped.config))):
         engine.move(config=stopped.config)

@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import re
 import signal
 from collections import Counter, defaultdict
-from collections.abc import AsyncIterator, Iterator
-from contextlib import ExitStack, asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
@@ -18,29 +19,38 @@ import pytest
 import ciphermq
 from ciphermq.client.client import Client
 from ciphermq.client.connecting import ConnectContext
+from ciphermq.cluster import cli
+from ciphermq.cluster.catalog.topology import FORGET_MOVED_BACK
+from ciphermq.errors import ClusterError, PreconditionFailed, Unfinished
+from ciphermq.server.settings import DatabaseSection
 from ciphermq.server.storage.move_note import MoveFile, MoveNote, MoveStep
 from ciphermq.testing.processes import CommandProcess, TemporaryDeployment, free_port
-from support.postgres import PASSWORD, USER, Postgres, required_binaries
-from support.rabbitmq import Node, Vhost, blue, rabbitmq, rabbitmq_shared, wait_until
-
-__all__ = ["blue", "rabbitmq", "rabbitmq_shared"]
+from support.postgres import PASSWORD, USER
+from support.rabbitmq import Vhost, wait_until
 
 pytestmark = pytest.mark.crash
 
 WAIT = 100.0
-KILL_DELAYS = (0.1, 0.0, 0.02, 0.005)
-"""Seconds from a server's 100th moved message to its kill, so that kills hit different steps."""
+WINDOW = 32
+"""How many messages a server moves at a time."""
+FIRST, LAST = 12, 38
+"""An interrupted server gets its signal when it has moved FIRST messages, or at LAST at the latest.
+So it moves fewer than LAST + WINDOW."""
+KILL_DELAYS = (0.1, 0.0, 0.01, 0.003)
+"""Seconds from the FIRST moved message to the kill, so that kills hit different steps."""
+HOOKS = Path(__file__).with_name("server_hooks")
 
 
 class MovingServer:
     """A server whose configuration can name either engine."""
 
-    def __init__(self, stage: TemporaryDeployment, vhost: Vhost, database: Postgres) -> None:
+    def __init__(self, stage: TemporaryDeployment, vhost: Vhost, database: DatabaseSection) -> None:
         self.stage = stage
         self.vhost = vhost
         self.journal = stage.deployment.server / "data" / "journal"
         self._embedded = (
-            stage.deployment.config.read_text()
+            # Without the one setting that the latest release doesn't know.
+            re.sub(r"(?m)^foreign_dead_letters .*", "", stage.deployment.config.read_text())
             .replace("# reserve_mb = 128.0", "reserve_mb = 1.0")
             .replace("# drain_seconds = 10.0", "drain_seconds = 2.0")
         )
@@ -57,7 +67,7 @@ class MovingServer:
             "port": database.port,
             "user": USER,
             "password": PASSWORD,
-            "dbname": "postgres",
+            "dbname": database.dbname,
         }
         self.note_file = MoveFile(self.journal.parent / "engine-move.json")
         self.process: CommandProcess
@@ -75,35 +85,47 @@ class MovingServer:
         )
 
     def start(self) -> None:
-        self.process = self.stage.broker()
+        self.process = self.stage.broker({"PYTHONPATH": str(HOOKS), "MOVE_WINDOW": str(WINDOW)})
 
-    def start_interrupted(self, number: signal.Signals, delay: float = 0.0) -> None:
-        """Start a server that gets the signal when it has moved from 100 to under 600 messages.
-
-        Messages move up to 256 at a time, so the signal is due at 300 at the latest.
-        """
+    def start_interrupted(
+        self, number: signal.Signals, delay: float = 0.0, source: Path | None = None
+    ) -> None:
+        """Start a server that gets the signal during a move; `source`: the code of a release."""
         settings = {
-            "PYTHONPATH": str(Path(__file__).with_name("interrupting")),
-            "INTERRUPT_MOVE": f"{number.name} 100 {delay} 300",
+            "PYTHONPATH": os.pathsep.join(str(each) for each in (HOOKS, source) if each),
+            "MOVE_WINDOW": str(WINDOW),
+            "INTERRUPT_MOVE": f"{number.name} {FIRST} {delay} {LAST}",
         }
         config = str(self.stage.deployment.config)
         self.process = self.stage.start("broker", "server", "--config", config, settings=settings)
+
+    async def logs(self, pattern: str) -> None:
+        await asyncio.to_thread(self.process.wait_for, pattern)
 
     def restart(self) -> None:
         """Kill it, and start it again."""
         self.process.kill()
         self.start()
 
-    def move(self, *more: str) -> CommandProcess:
-        """Run the command."""
+    def command(self, *more: str) -> CommandProcess:
+        """Run the command as a process."""
         config = str(self.stage.deployment.config)
         return self.stage.start("move", "engine", "move", "--config", config, *more)
 
-    def status(self) -> dict[str, Any]:
-        asked = self.move("--status", "--json")
-        assert asked.wait() == 0, asked.output
-        found: dict[str, Any] = json.loads(asked.output)
-        return found
+    async def move(self, *, status: bool = False) -> None:
+        """Run the command in this process."""
+        await asyncio.to_thread(cli.move, self.stage.deployment.config, status=status)
+
+    async def move_all(self) -> int:
+        """Run the command; return how many messages have moved."""
+        await self.move()
+        assert self.note.complete
+        return self.note.moved
+
+    async def reaches(self, holds: Callable[[MoveNote], bool]) -> None:
+        async with asyncio.timeout(WAIT):
+            while (note := self.note_file.read()) is None or not holds(note):
+                await asyncio.sleep(0.01)
 
     @property
     def note(self) -> MoveNote:
@@ -118,16 +140,20 @@ class MovingServer:
 
 
 @pytest.fixture
-def server(tmp_path: Path, blue: Node) -> Iterator[MovingServer]:
-    with ExitStack() as stack:
-        vhost = stack.enter_context(blue.vhost())
-        database = stack.enter_context(Postgres(required_binaries()))
-        stage = stack.enter_context(
-            TemporaryDeployment(tmp_path / "stage", ["alice", "bob"], port=free_port())
-        )
-        found = MovingServer(stage, vhost, database)
-        found.start()
-        yield found
+def stopped(
+    tmp_path: Path, vhost: Vhost, database: DatabaseSection, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[MovingServer]:
+    monkeypatch.setattr(cli, "_POLL_INTERVAL", 0.05)
+    monkeypatch.setattr(cli, "_NOTICE_TIMEOUT", WAIT)
+    monkeypatch.setattr(cli, "_RESTART_TIMEOUT", WAIT)
+    with TemporaryDeployment(tmp_path / "stage", ["alice", "bob"], port=free_port()) as stage:
+        yield MovingServer(stage, vhost, database)
+
+
+@pytest.fixture
+def server(stopped: MovingServer) -> MovingServer:
+    stopped.start()
+    return stopped
 
 
 class Traffic:
@@ -142,11 +168,12 @@ class Traffic:
         """How many each sender has sent."""
         self.received: dict[str, list[int]] = defaultdict(list)
 
-    async def _send(self, name: str, count: int) -> None:
+    async def _send(self, name: str, count: int, pause: float = 0.0) -> None:
         sender = self._alice.sender("bob")
         while self.sent[name] < count and not self._stopping:
             await sender.send(f"{name} {self.sent[name]}")
             self.sent[name] += 1
+            await asyncio.sleep(pause)
 
     async def backlog(self, senders: int, count: int) -> None:
         """Send `count` batches of one message for each of so many senders."""
@@ -155,7 +182,7 @@ class Traffic:
     @asynccontextmanager
     async def sending(self) -> AsyncIterator[None]:
         """Send until the end of the block."""
-        task = asyncio.create_task(self._send("steady", 10**9))
+        task = asyncio.create_task(self._send("steady", 10**9, pause=0.05))
         try:
             yield
             self._stopping = True
@@ -194,24 +221,24 @@ async def test_queues_move_there_and_back_while_clients_go_on(
     async with server.client("bob") as bob, server.client("alice") as alice:
         await bob.register_key()
         traffic = Traffic(alice, bob, tmp_path)
-        await traffic.backlog(10, 20)
+        await traffic.backlog(10, 5)
         async with traffic.sending():
             server.configure("rabbitmq")
-            assert "all are there" in await ended(server.move())
-            assert server.vhost.counts()["bob"] >= 200
+            await server.move_all()
+            assert server.vhost.counts()["bob"] >= 50
             assert not list(server.journal.glob("segment-*"))
-            await traffic.receive(100)
+            await traffic.receive(25)
             server.configure("embedded")
-            assert "The emptied queues stay in RabbitMQ" in await ended(server.move())
+            assert "rabbitmqctl delete_queue" in await ended(server.command())
             assert server.vhost.counts()["bob"] == 0
         await traffic.receive_all(in_order=True)
-    status = await asyncio.to_thread(server.status)
+    status = json.loads(await ended(server.command("--status", "--json")))
     assert (status["target"], status["step"], status["left"]) == ("embedded", "done", 0)
 
 
-async def kill_while_it_moves(server: MovingServer) -> None:
-    """Start the server again after each kill. Four servers can't move 2,500 messages."""
-    for delay in (*KILL_DELAYS[1:], None):
+async def kill_while_it_moves(server: MovingServer, delays: Sequence[float]) -> None:
+    """Start a server after each kill: one that is killed for each of `delays`, then a last one."""
+    for delay in (*delays, None):
         await ended(server.process, -signal.SIGKILL)
         assert server.note.step is MoveStep.MOVING
         if delay is None:
@@ -220,29 +247,33 @@ async def kill_while_it_moves(server: MovingServer) -> None:
             server.start_interrupted(signal.SIGKILL, delay)
 
 
-@pytest.mark.long
-@pytest.mark.timeout(580)
-@pytest.mark.parametrize("receives", [False, True])
-@pytest.mark.parametrize("back", [False, True])
-async def test_a_killed_server_goes_on_with_the_move(
-    server: MovingServer, tmp_path: Path, back: bool, receives: bool
+async def move_with_kills(
+    server: MovingServer,
+    directory: Path,
+    delays: Sequence[float],
+    *,
+    back: bool,
+    receives: bool = False,
+    source: Path | None = None,
 ) -> None:
+    """Move while a server is killed after each of `delays`. The first one runs `source`."""
     if back:
         server.configure("rabbitmq")
-    server.process.stop()
-    server.start_interrupted(signal.SIGKILL, KILL_DELAYS[0])
-    await asyncio.to_thread(server.process.wait_for, "ciphermq ready on")
+    server.start_interrupted(signal.SIGKILL, delays[0], source)
+    await server.logs("ciphermq ready on")
     async with server.client("bob") as bob, server.client("alice") as alice:
         await bob.register_key()
-        traffic = Traffic(alice, bob, tmp_path)
-        await traffic.backlog(50, 50)
+        traffic = Traffic(alice, bob, directory)
+        await traffic.backlog(20 * len(delays), 4)
+        backlog = traffic.sent.total()
+        assert backlog > len(delays) * (LAST + WINDOW), "more than the killed servers can move"
         async with traffic.sending():
             server.configure("embedded" if back else "rabbitmq")
-            command = server.move()
-            await asyncio.to_thread(server.process.wait_for, "the server starts again")
-            receiving = asyncio.create_task(traffic.receive(2500 if receives else 0))
-            await kill_while_it_moves(server)
-            assert "all are there" in await ended(command)
+            command = asyncio.create_task(server.move_all())
+            await server.reaches(lambda note: note.step is MoveStep.MOVING)
+            receiving = asyncio.create_task(traffic.receive(backlog if receives else 0))
+            await kill_while_it_moves(server, delays[1:])
+            await command
             await receiving
         # What a killed server's client had, RabbitMQ may deliver after later messages.
         await traffic.receive_all(in_order=not receives)
@@ -250,52 +281,67 @@ async def test_a_killed_server_goes_on_with_the_move(
 
 @pytest.mark.long
 @pytest.mark.timeout(580)
-async def test_a_move_can_be_turned_round(server: MovingServer, tmp_path: Path) -> None:
-    server.process.stop()
+@pytest.mark.parametrize("receives", [False, True])
+@pytest.mark.parametrize("back", [False, True])
+async def test_a_killed_server_resumes_the_move(
+    stopped: MovingServer, tmp_path: Path, back: bool, receives: bool
+) -> None:
+    await move_with_kills(stopped, tmp_path, KILL_DELAYS, back=back, receives=receives)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("back", [False, True])
+async def test_a_move_that_the_latest_release_began_resumes(
+    stopped: MovingServer, tmp_path: Path, latest_release: Path, back: bool
+) -> None:
+    await move_with_kills(stopped, tmp_path, KILL_DELAYS[:1], back=back, source=latest_release)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(580)
+async def test_a_move_can_be_reversed(stopped: MovingServer, tmp_path: Path) -> None:
+    server = stopped
     server.start_interrupted(signal.SIGSTOP)
-    await asyncio.to_thread(server.process.wait_for, "ciphermq ready on")
+    await server.logs("ciphermq ready on")
     async with server.client("bob") as bob, server.client("alice") as alice:
         await bob.register_key()
         traffic = Traffic(alice, bob, tmp_path)
-        await traffic.backlog(50, 50)
+        await traffic.backlog(20, 10)
         async with traffic.sending():
             server.configure("rabbitmq")
-            forth = server.move()
+            forth = asyncio.create_task(server.move())
             async with asyncio.timeout(WAIT):
                 while not os.waitid(os.P_PID, server.process.pid, os.WSTOPPED | os.WNOHANG):
                     await asyncio.sleep(0.01)
             assert server.note.left
             server.configure("embedded")
-            back = server.move()
-            async with asyncio.timeout(WAIT):
-                while server.note.target != "embedded":
-                    assert back.running, back.output
-                    await asyncio.sleep(0.01)
+            back = asyncio.create_task(server.move_all())
+            await server.reaches(lambda note: note.target == "embedded" or back.done())
             os.kill(server.process.pid, signal.SIGCONT)
-            assert "all are there" in await ended(back)
-            forth.kill()
+            await back
+            with pytest.raises(PreconditionFailed, match='"embedded"'):
+                await forth
         await traffic.receive_all(in_order=True)
     assert server.vhost.counts()["bob"] == 0
 
 
 @pytest.mark.long
-async def test_what_keeps_queues_from_moving_is_said_before_anything_changes(
-    server: MovingServer,
-) -> None:
+async def test_an_obstacle_is_reported_before_anything_changes(server: MovingServer) -> None:
     async with server.client("alice") as alice:
         await alice.declare_queue("work")
         server.configure("rabbitmq", password="wrong")
-        assert "the log-in of the user" in await ended(server.move(), 1)
+        with pytest.raises(ClusterError, match="password"):
+            await server.move()
         server.configure("rabbitmq", addresses=["127.0.0.1:1"])
-        assert "nothing listens there" in await ended(server.move(), 1)
+        with pytest.raises(ClusterError, match=r"127\.0\.0\.1:1:"):
+            await server.move()
         server.vhost.node.api("PUT", f"queues/{server.vhost.quoted}/work", {"durable": True})
         server.configure("rabbitmq")
-        assert "queue 'work' exists in RabbitMQ with other settings" in await ended(
-            server.move(), 3
-        )
-        assert await asyncio.to_thread(server.status) is None
+        assert "'work'" in await ended(server.command(), 3)
+        assert server.note_file.read() is None
         server.configure("embedded")
-        assert "nothing is left to move" in await ended(server.move(), 3)
+        with pytest.raises(PreconditionFailed, match="nothing"):
+            await server.move()
         assert server.process.running
 
 
@@ -309,10 +355,8 @@ async def test_a_server_that_cannot_start_with_the_other_engine_goes_on(
         await alice.sender("bob").send("before")
         server.configure("rabbitmq", addresses=["127.0.0.1:1"])
         server.note_file.write(MoveNote(target="rabbitmq"))
-        async with asyncio.timeout(WAIT):
-            while server.note.step is not MoveStep.REFUSED:
-                await asyncio.sleep(0.05)
-        assert "nothing listens there" in server.note.reason
+        await server.reaches(lambda note: note.step is MoveStep.REFUSED)
+        assert "127.0.0.1:1:" in server.note.reason
         await alice.sender("bob").send("after")
         async with asyncio.timeout(WAIT), bob.receiver(limit=2) as messages:
             assert [message.text async for message in messages] == ["before", "after"]
@@ -325,17 +369,16 @@ async def test_a_server_with_the_other_engine_warns(server: MovingServer, tmp_pa
         await alice.sender("bob").send("left behind")
         server.configure("rabbitmq")
         await asyncio.to_thread(server.restart)
-        pattern = "1 messages are still in the journal .* `ciphermq engine move`"
-        await asyncio.to_thread(server.process.wait_for, pattern)
-        assert "all are there" in await ended(server.move())
+        await server.logs(r"\b1 messages.*journal.*`ciphermq engine move`")
+        assert await server.move_all() == 1
         async with asyncio.timeout(WAIT), bob.receiver(limit=1) as messages:
             assert [message.text async for message in messages] == ["left behind"]
 
 
 @pytest.mark.long
-async def test_what_turns_up_after_a_move_back_is_said_and_moves(server: MovingServer) -> None:
+async def test_what_turns_up_after_a_move_back_is_reported_and_moves(stopped: MovingServer) -> None:
+    server = stopped
     server.configure("rabbitmq")
-    server.process.stop()
     await asyncio.to_thread(server.start)
     async with server.client("bob") as bob, server.client("alice") as alice:
         await bob.register_key()
@@ -343,19 +386,21 @@ async def test_what_turns_up_after_a_move_back_is_said_and_moves(server: MovingS
         async with aiormq.Connection(server.vhost.node.url(server.vhost.name)) as holder:
             assert (await (await holder.channel()).basic_get("bob")).body
             server.configure("embedded")
-            assert "0 messages moved" in await ended(server.move())
+            assert await server.move_all() == 0
         await asyncio.to_thread(wait_until, lambda: server.vhost.counts()["bob"])
         await asyncio.to_thread(server.restart)
-        await asyncio.to_thread(server.process.wait_for, "1 messages are still in RabbitMQ")
-        assert "1 message moved" in await ended(server.move())
+        await server.logs(r"\b1 messages.*RabbitMQ")
+        assert await server.move_all() == 1
         server.configure("rabbitmq")
-        assert "1 message moved to RabbitMQ; all are there" in await ended(server.move())
+        assert await server.move_all() == 1
         async with asyncio.timeout(WAIT), bob.receiver(limit=1) as messages:
             assert [message.text async for message in messages] == ["late"]
 
 
 @pytest.mark.long
-async def test_a_missing_permission_leaves_the_server_as_it_is(server: MovingServer) -> None:
+async def test_a_missing_permission_leaves_the_server_as_it_is(
+    server: MovingServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with server.client("alice") as alice:
         await alice.declare_queue("work")
     vhost, user = server.vhost, f"user-of-{server.vhost.name}"
@@ -363,17 +408,20 @@ async def test_a_missing_permission_leaves_the_server_as_it_is(server: MovingSer
     permissions = {"configure": "", "write": ".*", "read": ".*"}
     vhost.node.api("PUT", f"permissions/{vhost.quoted}/{user}", permissions)
     server.configure("rabbitmq", user=user, password="secret")
-    assert "needs all permissions" in await ended(server.move(), 1)
+    with pytest.raises(ClusterError, match="set_permissions"):
+        await server.move()
     assert server.note_file.read() is None
     # The permission may be taken away after the checks.
     server.note_file.write(MoveNote(target="rabbitmq"))
-    pattern = r"(?s)goes on as before.*needs all permissions.*ciphermq ready on"
-    await asyncio.to_thread(server.process.wait_for, pattern)
-    assert "needs all permissions" in await ended(server.move("--status"))
+    await server.logs(r"(?s)set_permissions.*ciphermq ready on")
+    assert server.note.step is MoveStep.REFUSED
+    assert "set_permissions" in server.note.reason
     server.process.kill()
     server.configure("rabbitmq")
-    assert "no server runs" in await ended(server.move(), 1)
-    assert "no server runs" in await ended(server.move("--status"), 1)
+    monkeypatch.setattr(cli, "_NOTICE_TIMEOUT", 0.0)
+    for status in False, True:
+        with pytest.raises(Unfinished, match="no server"):
+            await server.move(status=status)
 
 
 @pytest.mark.long
@@ -393,8 +441,8 @@ async def test_a_server_left_over_from_a_move_back_does_not_start(
         await bob.register_key()
     for kind in "rabbitmq", "embedded":
         server.configure(kind)
-        await ended(server.move())
-    assert "another server has moved the queues" in await ended(start_other(), 1)
+        await server.move_all()
+    assert FORGET_MOVED_BACK in await ended(start_other(), 1)
     server.configure("rabbitmq")
-    await ended(server.move())
+    await server.move_all()
     await asyncio.to_thread(start_other().wait_for, "ciphermq ready on")

@@ -13,7 +13,6 @@ import pytest
 from ciphermq._common.clock import now_ms
 from ciphermq.cluster.catalog.topology import PostgresTopology
 from ciphermq.cluster.engine import RabbitEngine
-from ciphermq.cluster.move import to_journal
 from ciphermq.cluster.move.check import check_alone, check_cluster, count_batches
 from ciphermq.cluster.move.contents import JournalContents, read_topology
 from ciphermq.cluster.move.outgoing import ClusterQueues
@@ -27,11 +26,8 @@ from ciphermq.server.engine.embedded import EmbeddedEngine
 from ciphermq.server.settings import DatabaseSection
 from ciphermq.server.storage.move_note import MoveFile, MoveNote, MoveStep
 from support.engine_kit import SMALL, WAIT, Payload, batch, publish, receive, until
-from support.postgres import PASSWORD, USER, Postgres
 from support.rabbitmq import Vhost, wait_until
-from support.rabbitmq_kit import blue, options, postgres, rabbitmq, rabbitmq_shared, topology, vhost
-
-__all__ = ["blue", "postgres", "rabbitmq", "rabbitmq_shared", "topology", "vhost"]
+from support.rabbitmq_kit import options
 
 
 class Engines:
@@ -92,7 +88,7 @@ class Engines:
             return await self._run(note, MoveToJournal(self._file, note, source, engine))
 
     async def move_to_cluster(self) -> int:
-        """The same for the other way."""
+        """Move to RabbitMQ as the command does; return how many messages have moved."""
         await check_cluster(self.options, self.database, read_topology(self._journal))
         note, source = MoveNote(target="rabbitmq"), EmbeddedEngine(self._journal, options=SMALL)
         async with self.cluster() as engine:
@@ -100,7 +96,7 @@ class Engines:
             return await self._run(note, move)
 
     async def move_back_only(self, queue: str) -> None:
-        """Begin a move back, and stop it when one queue has moved, as turning round does."""
+        """Begin a move back, and stop it when one queue has moved, as reversing it does."""
         moved = asyncio.Event()
 
         class OneQueue(MoveToJournal):
@@ -152,17 +148,9 @@ class Engines:
 
 
 @pytest.fixture
-async def engines(
-    tmp_path: Path,
-    vhost: Vhost,
-    postgres: Postgres,
-    topology: PostgresTopology,
-    monkeypatch: pytest.MonkeyPatch,
+def engines(
+    tmp_path: Path, vhost: Vhost, topology: PostgresTopology, database: DatabaseSection
 ) -> Engines:
-    monkeypatch.setattr(to_journal, "_SETTLE_TIME", 0.0)
-    name = await topology._pool.ask(lambda each: each.fetchval("SELECT current_database()"))
-    where = {"host": "127.0.0.1", "port": postgres.port, "user": USER, "password": PASSWORD}
-    database = DatabaseSection.model_validate({**where, "dbname": name})
     return Engines(tmp_path, vhost, topology, database)
 
 
@@ -201,7 +189,7 @@ async def test_a_large_payload_waits_for_its_message(
         await publish(cluster, payload.part(0, "q"))
     async with engines.holding("q"):
         assert await engines.move_back() == 0
-    with pytest.raises(PreconditionFailed, match="'q' still has a large payload there"):
+    with pytest.raises(PreconditionFailed, match=r"'q'.*payload"):
         await engines.move_to_cluster()
     assert await engines.move_back() == 1
     assert await topology.payloads.read(payload.queue, 1) is None
@@ -228,10 +216,7 @@ async def test_a_move_to_the_cluster_uses_leftovers_or_says_what_to_do(
         await engine.delete_queue("deleted")
         await engine.delete_queue("changed")
         await engine.declare_queue(changed)
-    said = (
-        r"in the way: 'changed' has another owner or other settings here; 'deleted' was deleted "
-        r"here\. If `rabbitmqctl list_queues .* `rabbitmqctl delete_queue "
-    )
+    said = r"'changed'.*settings.*'deleted'.*deleted.*list_queues.*delete_queue"
     with pytest.raises(PreconditionFailed, match=said):
         await engines.move_to_cluster()
     await engines.remove("deleted", "changed")
@@ -256,7 +241,7 @@ async def test_a_delayed_message_outlasts_the_removal_of_its_queue(engines: Engi
 
 
 @pytest.mark.parametrize("ack_first", [False, pytest.param(True, marks=pytest.mark.long)])
-async def test_a_payload_of_two_queues_outlasts_turning_round(
+async def test_a_payload_of_two_queues_outlasts_a_reversal(
     engines: Engines, topology: PostgresTopology, monkeypatch: pytest.MonkeyPatch, ack_first: bool
 ) -> None:
     """`ack_first`: the message that stayed is acknowledged before the other one has returned."""
@@ -307,7 +292,7 @@ async def test_the_check_finds_a_missing_permission_and_leaves_nothing(
     vhost.node.api("PUT", f"users/{user}", {"password": "secret", "tags": ""})
     for lacking in {"configure": ""}, {"write": ""}, {"read": ""}, {"write": "^(amq|ciphermq)"}:
         vhost.node.api("PUT", f"permissions/{vhost.quoted}/{user}", everything | lacking)
-        with pytest.raises(ClusterError, match=r"needs all permissions.*set_permissions"):
+        with pytest.raises(ClusterError, match=f"set_permissions .*{user}"):
             await check_cluster(as_user, engines.database, nothing)
     vhost.node.api("PUT", f"permissions/{vhost.quoted}/{user}", everything)
     await check_cluster(as_user, engines.database, nothing)

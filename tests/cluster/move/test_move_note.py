@@ -20,7 +20,7 @@ def file(tmp_path: Path) -> MoveFile:
 
 
 @pytest.mark.parametrize("noticed", [False, True])
-async def test_a_move_does_not_undo_the_wish_to_go_back(file: MoveFile, noticed: bool) -> None:
+async def test_a_move_does_not_undo_the_request_to_go_back(file: MoveFile, noticed: bool) -> None:
     progress = MoveProgress(file, MoveNote(target="rabbitmq"), lambda: LeftMessages(5, 0, {}))
     await progress.begin()
     file.write(MoveNote(target="embedded"))
@@ -36,7 +36,7 @@ def test_a_server_of_another_user_can_read_what_root_wrote(file: MoveFile) -> No
     assert file.path.stat().st_mode & 0o777 == 0o644
 
 
-def test_a_start_with_its_engine_takes_up_an_interrupted_move(file: MoveFile) -> None:
+def test_a_start_with_its_engine_resumes_an_interrupted_move(file: MoveFile) -> None:
     moving = MoveNote(target="rabbitmq", step=MoveStep.MOVING, moved=1, left=2)
     file.write(moving)
     file.abort("the port is in use")
@@ -52,7 +52,7 @@ MOVING = MoveNote(target="rabbitmq", step=MoveStep.MOVING, moved=1, left=2)
 
 
 @pytest.mark.parametrize("killed", [False, True])
-def test_a_move_goes_on_if_it_cannot_be_turned_round(file: MoveFile, killed: bool) -> None:
+def test_a_move_goes_on_if_it_cannot_be_reversed(file: MoveFile, killed: bool) -> None:
     file.write(MOVING)
     file.ask("embedded")
     file.ask("embedded")

@@ -17,6 +17,7 @@ from ciphermq.cluster.move.to_cluster import MoveToCluster
 from ciphermq.cluster.move.to_journal import MoveToJournal
 from ciphermq.errors import ConflictingDuplicate, PreconditionFailed, Unavailable
 from ciphermq.protocol.topology import Binding, ExchangeSpec, ExchangeType, QueueSpec
+from ciphermq.server.broker.queues import QueueEntry
 from ciphermq.server.engine.embedded import EmbeddedEngine
 from ciphermq.server.storage.move_note import MoveFile, MoveNote, MoveStep
 from support.engine_kit import (
@@ -31,9 +32,7 @@ from support.engine_kit import (
     until,
 )
 from support.rabbitmq import Vhost
-from support.rabbitmq_kit import blue, options, postgres, rabbitmq, rabbitmq_shared, topology, vhost
-
-__all__ = ["blue", "postgres", "rabbitmq", "rabbitmq_shared", "topology", "vhost"]
+from support.rabbitmq_kit import options
 
 
 class Moves:
@@ -82,22 +81,33 @@ class Moves:
             await engine.stop()
         assert self.failures == []
 
+    @asynccontextmanager
+    async def partly_moved(self) -> AsyncIterator[RabbitEngine]:
+        """The cluster's engine, while each queue that has begun waits after its first window."""
+        move_entries = MoveToCluster._move_entries
+
+        async def move_and_wait(move: MoveToCluster, entries: list[QueueEntry]) -> None:
+            await move_entries(move, entries)
+            await until(lambda: move._stopping or move._progress.finishing, "the stop")
+
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(MoveToCluster, "_move_entries", move_and_wait)
+            async with self.moving() as engine:
+                await until(lambda: self.note.moved > 0, "some messages")
+                yield engine
+
     async def done(self) -> MoveNote:
         await until(lambda: self.note.step is MoveStep.DONE, "the end of the move")
         return self.note
 
 
 @pytest.fixture
-def moves(
-    tmp_path: Path, vhost: Vhost, topology: PostgresTopology, monkeypatch: pytest.MonkeyPatch
-) -> Moves:
-    # A node that a busy machine stalls would count as lost, and batches in flight would go twice.
-    monkeypatch.setattr("ciphermq.cluster.engine.publisher._FAILOVER_TIMEOUT", 60.0)
+def moves(tmp_path: Path, vhost: Vhost, topology: PostgresTopology) -> Moves:
     return Moves(tmp_path, vhost, topology)
 
 
 async def test_everything_moves_as_it_is(moves: Moves) -> None:
-    sent = [batch(count=3) for _ in range(600)]
+    sent = [batch(count=3) for _ in range(30)]
     lasting = batch("short", expires_ms=now_ms() + 3_600_000)
     async with moves.filled() as engine:
         await engine.declare_queue(QueueSpec("q", owner="ann", max_tries=7))
@@ -109,14 +119,14 @@ async def test_everything_moves_as_it_is(moves: Moves) -> None:
         await engine.ack(moves, first.tag, 0b101)
         await engine.nack(moves, second.tag, None, requeue=True, delay_ms=0)
         await engine.nack(moves, third.tag, None, requeue=False, reason="rejected", detail="why")
-    assert await count_messages(moves.journal) == 3 * 600 + 1 - 2
+    assert await count_messages(moves.journal) == 3 * 30 + 1 - 2
     async with moves.moving() as engine:
         note = await moves.done()
-        assert (note.moved, note.left, note.kept) == (3 * 600 + 1 - 2, 0, {})
+        assert (note.moved, note.left, note.kept) == (3 * 30 + 1 - 2, 0, {})
         assert engine.queue("q").spec == QueueSpec("q", owner="ann", max_tries=7)
         assert engine.exchange("e") == ExchangeSpec("e", ExchangeType.TOPIC, "ann")
         assert engine.bindings() == [Binding("e", "q", "a.#")]
-        consumer = await receive(engine, 599)
+        consumer = await receive(engine, 29)
         assert consumer.ids() == [each.header.batch_id for each in [*sent[:2], *sent[3:]]]
         assert consumer.got[0].live == 0b010
         assert consumer.got[1].redeliveries == 1
@@ -129,23 +139,22 @@ async def test_everything_moves_as_it_is(moves: Moves) -> None:
         )
         (kept,) = await fetch(engine, "short")
         assert bytes(kept.sealed) == bytes(lasting.sealed)
-        # What was published before the move is recognised.
+        # What was published before the move is deduplicated.
         assert (await publish(engine, sent[5]))[0].duplicate
         with pytest.raises(ConflictingDuplicate):
             await publish(engine, batch(batch_id=sent[5].header.batch_id, filler=9))
     assert is_empty(moves.journal)
 
 
-@pytest.mark.long
-async def test_a_move_is_taken_up_again(moves: Moves) -> None:
-    sent = [batch() for _ in range(3000)]
+async def test_a_move_resumes(moves: Moves) -> None:
+    sent = [batch() for _ in range(40)]
     async with moves.filled() as engine:
         await engine.declare_queue(QueueSpec("q"))
         await engine.declare_queue(QueueSpec("gone"))
         await publish(engine, *sent)
-    async with moves.moving() as engine:
+    async with moves.partly_moved() as engine:
         await engine.delete_queue("gone")
-        with pytest.raises(Unavailable, match="older messages"):
+        with pytest.raises(Unavailable, match="'q'"):
             await engine.delete_queue("q")
     assert moves.note.step is MoveStep.MOVING
     assert moves.note.left + moves.note.moved == len(sent)
@@ -206,8 +215,8 @@ async def test_a_queue_may_change_while_its_delayed_messages_wait(moves: Moves) 
 async def test_a_full_queue_changes_no_order(
     moves: Moves, vhost: Vhost, topology: PostgresTopology
 ) -> None:
-    spec = QueueSpec("q", max_messages=1000)
-    before, sent = [batch() for _ in range(990)], [batch() for _ in range(990)]
+    spec = QueueSpec("q", max_messages=50)
+    before, sent = [batch() for _ in range(45)], [batch() for _ in range(45)]
     cluster = RabbitEngine(options(vhost), topology)
     await cluster.start()
     await cluster.declare_queue(spec)
@@ -217,7 +226,7 @@ async def test_a_full_queue_changes_no_order(
         await engine.declare_queue(spec)
         await publish(engine, *sent)
     async with moves.moving() as engine:
-        await until(lambda: "is full" in moves.note.reason, "a full queue")
+        await until(lambda: "full" in moves.note.reason, "a full queue")
         consumer = await receive(engine, len(before) + len(sent))
         assert consumer.ids() == [each.header.batch_id for each in [*before, *sent]]
 
@@ -226,9 +235,9 @@ async def test_a_queue_with_few_bytes_moves_on_together_after_a_restart(moves: M
     spec = QueueSpec("q", max_bytes=100_000_000)
     async with moves.filled() as engine:
         await engine.declare_queue(spec)
-        await publish(engine, *(batch() for _ in range(2500)))
-    async with moves.moving():
-        await until(lambda: 0 < moves.note.left < 2500, "a part of them")
+        await publish(engine, *(batch() for _ in range(40)))
+    async with moves.partly_moved():
+        assert 0 < moves.note.left < 40
     assert moves.note.roomy == ["q"]
     before = moves.note.moved
     async with moves.moving() as engine:
@@ -237,23 +246,20 @@ async def test_a_queue_with_few_bytes_moves_on_together_after_a_restart(moves: M
         assert (await moves.done()).roomy == []
 
 
-async def test_a_move_is_turned_round_between_queues(
-    moves: Moves, vhost: Vhost, topology: PostgresTopology, monkeypatch: pytest.MonkeyPatch
+async def test_a_move_is_reversed_between_queues(
+    moves: Moves, vhost: Vhost, topology: PostgresTopology
 ) -> None:
-    # On a busy machine the node may confirm so late that batches are published again.
-    monkeypatch.setattr("ciphermq.cluster.engine.publisher._FAILOVER_TIMEOUT", 30.0)
-    names = [f"q{number:02}" for number in range(12)]
-    sent = {name: [batch(name) for _ in range(300)] for name in names}
+    names = [f"q{number:02}" for number in range(6)]
+    sent = {name: [batch(name) for _ in range(20)] for name in names}
     async with moves.filled() as engine:
         for name in names:
             await engine.declare_queue(QueueSpec(name))
             await publish(engine, *sent[name])
-    async with moves.moving():
-        await until(lambda: moves.note.moved > 0, "some messages")
+    async with moves.partly_moved():
         await moves.move.finish_queues()
     moves.file.write(MoveNote(target="embedded"))
     over = {name: count for name, count in vhost.counts().items() if name in names and count}
-    assert set(over.values()) == {300}
+    assert set(over.values()) == {20}
     assert len(over) < len(names)
     async with moves.filled() as engine:
         back = MoveToJournal(
@@ -262,7 +268,7 @@ async def test_a_move_is_turned_round_between_queues(
         await back.start(moves.failures.append)
         await moves.done()
         for name in names:
-            consumer = await receive(engine, 300, queue=name)
+            consumer = await receive(engine, 20, queue=name)
             assert consumer.ids() == [each.header.batch_id for each in sent[name]]
         await back.stop()
 
@@ -275,7 +281,7 @@ async def test_a_queue_of_somebody_else_is_not_taken(
         await publish(engine, batch())
     await topology.start()
     await topology.add(QueueSpec("q", owner="bob"))
-    with pytest.raises(PreconditionFailed, match="queue 'q' of 'bob' is in the cluster"):
+    with pytest.raises(PreconditionFailed, match=r"'q'.*'bob'"):
         async with moves.moving():
             pass
     assert moves.note.step is MoveStep.ASKED

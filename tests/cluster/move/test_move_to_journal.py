@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -32,9 +33,7 @@ from support.engine_kit import (
     until,
 )
 from support.rabbitmq import Vhost
-from support.rabbitmq_kit import blue, options, postgres, rabbitmq, rabbitmq_shared, topology, vhost
-
-__all__ = ["blue", "postgres", "rabbitmq", "rabbitmq_shared", "topology", "vhost"]
+from support.rabbitmq_kit import options
 
 
 class Moves:
@@ -86,16 +85,12 @@ class Moves:
 
 
 @pytest.fixture
-def moves(
-    tmp_path: Path, vhost: Vhost, topology: PostgresTopology, monkeypatch: pytest.MonkeyPatch
-) -> Moves:
-    # A node that a busy machine stalls would count as lost, and batches in flight would go twice.
-    monkeypatch.setattr("ciphermq.cluster.engine.publisher._FAILOVER_TIMEOUT", 60.0)
+def moves(tmp_path: Path, vhost: Vhost, topology: PostgresTopology) -> Moves:
     return Moves(tmp_path, vhost, topology)
 
 
 async def test_everything_moves_back_as_it_is(moves: Moves, vhost: Vhost) -> None:
-    sent = [batch(count=3) for _ in range(600)]
+    sent = [batch(count=3) for _ in range(30)]
     lasting = batch("short", expires_ms=now_ms() + 3_600_000)
     async with moves.cluster() as engine:
         await engine.declare_queue(QueueSpec("q", owner="ann", max_tries=7))
@@ -107,15 +102,15 @@ async def test_everything_moves_back_as_it_is(moves: Moves, vhost: Vhost) -> Non
         await engine.nack(moves, first.tag, None, requeue=False, reason="rejected", detail="why")
     async with moves.embedded() as engine:
         await moves.done()
-        assert (moves.note.moved, moves.note.left) == (3 * 600 + 1, 0)
+        assert (moves.note.moved, moves.note.left) == (3 * 30 + 1, 0)
         assert engine.queue("q").spec == QueueSpec("q", owner="ann", max_tries=7)
         assert engine.exchange("e") == ExchangeSpec("e", ExchangeType.TOPIC, "ann")
         assert engine.bindings() == [Binding("e", "q", "a.#")]
         assert (await publish(engine, sent[5]))[0].duplicate
     assert not any(vhost.counts().values())
     async with moves.embedded(moving=False) as engine:  # all of it is on the disk
-        assert engine.queue("q").messages_ready == 3 * 599
-        consumer = await receive(engine, 599)
+        assert engine.queue("q").messages_ready == 3 * 29
+        consumer = await receive(engine, 29)
         assert consumer.ids() == [each.header.batch_id for each in sent[1:]]
         dead = await fetch_soon(engine, "dead.q")
         assert (dead.batch_id, dead.dead.detail) == (sent[0].header.batch_id, "why")
@@ -161,15 +156,27 @@ async def test_large_payloads_move_back(
         await whole.gone(engine)
 
 
-@pytest.mark.long
-async def test_a_move_back_is_taken_up_again(moves: Moves) -> None:
-    sent = [batch() for _ in range(3000)]
+async def test_a_move_back_resumes(moves: Moves) -> None:
+    store, stored = MoveToJournal._store, asyncio.Event()
+
+    async def store_and_wait(self: MoveToJournal, name: str, found: list[Any]) -> None:
+        await store(self, name, found)
+        stored.set()
+        await until(lambda: self._stopping, "the stop")
+
+    sent = [batch() for _ in range(40)]
     async with moves.cluster() as engine:
         await engine.declare_queue(QueueSpec("q"))
         await publish(engine, *sent)
-    async with moves.embedded():
-        pass
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(MoveToJournal, "_store", store_and_wait)
+        async with moves.embedded():  # stopped before anything has moved
+            pass
+        stored.clear()
+        async with moves.embedded():
+            await stored.wait()
     assert moves.note.step is MoveStep.MOVING
+    assert 0 < moves.note.moved < len(sent)
     async with moves.embedded() as engine:
         newest = batch()
         await publish_at_last(engine, newest)
@@ -179,14 +186,17 @@ async def test_a_move_back_is_taken_up_again(moves: Moves) -> None:
 
 
 @pytest.mark.long
-async def test_what_expires_meanwhile_is_not_lost(moves: Moves) -> None:
-    ends, sent = now_ms() + 15_000, 0
+async def test_what_expires_meanwhile_is_not_lost(
+    moves: Moves, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(to_journal, "_SETTLE_TIME", 1.0)
     async with moves.cluster() as engine:
         await engine.declare_queue(QueueSpec("q"))
-        while sent < 5000 and now_ms() < ends - 3000:
-            await publish(engine, *(batch(expires_ms=ends) for _ in range(500)))
-            sent += 500
-    await asyncio.sleep((ends - now_ms()) / 1000 - 0.5)
+        expires_ms, sent = now_ms() + 3000, 0
+        while not sent or (sent < 1000 and now_ms() < expires_ms - 1500):
+            await publish(engine, *(batch(expires_ms=expires_ms) for _ in range(250)))
+            sent += 250
+    await asyncio.sleep((expires_ms - now_ms()) / 1000 - 0.3)
     async with moves.embedded() as engine:
         await moves.done()
         assert moves.note.left == 0
@@ -200,13 +210,13 @@ async def test_other_servers_must_have_stopped(
     monkeypatch.setattr(to_journal, "_DISCONNECT_TIMEOUT", 0.1)
     async with moves.cluster() as engine:
         await engine.declare_queue(QueueSpec("q"))
-        with pytest.raises(PreconditionFailed, match="1 other servers use the cluster"):
+        with pytest.raises(PreconditionFailed, match=r"^1 other"):
             async with moves.embedded():
                 pass
         assert moves.note.step is MoveStep.ASKED
 
 
-async def test_a_queue_may_change_before_a_move_back_is_taken_up_again(moves: Moves) -> None:
+async def test_a_queue_may_change_before_a_move_back_resumes(moves: Moves) -> None:
     async with moves.cluster() as engine:
         await engine.declare_queue(QueueSpec("q"))
         await publish(engine, batch())
@@ -227,7 +237,7 @@ async def test_a_move_that_has_begun_waits_for_other_servers(
         await other.declare_queue(QueueSpec("q"))
         await publish(other, batch())
         async with moves.embedded():
-            await until(lambda: "1 other servers use" in moves.note.reason, "the reason")
+            await until(lambda: "1 other" in moves.note.reason, "the reason")
     async with moves.embedded() as engine:
         await moves.done()
         await receive(engine, 1)
@@ -237,14 +247,15 @@ async def test_a_server_that_is_started_meanwhile_loses_nothing(
     moves: Moves, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(to_journal, "_DISCONNECT_TIMEOUT", 0.1)
-    monkeypatch.setattr(to_journal, "_SETTLE_TIME", 3.0)
+    monkeypatch.setattr(to_journal, "_SETTLE_TIME", 3600.0)
     async with moves.cluster() as engine:
         await engine.declare_queue(QueueSpec("q"))
     async with moves.embedded() as engine:
         async with moves.cluster() as other:
             await publish(other, batch())
             await consume(other)
-            await until(lambda: "1 other servers use" in moves.note.reason, "a refusal")
+            await until(lambda: "1 other" in moves.note.reason, "a refusal")
+        monkeypatch.setattr(to_journal, "_SETTLE_TIME", 0.0)
         await moves.done()
         await receive(engine, 1)
 

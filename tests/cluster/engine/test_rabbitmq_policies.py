@@ -16,7 +16,7 @@ import pytest
 
 from ciphermq.cli.main import run
 from ciphermq.cluster.catalog.topology import PostgresTopology
-from ciphermq.cluster.engine import RabbitEngine, monitor
+from ciphermq.cluster.engine import RabbitEngine, declarations, monitor, notices
 from ciphermq.cluster.engine.management import configured_api
 from ciphermq.cluster.engine.policies import (
     PolicyHazard,
@@ -29,14 +29,12 @@ from ciphermq.cluster.engine.policies import (
 from ciphermq.protocol.topology import ExchangeSpec, ExchangeType, QueueSpec
 from ciphermq.server.assembly import assemble
 from ciphermq.server.server import Server
-from ciphermq.server.settings import EngineSection, load_server_settings
+from ciphermq.server.settings import DatabaseSection, EngineSection, load_server_settings
 from support.deployment import make_deployment
 from support.engine_kit import batch, publish_at_last
-from support.postgres import PASSWORD, USER, Postgres
+from support.postgres import PASSWORD, USER
 from support.rabbitmq import Vhost
-from support.rabbitmq_kit import blue, options, postgres, rabbitmq, rabbitmq_shared, topology, vhost
-
-__all__ = ["blue", "postgres", "rabbitmq", "rabbitmq_shared", "topology", "vhost"]
+from support.rabbitmq_kit import options
 
 SECRET = "not-for-any-log"
 
@@ -207,7 +205,7 @@ def test_config_check(
         found = json.loads(capsys.readouterr().out)
         assert run(words) == 0
         out, err = capsys.readouterr()
-        assert ("policies were not checked" in out) is not found["policies_checked"]
+        assert ("not checked" in out) is not found["policies_checked"]
         assert all(each in err for each in found.get("warnings", []))
         assert SECRET not in out + err
         status = run([*words, "--strict"])
@@ -219,7 +217,7 @@ def test_config_check(
     set_policy(vhost, "tidy", {"expires": 60_000})
     checked, (warning,), status = check()
     assert (checked, status) == (True, 2)
-    assert "'tidy' sets expires = 60000" in warning
+    assert all(each in warning for each in ("'tidy'", "expires", "60000"))
     set_tags(vhost, "")
     checked, (warning,), status = check()
     assert (checked, status) == (False, 2)
@@ -246,19 +244,20 @@ async def serving(config: Path) -> AsyncIterator[tuple[Server, httpx.AsyncClient
 async def test_a_running_server_reports_policies_and_its_backlog(
     vhost: Vhost,
     engine_keys: dict[str, str],
-    postgres: Postgres,
+    database: DatabaseSection,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     monkeypatch.setattr(monitor, "_POLICY_INTERVAL", 0.3)
+    monkeypatch.setattr(declarations, "_COUNT_INTERVAL", 0.3)
+    monkeypatch.setattr(notices, "_CHECK_INTERVAL", 0.3)
     caplog.set_level(logging.DEBUG, "ciphermq")
-    await postgres.execute("CREATE DATABASE monitored")
-    login = {"host": "127.0.0.1", "port": postgres.port, "user": USER, "password": PASSWORD}
+    login = {"host": "127.0.0.1", "port": database.port, "user": USER, "password": PASSWORD}
     configure(
         monkeypatch,
         engine=engine_keys,
-        database={**login, "dbname": "monitored"},
+        database={**login, "dbname": database.dbname},
         http={"address": "127.0.0.1:0", "names": "true"},
     )
     readable = "ciphermq_rabbitmq_policies_readable"
@@ -307,11 +306,11 @@ async def test_a_running_server_reports_policies_and_its_backlog(
         limit = f"vhost-limits/{vhost.quoted}/max-queues"
         vhost.node.api("PUT", limit, {"value": 1})
         vhost.node.api("DELETE", f"queues/{vhost.quoted}/q")
-        await eventually(told, lambda texts: all("refuses to" in each for each in texts[1:]))
+        await eventually(told, lambda texts: all("refuses" in each for each in texts[1:]))
         vhost.node.api("DELETE", f"exchanges/{vhost.quoted}/ciphermq.changes")
-        await eventually(told, lambda texts: all("gets no notices" in each for each in texts))
+        await eventually(told, lambda texts: all("no notices" in each for each in texts))
         vhost.node.api("DELETE", limit)
-        await eventually(told, lambda texts: "gets notices again" in texts[0])
+        await eventually(told, lambda texts: "notices again" in texts[0])
         assert "notices" not in (await told())[2]
-        await eventually(told, lambda texts: "have lost" in texts[2] and "refuses" not in texts[2])
+        await eventually(told, lambda texts: "lost" in texts[2] and "refuses" not in texts[2])
     assert SECRET not in caplog.text

@@ -8,15 +8,13 @@ from collections.abc import AsyncIterator, Callable
 import pytest
 
 from ciphermq.cluster.catalog.topology import PostgresTopology
-from ciphermq.cluster.engine import RabbitEngine, backlog
+from ciphermq.cluster.engine import RabbitEngine, backlog, declarations
 from ciphermq.cluster.engine.backlog import Backlog
 from ciphermq.cluster.engine.notices import EVERYTHING
 from ciphermq.protocol.topology import QueueSpec
 from support.engine_kit import SetClocks, batch, fetch_soon, publish_at_last
 from support.rabbitmq import Vhost
-from support.rabbitmq_kit import blue, options, postgres, rabbitmq, rabbitmq_shared, topology, vhost
-
-__all__ = ["blue", "postgres", "rabbitmq", "rabbitmq_shared", "topology", "vhost"]
+from support.rabbitmq_kit import options
 
 HOUR = 3_600_000
 
@@ -99,6 +97,7 @@ async def servers(
     vhost: Vhost, topology: PostgresTopology, clocks: SetClocks, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[list[RabbitEngine]]:
     monkeypatch.setattr(backlog, "_SHARE_INTERVAL", 0.05)
+    monkeypatch.setattr(declarations, "_COUNT_INTERVAL", 0.3)
     engines = [RabbitEngine(options(vhost), topology, clock=clocks.broker) for _ in range(2)]
     for engine in engines:
         await engine.start()

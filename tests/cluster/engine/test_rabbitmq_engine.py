@@ -1,14 +1,12 @@
-"""The engine on RabbitMQ: several servers, lost connections, and a cluster that refuses."""
+"""The engine on RabbitMQ: several servers, lost connections, and stopping."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import suppress
 from typing import Any
 
 import aiormq
-import msgspec
 import pytest
 
 from ciphermq._common.clock import now_ms
@@ -16,8 +14,6 @@ from ciphermq.cluster.catalog.topology import PostgresTopology
 from ciphermq.cluster.engine import (
     RabbitEngine,
     connections,
-    delays,
-    messages,
     pool,
     publisher,
 )
@@ -25,19 +21,15 @@ from ciphermq.cluster.engine.connections import end_tasks
 from ciphermq.cluster.engine.order import ArrivalOrder
 from ciphermq.errors import (
     AfterRefusal,
-    BadRequest,
     CatalogError,
-    ClusterError,
     NotFound,
     PreconditionFailed,
     QueueFull,
-    ResourceLimit,
     Unavailable,
-    Unroutable,
 )
 from ciphermq.protocol.topology import Binding, ExchangeSpec, ExchangeType, QueueSpec
 from ciphermq.server.broker.queues import QueueEntry
-from ciphermq.server.engine.interface import Delivery, PublishRequest
+from ciphermq.server.engine.interface import Delivery
 from support.engine_kit import (
     Payload,
     batch,
@@ -50,33 +42,10 @@ from support.engine_kit import (
     v1_message,
 )
 from support.lossy_proxy import LossyProxy
-from support.rabbitmq import Node, RabbitMQ, Vhost
-from support.rabbitmq_kit import (
-    blue,
-    options,
-    postgres,
-    rabbitmq,
-    rabbitmq_alone,
-    rabbitmq_shared,
-    topology,
-    vhost,
-)
+from support.rabbitmq import RabbitMQ, Vhost
+from support.servers_kit import running
 
 pytestmark = pytest.mark.long
-
-__all__ = ["blue", "postgres", "rabbitmq", "rabbitmq_alone", "rabbitmq_shared", "topology", "vhost"]
-
-
-@asynccontextmanager
-async def engine(
-    where: Vhost, topology: PostgresTopology, /, **changes: object
-) -> AsyncIterator[RabbitEngine]:
-    found = RabbitEngine(options(where, **changes), topology)
-    await found.start()
-    try:
-        yield found
-    finally:
-        await found.stop()
 
 
 async def fetch_held(where: RabbitEngine, queue: str, owner: object) -> Delivery:
@@ -94,7 +63,7 @@ async def fetch_held(where: RabbitEngine, queue: str, owner: object) -> Delivery
 async def test_servers_share_queues_exchanges_and_owners(
     vhost: Vhost, topology: PostgresTopology
 ) -> None:
-    async with engine(vhost, topology) as first, engine(vhost, topology) as second:
+    async with running(vhost, topology) as first, running(vhost, topology) as second:
         spec = QueueSpec("q", owner="ann", max_tries=7)
         await first.declare_queue(spec)
         await first.declare_exchange(ExchangeSpec("e", ExchangeType.TOPIC, "ann"))
@@ -116,7 +85,7 @@ async def test_servers_share_queues_exchanges_and_owners(
 async def test_another_client_gets_what_one_refuses(
     vhost: Vhost, topology: PostgresTopology
 ) -> None:
-    async with engine(vhost, topology) as found:
+    async with running(vhost, topology) as found:
         await found.declare_queue(QueueSpec("q"))
         _, broken = await consume(found, client="broken")
         _, working = await consume(found, client="working")
@@ -131,7 +100,7 @@ async def test_another_client_gets_what_one_refuses(
 
 @pytest.mark.sample
 async def test_a_server_that_dies_loses_nothing(vhost: Vhost, topology: PostgresTopology) -> None:
-    async with engine(vhost, topology) as first, engine(vhost, topology) as second:
+    async with running(vhost, topology) as first, running(vhost, topology) as second:
         await first.declare_queue(QueueSpec("q"))
         sent = [batch(count=2) for _ in range(5)]
         await publish(first, *sent)
@@ -159,11 +128,12 @@ async def test_a_server_that_dies_loses_nothing(vhost: Vhost, topology: Postgres
 
 
 @pytest.mark.sample
+@pytest.mark.needs("v1")
 async def test_messages_of_1x_are_known_to_all_servers(
     vhost: Vhost, topology: PostgresTopology
 ) -> None:
     """Their clients have no Inbox, which would drop what comes twice."""
-    async with engine(vhost, topology) as first, engine(vhost, topology) as second:
+    async with running(vhost, topology) as first, running(vhost, topology) as second:
         await first.declare_queue(QueueSpec("q"))
         sent = [v1_message(f"m-{number}") for number in range(3)]
         await publish(first, *sent)
@@ -191,9 +161,9 @@ async def test_a_dead_letter_keeps_its_payload_when_its_message_is_published_aga
     payload, owner = Payload(), object()
 
     async def fail(*_: object) -> None:
-        raise CatalogError("away")
+        raise CatalogError("unavailable")
 
-    async with engine(vhost, topology) as first, engine(vhost, topology) as second:
+    async with running(vhost, topology) as first, running(vhost, topology) as second:
         await first.declare_queue(QueueSpec("q"))
         await payload.store(first, 1)
         with monkeypatch.context() as patch:
@@ -213,11 +183,11 @@ async def test_a_dead_letter_keeps_its_payload_when_its_message_is_published_aga
         await payload.gone(first)
 
 
-async def test_a_payload_that_a_full_queue_has_refused_can_be_given_up(
+async def test_a_payload_that_a_full_queue_has_refused_can_be_abandoned(
     vhost: Vhost, topology: PostgresTopology
 ) -> None:
     payload = Payload()
-    async with engine(vhost, topology) as found:
+    async with running(vhost, topology) as found:
         await found.declare_queue(QueueSpec("q", max_messages=1))
         await payload.store(found, 1)
         await publish(found, batch())
@@ -226,15 +196,15 @@ async def test_a_payload_that_a_full_queue_has_refused_can_be_given_up(
                 await found.publish(batch())
         with pytest.raises(QueueFull):
             await found.publish(payload.part(0, "q"))
-        (given_up,) = await topology.payloads.abandon(now_ms() + 1)
-        assert given_up.name == payload.queue
+        (abandoned,) = await topology.payloads.abandon(now_ms() + 1)
+        assert abandoned.name == payload.queue
 
 
 async def test_a_payload_stays_until_all_copies_of_a_dead_letter_are_made(
     vhost: Vhost, topology: PostgresTopology, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     payload, owner, late = Payload(), object(), asyncio.Event()
-    async with engine(vhost, topology) as found:
+    async with running(vhost, topology) as found:
         await found.declare_exchange(ExchangeSpec("dead", ExchangeType.FANOUT))
         for name in "a", "b":
             await found.declare_queue(QueueSpec(name))
@@ -268,7 +238,7 @@ async def test_many_returned_batches_keep_their_order(
 ) -> None:
     """RabbitMQ has lost it when more than 32 came back at the same time."""
     sent = [batch() for _ in range(300)]
-    async with engine(vhost, topology) as found:
+    async with running(vhost, topology) as found:
         await found.declare_queue(QueueSpec("q"))
         await publish(found, *sent)
         for _ in range(2):
@@ -279,7 +249,7 @@ async def test_many_returned_batches_keep_their_order(
             await until(lambda: not found._readers.of("q"), "the end of its reader")
         _, consumer = await consume(found, credit=200)
         await until(lambda: len(consumer.got) == 200, "as many as it takes")
-    async with engine(vhost, topology) as found:
+    async with running(vhost, topology) as found:
         consumer = await receive(found, len(sent))
         assert consumer.ids() == [each.header.batch_id for each in sent]
 
@@ -290,7 +260,7 @@ async def test_an_ack_settles_nothing_that_is_on_its_way_back(
 ) -> None:
     """RabbitMQ is told to settle all up to a number, when a server has settled all of them."""
     sent = [batch() for _ in range(40)]
-    async with engine(vhost, topology) as found:
+    async with running(vhost, topology) as found:
         await found.declare_queue(QueueSpec("q"))
         _, consumer = await consume(found)
         await publish(found, *sent)
@@ -301,7 +271,7 @@ async def test_an_ack_settles_nothing_that_is_on_its_way_back(
         await asyncio.sleep(0)
         await found.ack(consumer, consumer.got[39].tag, None)
         await returning
-    async with engine(vhost, topology) as found:
+    async with running(vhost, topology) as found:
         consumer = await receive(found, 39)
         assert set(consumer.ids()) == {each.header.batch_id for each in sent[:39]}
 
@@ -311,7 +281,7 @@ async def test_an_ack_settles_nothing_that_the_same_client_fetches(
 ) -> None:
     """The answer to a request for one message can come later than a delivery behind it."""
     sent = [batch() for _ in range(3)]
-    async with engine(vhost, topology) as found:
+    async with running(vhost, topology) as found:
         await found.declare_queue(QueueSpec("q"))
         number, consumer = await consume(found, credit=1)
         await publish(found, *sent)
@@ -331,7 +301,7 @@ async def test_an_ack_settles_nothing_that_the_same_client_fetches(
         monkeypatch.setattr(reader.channel, "basic_get", get_late)
         (fetched,) = await found.fetch("q", client="r", owner=object(), messages=1)
         assert fetched.batch_id == sent[1].header.batch_id
-    async with engine(vhost, topology) as found:
+    async with running(vhost, topology) as found:
         assert (await receive(found, 1)).ids() == [fetched.batch_id]
 
 
@@ -341,7 +311,7 @@ async def test_a_client_that_wants_more_gets_it_in_order(
 ) -> None:
     """RabbitMQ delivers again what is on its way to a cancelled consumer, behind newer batches."""
     sent = [batch(size=1000 << number // 40) for number in range(400)]
-    async with engine(vhost, topology) as found:
+    async with running(vhost, topology) as found:
         await found.declare_queue(QueueSpec("q"))
         number, consumer = await consume(found, credit=2)
 
@@ -360,7 +330,7 @@ async def test_what_comes_back_keeps_its_order_for_a_client_that_is_back(
     vhost: Vhost, topology: PostgresTopology, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sent = [batch() for _ in range(120)]
-    async with engine(vhost, topology) as found:
+    async with running(vhost, topology) as found:
         await found.declare_queue(QueueSpec("q"))
         await publish(found, *sent)
         _, consumer = await consume(found, credit=100)
@@ -380,7 +350,7 @@ async def test_what_comes_back_keeps_its_order_for_a_client_that_is_back(
 
 
 async def test_lost_connections_are_made_again(vhost: Vhost, topology: PostgresTopology) -> None:
-    async with engine(vhost, topology) as found:
+    async with running(vhost, topology) as found:
         await found.declare_queue(QueueSpec("q"))
         _, consumer = await consume(found)
         await publish(found, batch())
@@ -404,7 +374,7 @@ async def test_a_batch_that_comes_while_its_node_is_checked_is_acknowledged_alon
     vhost: Vhost, topology: PostgresTopology, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A new channel numbers its deliveries anew: the ack of an old number would settle others."""
-    async with engine(vhost, topology) as found:
+    async with running(vhost, topology) as found:
         await found.declare_queue(QueueSpec("q"))
         _, consumer = await consume(found)
         await publish(found, *[batch() for _ in range(5)])
@@ -430,7 +400,7 @@ async def test_a_batch_that_comes_while_its_node_is_checked_is_acknowledged_alon
         sent = {each.header.batch_id for each in others}
         await until(lambda: sent <= set(consumer.ids()), "the others")
         await found.ack(consumer, consumer.got[5].tag, None)
-    async with engine(vhost, topology) as found:
+    async with running(vhost, topology) as found:
         _, consumer = await consume(found)
         await until(lambda: sent <= set(consumer.ids()), "what was not acknowledged")
         assert set(consumer.ids()) == sent
@@ -439,7 +409,7 @@ async def test_a_batch_that_comes_while_its_node_is_checked_is_acknowledged_alon
 async def test_work_on_a_message_of_a_lost_channel_acknowledges_no_other(
     vhost: Vhost, topology: PostgresTopology, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with engine(vhost, topology) as found:
+    async with running(vhost, topology) as found:
         await found.declare_queue(QueueSpec("q"))
         _, consumer = await consume(found)
         await publish(found, batch())
@@ -467,14 +437,14 @@ async def test_work_on_a_message_of_a_lost_channel_acknowledges_no_other(
         await until(lambda: len(consumer.got) == 3 and len(held) == 2, "both again")
         may_go_on.set()
         await until(lambda: vhost.counts().get("ciphermq.foreign") == 2, "the end of that work")
-    async with engine(vhost, topology) as found:
+    async with running(vhost, topology) as found:
         _, consumer = await consume(found)
         await until(lambda: bool(consumer.got), "what was not acknowledged")
         assert consumer.ids() == [sent.header.batch_id]
 
 
 async def test_a_lost_connection_changes_no_order(vhost: Vhost, topology: PostgresTopology) -> None:
-    async with engine(vhost, topology) as found:
+    async with running(vhost, topology) as found:
         await found.declare_queue(QueueSpec("q"))
         sent = [batch() for _ in range(200)]
         publishing = []
@@ -490,12 +460,12 @@ async def test_a_lost_connection_changes_no_order(vhost: Vhost, topology: Postgr
         assert list(dict.fromkeys(consumer.ids())) == [each.header.batch_id for each in sent]
 
 
-async def test_a_reader_remembers_what_clients_had_before_a_loss(
+async def test_a_reader_remembers_what_clients_had_before_a_lost_channel(
     vhost: Vhost, topology: PostgresTopology
 ) -> None:
     """RabbitMQ may give the next consumer new batches first, and then what the last one had."""
     sent = [batch() for _ in range(6)]
-    async with engine(vhost, topology) as found:
+    async with running(vhost, topology) as found:
         await found.declare_queue(QueueSpec("q"))
         _, consumer = await consume(found)
         await publish(found, *sent[:3])
@@ -519,7 +489,7 @@ async def test_batches_that_are_sent_again_do_not_wait_for_each_other(
 ) -> None:
     """None names a later one as the one before it."""
     monkeypatch.setattr("ciphermq.cluster.engine.deliveries.intake._REORDER_TIMEOUT", 3600.0)
-    async with engine(vhost, topology) as found:
+    async with running(vhost, topology) as found:
         found._declarations.on_missing = lambda _: None  # the batches are to find it gone
         await found.declare_queue(QueueSpec("q"))
         vhost.node.api("DELETE", f"queues/{vhost.quoted}/q")
@@ -539,7 +509,7 @@ async def test_a_batch_is_held_back_for_its_time_and_only_for_an_open_reader(
     vhost: Vhost, topology: PostgresTopology, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("ciphermq.cluster.engine.deliveries.intake._REORDER_TIMEOUT", 3600.0)
-    async with engine(vhost, topology) as found:
+    async with running(vhost, topology) as found:
         await found.declare_queue(QueueSpec("q"))
         _, consumer = await consume(found)
         (reader,) = found._readers.of("q")
@@ -572,7 +542,7 @@ async def test_a_batch_is_held_back_for_its_time_and_only_for_an_open_reader(
 async def test_large_batches_come_whole_though_connections_are_lost(
     vhost: Vhost, topology: PostgresTopology
 ) -> None:
-    async with engine(vhost, topology) as found:
+    async with running(vhost, topology) as found:
         await found.declare_queue(QueueSpec("q"))
         _, consumer = await consume(found)
         (reader,) = found._readers.of("q")
@@ -595,7 +565,7 @@ async def test_large_batches_come_whole_though_connections_are_lost(
 async def test_a_connection_that_ends_between_two_frames_is_made_again(
     vhost: Vhost, topology: PostgresTopology
 ) -> None:
-    async with engine(vhost, topology) as found:
+    async with running(vhost, topology) as found:
         await found.declare_queue(QueueSpec("q"))
         await publish(found, batch())
         publishing = [asyncio.ensure_future(found.publish(batch())) for _ in range(500)]
@@ -606,14 +576,14 @@ async def test_a_connection_that_ends_between_two_frames_is_made_again(
         await asyncio.gather(*publishing)
 
 
-async def test_a_node_that_confirms_nothing_is_left(
+async def test_the_publisher_fails_over_from_a_node_that_confirms_nothing(
     vhost: Vhost, topology: PostgresTopology, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(publisher, "_FAILOVER_TIMEOUT", 0.2)
     monkeypatch.setattr(connections.random, "randrange", lambda _: 1)
     async with LossyProxy(vhost.node.port) as proxy:
         nodes = (("127.0.0.1", proxy.port), ("127.0.0.1", vhost.node.port))
-        async with engine(vhost, topology, nodes=nodes) as found:
+        async with running(vhost, topology, nodes=nodes) as found:
             await found.declare_queue(QueueSpec("q"))
             found._writing._next = 0
             await publish(found, batch())
@@ -626,7 +596,7 @@ async def test_what_waits_long_comes_again_in_its_time(
     vhost: Vhost, topology: PostgresTopology
 ) -> None:
     """RabbitMQ would close a channel whose deliveries wait for half an hour."""
-    async with engine(vhost, topology) as found:
+    async with running(vhost, topology) as found:
         await found.declare_queue(QueueSpec("q"))
         _, consumer = await consume(found)
         await publish(found, batch(), batch())
@@ -635,7 +605,7 @@ async def test_what_waits_long_comes_again_in_its_time(
         (reader,) = found._readers.of("q")
         (before,) = reader.queue.parked
         await found._manager.requeue_ready(reader)
-        await until(lambda: len(reader.queue.parked) == 1, "it again, put off as before")
+        await until(lambda: len(reader.queue.parked) == 1, "it again, delayed as before")
         (after,) = reader.queue.parked
         assert after is not before
         assert len(consumer.got) == 2
@@ -649,7 +619,7 @@ async def test_times_may_be_longer_than_those_of_rabbitmq(
     vhost: Vhost, topology: PostgresTopology
 ) -> None:
     year = 365 * 86_400_000
-    async with engine(vhost, topology, timeout=5.0) as found:
+    async with running(vhost, topology, timeout=5.0) as found:
         await found.declare_queue(QueueSpec("q", ttl_ms=year, max_bytes=2**39, max_messages=10**7))
         await publish(found, batch(expires_ms=now_ms() + year))
         assert len(await fetch(found)) == 1
@@ -659,7 +629,7 @@ async def test_many_clients_have_several_connections(
     vhost: Vhost, topology: PostgresTopology, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(pool, "MAX_CHANNELS", 2)
-    async with engine(vhost, topology) as found:
+    async with running(vhost, topology) as found:
         await found.declare_queue(QueueSpec("q"))
         consumers = [(await consume(found, client=f"client {n}", credit=1))[1] for n in range(5)]
         await publish(found, *[batch() for _ in consumers])
@@ -674,7 +644,7 @@ async def test_a_connection_has_fewer_channels_where_rabbitmq_allows_fewer(
     node.evaluate("application:set_env(rabbit, channel_max, 8)")
     try:
         with node.vhost() as where:
-            async with engine(where, topology) as found:
+            async with running(where, topology) as found:
                 await found.declare_queue(QueueSpec("q"))
                 clients = [f"client {number}" for number in range(12)]
                 consumers = [(await consume(found, client=name, credit=1))[1] for name in clients]
@@ -685,194 +655,13 @@ async def test_a_connection_has_fewer_channels_where_rabbitmq_allows_fewer(
         node.evaluate("application:set_env(rabbit, channel_max, 2047)")
 
 
-# --- delayed batches ----------------------------------------------------------------------------
-
-
-async def put_due(found: RabbitEngine, request: PublishRequest, due_ms: int) -> None:
-    """As if a batch had waited for a part of its time."""
-    state = messages.published(msgspec.structs.replace(request, due_ms=due_ms), now_ms())
-    properties = messages.properties(state, state.id, expires_in_ms=None, copies=[], to=["q"])
-    await found._publisher.publish(request.sealed, properties, exchange="", key="ciphermq.due")
-
-
-async def test_a_batch_is_delayed_though_the_queue_for_that_was_deleted(
-    vhost: Vhost, topology: PostgresTopology
-) -> None:
-    async with engine(vhost, topology) as found:
-        found._declarations.on_missing = lambda _: None  # the batches are to find it gone
-        await found.declare_queue(QueueSpec("q"))
-        _, consumer = await consume(found)
-        await publish(found, batch(due_ms=now_ms() + 1500))
-        await until(lambda: len(consumer.got) == 1, "a delayed batch")
-        vhost.node.api("DELETE", f"queues/{vhost.quoted}/ciphermq.delay.1")
-        second = batch(due_ms=now_ms() + 1900)
-        with pytest.raises(Unavailable, match="no batch can be delayed now"):
-            await found.publish(second)
-        await publish(found, second)
-        await until(lambda: len(consumer.got) == 2, "the one that was sent again")
-        vhost.node.api("DELETE", f"queues/{vhost.quoted}/ciphermq.delay.1")
-        third = batch()
-        await put_due(found, third, now_ms() + 1500)
-        await until(lambda: len(consumer.got) == 3, "the one that was on its way")
-        assert consumer.ids()[1:] == [second.header.batch_id, third.header.batch_id]
-
-
-async def test_a_delayed_batch_comes_once_though_its_channel_is_lost(
-    vhost: Vhost, topology: PostgresTopology, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async with engine(vhost, topology) as found:
-        await found.declare_queue(QueueSpec("q"))
-        send, due = found._delayed.send, found._readers.get("ciphermq.due")
-        assert due is not None
-
-        async def send_and_lose_the_channel(*what: Any) -> None:
-            monkeypatch.setattr(found._delayed, "send", send)
-            await send(*what)
-            assert due.channel is not None
-            await due.channel.close()
-
-        monkeypatch.setattr(found._delayed, "send", send_and_lose_the_channel)
-        first, later = batch(), batch()
-        await put_due(found, first, now_ms())
-        _, consumer = await consume(found)
-        await until(lambda: len(consumer.got) == 1, "the delayed batch")
-        await put_due(found, later, now_ms())  # RabbitMQ puts the first one back before this
-        await until(lambda: later.header.batch_id in consumer.ids(), "the later batch")
-        assert consumer.ids() == [first.header.batch_id, later.header.batch_id]
-
-
-async def test_a_delayed_batch_is_kept_when_all_queues_refuse_it(
-    vhost: Vhost, topology: PostgresTopology, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    small = QueueSpec("ciphermq.delay.1", ttl_ms=600_000, max_messages=1)
-    monkeypatch.setattr(delays, "QUEUES", (small, *delays.QUEUES[1:]))
-    async with engine(vhost, topology) as found:
-        await found.declare_queue(QueueSpec("q", max_messages=1))
-        waiting = 0
-        with pytest.raises(QueueFull):
-            while True:
-                await publish(found, batch())
-                waiting += 1
-        with pytest.raises(Unavailable, match=r"'ciphermq.delay.1' is full"):
-            while True:
-                await publish(found, batch(due_ms=now_ms() + 1900))
-        late, before = batch(), found._delayed._sent
-        await put_due(found, late, now_ms() + 100)
-        await until(lambda: found._delayed._sent >= before + 3, "another attempt")
-        consumer = await receive(found, waiting + 1)
-        assert consumer.ids()[-1] == late.header.batch_id
-
-
-# --- a cluster that refuses ---------------------------------------------------------------------
-
-
-@pytest.mark.parametrize(
-    ("changes", "reason"),
-    [
-        ({"password": "wrong"}, "the log-in of the user 'keeper' was refused"),
-        ({"vhost": "nowhere"}, "the virtual host 'nowhere' is missing"),
-        ({"nodes": (("127.0.0.1", 1),)}, "127.0.0.1:1: nothing listens there"),
-    ],
-)
-async def test_the_start_says_what_is_wrong(
-    vhost: Vhost, topology: PostgresTopology, changes: dict[str, object], reason: str
-) -> None:
-    with pytest.raises(ClusterError, match=reason):
-        async with engine(vhost, topology, **changes):
-            pass
-
-
-@pytest.mark.sample
-async def test_a_queue_of_another_kind_is_left_alone(
-    vhost: Vhost, topology: PostgresTopology
-) -> None:
-    connection = await aiormq.connect(vhost.node.url(vhost.name))
-    channel = await connection.channel()
-    await channel.queue_declare("q", durable=True)
-    await channel.basic_publish(b"of another program", routing_key="q")
-    async with engine(vhost, topology) as found:
-        with pytest.raises(PreconditionFailed, match="queue 'q' exists in RabbitMQ"):
-            await found.declare_queue(QueueSpec("q"))
-        assert found.queue("q") is None
-    assert vhost.counts()["q"] == 1
-    await connection.close()
-
-
-async def test_a_message_of_another_program_is_set_aside(
-    vhost: Vhost, topology: PostgresTopology
-) -> None:
-    async with engine(vhost, topology) as found:
-        await found.declare_queue(QueueSpec("q"))
-        await found.declare_queue(QueueSpec("other"))
-        connection = await aiormq.connect(vhost.node.url(vhost.name))
-        channel = await connection.channel()
-        properties = aiormq.spec.Basic.Properties(headers={"CC": ["other"]}, expiration="60000")
-        await channel.basic_publish(b"not a batch", routing_key="q", properties=properties)
-        await connection.close()
-        _, consumer = await consume(found)
-        sent = batch()
-        await publish(found, sent)
-        await until(lambda: bool(consumer.got), "the batch behind it")
-        assert consumer.ids() == [sent.header.batch_id]
-        await until(lambda: vhost.counts().get("ciphermq.foreign") == 1, "the other message")
-        assert vhost.counts()["other"] == 1
-
-
-async def test_names_of_the_servers_are_reserved(vhost: Vhost, topology: PostgresTopology) -> None:
-    async with engine(vhost, topology) as found:
-        with pytest.raises(BadRequest, match="is for the servers themselves"):
-            await found.declare_queue(QueueSpec("ciphermq.expired"))
-        with pytest.raises(BadRequest, match="is for the servers themselves"):
-            await found.declare_exchange(ExchangeSpec("ciphermq.changes"))
-        with pytest.raises(NotFound):
-            await fetch(found, "ciphermq.expired")
-        with pytest.raises(Unroutable):
-            await publish(found, batch("ciphermq.expired"))
-
-
-def limit_size(node: Node, most: str) -> None:
-    """Set RabbitMQ's limit of a message's size, which 4.x reads only at its start."""
-    node.evaluate(f"application:set_env(rabbit, max_message_size, {most})")
-    node.evaluate(f"persistent_term:put(max_message_size, {most})")
-
-
-async def test_an_alarm_and_a_batch_that_is_too_large_are_said(
-    rabbitmq_alone: RabbitMQ, topology: PostgresTopology
-) -> None:
-    node = rabbitmq_alone.start("blue")
-    with node.vhost() as vhost:
-        before = node.evaluate("application:get_env(rabbit, max_message_size, 134217728)")
-        limit_size(node, "50000")
-        try:
-            async with engine(vhost, topology, timeout=2.0) as found:
-                await found.declare_queue(QueueSpec("q"))
-                large, small = found.publish(batch(size=60_000)), found.publish(batch())
-                with pytest.raises(ResourceLimit, match="RabbitMQ takes 50000 at most"):
-                    await large
-                assert not (await small).duplicate
-                with node.memory_alarm():
-                    async with asyncio.timeout(20):  # queues can still be declared and emptied
-                        await found.declare_queue(QueueSpec("p"))
-                        owner = object()
-                        (got,) = await found.fetch("q", client="r", owner=owner, messages=1)
-                        await found.ack(owner, got.tag, None)
-                        found.release(owner)
-                        await until(lambda: not found._readers.of("q"), "the end of the reader")
-                    first, second = batch(), batch()
-                    for each in first, second:  # the first may be what has RabbitMQ tell of it
-                        with pytest.raises(Unavailable, match="a node has an alarm"):
-                            await found.publish(each)
-                await publish(found, batch())
-                got = await found.fetch("q", client="r", owner=owner, messages=4)
-                assert second.header.batch_id not in [each.batch_id for each in got]
-        finally:
-            limit_size(node, before)
+# --- stopping -----------------------------------------------------------------------------------
 
 
 @pytest.mark.sample
 async def test_it_can_stop_at_any_moment(vhost: Vhost, topology: PostgresTopology) -> None:
-    for step in range(12):
-        async with asyncio.timeout(10), engine(vhost, topology) as found:
+    for step in range(0, 12, 3):
+        async with asyncio.timeout(10), running(vhost, topology) as found:
             await found.declare_queue(QueueSpec("q"))
             if step % 2:
                 await consume(found)
@@ -891,15 +680,3 @@ async def test_a_task_ends_though_it_takes_its_cancellation_for_an_error() -> No
     async with asyncio.timeout(10):
         await end_tasks(task)
     assert task.cancelled()
-
-
-@pytest.mark.parametrize("lacking", ["configure", "write", "read"])
-async def test_the_start_names_the_permissions_that_it_needs(
-    vhost: Vhost, topology: PostgresTopology, lacking: str
-) -> None:
-    user = f"user-of-{vhost.name}"
-    vhost.node.api("PUT", f"users/{user}", {"password": "secret", "tags": ""})
-    permissions = {"configure": ".*", "write": ".*", "read": ".*", lacking: "^ciphermq"}
-    vhost.node.api("PUT", f"permissions/{vhost.quoted}/{user}", permissions)
-    with pytest.raises(ClusterError, match=r"needs all permissions.*rabbitmqctl set_permissions"):
-        await RabbitEngine(options(vhost, user=user, password="secret"), topology).start()

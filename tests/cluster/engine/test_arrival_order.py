@@ -33,7 +33,7 @@ def test_what_comes_again_does_not_wait() -> None:
     assert [add(order, number) for number in (5, 6, 5, 6, 7)] == [[5], [6], [5], [6], [7]]
 
 
-def test_what_waits_in_vain_is_given_out_as_it_came() -> None:
+def test_what_waits_in_vain_is_released_as_it_came() -> None:
     order: ArrivalOrder[int] = ArrivalOrder()
     add(order, 1)
     assert add(order, 5) == add(order, 3) == []
@@ -49,7 +49,7 @@ def test_what_waits_in_vain_stays_behind_what_it_follows() -> None:
     assert not order
 
 
-def test_batches_that_wait_for_each_other_are_given_out_too() -> None:
+def test_batches_that_wait_for_each_other_are_released_too() -> None:
     order: ArrivalOrder[int] = ArrivalOrder()
     add(order, 1)
     for number, after in ((5, "7"), (6, "5"), (7, "6")):

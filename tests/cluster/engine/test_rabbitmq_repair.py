@@ -16,20 +16,8 @@ from ciphermq.errors import ClusterError, PreconditionFailed, ResourceLimit, Unr
 from ciphermq.protocol.topology import Binding, ExchangeSpec, ExchangeType, QueueSpec
 from support.engine_kit import batch, consume, fetch
 from support.rabbitmq import Vhost
-from support.rabbitmq_kit import blue, options, postgres, rabbitmq, rabbitmq_shared, topology, vhost
-from support.servers_kit import eventually, first, operator, received, running, second, send
-
-__all__ = [
-    "blue",
-    "first",
-    "operator",
-    "postgres",
-    "rabbitmq",
-    "rabbitmq_shared",
-    "second",
-    "topology",
-    "vhost",
-]
+from support.rabbitmq_kit import options
+from support.servers_kit import eventually, received, running, send
 
 
 @pytest.fixture(autouse=True)
@@ -71,7 +59,7 @@ async def test_a_queue_that_nobody_uses_is_repaired_and_reported_once(
     await send(second, sent)
     assert await received(first, "q") == [sent.header.batch_id]
     assert recreated(first, second) == 1
-    assert [each.levelname for each in caplog.records if "are lost" in each.message] == ["ERROR"]
+    assert [each.levelname for each in caplog.records if "lost" in each.message] == ["ERROR"]
 
 
 async def test_every_use_of_a_missing_queue_repairs_it(

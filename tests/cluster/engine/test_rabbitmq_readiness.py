@@ -18,24 +18,22 @@ from support.broker import Broker
 from support.deployment import make_deployment
 from support.engine_kit import batch, publish_at_last
 from support.rabbitmq import RabbitMQ
-from support.rabbitmq_kit import options, postgres, rabbitmq, rabbitmq_shared, topology
+from support.rabbitmq_kit import options
 
 pytestmark = pytest.mark.long
 
-__all__ = ["postgres", "rabbitmq", "rabbitmq_shared", "topology"]
 
-NODE = "readiness"
-"""A node that no other test uses, since this one kills it."""
+NODE = "blue"
 
 
 async def test_it_is_not_ready_during_an_alarm_or_without_a_node(
-    rabbitmq_shared: RabbitMQ, topology: PostgresTopology, tmp_path: Path
+    rabbitmq_alone: RabbitMQ, topology: PostgresTopology, tmp_path: Path
 ) -> None:
     http = {"http": {"address": Address("127.0.0.1", 0)}}
     settings = Broker(make_deployment(tmp_path), sections=http).settings
     settings.storage.directory.mkdir(parents=True, exist_ok=True)
     key = AtRestKey.load(settings.storage.at_rest_key_path)
-    node = await asyncio.to_thread(rabbitmq_shared.start, NODE)
+    node = await asyncio.to_thread(rabbitmq_alone.start, NODE)
 
     async def until(status: int, words: str) -> None:
         async with httpx.AsyncClient(base_url=page, timeout=60) as client, asyncio.timeout(60):
@@ -62,9 +60,9 @@ async def test_it_is_not_ready_during_an_alarm_or_without_a_node(
             await asyncio.to_thread(alarm.__exit__, None, None, None)
             await publishing
             await until(200, "ok")
-            await asyncio.to_thread(rabbitmq_shared.kill, NODE)
-            await until(503, "no RabbitMQ node")
-            await asyncio.to_thread(rabbitmq_shared.start, NODE)
+            await asyncio.to_thread(rabbitmq_alone.kill, NODE)
+            await until(503, str(node.port))
+            await asyncio.to_thread(rabbitmq_alone.start, NODE)
             await until(200, "ok")
         finally:
             await server.stop()

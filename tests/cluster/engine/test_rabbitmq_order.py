@@ -11,30 +11,23 @@ import aiormq
 import pytest
 
 from ciphermq.cluster.catalog.topology import PostgresTopology
-from ciphermq.cluster.engine import RabbitEngine, publisher
+from ciphermq.cluster.engine import RabbitEngine, publisher, silent_nodes
 from ciphermq.cluster.engine.deliveries import intake
 from ciphermq.cluster.engine.reader import QueueReader
 from ciphermq.errors import AfterRefusal, CatalogError, QueueFull, Unavailable
 from ciphermq.protocol.topology import QueueSpec
 from support.engine_kit import Consumer, batch, consume, publish, receive, until
 from support.rabbitmq import Vhost
-from support.rabbitmq_kit import (
-    blue,
-    options,
-    postgres,
-    rabbitmq,
-    rabbitmq_shared,
-    topology,
-    vhost,
-)
+from support.rabbitmq_kit import options
 
 pytestmark = pytest.mark.long
 
-__all__ = ["blue", "postgres", "rabbitmq", "rabbitmq_shared", "topology", "vhost"]
-
 
 @pytest.fixture
-async def engine(vhost: Vhost, topology: PostgresTopology) -> AsyncIterator[RabbitEngine]:
+async def engine(
+    vhost: Vhost, topology: PostgresTopology, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[RabbitEngine]:
+    monkeypatch.setattr(silent_nodes, "_POLL_INTERVAL", 0.2)
     found = RabbitEngine(options(vhost), topology)
     await found.start()
     yield found
@@ -54,7 +47,7 @@ async def test_no_batch_overtakes_one_for_which_a_queue_was_full(engine: RabbitE
     )
     full = [type(each) for each in outcomes].index(QueueFull)
     assert {type(each) for each in outcomes[full + 1 :]} == {AfterRefusal}
-    assert "is full" in str(outcomes[-1])
+    assert "full" in str(outcomes[-1])
     assert elsewhere.queues == 1
 
     consumer = await receive(engine, full)
@@ -78,7 +71,7 @@ async def test_a_queue_without_a_limit_is_never_full(
     vhost.node.api("PUT", f"policies/{vhost.quoted}/short", policy)
     await engine.declare_queue(QueueSpec("q"))
     monkeypatch.setattr(engine._publisher, "_timeout", 1.0)
-    with pytest.raises(Unavailable, match="nodes may be down, or a policy"):
+    with pytest.raises(Unavailable, match=r"confirmed.*policy"):
         for _ in range(20):
             await publish(engine, batch())
 
@@ -97,7 +90,7 @@ async def test_no_batch_overtakes_those_whose_queue_is_looked_up(
         found, first = await read(), not answered.is_set()
         answered.set()
         if fails and first:
-            raise CatalogError("the database is away")
+            raise CatalogError("the database is unavailable")
         return found
 
     monkeypatch.setattr(topology, "read", read_slowly)
@@ -195,7 +188,10 @@ async def test_a_batch_that_its_client_sends_again_waits_for_the_confirmed_ones(
     assert consumer.ids()[1:] == [each.header.batch_id for each in sent]
 
 
-async def test_a_batch_does_not_wait_long_for_one_that_nobody_has(engine: RabbitEngine) -> None:
+async def test_a_batch_does_not_wait_long_for_one_that_nobody_has(
+    engine: RabbitEngine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(intake, "_REORDER_TIMEOUT", 0.3)
     consumer, reader = await lose_channel(engine, 10)
     engine._ingress._last["sender", "q"] = "one that has expired"
     await publish(engine, batch())
@@ -203,7 +199,7 @@ async def test_a_batch_does_not_wait_long_for_one_that_nobody_has(engine: Rabbit
     assert reader.is_recovering()
 
 
-async def test_a_gap_that_closes_just_at_the_time_out_leaves_the_next_one_watched(
+async def test_a_gap_that_closes_just_at_the_timeout_leaves_the_next_one_watched(
     engine: RabbitEngine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(intake, "_REORDER_TIMEOUT", 0.3)
@@ -302,7 +298,7 @@ async def test_nothing_is_copied_when_rabbitmq_closes_only_the_channel(
     assert len(set(consumer.ids())) == len(consumer.got) == 3
 
 
-async def test_copies_wait_for_room_and_end_with_their_queue(engine: RabbitEngine) -> None:
+async def test_copies_wait_for_capacity_and_end_with_their_queue(engine: RabbitEngine) -> None:
     reader = await stop_with_batches(engine, QueueSpec("q", max_messages=2, owner="r"))
     with pytest.raises(QueueFull):
         for _ in range(20):

@@ -20,19 +20,8 @@ from ciphermq.server.broker.queues import Queue
 from ciphermq.server.reply_queues import ReplyQueues
 from support.engine_kit import batch, consume, fetch
 from support.rabbitmq import Vhost
-from support.rabbitmq_kit import blue, options, postgres, rabbitmq, rabbitmq_shared, topology, vhost
-from support.servers_kit import eventually, first, received, running, second, send
-
-__all__ = [
-    "blue",
-    "first",
-    "postgres",
-    "rabbitmq",
-    "rabbitmq_shared",
-    "second",
-    "topology",
-    "vhost",
-]
+from support.rabbitmq_kit import options
+from support.servers_kit import eventually, received, running, send
 
 
 @pytest.fixture

@@ -1,28 +1,26 @@
-"""The engine on a cluster of three nodes, of which one is killed."""
+"""The engine on a cluster of three nodes, of which one or two are killed."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator
-from contextlib import ExitStack
+from contextlib import AsyncExitStack, ExitStack
 
 import pytest
 
 from ciphermq.cluster.catalog.topology import PostgresTopology
 from ciphermq.cluster.engine import ClusterOptions, RabbitEngine, connections
+from ciphermq.errors import Unavailable
 from ciphermq.protocol.topology import QueueSpec
 from ciphermq.testing.rabbitmq import USER, RabbitNode
 from support.engine_kit import batch, consume, publish, until
 from support.rabbitmq import disable_republishing, require_rabbitmq
-from support.rabbitmq_kit import postgres, topology
 
-pytestmark = [pytest.mark.long, pytest.mark.crash, pytest.mark.timeout(240)]
-
-__all__ = ["postgres", "topology"]
+pytestmark = [pytest.mark.long, pytest.mark.crash, pytest.mark.timeout(400)]
 
 
-@pytest.fixture
-def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[RabbitNode]]:
+@pytest.fixture(scope="module")
+def started(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[RabbitNode]]:
     require_rabbitmq()
     directory = tmp_path_factory.mktemp("nodes")
     with ExitStack() as stack:
@@ -34,6 +32,20 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[RabbitNode]
         for node in others:
             node.wait_until_ready()
         yield [first, *others]
+
+
+@pytest.fixture
+def nodes(started: list[RabbitNode]) -> list[RabbitNode]:
+    """The module's nodes, all running again."""
+    start_again([node for node in started if not node.running])
+    return started
+
+
+def start_again(nodes: list[RabbitNode]) -> None:
+    for node in nodes:
+        node.launch()
+    for node in nodes:
+        node.wait_until_ready()
 
 
 @pytest.fixture
@@ -50,6 +62,47 @@ async def engine(
         connection._next = 1
     yield found
     await found.stop()
+
+
+async def test_nothing_is_confirmed_without_a_majority_and_nothing_is_lost(
+    nodes: list[RabbitNode], topology: PostgresTopology
+) -> None:
+    timeout, loop = 5.0, asyncio.get_running_loop()
+    where = ClusterOptions(
+        (("127.0.0.1", nodes[0].port),), user=USER, password=nodes[0].password, timeout=timeout
+    )
+    before, doubtful, after = [batch() for _ in range(5)], batch(), batch()
+    async with AsyncExitStack() as stack:
+        engine = RabbitEngine(where, topology)
+        await engine.start()
+        stack.push_async_callback(engine.stop)
+        await engine.declare_queue(QueueSpec("q"))
+        await publish(engine, *before)
+        for node in nodes[1:]:
+            await asyncio.to_thread(node.kill)
+
+        began = loop.time()
+        with pytest.raises(Unavailable, match=r"confirmed.* 5 s"):
+            await publish(engine, doubtful)
+        assert loop.time() - began > timeout - 0.1
+
+        for node in nodes[1:]:
+            node.launch()
+        for node in nodes[1:]:
+            await asyncio.to_thread(node.wait_until_ready)
+        async with asyncio.timeout(60):
+            while True:  # as a client does, until the queue has a leader
+                try:
+                    await publish(engine, after)
+                except Unavailable:
+                    await asyncio.sleep(0.1)
+                else:
+                    break
+        _, consumer = await consume(engine)
+        await until(lambda: after.header.batch_id in consumer.ids(), "the last batch")
+    # What was not confirmed may be stored all the same, also several times.
+    got = [each for each in dict.fromkeys(consumer.ids()) if each != doubtful.header.batch_id]
+    assert got == [each.header.batch_id for each in [*before, after]]
 
 
 async def test_what_stopped_receivers_have_comes_again_when_their_node_is_killed(

@@ -11,18 +11,7 @@ from ciphermq.cluster.catalog.topology import PostgresTopology
 from ciphermq.cluster.engine import RabbitEngine
 from support.engine_conformance import EngineConformance, Make
 from support.rabbitmq import Node, Vhost
-from support.rabbitmq_kit import (
-    blue,
-    newer,
-    options,
-    postgres,
-    rabbitmq,
-    rabbitmq_shared,
-    topology,
-    vhost,
-)
-
-__all__ = ["blue", "newer", "postgres", "rabbitmq", "rabbitmq_shared", "topology", "vhost"]
+from support.rabbitmq_kit import options
 
 
 class TestRabbitMQ(EngineConformance):

@@ -24,9 +24,7 @@ from ciphermq.cluster.engine.messages import foreign_properties
 from ciphermq.cluster.engine.node_connection import NodeConnection, NodeSocket
 from ciphermq.errors import ResourceLimit
 from support.rabbitmq import Vhost
-from support.rabbitmq_kit import blue, options, rabbitmq, rabbitmq_shared, vhost
-
-__all__ = ["blue", "rabbitmq", "rabbitmq_shared", "vhost"]
+from support.rabbitmq_kit import options
 
 MIB = 1 << 20
 

@@ -18,9 +18,7 @@ from support.engine_kit import (
     fetch,
 )
 from support.rabbitmq import Vhost
-from support.rabbitmq_kit import blue, options, postgres, rabbitmq, rabbitmq_shared, topology, vhost
-
-__all__ = ["blue", "postgres", "rabbitmq", "rabbitmq_shared", "topology", "vhost"]
+from support.rabbitmq_kit import options
 
 
 class TestRabbitMQ(Jumps):
@@ -37,8 +35,8 @@ class TestRabbitMQ(Jumps):
         (clocks := SetClocks(YEAR)).broker.pause_expiry()
         engine = await start(clocks)
         sent = batch(expires_ms=clocks.true() + HOUR)
-        facts = (int.from_bytes(sent.header.batch_id), "sender", "q", 1, sent.header.expires_ms)
-        stored = StoredBatch(1, *facts, pack(clocks.true(), len(sent.sealed)))
+        fields = (int.from_bytes(sent.header.batch_id), "sender", "q", 1, sent.header.expires_ms)
+        stored = StoredBatch(1, *fields, pack(clocks.true(), len(sent.sealed)))
         await engine.incoming.put(QueueEntry(stored, Queue(1, QueueSpec("q")), 1, 1), sent.sealed)
         await timers_have_run(engine, clocks)
         assert [each.batch_id for each in await fetch(engine)] == [sent.header.batch_id]

@@ -15,9 +15,7 @@ from ciphermq.errors import PreconditionFailed, QueueFull
 from ciphermq.protocol.topology import QueueSpec
 from support.engine_kit import batch, consume, publish, until
 from support.rabbitmq import Vhost
-from support.rabbitmq_kit import blue, options, postgres, rabbitmq, rabbitmq_shared, topology, vhost
-
-__all__ = ["blue", "postgres", "rabbitmq", "rabbitmq_shared", "topology", "vhost"]
+from support.rabbitmq_kit import options
 
 
 @pytest.fixture

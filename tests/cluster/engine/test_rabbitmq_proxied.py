@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import pytest
 
@@ -13,18 +14,19 @@ from ciphermq.cluster.catalog.topology import PostgresTopology
 from ciphermq.cluster.engine import ClusterOptions, RabbitEngine
 from ciphermq.protocol.topology import QueueSpec
 from support.engine_kit import batch, consume, publish, publish_at_last, receive, until
-from support.moving import Site
-from support.proxy import Proxy
-from support.rabbitmq import Node, green
-from support.rabbitmq_kit import blue, postgres, rabbitmq, rabbitmq_shared, topology
+from support.rabbitmq import Node
 
-pytestmark = pytest.mark.long
+if TYPE_CHECKING:
+    from support.moving import Site
 
-__all__ = ["blue", "green", "postgres", "rabbitmq", "rabbitmq_shared", "topology"]
+pytestmark = [pytest.mark.long, pytest.mark.needs("proxy")]
 
 
 @pytest.fixture
 def site(blue: Node, green: Node, tmp_path: Path) -> Iterator[Site]:
+    from support.moving import Site
+    from support.proxy import Proxy
+
     with Proxy() as proxy, blue.vhost() as vhost:
         proxy.farm("blue", blue)
         proxy.farm("green", green)

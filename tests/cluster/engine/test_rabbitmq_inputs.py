@@ -22,10 +22,8 @@ from ciphermq.server.broker.state import MAX_TARGETS
 from ciphermq.server.broker.topology import MAX_QUEUE_TTL
 from support.engine_kit import batch, consume, fetch
 from support.rabbitmq import Vhost
-from support.rabbitmq_kit import blue, options, postgres, rabbitmq, rabbitmq_shared, topology, vhost
-from support.servers_kit import eventually, first, received, send
-
-__all__ = ["blue", "first", "postgres", "rabbitmq", "rabbitmq_shared", "topology", "vhost"]
+from support.rabbitmq_kit import options
+from support.servers_kit import eventually, received, send
 
 YEAR_MS = 365 * 86_400_000
 PREFIXES = ["", "", "", "amq.", "amq.gen-", "ciphermq.", "dead.", "ciphermq", "AMQ."]
@@ -47,13 +45,8 @@ NAMES = [
 
 
 @pytest.fixture
-async def engine(
-    first: RabbitEngine, monkeypatch: pytest.MonkeyPatch
-) -> AsyncIterator[RabbitEngine]:
+async def engine(first: RabbitEngine) -> AsyncIterator[RabbitEngine]:
     """An engine with another client, whose channels and connections the test must not close."""
-    # A slow machine would make the publisher change its node.
-    first._publisher._failover_timeout = 3600.0
-    monkeypatch.setattr("ciphermq.cluster.engine.publisher._FAILOVER_TIMEOUT", 3600.0)
     await first.declare_queue(QueueSpec("bystander"))
     _, consumer = await consume(first, "bystander", client="other")
     sent = [batch("bystander", client="other") for _ in range(2)]

@@ -121,7 +121,7 @@ async def test_a_wrong_answer_is_never_taken_for_no_policies(
         assert url in await failure(api(url))
 
 
-async def test_a_silent_node_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_silent_node_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(management, "_TIMEOUT", 0.2)
     async with site(b"") as (url, _):
         assert url in await failure(api(url))

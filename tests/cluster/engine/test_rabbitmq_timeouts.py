@@ -17,11 +17,9 @@ from ciphermq.protocol.topology import QueueSpec
 from ciphermq.server.engine.interface import Delivery
 from support.engine_kit import Consumer, Payload, batch, consume, fetch_soon, publish, until
 from support.rabbitmq import Vhost
-from support.rabbitmq_kit import blue, options, postgres, rabbitmq, rabbitmq_shared, topology, vhost
+from support.rabbitmq_kit import options
 
 pytestmark = pytest.mark.long
-
-__all__ = ["blue", "postgres", "rabbitmq", "rabbitmq_shared", "topology", "vhost"]
 
 
 class TwoEngines:
@@ -35,7 +33,7 @@ class TwoEngines:
         return self.first._readers.of("q")[0]
 
     async def time_out(self) -> None:
-        """Let the timeout pass, once the batches have been at the first server for some beats."""
+        """Let the timeout pass, once the batches have been at the first server for some reports."""
         reader, others = self.reader, self.second._intake.timeouts._claims
         await until(lambda: others.is_slow("q"), "the first server's report")
         channel = reader.channel
@@ -107,21 +105,21 @@ async def parked_elsewhere(
 async def test_a_client_goes_on_with_its_batches(two: TwoEngines) -> None:
     """One is partly acknowledged, one waits for a retry, one is a payload, one is prefetched."""
     engine, payload = two.first, Payload()
-    pieces = await payload.store(engine, 1)
+    chunks = await payload.store(engine, 1)
     number, consumer = await consume(engine, credit=5)
     sent = [batch(count=3), batch(), payload.part(0, "q"), batch()]
     for each in sent:
         await publish(engine, each)
     await until(lambda: len(consumer.got) == 3 and two.reader.queue.messages == 6, "all of them")
-    partly, retried, announcement = consumer.got
+    partly, retried, manifest = consumer.got
     await engine.nack(consumer, retried.tag, None, requeue=True, delay_ms=3_600_000)
     for bits in 0b001, 0b010:
         await engine.ack(consumer, partly.tag, bits)
         await two.time_out()
         await until(lambda: len(two.reader._unacked) == 4, "the same deliveries")
-    assert bytes(await engine.read(consumer, announcement.tag, 1)) == pieces[0].sealed
+    assert bytes(await engine.read(consumer, manifest.tag, 1)) == chunks[0].sealed
     await engine.ack(consumer, partly.tag, 0b100)
-    await engine.ack(consumer, announcement.tag, None)
+    await engine.ack(consumer, manifest.tag, None)
     engine.add_credit(number, 100)
     await until(lambda: len(consumer.got) == 4, "the prefetched one")
     assert consumer.ids() == [each.header.batch_id for each in sent]
@@ -133,7 +131,7 @@ async def test_a_client_goes_on_with_its_batches(two: TwoEngines) -> None:
 
 
 @pytest.mark.parametrize("server", ["first", pytest.param("second", marks=pytest.mark.sample)])
-async def test_no_other_client_gets_a_batch_that_is_worked_on(two: TwoEngines, server: str) -> None:
+async def test_no_other_client_gets_a_batch_that_is_in_flight(two: TwoEngines, server: str) -> None:
     engine = getattr(two, server)
     slow, delivery, other = await parked_elsewhere(two, engine)
     await two.first.ack(slow, delivery.tag, 0b110)
@@ -185,14 +183,14 @@ async def test_only_the_rest_comes_when_the_slow_client_leaves(two: TwoEngines) 
     assert [each.live for each in other.got] == [0b110]
 
 
-async def test_only_the_rest_comes_when_the_keeper_stops(two: TwoEngines) -> None:
+async def test_only_the_rest_comes_when_the_first_server_stops(two: TwoEngines) -> None:
     _, _, other = await parked_elsewhere(two, two.second)
     await two.first.stop()
     await until(lambda: bool(other.got) and not parked(two.second), "the rest")
     assert [each.live for each in other.got] == [0b110]
 
 
-async def test_a_batch_that_its_keeper_lets_go_of_is_given_out(two: TwoEngines) -> None:
+async def test_a_batch_that_the_first_server_releases_is_delivered(two: TwoEngines) -> None:
     await publish(two.first, batch(count=3))
     slow, _ = await two.take(two.first)
     _, other = await consume(two.second, client="other")
@@ -205,7 +203,7 @@ async def test_a_batch_that_its_keeper_lets_go_of_is_given_out(two: TwoEngines) 
 
 
 @pytest.mark.sample
-async def test_nothing_is_lost_when_the_keeper_dies(
+async def test_nothing_is_lost_when_the_first_server_dies(
     two: TwoEngines, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     _, _, other = await parked_elsewhere(two, two.second)

@@ -1,0 +1,108 @@
+"""Delayed batches in RabbitMQ come once, whatever happens to their queues and channels."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+import pytest
+
+from ciphermq._common.clock import now_ms
+from ciphermq.cluster.catalog.topology import PostgresTopology
+from ciphermq.cluster.engine import (
+    RabbitEngine,
+    delays,
+    messages,
+)
+from ciphermq.errors import (
+    QueueFull,
+    Unavailable,
+)
+from ciphermq.protocol.topology import QueueSpec
+from ciphermq.server.engine.interface import PublishRequest
+from support.engine_kit import (
+    batch,
+    consume,
+    publish,
+    receive,
+    until,
+)
+from support.rabbitmq import Vhost
+from support.servers_kit import running
+
+pytestmark = pytest.mark.long
+
+
+async def put_due(found: RabbitEngine, request: PublishRequest, due_ms: int) -> None:
+    """As if a batch had waited for a part of its time."""
+    state = messages.published(msgspec.structs.replace(request, due_ms=due_ms), now_ms())
+    properties = messages.properties(state, state.id, expires_in_ms=None, copies=[], to=["q"])
+    await found._publisher.publish(request.sealed, properties, exchange="", key="ciphermq.due")
+
+
+async def test_a_batch_is_delayed_though_the_queue_for_that_was_deleted(
+    vhost: Vhost, topology: PostgresTopology
+) -> None:
+    async with running(vhost, topology) as found:
+        found._declarations.on_missing = lambda _: None  # the batches are to find it gone
+        await found.declare_queue(QueueSpec("q"))
+        _, consumer = await consume(found)
+        await publish(found, batch(due_ms=now_ms() + 1500))
+        await until(lambda: len(consumer.got) == 1, "a delayed batch")
+        vhost.node.api("DELETE", f"queues/{vhost.quoted}/ciphermq.delay.1")
+        second = batch(due_ms=now_ms() + 1900)
+        with pytest.raises(Unavailable, match="delayed"):
+            await found.publish(second)
+        await publish(found, second)
+        await until(lambda: len(consumer.got) == 2, "the one that was sent again")
+        vhost.node.api("DELETE", f"queues/{vhost.quoted}/ciphermq.delay.1")
+        third = batch()
+        await put_due(found, third, now_ms() + 1500)
+        await until(lambda: len(consumer.got) == 3, "the one that was on its way")
+        assert consumer.ids()[1:] == [second.header.batch_id, third.header.batch_id]
+
+
+async def test_a_delayed_batch_comes_once_though_its_channel_is_lost(
+    vhost: Vhost, topology: PostgresTopology, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with running(vhost, topology) as found:
+        await found.declare_queue(QueueSpec("q"))
+        send, due = found._delayed.send, found._readers.get("ciphermq.due")
+        assert due is not None
+
+        async def send_and_lose_the_channel(*what: Any) -> None:
+            monkeypatch.setattr(found._delayed, "send", send)
+            await send(*what)
+            assert due.channel is not None
+            await due.channel.close()
+
+        monkeypatch.setattr(found._delayed, "send", send_and_lose_the_channel)
+        first, later = batch(), batch()
+        await put_due(found, first, now_ms())
+        _, consumer = await consume(found)
+        await until(lambda: len(consumer.got) == 1, "the delayed batch")
+        await put_due(found, later, now_ms())  # RabbitMQ puts the first one back before this
+        await until(lambda: later.header.batch_id in consumer.ids(), "the later batch")
+        assert consumer.ids() == [first.header.batch_id, later.header.batch_id]
+
+
+async def test_a_delayed_batch_is_kept_when_all_queues_refuse_it(
+    vhost: Vhost, topology: PostgresTopology, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    small = QueueSpec("ciphermq.delay.1", ttl_ms=600_000, max_messages=1)
+    monkeypatch.setattr(delays, "QUEUES", (small, *delays.QUEUES[1:]))
+    async with running(vhost, topology) as found:
+        await found.declare_queue(QueueSpec("q", max_messages=1))
+        waiting = 0
+        with pytest.raises(QueueFull):
+            while True:
+                await publish(found, batch())
+                waiting += 1
+        with pytest.raises(Unavailable, match=r"'ciphermq.delay.1'.*full"):
+            while True:
+                await publish(found, batch(due_ms=now_ms() + 1900))
+        late, before = batch(), found._delayed._sent
+        await put_due(found, late, now_ms() + 100)
+        await until(lambda: found._delayed._sent >= before + 3, "another attempt")
+        consumer = await receive(found, waiting + 1)
+        assert consumer.ids()[-1] == late.header.batch_id
