@@ -90,7 +90,7 @@ def refused_start(
         for name, value in {"CIPHERMQ_HTTP__ADDRESS": "", **environment}.items():
             patch.setenv(name, value)
         # A broker that starts after all must not run for ever.
-        patch.setattr(serve, "_spare_collector", lambda: signal.raise_signal(signal.SIGTERM))
+        patch.setattr(serve, "_tune_gc", lambda: signal.raise_signal(signal.SIGTERM))
         try:
             status = run(["server", "--config", str(config)])
         finally:

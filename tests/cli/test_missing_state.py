@@ -59,8 +59,8 @@ def start(server: Path) -> list[str]:
     hang_up = signal.getsignal(signal.SIGHUP)
     try:
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(serve, "_spare_collector", lambda: signal.raise_signal(signal.SIGTERM))
-            patch.setattr(serve, "_say_ready", lambda *_, **__: None)
+            patch.setattr(serve, "_tune_gc", lambda: signal.raise_signal(signal.SIGTERM))
+            patch.setattr(serve, "_print_ready", lambda *_, **__: None)
             serve.serve(settings, logs, config, as_json=False, attended=False)
     finally:
         logs.stop()

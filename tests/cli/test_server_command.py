@@ -264,7 +264,7 @@ def test_the_garbage_collector_skips_the_objects_of_the_start() -> None:
     before = gc.get_threshold()
     made = [[] for _ in range(2_000)]
     try:
-        serve._spare_collector()
+        serve._tune_gc()
         assert not any(each is made for each in gc.get_objects())
         assert len(gc.get_objects(generation=2)) < 1_000
         assert gc.get_threshold()[0] > before[0]

@@ -104,8 +104,8 @@ async def _serve(
     def serves(where: HostPort) -> None:
         marker.record(settings, config, broker.context.catalog.identity)
         ready()
-        _spare_collector()
-        _say_ready(where, broker.zmq_where, broker.web.where, as_json=as_json)
+        _tune_gc()
+        _print_ready(where, broker.zmq_where, broker.web.where, as_json=as_json)
         file = MoveFile(settings.storage.move_path)
         watching.append(loop.create_task(watch_for_move(file, config, broker.move, stop)))
         others.append(loop.create_task(warn_of_the_other_engine(settings)))
@@ -124,7 +124,7 @@ async def _serve(
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
 
 
-def _spare_collector() -> None:
+def _tune_gc() -> None:
     """Let the garbage collector skip the objects of the start, and run less often.
 
     Modules and queues live as long as the process. Scanning them all takes 50 ms, in which
@@ -151,7 +151,7 @@ def _asked_to_stop(stop: asyncio.Event, asked: list[float]) -> None:
     stop.set()
 
 
-def _say_ready(
+def _print_ready(
     where: HostPort, zmq: HostPort | None, http: HostPort | None, *, as_json: bool
 ) -> None:
     over_zmq = zmq and f"{ZMQ_SCHEME}://{format_address(zmq)}"

@@ -51,7 +51,7 @@ from ciphermq.cluster.engine.publisher import ConfirmedPublisher
 from ciphermq.cluster.engine.reader import QueueReaders
 from ciphermq.cluster.engine.reader_manager import OWN_READERS, ReaderManager
 from ciphermq.cluster.engine.repair import TopologyRepair
-from ciphermq.cluster.engine.set_aside import ForeignMessages
+from ciphermq.cluster.engine.set_aside import SetAsideQueue
 from ciphermq.cluster.engine.silent_nodes import SilentNodes
 from ciphermq.cluster.engine.tasks import EngineTasks
 from ciphermq.cluster.engine.topology import READER, ClusterTopology
@@ -285,12 +285,12 @@ class RabbitEngine:
             self._tasks.until_done,
             self._tasks.track,
         )
-        foreign = ForeignMessages(self._declarations, self._publisher)
+        set_aside = SetAsideQueue(self._declarations, self._publisher)
         self._intake = DeliveryIntake(
             self._broker,
             self._store,
             self._topology,
-            foreign,
+            set_aside,
             self._delayed,
             self._clock,
             self._tasks,

@@ -10,7 +10,7 @@ from ciphermq.cluster.engine.publisher import ConfirmedPublisher
 from ciphermq.protocol.topology import QueueSpec
 
 
-class ForeignMessages:
+class SetAsideQueue:
     """The queue of messages that no server has published."""
 
     def __init__(self, declarations: Declarations, publisher: ConfirmedPublisher) -> None:

@@ -28,7 +28,7 @@ from ciphermq.cluster.engine.connections import (
 )
 from ciphermq.cluster.engine.declarations import DUE, EXPIRED, Declarations, explain
 from ciphermq.cluster.engine.publisher import ConfirmedPublisher
-from ciphermq.cluster.engine.set_aside import ForeignMessages
+from ciphermq.cluster.engine.set_aside import SetAsideQueue
 from ciphermq.cluster.move.queue_reading import QueueReading
 from ciphermq.errors import NotFound, Unavailable
 from ciphermq.protocol.topology import ExchangeSpec
@@ -51,7 +51,7 @@ class ClusterQueues:
         self._publisher = ConfirmedPublisher(self._marking, options.timeout)
         self._shared = topology
         self.payloads = topology.payloads
-        self._foreign = ForeignMessages(self._declarations, self._publisher)
+        self._set_aside_queue = SetAsideQueue(self._declarations, self._publisher)
 
     async def start(self) -> SharedTopology:
         """Connect; return what is declared. Raises `ClusterError` or `CatalogError`."""
@@ -113,7 +113,7 @@ class ClusterQueues:
 
     async def set_aside(self, message: DeliveredMessage) -> None:
         """Store a message that is no batch in the queue for such."""
-        await self._foreign.keep(message)
+        await self._set_aside_queue.keep(message)
 
     # --- the end ------------------------------------------------------------------------------
 

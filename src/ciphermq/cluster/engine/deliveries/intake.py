@@ -19,7 +19,7 @@ from ciphermq.cluster.engine.deliveries.timeouts import ConsumerTimeouts
 from ciphermq.cluster.engine.messages import BatchState
 from ciphermq.cluster.engine.order import ArrivalOrder
 from ciphermq.cluster.engine.reader import QueueReader
-from ciphermq.cluster.engine.set_aside import ForeignMessages
+from ciphermq.cluster.engine.set_aside import SetAsideQueue
 from ciphermq.cluster.engine.tasks import EngineTasks
 from ciphermq.cluster.engine.topology import ClusterTopology
 from ciphermq.errors import NotFound, NotInstalled, Refused
@@ -46,7 +46,7 @@ class DeliveryIntake:
         broker: Broker,
         store: DeliveredBatches,
         topology: ClusterTopology,
-        foreign: ForeignMessages,
+        set_aside: SetAsideQueue,
         delayed: DelayedBatches,
         clock: Callable[[], int],
         tasks: EngineTasks,
@@ -58,7 +58,7 @@ class DeliveryIntake:
         self._broker = broker
         self._store = store
         self._topology = topology
-        self._foreign = foreign
+        self._set_aside_queue = set_aside
         self._delayed = delayed
         self._clock = clock
         self._tasks = tasks
@@ -185,7 +185,7 @@ class DeliveryIntake:
     async def _set_aside(self, reader: QueueReader, message: DeliveredMessage) -> None:
         """Move a message that is no batch of ours to a queue of its own, where it harms nothing."""
         _log.error("a message in RabbitMQ is no batch, and set aside", queue=reader.name)
-        await self._tasks.until_done(lambda: self._foreign.keep(message))
+        await self._tasks.until_done(lambda: self._set_aside_queue.keep(message))
         reader.ack_message(message)
 
     def lose_channel(self, reader: QueueReader) -> set[str]:
