@@ -187,7 +187,7 @@ class CertificateError(IdentityError):
 
 
 class AuthorityError(IdentityError):
-    """The certificate authority's (CA) directory is missing, damaged or not openable."""
+    """The directory of the certificate authority (CA) is missing, damaged or can't be opened."""
 
 
 class TokenError(IdentityError):

@@ -1,7 +1,7 @@
 """Tells whether a program still has the terminal that it was started from, and a user there.
 
-SIGHUP tells a server to read its files again. The same signal comes when the terminal is closed,
-and then a server that a person started there ends, as other programs do.
+SIGHUP tells a server to read its files again. SIGHUP also comes when the terminal is closed, and
+then a server that a person started there ends, as other programs do.
 """
 
 from __future__ import annotations

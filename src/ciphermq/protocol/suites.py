@@ -21,8 +21,8 @@ class Suite(IntEnum):
     """Hybrid: secure as long as ML-KEM-768 or X25519 is. The default."""
     X25519 = 2
     P256 = 3
-    """For keys on hardware tokens, which only support the NIST curves. There is no hybrid suite
-    with it, because the Internet-Draft that specifies MLKEM768-P256 still changes."""
+    """The suite of keys on hardware tokens, which only support the NIST curves. There is no hybrid
+    suite with it, because the Internet-Draft that specifies MLKEM768-P256 still changes."""
 
     @property
     def public_key_size(self) -> int:

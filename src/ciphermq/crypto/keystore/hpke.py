@@ -1,7 +1,7 @@
 """HPKE's receiving side for DHKEM(P-256, HKDF-SHA256), with the ECDH done elsewhere.
 
-`cryptography` needs the private key in memory to open HPKE. For a key on a token, the token does
-the ECDH, and this module does the rest (RFC 9180, base mode, sections 4.1 and 5.1), with
+`cryptography` needs the private key in memory to open HPKE. If the key is on a token, the token
+does the ECDH, and this module does the rest (RFC 9180, base mode, sections 4.1 and 5.1), with
 HKDF-SHA256 and AES-256-GCM. Tests compare it with the RFC's vectors and with `cryptography`.
 """
 

@@ -103,7 +103,7 @@ def open_box(passphrase: bytes, box: bytes, label: bytes, what: str) -> bytes:
 
 
 def open_with(phrase: str, box: bytes, label: bytes, what: str) -> bytes:
-    """As `open_box`, for a typed passphrase: tries each of its `spellings`."""
+    """Like `open_box`, with a typed passphrase: tries each of its `spellings`."""
     *others, last = spellings(phrase)
     for each in others:
         with suppress(PassphraseError):

@@ -72,7 +72,7 @@ def check_source(source: str, where: str) -> str:
 def read(source: str, base: Path) -> Pin:
     """The PIN from `source`; a relative path counts from `base`.
 
-    For ``prompt`` this reads $CIPHERMQ_PIN; commands ask the user themselves. Raises `PinError`
+    The source ``prompt`` reads $CIPHERMQ_PIN; commands ask the user themselves. Raises `PinError`
     when there is no PIN, `IdentityError` for a file that others may read.
     """
     if source.startswith(_FILE):

@@ -162,7 +162,7 @@ class KeyInfo(msgspec.Struct, frozen=True):
     """Hexadecimal."""
     label: str
     kind: str
-    """For example ``EC P-256`` or ``RSA 2048``."""
+    """The key's type, such as ``EC P-256`` or ``RSA 2048``."""
     may: tuple[str, ...]
     """Any of ``sign``, ``decrypt``, ``derive``."""
     extractable: bool
