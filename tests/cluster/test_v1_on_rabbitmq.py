@@ -11,7 +11,7 @@ import pytest
 from support.cluster_servers import Servers
 from support.v1_clients import Lines, Place, connect
 
-pytestmark = [pytest.mark.crash, pytest.mark.long]
+pytestmark = [pytest.mark.crash, pytest.mark.long, pytest.mark.needs("v1")]
 
 ONE_X = {
     "CIPHERMQ_ONE_X__ENABLED": "true",

@@ -12,11 +12,7 @@ from ciphermq.protocol.topology import QueueSpec
 from ciphermq.server.broker.packing import pack
 from ciphermq.server.broker.queues import Queue, QueueEntry, StoredBatch
 from support.clock_jumps import HOUR, YEAR, Jumps, Start, starter, timers_have_run
-from support.engine_kit import (
-    SetClocks,
-    batch,
-    fetch,
-)
+from support.engine_kit import SetClocks, batch, fetch
 from support.rabbitmq import Vhost
 from support.rabbitmq_kit import options
 

@@ -9,24 +9,11 @@ import pytest
 
 from ciphermq._common.clock import now_ms
 from ciphermq.cluster.catalog.topology import PostgresTopology
-from ciphermq.cluster.engine import (
-    RabbitEngine,
-    delays,
-    messages,
-)
-from ciphermq.errors import (
-    QueueFull,
-    Unavailable,
-)
+from ciphermq.cluster.engine import RabbitEngine, delays, messages
+from ciphermq.errors import QueueFull, Unavailable
 from ciphermq.protocol.topology import QueueSpec
 from ciphermq.server.engine.interface import PublishRequest
-from support.engine_kit import (
-    batch,
-    consume,
-    publish,
-    receive,
-    until,
-)
+from support.engine_kit import batch, consume, publish, receive, until
 from support.rabbitmq import Vhost
 from support.servers_kit import running
 

@@ -11,12 +11,7 @@ import pytest
 
 from ciphermq._common.clock import now_ms
 from ciphermq.cluster.catalog.topology import PostgresTopology
-from ciphermq.cluster.engine import (
-    RabbitEngine,
-    connections,
-    pool,
-    publisher,
-)
+from ciphermq.cluster.engine import RabbitEngine, connections, pool, publisher
 from ciphermq.cluster.engine.connections import end_tasks
 from ciphermq.cluster.engine.order import ArrivalOrder
 from ciphermq.errors import (

@@ -9,9 +9,7 @@ import aiormq
 import pytest
 
 from ciphermq.cluster.catalog.topology import PostgresTopology
-from ciphermq.cluster.engine import (
-    RabbitEngine,
-)
+from ciphermq.cluster.engine import RabbitEngine
 from ciphermq.cluster.engine.declarations import arguments
 from ciphermq.errors import (
     BadRequest,
@@ -24,13 +22,7 @@ from ciphermq.errors import (
 )
 from ciphermq.protocol.topology import ExchangeSpec, QueueSpec
 from ciphermq.testing.processes import TemporaryDeployment, free_port
-from support.engine_kit import (
-    batch,
-    consume,
-    fetch,
-    publish,
-    until,
-)
+from support.engine_kit import batch, consume, fetch, publish, until
 from support.rabbitmq import Node, RabbitMQ, Vhost
 from support.rabbitmq_kit import options
 from support.servers_kit import running

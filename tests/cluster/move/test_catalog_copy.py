@@ -6,10 +6,7 @@ from pathlib import Path
 
 from ciphermq.cluster.move.catalogs import copy_keys, copy_metadata
 from ciphermq.protocol.ids import new_batch_id
-from ciphermq.server.catalog import (
-    AtRestKey,
-    SqliteCatalog,
-)
+from ciphermq.server.catalog import AtRestKey, SqliteCatalog
 from support.catalog_kit import (
     AES_KEY,
     NOW_MS,

@@ -18,13 +18,7 @@ from ciphermq.client.connecting import ConnectContext
 from ciphermq.errors import Unfinished, UsageError
 from ciphermq.testing import rabbitmq
 from ciphermq.testing.postgres import USER, PostgresServer, binaries
-from ciphermq.testing.processes import (
-    HERE,
-    CommandProcess,
-    Place,
-    TemporaryDeployment,
-    free_port,
-)
+from ciphermq.testing.processes import HERE, CommandProcess, Place, TemporaryDeployment, free_port
 from ciphermq.testing.rabbitmq import RabbitNode
 
 SENDER: Final = "alice"

@@ -24,9 +24,7 @@ from ciphermq.server.broker import Broker
 from ciphermq.server.broker.dead_letters import RedriveCheck
 from ciphermq.server.broker.queues import Queue
 from ciphermq.server.engine.arrivals import Arrivals
-from ciphermq.server.engine.interface import (
-    Peeked,
-)
+from ciphermq.server.engine.interface import Peeked
 from ciphermq.server.engine.queue_state import peeked
 
 

@@ -10,11 +10,7 @@ from typing import Final, TypeVar
 from asyncpg import DiskFullError
 
 from ciphermq._common.telemetry import get_logger
-from ciphermq.errors import (
-    CatalogError,
-    NoSpace,
-    Unavailable,
-)
+from ciphermq.errors import CatalogError, NoSpace, Unavailable
 
 _log = get_logger("engine")
 

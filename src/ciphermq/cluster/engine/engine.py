@@ -40,12 +40,7 @@ from ciphermq.cluster.engine.deliveries.returns import Returns
 from ciphermq.cluster.engine.deliveries.settlements import Settlements
 from ciphermq.cluster.engine.fence import DeletionFence
 from ciphermq.cluster.engine.ingress import ClientIngress
-from ciphermq.cluster.engine.notices import (
-    CHANGES,
-    EVERYTHING,
-    GROUP,
-    ServerNotices,
-)
+from ciphermq.cluster.engine.notices import CHANGES, EVERYTHING, GROUP, ServerNotices
 from ciphermq.cluster.engine.pool import ConnectionPool
 from ciphermq.cluster.engine.publisher import ConfirmedPublisher
 from ciphermq.cluster.engine.reader import QueueReaders
@@ -60,12 +55,7 @@ from ciphermq.cluster.engine.v1_support import EngineAccess, v1_support
 from ciphermq.cluster.move.incoming import IncomingQueues
 from ciphermq.cluster.payloads.delivery import PayloadDelivery
 from ciphermq.cluster.payloads.uploads import PayloadUploads
-from ciphermq.errors import (
-    ClusterError,
-    NotFound,
-    Refused,
-    Unavailable,
-)
+from ciphermq.errors import ClusterError, NotFound, Refused, Unavailable
 from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.protocol.envelope import Header
 from ciphermq.protocol.payload import parse_queue

@@ -39,8 +39,7 @@ class ExactCounts(NamedTuple):
 
 
 class QueueProbe:
-    """One inspection of a queue. What it receives returns to the queue when the channel is
-    closed."""
+    """One inspection of a queue. What it receives is requeued when the channel is closed."""
 
     def __init__(self, channel: Channel, name: str) -> None:
         self._channel = channel

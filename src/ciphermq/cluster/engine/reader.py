@@ -158,8 +158,7 @@ class QueueReader:
         self.holds_unreadable = False
         """Whether it has got a message whose extension is not installed."""
         self.checking: asyncio.Event | None = None
-        """Set once it is known whether the last deliveries must be parked; None if that is
-        known."""
+        """The end of the check whether new deliveries must be parked; None if none runs."""
 
     @property
     def consumers(self) -> int:

@@ -21,11 +21,7 @@ from ciphermq.cluster.engine.reader import QueueReader, QueueReaders
 from ciphermq.cluster.engine.repair import TopologyRepair
 from ciphermq.cluster.engine.tasks import EngineTasks
 from ciphermq.cluster.engine.topology import READER, ClusterTopology
-from ciphermq.errors import (
-    NotFound,
-    Refused,
-    Unavailable,
-)
+from ciphermq.errors import NotFound, Refused, Unavailable
 from ciphermq.protocol.topology import QueueSpec
 from ciphermq.server.broker import Broker
 from ciphermq.server.broker.queues import Queue
@@ -161,13 +157,13 @@ class ReaderManager:
     # --- requeueing and closing ---------------------------------------------------------------
 
     def close_unused(self) -> None:
+        """Let the readers without consumers close after a while."""
         for reader in self._readers:
             if reader.key not in OWN_READERS and not len(reader.queue.consumers):
                 reader.leave_soon()
 
     async def requeue_and_close(self, reader: QueueReader) -> bool:
-        """Requeue a reader's undelivered messages; return whether that has emptied and closed
-        it."""
+        """Requeue a reader's undelivered messages; close it and return True if none is left."""
         await self.requeue_ready(reader)
         # A settled batch's ack may still wait for PostgreSQL, or for its dead letter's confirm.
         settling = reader.oldest() is not None and not (reader.parked or reader.holds_unreadable)
@@ -185,8 +181,7 @@ class ReaderManager:
             reader.resume()
 
     async def requeue_stale(self) -> None:
-        """Requeue what stays undelivered for long, or RabbitMQ's timeout would close its
-        channel."""
+        """Requeue long-undelivered batches before RabbitMQ's timeout closes their channel."""
         while True:
             await asyncio.sleep(_STALE_AFTER / 10)
             for reader in self._readers:
@@ -207,6 +202,7 @@ class ReaderManager:
         reader.abandon()
 
     def end(self, name: str, reason: str) -> None:
+        """Close the readers of a queue that is gone, and tell their consumers why."""
         for reader in self._readers.of(name):
             for consumer in reader.queue.consumers:
                 self._dispatch.notify_ended(consumer, reason, NotFound.code)

@@ -15,9 +15,7 @@ from aiormq import Channel
 from aiormq.abc import DeliveredMessage
 from pamqp.commands import Basic
 
-from ciphermq.cluster.engine.connections import (
-    end_tasks,
-)
+from ciphermq.cluster.engine.connections import end_tasks
 from ciphermq.cluster.engine.publisher import ConfirmedPublisher
 from ciphermq.errors import QueueFull, Unavailable
 

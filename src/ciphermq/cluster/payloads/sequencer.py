@@ -1,4 +1,4 @@
-"""Keeps publishes in order that wait for PostgreSQL before they go on."""
+"""Keeps the order of publishes that have to wait for PostgreSQL."""
 
 from __future__ import annotations
 

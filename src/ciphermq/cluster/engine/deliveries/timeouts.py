@@ -28,11 +28,7 @@ from ciphermq._common.telemetry import get_logger
 from ciphermq.cluster.engine.connections import ClusterConnection
 from ciphermq.cluster.engine.declarations import DUE, EXPIRED
 from ciphermq.cluster.engine.deliveries.claims import ServerClaims
-from ciphermq.cluster.engine.deliveries.delivered import (
-    DeliveredBatches,
-    KeptBatch,
-    delivery_key,
-)
+from ciphermq.cluster.engine.deliveries.delivered import DeliveredBatches, KeptBatch, delivery_key
 from ciphermq.cluster.engine.messages import BatchState
 from ciphermq.cluster.engine.reader import QueueReader, QueueReaders
 from ciphermq.cluster.engine.tasks import EngineTasks
@@ -182,8 +178,7 @@ class ConsumerTimeouts:
         return kept if kept is not None and self._store.holds(kept) else None
 
     async def _check(self, reader: QueueReader, arrivals: deque[_Arrival]) -> None:
-        """Hand over deliveries in order, each after the answer to a question asked since it
-        came."""
+        """Hand over deliveries in order, once all servers have reported since their arrival."""
         checked = reader.checking
         try:
             while arrivals and self._unchecked.get(reader) is arrivals:
