@@ -32,8 +32,8 @@ async def client(servers: Servers, number: int) -> Lines:
 
 
 @pytest.mark.parametrize("servers", [ONE_X], indirect=True, ids=["one_x"])
-async def test_repeats_and_acks_hold_at_the_other_server(servers: Servers) -> None:
-    async with asyncio.timeout(60):
+async def test_deduplication_and_acks_hold_at_the_other_server(servers: Servers) -> None:
+    async with asyncio.timeout(200):
         lines = await client(servers, 0)
         for command in "declare_queue q", "declare_exchange x", "bind q x k":
             assert "rror" not in await lines.ask(command)

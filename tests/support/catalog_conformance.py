@@ -40,21 +40,21 @@ class CatalogConformance:
             assert await catalog.get_key("a") == b"record" * 500
             assert [entry.version for entry in await catalog.keys()] == [2**64 - 1]
 
-    async def test_a_newer_key_takes_the_place_of_an_older_one(self, open_catalog: Opener) -> None:
+    async def test_a_newer_key_replaces_an_older_one(self, open_catalog: Opener) -> None:
         async with open_catalog() as catalog:
             await catalog.put_key("a", 1, b"first")
             await catalog.put_key("a", 5, b"second")
             assert await catalog.get_key("a") == b"second"
             assert len(await catalog.keys()) == 1
 
-    async def test_an_older_key_does_not(self, open_catalog: Opener) -> None:
+    async def test_an_older_key_is_refused(self, open_catalog: Opener) -> None:
         async with open_catalog() as catalog:
             await catalog.put_key("a", 5, b"second")
             with pytest.raises(KeyRecordRolledBack, match=r"\b4\b.*\b5\b"):
                 await catalog.put_key("a", 4, b"first")
             assert await catalog.get_key("a") == b"second"
 
-    async def test_the_same_again_is_no_error(self, open_catalog: Opener) -> None:
+    async def test_storing_a_record_again_is_no_error(self, open_catalog: Opener) -> None:
         async with open_catalog() as catalog:
             await catalog.put_key("a", 5, b"same")
             await catalog.put_key("a", 5, b"same")
@@ -141,7 +141,7 @@ class CatalogConformance:
                 "conflicts": 0,
             }
 
-    async def test_news_of_a_batch_written_before_is_added(self, open_catalog: Opener) -> None:
+    async def test_events_are_added_to_a_written_row(self, open_catalog: Opener) -> None:
         batch_id = new_batch_id(NOW_MS)
         async with open_catalog() as catalog:
             catalog.note_published(publication(batch_id))
@@ -162,7 +162,7 @@ class CatalogConformance:
             assert await catalog.trace(new_batch_id(NOW_MS)) is None
 
     @pytest.mark.parametrize("apart", [False, True])
-    async def test_the_first_to_use_a_batch_id_stands(
+    async def test_the_first_client_to_use_a_batch_id_counts(
         self, open_catalog: Opener, apart: bool
     ) -> None:
         batch_id = new_batch_id(NOW_MS)
@@ -195,9 +195,7 @@ class CatalogConformance:
             await until(lambda: catalog.stats()["metadata_rows_written"] == 1)
             assert catalog.stats()["metadata_rows_waiting"] == 0
 
-    async def test_metadata_that_makes_no_sense_harms_nothing_else(
-        self, open_catalog: Opener
-    ) -> None:
+    async def test_invalid_metadata_harms_nothing_else(self, open_catalog: Opener) -> None:
         async with open_catalog() as catalog:
             catalog.note_published(publication(new_batch_id(NOW_MS), at_ms=2**70))
             assert await catalog.trace(new_batch_id(NOW_MS)) is None

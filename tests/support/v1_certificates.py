@@ -2,7 +2,7 @@
 
     ca.crt  ca.key  server.crt  server.key  clients/NAME/client.crt  clients/NAME/client.key
 
-ECDSA P-384, the client's id as CN, no extended key usage, no revocation list, and the authority's
+ECDSA P-384, the client's id as CN, no extended key usage, no CRL, and the CA's
 key unencrypted beside the rest.
 """
 
@@ -20,25 +20,25 @@ from cryptography.x509.oid import NameOID
 
 
 def make_certificates(directory: Path, *clients: str) -> Path:
-    """All of them; the directory."""
+    """Create the certificates, and return `directory`."""
     directory.mkdir(parents=True, exist_ok=True)
-    authority_key = ec.generate_private_key(ec.SECP384R1())
-    authority = _name("CipherMQ CA")
-    certificate = _builder(authority, authority, authority_key).add_extension(
+    ca_key = ec.generate_private_key(ec.SECP384R1())
+    ca = _name("CipherMQ CA")
+    certificate = _builder(ca, ca, ca_key).add_extension(
         x509.BasicConstraints(ca=True, path_length=None), critical=True
     )
-    _write(directory / "ca", certificate.sign(authority_key, hashes.SHA384()), authority_key)
+    _write(directory / "ca", certificate.sign(ca_key, hashes.SHA384()), ca_key)
     for name, stem in [
         ("localhost", directory / "server"),
         *((client, directory / "clients" / client / "client") for client in clients),
     ]:
         stem.parent.mkdir(parents=True, exist_ok=True)
         key = ec.generate_private_key(ec.SECP384R1())
-        issued = _builder(_name(name), authority, key)
+        issued = _builder(_name(name), ca, key)
         if name == "localhost":
             names = [x509.DNSName(name), x509.IPAddress(ipaddress.ip_address("127.0.0.1"))]
             issued = issued.add_extension(x509.SubjectAlternativeName(names), critical=False)
-        _write(stem, issued.sign(authority_key, hashes.SHA384()), key)
+        _write(stem, issued.sign(ca_key, hashes.SHA384()), key)
     return directory
 
 

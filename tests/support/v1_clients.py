@@ -35,18 +35,18 @@ class Place:
     """Where a client connects, and as whom."""
 
     port: int
-    authority: Path
+    ca: Path
     certificate: Path
     key: Path
     tls: ssl.TLSVersion = TLS_1_3
     host: str = "127.0.0.1"
 
     def context(self) -> ssl.SSLContext:
-        """As 1.x makes it: a certificate on both sides, and no look at the name."""
+        """Return a context as 1.x makes it: mutual TLS, without a check of the host name."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname = False
         context.verify_mode = ssl.CERT_REQUIRED
-        context.load_verify_locations(self.authority)
+        context.load_verify_locations(self.ca)
         context.load_cert_chain(self.certificate, self.key)
         context.minimum_version = context.maximum_version = self.tls
         return context
@@ -65,13 +65,13 @@ class Lines:
         return str(self._writer.get_extra_info("ssl_object").version())
 
     def write(self, *lines: str) -> None:
-        """All in one write, wherever they go."""
+        """Send the lines in one write, without waiting."""
         self._writer.write(b"".join(line.encode() + b"\n" for line in lines))
 
     async def say(self, *lines: str) -> None:
-        """All in one write; `ConnectionError` once the end is known."""
+        """Send the lines in one write; raise `ConnectionError` if the connection is lost."""
         self.write(*lines)
-        # A write that failed is told of later; whoever went on writing would never hear of it.
+        # asyncio reports a failed write one iteration later, so a loop of writes must yield.
         await asyncio.sleep(0)
         await self._writer.drain()
 
@@ -87,14 +87,14 @@ class Lines:
         return await self.hear()
 
     async def close(self) -> None:
-        """Without a word."""
+        """Close the connection, without a command."""
         self._writer.close()
         with contextlib.suppress(OSError):
             await self._writer.wait_closed()
 
 
 async def connect(place: Place) -> Lines:
-    """A connection."""
+    """Open a connection."""
     reader, writer = await asyncio.open_connection(
         place.host,
         place.port,
@@ -160,7 +160,7 @@ def make_message(version: str, sender: str, receiver: str, key: bytes, text: str
 
 
 def open_message(version: str, private_key: bytes, message: dict[str, Any]) -> str:
-    """Its text; raises whatever it raises when it does not open."""
+    """Return the message's text; the libraries' errors pass through."""
     session_key = OPENERS[version](private_key, base64.b64decode(message["enc_session_key"]))
     # 1.4.0 reads no message without a tag.
     tag = message["tag"] if version == "1.4.0" else message.get("tag", "")
@@ -195,21 +195,21 @@ class Sender:
     receiver: str
     binding: Binding
     version: str = "1.4"
-    tries: int = 3
+    attempts: int = 3
     pause: float = 10.0
-    """Between tries."""
-    patience: float = 10.0
-    """How long it waits for a reply."""
+    """Seconds between attempts."""
+    reply_timeout: float = 10.0
+    """Seconds that it waits for a reply."""
     ask_for_key: str = "get_public_key"
     sent: dict[str, str] = field(default_factory=dict)
     """Message id to text, of all that were acknowledged."""
-    given_up: list[str] = field(default_factory=list)
+    failed: list[str] = field(default_factory=list)
     replies: list[str] = field(default_factory=list)
-    """Those that were no ACK."""
+    """The replies that were not an ACK."""
     _lines: Lines | None = None
 
     async def run(self, texts: Iterable[str]) -> None:
-        """Send them all, or give up on those that can't be sent. Each is asked for in its turn."""
+        """Send all `texts`, which are read lazily. Those that can't be sent go to `failed`."""
         key = await self.receivers_key()
         try:
             await self._send_all(
@@ -220,7 +220,7 @@ class Sender:
             await self._hang_up()
 
     async def receivers_key(self) -> bytes:
-        """On a connection that does nothing else."""
+        """Fetch the receiver's key on a connection of its own."""
         lines = await connect(self.place)
         await self.binding.declare(lines)
         reply = await lines.ask(f"{self.ask_for_key} {self.receiver}")
@@ -231,14 +231,14 @@ class Sender:
 
     async def _send_all(self, messages: Iterable[tuple[dict[str, str], str]]) -> None:
         for message, text in messages:
-            for attempt in range(self.tries):
+            for attempt in range(self.attempts):
                 if attempt:
                     await asyncio.sleep(self.pause)
                 if await self._publish([message]):
                     self.sent[message["message_id"]] = text
                     break
             else:
-                self.given_up.append(text)
+                self.failed.append(text)
 
     async def _publish(self, messages: Sequence[dict[str, str]]) -> list[str]:
         """Publish them all before the first reply is read; the ids of those that have their ACK."""
@@ -249,7 +249,7 @@ class Sender:
             start = f"publish {self.binding.exchange} {self.binding.key}"
             await self._lines.say(*(f"{start} {json.dumps(message)}" for message in messages))
             return await self._replies(self._lines, messages)
-        except OSError:  # ssl's errors and time-outs are of its kind
+        except OSError:  # ssl's errors and timeouts are subclasses
             await self._hang_up()
             return []
 
@@ -257,7 +257,7 @@ class Sender:
         acknowledged = []
         try:
             for message in messages:
-                async with asyncio.timeout(self.patience):
+                async with asyncio.timeout(self.reply_timeout):
                     reply = await lines.hear()
                 if reply == f"ACK {message['message_id']}":
                     acknowledged.append(message["message_id"])
@@ -284,14 +284,14 @@ class PipelinedSender(Sender):
         source = iter(messages)
         while window := list(islice(source, self.max_inflight)):
             waiting = {message["message_id"]: (message, text) for message, text in window}
-            for attempt in range(self.tries):
+            for attempt in range(self.attempts):
                 if attempt:
                     await asyncio.sleep(self.pause)
                 for message_id in await self._publish([each[0] for each in waiting.values()]):
                     self.sent[message_id] = waiting.pop(message_id)[1]
                 if not waiting:
                     break
-            self.given_up += [text for _, text in waiting.values()]
+            self.failed += [text for _, text in waiting.values()]
 
 
 @dataclass
@@ -304,12 +304,12 @@ class Receiver:
     private_key: bytes
     version: str = "1.4"
     pause: float = 1.0
-    """Before it connects again."""
+    """Seconds before it reconnects."""
     register: str = "register_public_key"
     received: list[tuple[str, str]] = field(default_factory=list)
-    """Message id and text, in the order of their coming, as shown to the user."""
-    repeated: list[str] = field(default_factory=list)
-    """Ids that came again."""
+    """Message id and text, in the order of delivery to the user."""
+    duplicates: list[str] = field(default_factory=list)
+    """The ids that were delivered again."""
     heard: list[str] = field(default_factory=list)
     """Every line that was no message."""
     connections: int = 0
@@ -317,7 +317,7 @@ class Receiver:
     _lines: Lines | None = None
 
     async def run(self) -> None:
-        """Until it is cancelled."""
+        """Receive and reconnect until cancelled."""
         while True:
             with contextlib.suppress(OSError):
                 await self._receive()
@@ -351,9 +351,9 @@ class Receiver:
             return
         _, message_id, text = line.split(" ", 2)
         if message_id in self._seen:
-            self.repeated.append(message_id)
+            self.duplicates.append(message_id)
             return
         self._seen.add(message_id)
-        shown = open_message(self.version, self.private_key, json.loads(text))
-        self.received.append((message_id, shown))
+        plaintext = open_message(self.version, self.private_key, json.loads(text))
+        self.received.append((message_id, plaintext))
         await lines.say(f"ack {message_id}")

@@ -1,7 +1,7 @@
-"""The least server that the client programs of 1.x can be tried on, with faults at will.
+"""A minimal server for the client programs of 1.x, with injectable faults.
 
-It keeps everything in memory and does one thing at a time. What it speaks with is the program's own
-`ciphermq.v1.protocol`, so that is tried over real sockets and real TLS too.
+It keeps everything in memory and does one thing at a time. It uses `ciphermq.v1.protocol`,
+which is thereby tested over real sockets and real TLS too.
 """
 
 from __future__ import annotations
@@ -41,13 +41,13 @@ class LittleServer:
         self.queues: defaultdict[str, dict[str, bytes]] = defaultdict(dict)
         self.stored: list[str] = []
         self.commands: list[str] = []
-        """The kinds of command, in the order of their coming."""
+        """The kinds of command, in the order of arrival."""
         self.silent_acks = 0
-        """So many messages are stored without a word, the connection cut instead."""
+        """This many messages are stored without a reply; the connection is cut instead."""
         self.deaf_acks = 0
-        """So many acks are lost, with their connections."""
+        """This many acks are lost, with their connections."""
         self.refusal: str | None = None
-        """What every publish is answered."""
+        """The error with which every publish is answered."""
 
     async def start(self) -> None:
         self._listener = await asyncio.start_server(

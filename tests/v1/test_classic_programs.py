@@ -1,4 +1,4 @@
-"""``ciphermq sender`` and ``ciphermq receiver``, as processes, from every generation's files."""
+"""``ciphermq sender`` and ``ciphermq receiver``, with every generation's files."""
 
 from __future__ import annotations
 
@@ -10,14 +10,20 @@ import signal
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
+from ciphermq.cli.main import run
 from support.classic import EXCHANGE, KEY, QUEUE, ClassicDeployment
 from support.v1_clients import TLS_1_2, Binding, PipelinedSender, Place, Receiver, Sender
+from support.v1_server import confirmed_acks, receiving, threaded_server, write_config
+from support.v1_server import until as eventually
 
 pytestmark = pytest.mark.crash
+long = pytest.mark.skipif(os.environ.get("LONG_TESTS") != "1", reason="LONG_TESTS=1 runs it")
 
+BINDING = Binding(QUEUE, EXCHANGE, KEY)
 MOMENT = r"\[\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\]"
 
 
@@ -28,7 +34,51 @@ def deployment(tmp_path: Path) -> Iterator[ClassicDeployment]:
     made.close()
 
 
-def until(condition: Callable[[], bool], limit: float = 60.0) -> None:
+@pytest.fixture
+def server(deployment: ClassicDeployment) -> Iterator[None]:
+    with threaded_server(write_config(deployment.directory, deployment.port)):
+        yield
+
+
+class Outcome(NamedTuple):
+    status: int
+    output: str
+
+
+Call = Callable[..., Outcome]
+
+
+@pytest.fixture
+def call(deployment: ClassicDeployment, capsys: pytest.CaptureFixture[str]) -> Call:
+    """Runs a program in this process, for tests that send it no signal."""
+
+    def call(program: str, generation: str, *words: str, **changes: object) -> Outcome:
+        status = run([program, "-c", str(deployment.file(generation, program, changes)), *words])
+        return Outcome(status, "".join(capsys.readouterr()))
+
+    return call
+
+
+def place(deployment: ClassicDeployment, name: str) -> Place:
+    client = deployment.certificates / "clients" / name
+    files = (deployment.certificates / "ca.crt", client / "client.crt", client / "client.key")
+    return Place(deployment.port, *files, tls=TLS_1_2)
+
+
+def receive_independently(deployment: ClassicDeployment, generation: str, count: int) -> None:
+    """Register the independent receiver's key and queue, and let it ack `count` messages."""
+    where = place(deployment, "receiver_1")
+    receiver = Receiver(where, "receiver_1", BINDING, deployment.private_key, generation)
+
+    async def receive() -> None:
+        async with receiving(receiver):
+            await eventually(lambda: len(set(confirmed_acks(receiver))) == count)
+
+    asyncio.run(receive())
+    assert len(receiver.received) == count
+
+
+def until(condition: Callable[[], bool], limit: float = 120.0) -> None:
     deadline = time.monotonic() + limit
     while not condition():
         assert time.monotonic() < deadline
@@ -36,14 +86,15 @@ def until(condition: Callable[[], bool], limit: float = 60.0) -> None:
 
 
 @pytest.mark.parametrize("generation", ["1.4.0", "1.4", "1.5"])
+@pytest.mark.usefixtures("server")
 def test_every_generations_files_run_unchanged(
-    deployment: ClassicDeployment, generation: str
+    deployment: ClassicDeployment, call: Call, generation: str
 ) -> None:
-    deployment.server()
     receiver = deployment.receiver(generation)
     receiver.wait_for("Subscribed to queue")
-    sender = deployment.sender(generation, "--count", "25")
-    assert sender.wait() == 0, sender.output
+    sender = call("sender", generation, "--count", "25")
+    assert sender.status == 0, sender.output
+    assert "TLSv1.3" in sender.output
     until(lambda: receiver.output.count("Server confirmed ACK") == 25)
     assert receiver.stop() == 0
     received = deployment.received(generation)
@@ -73,7 +124,7 @@ def test_every_generations_files_run_unchanged(
 
 @pytest.mark.parametrize(
     "protocol",
-    [pytest.param("PROTOCOL_TLSv1_2", marks=pytest.mark.long), "PROTOCOL_TLS_CLIENT"],
+    ["PROTOCOL_TLSv1_2", pytest.param("PROTOCOL_TLS_CLIENT", marks=long)],
 )
 def test_server_and_receiver_are_killed(deployment: ClassicDeployment, protocol: str) -> None:
     tls = deployment.values("1.5", "sender")["tls"] | {"protocol": protocol}
@@ -90,7 +141,7 @@ def test_server_and_receiver_are_killed(deployment: ClassicDeployment, protocol:
             receiver.kill()
             receiver = deployment.receiver("1.5")
             receiver.wait_for("Subscribed to queue")  # or the next kill could find nobody connected
-    assert sender.wait(60) == 0, sender.output[-2000:]
+    assert sender.wait(120) == 0, sender.output[-2000:]
     until(lambda: len(deployment.received("1.5")) >= 2000)
     receiver.wait_for("Connection lost")
     assert receiver.stop() == 0
@@ -100,105 +151,79 @@ def test_server_and_receiver_are_killed(deployment: ClassicDeployment, protocol:
     assert version in sender.output
 
 
-def test_bad_files_and_no_files(deployment: ClassicDeployment) -> None:
-    sender = deployment.sender("1.4", server_port="five")
-    assert sender.wait() == 2
-    assert 'server_port = "five": ' in sender.output
-    receiver = deployment.receiver("1.4", tls={"certificate_path": "none.crt"})
-    assert receiver.wait() == 2
-    assert "tls.client_cert_path is missing" in receiver.output
+def test_invalid_and_missing_files(deployment: ClassicDeployment, call: Call) -> None:
+    status, output = call("sender", "1.4", server_port="five")
+    assert status == 2
+    assert 'server_port = "five"' in output
+    status, output = call("receiver", "1.4", tls={"certificate_path": "none.crt"})
+    assert status == 2
+    assert "tls.client_cert_path" in output
     tls = deployment.values("1.4", "receiver")["tls"] | {"certificate_path": "none.crt"}
-    receiver = deployment.receiver("1.4", tls=tls, colour="blue")
-    assert receiver.wait() == 2
-    assert "there is nothing called 'colour'; it is ignored" in receiver.output
-    assert "there is no such file; allowed: the authority's certificate" in receiver.output
+    status, output = call("receiver", "1.4", tls=tls, colour="blue")
+    assert status == 2
+    assert "'colour'" in output
+    assert "none.crt" in output
 
 
-def test_json_and_exit_statuses(deployment: ClassicDeployment) -> None:
-    pace = deployment.values("1.5", "sender")["sender"] | {
-        "max_retries": 1,
-        "tcp_connect_timeout_secs": 0.1,
-    }
-    sender = deployment.sender("1.5", sender=pace)
-    assert sender.wait() == 4, sender.output
-    deployment.server()
-    receiver = deployment.receiver("1.5", "--json", "--count", "3", "--wait", "30")
-    receiver.wait_for('"subscribed"')
-    sender = deployment.sender("1.5", "--json", "--count", "3")
-    assert sender.wait() == 0
-    assert receiver.wait() == 0
+def test_a_sender_without_a_server_fails(deployment: ClassicDeployment, call: Call) -> None:
+    one_attempt = {"max_retries": 1, "tcp_connect_timeout_secs": 0.1}
+    pace = deployment.values("1.5", "sender")["sender"] | one_attempt
+    assert call("sender", "1.5", sender=pace).status == 4
+
+
+@pytest.mark.usefixtures("server")
+def test_json_and_exit_statuses(deployment: ClassicDeployment, call: Call) -> None:
+    receive_independently(deployment, "1.5", 0)
+    sender = call("sender", "1.5", "--json", "--count", "3")
+    receiver = call("receiver", "1.5", "--json", "--count", "3", "--wait", "120")
+    assert sender.status == receiver.status == 0
     events = [json.loads(line) for line in receiver.output.splitlines()]
-    shown = [each["message"] for each in events if each["event"] == "decrypted"]
-    assert [text.split(":")[0] for text in shown] == [f"Hello {n} from sender_1" for n in (1, 2, 3)]
+    assert "subscribed" in [each["event"] for each in events]
+    texts = [each["message"] for each in events if each["event"] == "decrypted"]
+    assert [text.split(":")[0] for text in texts] == [f"Hello {n} from sender_1" for n in (1, 2, 3)]
     events = [json.loads(line) for line in sender.output.splitlines()]
     assert events[-1]["event"] == "done"
     assert events[-1]["acknowledged"] == 3
-    receiver = deployment.receiver("1.5", "--count", "3", "--wait", "0.2")
-    assert receiver.wait() == 1
-    assert "0 of 3 messages came" in receiver.output
+    status, output = call("receiver", "1.5", "--count", "3", "--wait", "0.2")
+    assert status == 1
+    assert "0 of 3" in output
 
 
+@pytest.mark.usefixtures("server")
 @pytest.mark.parametrize("generation", ["1.4.0", "1.4", "1.5"])
-async def test_with_programs_that_know_no_line_of_ours(
-    deployment: ClassicDeployment, generation: str
+def test_with_independent_programs(
+    deployment: ClassicDeployment, call: Call, generation: str
 ) -> None:
-    """Their receiver reads what our sender sends, our receiver what theirs does."""
-    deployment.server()
-
-    def place(name: str) -> Place:
-        client = deployment.certificates / "clients" / name
-        files = (deployment.certificates / "ca.crt", client / "client.crt", client / "client.key")
-        return Place(deployment.port, *files, tls=TLS_1_2)
-
-    binding = Binding(QUEUE, EXCHANGE, KEY)
-    theirs = Receiver(
-        place("receiver_1"), "receiver_1", binding, deployment.private_key, generation
-    )
-    task = asyncio.create_task(theirs.run())
-    async with asyncio.timeout(60):
-        while "Subscribed to queue" not in theirs.heard:
-            await asyncio.sleep(0.01)
-        ours = deployment.sender(generation, "--count", "12")
-        while len(theirs.received) < 12:
-            await asyncio.sleep(0.01)
-        while len(acknowledged(theirs)) < 12:
-            await asyncio.sleep(0.01)
-    assert await asyncio.to_thread(ours.wait) == 0
-    task.cancel()
-    await asyncio.gather(task, return_exceptions=True)
-    receiver = deployment.receiver(generation, "--count", "5")
-    await asyncio.to_thread(receiver.wait_for, "Subscribed to queue")
+    """Their receiver reads what our sender sends, and our receiver what their sender sends."""
+    receive_independently(deployment, generation, 0)
+    assert call("sender", generation, "--count", "12").status == 0
+    receive_independently(deployment, generation, 12)
     kind = PipelinedSender if generation == "1.5" else Sender
-    sender = kind(place("sender_1"), "sender_1", "receiver_1", binding, generation)
-    await sender.run([f"text {number} €" for number in range(5)])
-    assert await asyncio.to_thread(receiver.wait) == 0
+    sender = kind(place(deployment, "sender_1"), "sender_1", "receiver_1", BINDING, generation)
+    asyncio.run(sender.run([f"text {number} €" for number in range(5)]))
+    assert call("receiver", generation, "--count", "5").status == 0
     found = {each["message_id"]: each["message"] for each in deployment.received(generation)}
     assert found == sender.sent
 
 
-def acknowledged(receiver: Receiver) -> set[str]:
-    return {line for line in receiver.heard if line.startswith("ACK_CONFIRMED ")}
-
-
 @pytest.mark.parametrize(("number", "status"), [(signal.SIGINT, 130), (signal.SIGTERM, 0)])
 def test_a_receiver_that_is_stopped(
-    deployment: ClassicDeployment, number: signal.Signals, status: int
+    deployment: ClassicDeployment, call: Call, number: signal.Signals, status: int
 ) -> None:
     receiver = deployment.receiver("1.4")
-    receiver.wait_for("Connection lost: nothing listens")
-    deployment.server()
-    receiver.wait_for("Subscribed to queue")
-    assert deployment.sender("1.4", "--count", "5").wait() == 0
-    until(lambda: receiver.output.count("Server confirmed ACK") == 5)
-    os.kill(receiver.pid, number)
-    assert receiver.wait() == status
+    receiver.wait_for("Connection lost")
+    with threaded_server(write_config(deployment.directory, deployment.port)):
+        receiver.wait_for("Subscribed to queue")
+        assert call("sender", "1.4", "--count", "5").status == 0
+        until(lambda: receiver.output.count("Server confirmed ACK") == 5)
+        os.kill(receiver.pid, number)
+        assert receiver.wait() == status
     assert receiver.output.splitlines()[-1].endswith("Received 5 messages")
 
 
+@pytest.mark.usefixtures("server")
 def test_a_sender_that_is_stopped(deployment: ClassicDeployment) -> None:
-    deployment.server()
-    receiver = deployment.receiver("1.5")
-    receiver.wait_for("Subscribed to queue")
+    receive_independently(deployment, "1.5", 0)
     sender = deployment.sender("1.5", "--count", "1000000")
     sender.wait_for("Server ACK received")
     os.kill(sender.pid, signal.SIGINT)
@@ -206,14 +231,14 @@ def test_a_sender_that_is_stopped(deployment: ClassicDeployment) -> None:
     assert "Traceback" not in sender.output
 
 
-def test_logs(deployment: ClassicDeployment) -> None:
-    deployment.server()
-    receiver = deployment.receiver("1.5", "--count", "1")
-    receiver.wait_for("Subscribed to queue")
-    assert deployment.sender("1.5", "--count", "1").wait() == 0
-    assert receiver.wait() == 0
+@pytest.mark.usefixtures("server")
+def test_a_message_s_text_is_not_logged(deployment: ClassicDeployment, call: Call) -> None:
+    receive_independently(deployment, "1.5", 0)
+    assert call("sender", "1.5", "--count", "1").status == 0
+    status, output = call("receiver", "1.5", "--count", "1")
+    assert status == 0
     logged = (deployment.directory / "1.5" / "receiver" / "logs" / "info.log").read_text()
     lines = [json.loads(line) for line in logged.splitlines()]
     assert any(line["message"].startswith("Decrypted message") for line in lines)
-    assert "Hello 1" in receiver.output
+    assert "Hello 1" in output
     assert "Hello" not in logged

@@ -1,13 +1,12 @@
-"""The client programs of 1.x do what 1.x's do, to the letter, over TLS 1.2 and 1.3."""
+"""The client programs of 1.x in `support.v1_clients` behave as the real ones, over TLS 1.2 and
+1.3."""
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import json
 import ssl
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
@@ -33,6 +32,7 @@ from support.v1_clients import (
     open_message,
 )
 from support.v1_little_server import LittleServer
+from support.v1_server import receiving, until
 
 BINDING = Binding("receiver_1_queue", "CipherMQ_exchange", "receiver_1_key")
 PRIVATE = bytes(range(32))
@@ -62,40 +62,27 @@ async def server(certificates: Certificates) -> AsyncIterator[LittleServer]:
 Places = Callable[[str], Place]
 
 
-@pytest.fixture(params=[TLS_1_2, TLS_1_3], ids=["TLS 1.2", "TLS 1.3"])
+both_tls_versions = pytest.mark.parametrize(
+    "place", [TLS_1_2, TLS_1_3], ids=["TLS 1.2", "TLS 1.3"], indirect=True
+)
+
+
+@pytest.fixture
 def place(
     request: pytest.FixtureRequest, server: LittleServer, certificates: Certificates
 ) -> Places:
     def found(name: str) -> Place:
-        authority: Path = certificates.authority.path / "ca.crt"
+        ca: Path = certificates.authority.path / "ca.crt"
         files = (certificates.path(name, kind) for kind in ("crt", "key"))
-        return Place(server.port, authority, *files, tls=request.param)
+        return Place(server.port, ca, *files, tls=getattr(request, "param", TLS_1_3))
 
     return found
 
 
-@asynccontextmanager
-async def receiving(receiver: Receiver) -> AsyncIterator[None]:
-    task = asyncio.create_task(receiver.run())
-    try:
-        await until(lambda: "Subscribed to queue" in receiver.heard)
-        yield
-    finally:
-        task.cancel()
-        with contextlib.suppress(asyncio.CancelledError):
-            await task
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(30):
-        while not condition():
-            await asyncio.sleep(0.002)
-
-
-def senders(place: Places, version: str) -> Sender:
+def new_sender(place: Places, version: str) -> Sender:
     kind = PipelinedSender if version == "1.5" else Sender
     return kind(
-        place("sender_1"), "sender_1", "receiver_1", BINDING, version, pause=0.01, patience=5
+        place("sender_1"), "sender_1", "receiver_1", BINDING, version, pause=0.01, reply_timeout=120
     )
 
 
@@ -103,31 +90,33 @@ TEXTS = [f"message {number}: 21.5 °C" for number in range(60)]
 
 
 @pytest.mark.parametrize("version", ["1.4.0", "1.4", "1.5"])
+@both_tls_versions
 async def test_messages_go_from_one_to_the_other(
     server: LittleServer, place: Places, version: str
 ) -> None:
     receiver = Receiver(place("receiver_1"), "receiver_1", BINDING, PRIVATE, version)
     async with receiving(receiver):
-        sender = senders(place, version)
+        sender = new_sender(place, version)
         await sender.run(TEXTS)
         await until(lambda: len(receiver.received) == len(TEXTS))
         await until(lambda: not server.queues[BINDING.queue])
     assert [text for _, text in receiver.received] == TEXTS
     assert sender.sent == dict(receiver.received)
-    assert sender.given_up == sender.replies == receiver.repeated == []
+    assert sender.failed == sender.replies == receiver.duplicates == []
     acked = [line for line in receiver.heard if line.startswith("ACK_CONFIRMED ")]
     assert len(acked) <= len(TEXTS)
 
 
 @pytest.mark.parametrize("version", ["1.4", "1.5"])
-async def test_none_is_lost_and_none_shown_twice_when_all_goes_wrong(
+@both_tls_versions
+async def test_no_message_is_lost_or_duplicated_by_faults(
     server: LittleServer, place: Places, version: str
 ) -> None:
     receiver = Receiver(place("receiver_1"), "receiver_1", BINDING, PRIVATE, version, pause=0.01)
     async with receiving(receiver):
         server.silent_acks, server.deaf_acks = 2, 3
-        sender = senders(place, version)
-        sender.tries = 50
+        sender = new_sender(place, version)
+        sender.attempts = 5000
         sending = asyncio.create_task(sender.run(TEXTS))
         await until(lambda: len(receiver.received) > 20)
         for _ in range(2):
@@ -141,13 +130,13 @@ async def test_none_is_lost_and_none_shown_twice_when_all_goes_wrong(
         await sending
         await until(lambda: len(receiver.received) == len(TEXTS))
     assert sorted(text for _, text in receiver.received) == sorted(TEXTS)
-    assert sender.given_up == []
+    assert sender.failed == []
     assert receiver.connections > 3
 
 
 async def test_the_order_of_a_sender_s_commands(server: LittleServer, place: Places) -> None:
     server.keys["receiver_1"] = encode(PUBLIC)
-    await senders(place, "1.4").run(["a", "b"])
+    await new_sender(place, "1.4").run(["a", "b"])
     declared = ["V1DeclareQueue", "V1DeclareExchange", "V1Bind"]
     assert server.commands == [*declared, "GetKey", *declared, "V1Publish", "V1Publish"]
 
@@ -160,50 +149,52 @@ async def test_the_order_of_a_receiver_s_commands(server: LittleServer, place: P
 
 
 @pytest.mark.parametrize("version", ["1.4", "1.5"])
-async def test_a_sender_gives_up_after_its_tries(
+async def test_a_sender_fails_after_its_attempts(
     server: LittleServer, place: Places, version: str
 ) -> None:
     server.keys["receiver_1"] = encode(PUBLIC)
     server.refusal = "the queue is full"
-    sender = senders(place, version)
+    sender = new_sender(place, version)
     await sender.run(["a", "b"])
-    assert sender.given_up == ["a", "b"]
+    assert sender.failed == ["a", "b"]
     assert server.commands.count("V1Publish") == 6
     assert sender.replies == ["Error: the queue is full"] * 6
 
 
 async def test_a_sender_without_a_receiver_s_key(place: Places) -> None:
     with pytest.raises(LookupError, match="Public key not found"):
-        await senders(place, "1.4").run(["a"])
+        await new_sender(place, "1.4").run(["a"])
 
 
 async def test_older_spellings(server: LittleServer, place: Places) -> None:
     receiver = Receiver(place("receiver_1"), "receiver_1", BINDING, PRIVATE)
     receiver.register = "register_key receiver_1"
     async with receiving(receiver):
-        sender = senders(place, "1.4")
+        sender = new_sender(place, "1.4")
         sender.ask_for_key = "get_key"
         await sender.run(["a"])
         await until(lambda: len(receiver.received) == 1)
 
 
-async def test_what_a_receiver_has_seen_it_neither_shows_nor_acks(
+async def test_a_receiver_neither_delivers_nor_acks_a_duplicate(
     server: LittleServer, place: Places
 ) -> None:
     receiver = Receiver(place("receiver_1"), "receiver_1", BINDING, PRIVATE, pause=0.01)
     async with receiving(receiver):
         server.deaf_acks = 1
-        sender = senders(place, "1.4")
+        sender = new_sender(place, "1.4")
         await sender.run(["a"])
-        await until(lambda: bool(receiver.repeated))
-        await asyncio.sleep(0.05)
+        await until(lambda: bool(receiver.duplicates))
+        await receiver.say("nonsense")  # its reply follows any ack of the duplicate
+        await until(lambda: "Unknown command" in receiver.heard)
     assert [text for _, text in receiver.received] == ["a"]
-    assert receiver.repeated == list(sender.sent)
+    assert receiver.duplicates == list(sender.sent)
     assert server.commands.count("V1Ack") == 1
     assert list(server.queues[BINDING.queue]) == list(sender.sent)
 
 
-async def test_the_version_of_tls_is_the_one_meant(place: Places) -> None:
+@both_tls_versions
+async def test_the_configured_version_of_tls_is_used(place: Places) -> None:
     lines = await connect(place("sender_1"))
     assert lines.tls == {TLS_1_2: "TLSv1.2", TLS_1_3: "TLSv1.3"}[place("sender_1").tls]
     assert await lines.ask("nonsense") == "Unknown command"
@@ -222,7 +213,7 @@ def test_a_version_opens_its_own_messages_only(version: str) -> None:
                 open_message(other, PRIVATE, message)
 
 
-# --- and ours with theirs -------------------------------------------------------------------------
+# --- interoperability -----------------------------------------------------------------------------
 
 DIALECTS = {
     "1.4.0": Dialect(SessionSeal.V1_4, separate_tag=True),

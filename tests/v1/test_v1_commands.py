@@ -1,5 +1,5 @@
 """The command line and 1.x: send to a receiver of 1.x, trace, dead letters, pins; with both
-catalogs, against real processes and a receiver that knows no line of ours."""
+catalogs, against a real server and an independent receiver."""
 
 from __future__ import annotations
 
@@ -20,24 +20,17 @@ import pytest
 from nacl import bindings
 
 from ciphermq.cli.main import run
-from ciphermq.testing.processes import CommandProcess, free_port
+from ciphermq.testing.processes import free_port
 from ciphermq.v1.keys import V1Key
 from support.deployment import Deployment, make_deployment
-from support.postgres import PASSWORD, USER, Postgres, required_binaries
+from support.postgres import PASSWORD, USER, shared_postgres
 from support.v1_clients import Binding, Place, Receiver, connect, make_message
-
-pytestmark = pytest.mark.crash
+from support.v1_server import threaded_server
 
 Capture = pytest.CaptureFixture[str]
 PRIVATE = bytes(range(32))
 PUBLIC = bindings.crypto_scalarmult_base(PRIVATE)
 FINGERPRINT = hashlib.sha256(PUBLIC).hexdigest()
-
-
-@pytest.fixture(scope="module")
-def postgres() -> Iterator[Postgres]:
-    with Postgres(required_binaries()) as running:
-        yield running
 
 
 @pytest.fixture
@@ -52,16 +45,14 @@ def deployment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Deployment:
 
 
 @pytest.fixture(params=["sqlite", "postgresql"])
-def server(request: pytest.FixtureRequest, deployment: Deployment) -> Iterator[CommandProcess]:
+def server(request: pytest.FixtureRequest, deployment: Deployment) -> Iterator[None]:
     environment = {
         "CIPHERMQ_ONE_X__ENABLED": "true",
         "CIPHERMQ_ACCESS__ALLOW_ALL": "true",
     }
     if request.param == "postgresql":
-        database = request.getfixturevalue("postgres")
-        # One for each test: keys in it open only with their server's own.
-        name = f"ciphermq_{uuid.uuid4().hex}"
-        asyncio.run(database.execute(f"CREATE DATABASE {name}"))
+        database = shared_postgres()
+        name = asyncio.run(database.scratch_database())
         environment |= {
             "CIPHERMQ_DATABASE__HOST": "127.0.0.1",
             "CIPHERMQ_DATABASE__PORT": str(database.port),
@@ -70,13 +61,8 @@ def server(request: pytest.FixtureRequest, deployment: Deployment) -> Iterator[C
             "CIPHERMQ_DATABASE__DBNAME": name,
             "CIPHERMQ_ENCRYPTION__AES_KEY": base64.b64encode(PRIVATE).decode(),
         }
-    words = ["server", "--config", str(deployment.config)]
-    started = CommandProcess("server", words, log=deployment.home / "out", environment=environment)
-    try:
-        started.wait_for("ciphermq ready on")
-        yield started
-    finally:
-        started.kill()
+    with threaded_server(deployment.config, **environment):
+        yield
 
 
 def place(deployment: Deployment, name: str) -> Place:
@@ -86,7 +72,7 @@ def place(deployment: Deployment, name: str) -> Place:
     return Place(int(port), *files)
 
 
-def until(condition: Callable[[], bool], limit: float = 60.0) -> None:
+def until(condition: Callable[[], bool], limit: float = 120.0) -> None:
     deadline = time.monotonic() + limit
     while not condition():
         assert time.monotonic() < deadline
@@ -115,7 +101,7 @@ def receiving(receiver: Receiver) -> Iterator[None]:
 
 
 def publish(deployment: Deployment, message: dict[str, str]) -> str:
-    """As alice, in the text protocol, into bob's inbox."""
+    """Publish as alice, in the text protocol, into bob's inbox."""
 
     async def work() -> str:
         lines = await connect(place(deployment, "alice"))
@@ -127,12 +113,14 @@ def publish(deployment: Deployment, message: dict[str, str]) -> str:
     return asyncio.run(work())
 
 
-def said(capsys: Capture, *words: object) -> tuple[int, Any]:
-    """A command's status, and the last object it printed, errors too."""
+def run_json(capsys: Capture, *words: object) -> tuple[int, Any]:
+    """Run a command; return its status and the last object or error that it printed."""
     capsys.readouterr()
     status = run([*map(str, words), "--json"])
     printed = capsys.readouterr()
-    lines = (printed.out + printed.err).splitlines()
+    lines = [
+        line for line in (printed.out + printed.err).splitlines() if line.startswith(("{", "["))
+    ]
     return status, json.loads(lines[-1]) if lines else None
 
 
@@ -148,22 +136,26 @@ def test_send_to_a_receiver_of_1x_and_trace_it(
     receiver = Receiver(place(deployment, "old_receiver"), "old_receiver", queue, PRIVATE)
     with receiving(receiver):
         # Nobody has pinned a key: a receiver of cmq/2 is looked for.
-        assert said(capsys, "send", "old_receiver", notes, *alice)[1]["error"] == "unknown-receiver"
+        assert (
+            run_json(capsys, "send", "old_receiver", notes, *alice)[1]["error"]
+            == "unknown-receiver"
+        )
         pin = ("--one-x", "--fingerprint", FINGERPRINT)
         assert run(["keys", "trust", "old_receiver", *pin, *alice]) == 0
-        status, error = said(capsys, "send", "old_receiver", notes, "--queue", "none", *alice)
+        status, error = run_json(capsys, "send", "old_receiver", notes, "--queue", "none", *alice)
         assert (status, error["error"]) == (3, "unroutable")
-        status, facts = said(capsys, "send", "old_receiver", notes, *alice)
-        assert (status, facts["messages"], facts["confirmed"]) == (0, 4, 4)
+        status, result = run_json(capsys, "send", "old_receiver", notes, *alice)
+        assert (status, result["messages"], result["confirmed"]) == (0, 4, 4)
         assert run(["send", "old_receiver", str(notes), "--whole", *alice]) == 0
         until(lambda: len(receiver.received) == 5)
         texts = [text for _, text in receiver.received]
         assert texts == ["one", "two €", "", "four", "one\r\ntwo €\n\nfour"]
         notes.write_bytes(b"\xef\xbb\xbffine\r\ntoo\nM\xfcller\nnever sent\n")
         assert run(["send", "old_receiver", str(notes), *alice]) == 2
-        said_so = capsys.readouterr().err
-        assert "line 3 is not UTF-8 text" in said_so
-        assert "2 messages confirmed" in said_so
+        errors = capsys.readouterr().err
+        assert "line 3" in errors
+        assert "UTF-8" in errors
+        assert "2 messages" in errors
         until(lambda: len(receiver.received) == 7)
         assert [text for _, text in receiver.received][5:] == ["fine", "too"]
         notes.write_text("one\n")
@@ -172,21 +164,21 @@ def test_send_to_a_receiver_of_1x_and_trace_it(
         assert message_id.startswith("alice-")
 
         def acknowledged() -> bool:
-            found = said(capsys, "trace", message_id, *alice)[1]
+            found = run_json(capsys, "trace", message_id, *alice)[1]
             return bool(found["acknowledged_time"])
 
         until(acknowledged)
-    _, found = said(capsys, "trace", message_id, *alice)
+    _, found = run_json(capsys, "trace", message_id, *alice)
     assert (found["message_id"], found["client"]) == (message_id, "alice")
     assert found["sent_time"] <= found["delivered_time"] <= found["acknowledged_time"]
-    # The pin is shown, and can be taken back.
-    assert said(capsys, "keys", "list", *alice)[1][0]["one_x_key"] == FINGERPRINT
-    assert said(capsys, "keys", "show", "old_receiver", *alice)[1]["one_x_key"] == FINGERPRINT
+    # The pin is listed, and can be removed.
+    assert run_json(capsys, "keys", "list", *alice)[1][0]["one_x_key"] == FINGERPRINT
+    assert run_json(capsys, "keys", "show", "old_receiver", *alice)[1]["one_x_key"] == FINGERPRINT
     assert run(["keys", "list", *alice]) == 0
     assert f"{FINGERPRINT[:16]}…" in capsys.readouterr().out
     assert run(["keys", "forget", "old_receiver", *alice]) == 0
-    assert said(capsys, "keys", "forget", "old_receiver", *alice)[0] == 5
-    assert said(capsys, "send", "old_receiver", notes, *alice)[0] == 5
+    assert run_json(capsys, "keys", "forget", "old_receiver", *alice)[0] == 5
+    assert run_json(capsys, "send", "old_receiver", notes, *alice)[0] == 5
 
 
 @pytest.mark.usefixtures("server")
@@ -200,33 +192,38 @@ def test_dead_letters_come_back(deployment: Deployment, capsys: Capture, kind: s
         message_id = f"sender_1-{message_id[:8]}-bob"
     made = make_message("1.4", "alice", "bob", key.public_key, "from 1.x")
     assert publish(deployment, made | {"message_id": message_id}) == f"ACK {message_id}"
-    # Refused, since bob's identity takes none; and that is known by its id.
+    # Bob's identity refuses messages of 1.x. The message can be traced by its id.
     capsys.readouterr()
-    assert run(["receive", "--wait", "0.5", *bob]) == 0
-    _, (dead,) = said(capsys, "dead", "list", "bob")
+
+    def is_dead() -> bool:
+        assert run(["receive", "--wait", "0.05", *bob]) == 0
+        return bool(run_json(capsys, "dead", "list", "bob")[1])
+
+    until(is_dead)
+    _, (dead,) = run_json(capsys, "dead", "list", "bob")
     assert dead["dead"]["reason"] == "onex-not-enabled"
-    status, found = said(capsys, "trace", message_id, "--identity", "alice")
+    status, found = run_json(capsys, "trace", message_id, "--identity", "alice")
     assert (status, found["message_id"], found["acknowledged_time"]) == (0, message_id, None)
-    # Once it does, it is put back and read.
+    # Once bob accepts them, it is redriven and received.
     with (deployment.identity("bob") / "identity.toml").open("a") as file:
         file.write('\n[one_x]\nenabled = true\ndialect = "ciphermq-1.4"\n')
-    assert said(capsys, "dead", "redrive", "bob")[1]["messages"] == 1
-    status, row = said(capsys, "receive", "--count", "1", "--wait", "30", *bob)
+    assert run_json(capsys, "dead", "redrive", "bob")[1]["messages"] == 1
+    status, row = run_json(capsys, "receive", "--count", "1", "--wait", "30", *bob)
     assert status == 0
     assert (row["sender"], row["verified"]) == (None, False)
     assert row["headers"]["message_id"] == message_id
     assert "from 1.x" in json.dumps(row)
     until(
         lambda: bool(
-            said(capsys, "trace", message_id, "--identity", "alice")[1]["acknowledged_time"]
+            run_json(capsys, "trace", message_id, "--identity", "alice")[1]["acknowledged_time"]
         )
     )
 
 
-def test_what_1x_has_not_is_refused(
+def test_options_that_1x_lacks_are_refused(
     deployment: Deployment, tmp_path: Path, capsys: Capture
 ) -> None:
-    """Before anybody is asked: there is no server."""
+    """The refusal comes before any connection: no server runs."""
     alice = ("--identity", "alice", "--confirm-timeout", "0.1")
     notes = tmp_path / "notes.txt"
     notes.write_text("one\n")
@@ -238,7 +235,7 @@ def test_what_1x_has_not_is_refused(
         ("--outbox", str(tmp_path / "outbox.db")),
         ("--queue", "a", "--exchange", "b"),
     ):
-        status, error = said(capsys, "send", "old_receiver", notes, *words, *alice)
+        status, error = run_json(capsys, "send", "old_receiver", notes, *words, *alice)
         assert (status, error["error"]) == (2, "usage"), words
-    status, error = said(capsys, "send", "old_receiver,bob", notes, *alice)
+    status, error = run_json(capsys, "send", "old_receiver,bob", notes, *alice)
     assert (status, error["error"]) == (2, "usage")

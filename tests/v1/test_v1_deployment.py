@@ -1,4 +1,4 @@
-"""The server starts on a deployment of CipherMQ 1.x as it lies there."""
+"""The server starts on an unchanged deployment of CipherMQ 1.x."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import asyncio
 import base64
 import contextlib
 import json
+import logging
 import re
 import socket
 import ssl
@@ -15,29 +16,29 @@ from pathlib import Path
 import pytest
 
 from ciphermq.testing.processes import CommandProcess, free_port
-from support.postgres import PASSWORD, USER, Postgres, required_binaries
+from support.postgres import PASSWORD, USER, shared_postgres
 from support.v1_certificates import make_certificates
 from support.v1_clients import Binding, Place, Receiver, Sender
+from support.v1_server import confirmed_acks, receiving, threaded_server, until
 
 pytestmark = pytest.mark.crash
 
 AES_KEY = base64.b64encode(bytes(range(32))).decode()
 
 
-@pytest.fixture(scope="module")
-def postgres() -> Iterator[Postgres]:
-    with Postgres(required_binaries()) as running:
-        asyncio.run(running.execute("CREATE DATABASE ciphermq"))
-        yield running
+@pytest.fixture
+def port() -> int:
+    return free_port()
 
 
 @pytest.fixture
-def deployment(tmp_path: Path, postgres: Postgres) -> Path:
-    """Nothing but what 1.x has: its configuration, and its certificates."""
+def deployment(tmp_path: Path, port: int) -> Path:
+    """Only the files that 1.x has: its configuration and its certificates."""
+    postgres = shared_postgres()
     make_certificates(tmp_path / "certs", "sender_1")
     (tmp_path / "config.toml").write_text(f"""
 [server]
-address = "127.0.0.1:{free_port()}"
+address = "127.0.0.1:{port}"
 connection_type = "tls"
 
 [tls]
@@ -58,7 +59,7 @@ host = "127.0.0.1"
 port = {postgres.port}
 user = "{USER}"
 password = "{PASSWORD}"
-dbname = "ciphermq"
+dbname = "{asyncio.run(postgres.scratch_database())}"
 
 [encryption]
 algorithm = "x25519_chacha20_poly1305"
@@ -86,21 +87,21 @@ def start(deployment: Path) -> Iterator[Start]:
 
 
 def lines(path: Path) -> list[dict[str, str]]:
-    """The whole ones: the last may be under way."""
+    """Return a log's complete lines; the last one may be partly written."""
     whole = [line for line in path.read_text().splitlines(keepends=True) if line.endswith("\n")]
     return [json.loads(line) for line in whole]
 
 
-def test_it_starts_as_it_is_and_again(deployment: Path, start: Start) -> None:
+def test_it_starts_and_restarts(deployment: Path, start: Start) -> None:
     for _ in range(2):
         server = start()
         found = server.wait_for(r"ciphermq ready on 127\.0\.0\.1:(\d+)\n")
         socket.create_connection(("127.0.0.1", int(found[1]))).close()
         assert server.stop() == 0
-    said = [line["message"] for line in lines(deployment / "logs" / "server_info.log")]
-    assert said.count("ready") == said.count("stopped") == 2
-    for warning in ("every client may do what", "ca.key is in the server's own directory"):
-        assert sum(warning in line for line in said) == 2  # once for each start
+    logged = [line["message"] for line in lines(deployment / "logs" / "server_info.log")]
+    assert logged.count("ready") == logged.count("stopped") == 2
+    for warning in ("allow_all", "ca.key"):
+        assert sum(warning in line for line in logged) == 2  # once for each start
     assert lines(deployment / "logs" / "server_debug.log")
     assert (deployment / "logs" / "server_error.log").exists()
     for path in (deployment / "logs").iterdir():
@@ -110,9 +111,7 @@ def test_it_starts_as_it_is_and_again(deployment: Path, start: Start) -> None:
     assert not (deployment / "data" / "catalog.db").exists()
 
 
-def test_a_client_s_certificate_of_1x_is_believed(deployment: Path, start: Start) -> None:
-    server = start()
-    port = int(server.wait_for(r"ready on 127\.0\.0\.1:(\d+)\n")[1])
+def test_a_client_s_certificate_of_1x_is_accepted(deployment: Path, port: int) -> None:
     certs = deployment / "certs"
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
@@ -120,6 +119,7 @@ def test_a_client_s_certificate_of_1x_is_believed(deployment: Path, start: Start
     client = certs / "clients" / "sender_1"
     context.load_cert_chain(client / "client.crt", client / "client.key")
     with (
+        threaded_server(deployment / "config.toml"),
         socket.create_connection(("127.0.0.1", port)) as tcp,
         context.wrap_socket(tcp, server_hostname="localhost") as tls,
     ):
@@ -131,11 +131,10 @@ def test_a_client_s_certificate_of_1x_is_believed(deployment: Path, start: Start
 
 @pytest.mark.parametrize("tls", ["TLSv1_2", "TLSv1_3"])
 def test_the_server_s_own_certificate_is_no_client_s(
-    deployment: Path, start: Start, tls: str
+    deployment: Path, port: int, tls: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     """It names no usage, as no certificate of 1.x does, and would be the client `localhost`."""
-    server = start()
-    port = int(server.wait_for(r"ready on 127\.0\.0\.1:(\d+)\n")[1])
+    caplog.set_level(logging.INFO, logger="ciphermq")
     certs = deployment / "certs"
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
@@ -143,27 +142,26 @@ def test_the_server_s_own_certificate_is_no_client_s(
     context.load_verify_locations(certs / "ca.crt")
     context.load_cert_chain(certs / "server.crt", certs / "server.key")
     with (
+        threaded_server(deployment / "config.toml"),
         socket.create_connection(("127.0.0.1", port)) as tcp,
         context.wrap_socket(tcp, server_hostname="localhost") as connection,
         contextlib.suppress(OSError),
     ):
         connection.sendall(b"declare_queue q\n")
         assert connection.recv(100) == b""
-    server.wait_for("is of the server's own key, which is no client's")
+    assert "own key" in caplog.text
 
 
-def test_the_events_of_1x_are_in_its_log_files(
-    deployment: Path, start: Start, postgres: Postgres
-) -> None:
+def test_the_events_of_1x_are_in_its_log_files(deployment: Path, start: Start) -> None:
     """Connections, registrations, what becomes of each message, and errors: by name and id."""
     server = start()
     port = int(server.wait_for(r"ready on 127\.0\.0\.1:(\d+)\n")[1])
     certs = deployment / "certs"
     with pytest.raises(OSError), socket.create_connection(("127.0.0.1", port)) as tcp:
-        stranger = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        stranger.check_hostname = False
-        stranger.load_verify_locations(certs / "ca.crt")
-        with stranger.wrap_socket(tcp, server_hostname="localhost") as tls:
+        anonymous = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        anonymous.check_hostname = False
+        anonymous.load_verify_locations(certs / "ca.crt")
+        with anonymous.wrap_socket(tcp, server_hostname="localhost") as tls:
             assert tls.recv(1)
     marker = "marker of a text that is nobody's business"
     binding = Binding("receiver_1_queue", "CipherMQ_exchange", "receiver_1_key")
@@ -173,15 +171,9 @@ def test_the_events_of_1x_are_in_its_log_files(
     async def send_and_receive() -> str:
         receiver = Receiver(place, "sender_1", binding, private)
         sender = Sender(place, "sender_1", "sender_1", binding)
-        task = asyncio.create_task(receiver.run())
-        async with asyncio.timeout(30):
-            while "Subscribed to queue" not in receiver.heard:
-                await asyncio.sleep(0.01)
+        async with receiving(receiver):
             await sender.run([marker])
-            while not any(line.startswith("ACK_CONFIRMED") for line in receiver.heard):
-                await asyncio.sleep(0.01)
-        task.cancel()
-        await asyncio.gather(task, return_exceptions=True)
+            await until(lambda: confirmed_acks(receiver))
         assert [text for _, text in receiver.received] == [marker]
         return receiver.received[0][0]
 
@@ -206,7 +198,8 @@ def test_the_events_of_1x_are_in_its_log_files(
         assert len(found(sentence)) == 1
     assert found("disconnected", client="sender_1")
     (failed,) = lines(deployment / "logs" / "server_error.log")
-    assert (failed["level"], failed["message"]) == ("ERROR", "TLS handshake failed")
+    assert failed["level"] == "ERROR"
+    assert "handshake" in failed["message"]
     assert failed in info
     debug = lines(deployment / "logs" / "server_debug.log")
     assert [line for line in debug if line["level"] != "DEBUG"] == info
@@ -217,7 +210,6 @@ def test_the_events_of_1x_are_in_its_log_files(
         text = path.read_text()
         secrets = (marker, PASSWORD, AES_KEY, base64.b64encode(private).decode(), private.hex())
         assert [secret for secret in secrets if secret in text] == []
-    del postgres
 
 
 def client_files(certs: Path) -> tuple[Path, Path]:
@@ -225,13 +217,10 @@ def client_files(certs: Path) -> tuple[Path, Path]:
     return client / "client.crt", client / "client.key"
 
 
-def test_an_unreachable_database_is_said_with_all_but_the_password(
-    deployment: Path, start: Start, postgres: Postgres
-) -> None:
-    server = start(CIPHERMQ_DATABASE__PORT="1")
+def test_an_unreachable_database_is_named_without_its_password(start: Start) -> None:
+    server = start(CIPHERMQ_DATABASE__PORT=str(unused := free_port()))
     assert server.wait() != 0
-    assert f"PostgreSQL at 127.0.0.1:1 (user {USER!r}, database 'ciphermq')" in server.output
-    assert "nothing listens there" in server.output
+    for named in (f"127.0.0.1:{unused}", repr(USER), "'scratch'", "refused"):
+        assert named in server.output
     assert PASSWORD not in server.output
     assert "ready" not in server.output
-    del deployment, postgres

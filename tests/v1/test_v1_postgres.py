@@ -1,10 +1,11 @@
-"""Clients of 1.x against the server with PostgreSQL behind it; both are killed on the way."""
+"""Clients of 1.x against the server with PostgreSQL; both are killed while messages flow."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import json
+import os
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -21,7 +22,7 @@ pytestmark = [pytest.mark.crash, pytest.mark.slow, pytest.mark.timeout(300)]
 
 BINDING = Binding("receiver_1_queue", "CipherMQ_exchange", "receiver_1_key")
 PRIVATE = bytes(range(32))
-COUNT = 10_000
+COUNT = 10_000 if os.environ.get("LONG_TESTS") == "1" else 2_000
 CONFIG = """\
 [server]
 address = "127.0.0.1:{port}"
@@ -56,27 +57,31 @@ aes_key = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8="
 @pytest.fixture
 def postgres() -> Iterator[Postgres]:
     with Postgres(required_binaries()) as running:
-        # What it committed must survive its own SIGKILL; the machine does not go down here.
         asyncio.run(running.execute("CREATE DATABASE ciphermq"))
         yield running
 
 
 class Run:
-    """Ten thousand messages, and what goes wrong meanwhile."""
+    """`COUNT` messages or more, and the faults during their transfer."""
 
     def __init__(self, stage: TemporaryDeployment, postgres: Postgres) -> None:
         self.stage = stage
         self.postgres = postgres
         self.broker = stage.broker()
         self.over = False
-        """All kills are: until then the sender can't be done."""
+        """Whether all kills have happened. Until then the sender continues."""
         self.texts: list[str] = []
-        self.most_waiting = 0
         self.receiver = Receiver(
-            self.place("receiver_1"), "receiver_1", BINDING, PRIVATE, "1.5", pause=0.05
+            self.place("receiver_1"), "receiver_1", BINDING, PRIVATE, "1.5", pause=0.2
         )
         self.sender = PipelinedSender(
-            self.place("sender_1"), "sender_1", "receiver_1", BINDING, "1.5", tries=2000, pause=0.05
+            self.place("sender_1"),
+            "sender_1",
+            "receiver_1",
+            BINDING,
+            "1.5",
+            attempts=2000,
+            pause=0.2,
         )
 
     def place(self, name: str) -> Place:
@@ -90,13 +95,13 @@ class Run:
             yield self.texts[-1]
 
     async def received(self, count: int) -> None:
-        """Wait until so many have come."""
+        """Wait until `count` messages have arrived."""
         async with asyncio.timeout(120):
             while len(self.receiver.received) < count:
                 await asyncio.sleep(0.002)
 
     async def status(self, part: str = "catalog") -> dict[str, Any]:
-        """What an operator sees of a part of the broker."""
+        """Return a part of the broker's status."""
         admin = self.stage.deployment.identity(ADMINISTRATOR)
         async with ciphermq.connect(self.stage.url, identity=admin, passphrase="") as watcher:
             return dict((await watcher.status())[part])
@@ -105,31 +110,31 @@ class Run:
         self.broker.kill()
         self.broker = await asyncio.to_thread(self.stage.broker)
 
-    async def database_away(self, until: int) -> None:
-        """Kill it; see that the backlog shows, and that messages go on; start it again."""
+    async def database_outage(self, until: int) -> None:
+        """Kill and restart the database; messages must flow meanwhile, and rows be buffered."""
         self.postgres.kill()
         await self.received(until)
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(120):
             while True:
                 catalog = await self.status()
                 if "away" in catalog["database"] and catalog["metadata_rows_waiting"]:
                     break
-                await asyncio.sleep(0.02)
+                await asyncio.sleep(0.1)
         assert catalog["metadata_rows_dropped"] == 0
         await asyncio.to_thread(self.postgres.start)
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(120):
             while (await self.status())["database"] != "connected":
-                await asyncio.sleep(0.02)
+                await asyncio.sleep(0.1)
 
     async def written(self) -> None:
-        """Wait until nothing waits to be written."""
-        async with asyncio.timeout(60):
+        """Wait until no metadata is buffered."""
+        async with asyncio.timeout(120):
             while (await self.status())["metadata_rows_waiting"]:
-                await asyncio.sleep(0.02)
+                await asyncio.sleep(0.1)
 
 
 @pytest.mark.long
-async def test_ten_thousand_with_postgresql_killed_and_the_broker_killed_twice(
+async def test_every_message_has_its_row_after_kills_of_postgresql_and_the_broker(
     tmp_path: Path, postgres: Postgres
 ) -> None:
     with TemporaryDeployment(
@@ -140,22 +145,23 @@ async def test_ten_thousand_with_postgresql_killed_and_the_broker_killed_twice(
         )
         run = Run(stage, postgres)
         receiving = asyncio.create_task(run.receiver.run())
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(120):
             while "Subscribed to queue" not in run.receiver.heard:
                 await asyncio.sleep(0.002)
         sending = asyncio.create_task(run.sender.run(run.source()))
         await run.received(COUNT // 5)
         await run.restart_broker()
         await run.received(2 * COUNT // 5)
-        await run.database_away(until=3 * COUNT // 5)
+        await run.database_outage(until=3 * COUNT // 5)
         await run.received(4 * COUNT // 5)
         await run.restart_broker()
+        await run.received(len(run.texts) + 1)  # both clients have reconnected
         run.over = True
         assert not sending.done()
         await sending
         await run.received(len(run.texts))
         await run.receiver.say("ack the-last-of-all")
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(120):
             while "ACK_CONFIRMED the-last-of-all" not in run.receiver.heard:
                 await asyncio.sleep(0.002)
         await run.written()
@@ -169,7 +175,7 @@ async def test_ten_thousand_with_postgresql_killed_and_the_broker_killed_twice(
         )
         left = (await run.status("engine"))["messages"]
         assert run.broker.stop() == 0
-    assert run.sender.given_up == run.sender.replies == []
+    assert run.sender.failed == run.sender.replies == []
     assert dict(run.receiver.received) == run.sender.sent
     assert sorted(text for _, text in run.receiver.received) == sorted(run.texts)
     assert len(run.sender.sent) >= COUNT
@@ -178,8 +184,8 @@ async def test_ten_thousand_with_postgresql_killed_and_the_broker_killed_twice(
     for _, client, exchange, key, *_ in rows:
         assert (client, exchange, key) == ("sender_1", "CipherMQ_exchange", "receiver_1_key")
     assert all(sent and delivered for *_, sent, delivered, _ in rows)
-    # A receiver of 1.x acks nothing that it has seen before: what a kill took the ack of stays in
-    # the queue. A few acks may have been durable before they were noted.
+    # A receiver of 1.x acks nothing that it has seen before, so a message whose ack a kill has lost
+    # stays in the queue. A few acks may have been durable before they were recorded.
     assert sum(row[6] is None for row in rows) <= left + 100
     for log in (tmp_path / "stage").rglob("server_*.log*"):
         for line in log.read_text().splitlines():

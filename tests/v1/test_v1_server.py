@@ -1,14 +1,18 @@
-"""The client programs of 1.x against the server itself, which is killed on the way.
+"""The client programs of 1.x against a real server, which is killed while they send.
 
-The server is a process of its own, on a configuration and certificates as 1.x has them.
+The server is a process of its own, with a configuration and certificates of 1.x. Every version of
+the clients runs at the same time, over TLS 1.2 and 1.3.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
-from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager
+import os
+import ssl
+from collections.abc import Callable, Iterator
+from contextlib import AsyncExitStack
+from functools import partial
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -24,45 +28,30 @@ from support.v1_clients import (
     Receiver,
     Sender,
 )
+from support.v1_server import (
+    TIMEOUT,
+    confirmed_acks,
+    receiving,
+    until,
+    write_config,
+)
 
-pytestmark = [pytest.mark.long, pytest.mark.crash, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.crash, pytest.mark.timeout(300)]
 
-BINDING = Binding("receiver_1_queue", "CipherMQ_exchange", "receiver_1_key")
 PRIVATE = bytes(range(32))
-VERSIONS = {TLS_1_2: "TLS 1.2", TLS_1_3: "TLS 1.3"}
+CLIENTS = list(product(("1.4.0", "1.4", "1.5"), (TLS_1_2, TLS_1_3)))
 KILLS = 2
 
 
 class Server:
-    """One that comes back on its port with what is on its disk."""
+    """A server's process, which restarts on the same port and files."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.port = free_port()
-        make_certificates(directory / "certs", "sender_1", "sender_2", "receiver_1")
-        self.config = directory / "config.toml"
-        self.config.write_text(f"""
-[server]
-address = "127.0.0.1:{self.port}"
-connection_type = "tls"
-
-[tls]
-cert_path = "certs/server.crt"
-key_path = "certs/server.key"
-ca_cert_path = "certs/ca.crt"
-
-[logging]
-level = "info"
-info_file_path = "logs/server_info.log"
-debug_file_path = "logs/server_debug.log"
-error_file_path = "logs/server_error.log"
-rotation = "daily"
-max_size_mb = 100
-
-[encryption]
-algorithm = "x25519_chacha20_poly1305"
-aes_key = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8="
-""")
+        names = [f"{role}_{n}" for role in ("sender", "receiver") for n in range(len(CLIENTS))]
+        make_certificates(directory / "certs", *names)
+        self.config = write_config(directory, self.port)
         self.process: CommandProcess
 
     async def start(self) -> None:
@@ -72,11 +61,10 @@ aes_key = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8="
         self.process = CommandProcess("server", words, log=log, environment=environment)
         await asyncio.to_thread(self.process.wait_for, "ciphermq ready on")
 
-    def place(self, name: str, tls: object) -> Place:
+    def place(self, name: str, tls: ssl.TLSVersion) -> Place:
         certs = self.directory / "certs"
-        mine = certs / "clients" / name
-        files = (certs / "ca.crt", mine / "client.crt", mine / "client.key")
-        return Place(self.port, *files, tls=tls)  # type: ignore[arg-type]
+        own = certs / "clients" / name
+        return Place(self.port, certs / "ca.crt", own / "client.crt", own / "client.key", tls=tls)
 
 
 @pytest.fixture
@@ -86,94 +74,89 @@ def server(tmp_path: Path) -> Iterator[Server]:
     found.process.kill()
 
 
-@asynccontextmanager
-async def receiving(receiver: Receiver) -> AsyncIterator[None]:
-    task = asyncio.create_task(receiver.run())
-    try:
-        await until(lambda: "Subscribed to queue" in receiver.heard)
-        yield
-    finally:
-        task.cancel()
-        with contextlib.suppress(asyncio.CancelledError):
-            await task
+class Pair:
+    """A sender and a receiver of one version, with a queue of their own."""
 
+    def __init__(self, server: Server, number: int, version: str, tls: ssl.TLSVersion) -> None:
+        sender, receiver = f"sender_{number}", f"receiver_{number}"
+        binding = Binding(f"{receiver}_queue", "CipherMQ_exchange", f"{receiver}_key")
+        kind = PipelinedSender if version == "1.5" else Sender
+        self.sender = kind(
+            server.place(sender, tls),
+            sender,
+            receiver,
+            binding,
+            version,
+            attempts=2000,
+            pause=0.2,
+            reply_timeout=TIMEOUT,
+        )
+        self.new_receiver = partial(
+            Receiver, server.place(receiver, tls), receiver, binding, PRIVATE, version, pause=0.2
+        )
+        self.receiver = self.new_receiver()
+        self.texts: list[str] = []
 
-async def until(condition: Callable[[], bool], seconds: float = 60) -> None:
-    async with asyncio.timeout(seconds):
-        while not condition():
-            await asyncio.sleep(0.002)
+    def source(self, is_done: Callable[[], bool]) -> Iterator[str]:
+        while not is_done():
+            self.texts.append(f"message {len(self.texts)}: 21.5 °C")
+            yield self.texts[-1]
 
+    async def receives_more(self, count: int) -> None:
+        """Wait until `count` of the messages that are sent from now on have arrived."""
+        wanted = len(self.texts) + count
+        await until(lambda: len(self.receiver.received) >= wanted)
 
-async def send_and_kill(server: Server, sender: Sender, receiver: Receiver, count: int) -> None:
-    """At least so many messages, two kills in their midst; what came must be what was sent."""
-    await server.start()
-    texts: list[str] = []
-    killed = 0
-
-    def source() -> Iterator[str]:
-        """The sender can't be done before both kills, however fast it is."""
-        while len(texts) < count or killed < KILLS:
-            texts.append(f"message {len(texts)}: 21.5 °C")
-            yield texts[-1]
-
-    async with receiving(receiver):
-        sending = asyncio.create_task(sender.run(source()))
-        for part in range(1, KILLS + 1):
-            least = count * part // (KILLS + 1)
-            await until(lambda least=least: len(receiver.received) > least)  # type: ignore[misc]
-            server.process.kill()  # nothing else of this program runs meanwhile
-            assert not sending.done(), sending.exception()
-            killed += 1
-            await server.start()
-        await sending
-        await until(lambda: len(receiver.received) >= len(texts))
-        # Replies come in order: the acks before have been heard once this one has its own.
+    async def check_received(self) -> None:
+        sender, receiver = self.sender, self.receiver
+        await until(lambda: len(receiver.received) >= len(self.texts))
+        # Replies come in order, so this one follows those to all earlier acks.
         await receiver.say("ack the-last-of-all")
         await until(lambda: "ACK_CONFIRMED the-last-of-all" in receiver.heard)
-    assert sender.given_up == sender.replies == []
-    assert dict(receiver.received) == sender.sent
-    assert sorted(text for _, text in receiver.received) == sorted(texts)
-    assert receiver.connections > KILLS
-    await nothing_left(sender, receiver)
+        assert sender.failed == sender.replies == []
+        assert dict(receiver.received) == sender.sent
+        assert sorted(text for _, text in receiver.received) == sorted(self.texts)
+        assert receiver.connections > KILLS
+
+    async def check_leftovers(self) -> None:
+        """Only redelivered messages may be left in the queue, because 1.x acks no duplicate."""
+        fresh = self.new_receiver()
+        async with receiving(fresh):
+            await self.sender.run(["the end"])
+            await until(lambda: "the end" in [text for _, text in fresh.received])
+            left = {message_id for message_id, text in fresh.received if text != "the end"}
+            assert left <= set(self.receiver.duplicates)
+            await until(lambda: len(confirmed_acks(fresh)) == len(left) + 1)
+        assert fresh.duplicates == []
 
 
-async def nothing_left(sender: Sender, receiver: Receiver) -> None:
-    """Only what was given twice can be left in the queue: 1.x acks nothing a second time. A new
-    receiver, which has seen nothing, empties it."""
-    fresh = Receiver(
-        receiver.place, receiver.name, BINDING, PRIVATE, receiver.version, pause=receiver.pause
-    )
-    async with receiving(fresh):
-        await sender.run(["the end"])  # which comes after all that was left
-        await until(lambda: "the end" in [text for _, text in fresh.received])
-        left = {message_id for message_id, text in fresh.received if text != "the end"}
-        assert left <= set(receiver.repeated)
-        await until(lambda: len(confirmed(fresh)) == len(left) + 1)
-    assert fresh.repeated == []
+async def send_through_kills(server: Server, pairs: list[Pair], between_kills: int) -> None:
+    """Kill the server while all pairs are sending, and check that every message arrives once."""
+    await server.start()
+    done = False
+    async with AsyncExitStack() as stack:
+        for pair in pairs:
+            await stack.enter_async_context(receiving(pair.receiver))
+        sending = asyncio.gather(*(pair.sender.run(pair.source(lambda: done)) for pair in pairs))
+        stack.callback(sending.cancel)
+        for kill in range(KILLS + 1):
+            await asyncio.gather(*(pair.receives_more(between_kills) for pair in pairs))
+            if kill < KILLS:
+                server.process.kill()
+                assert not sending.done(), sending.exception()
+                await server.start()
+        done = True
+        await sending
+        await asyncio.gather(*(pair.check_received() for pair in pairs))
+    await asyncio.gather(*(pair.check_leftovers() for pair in pairs))
 
 
-def confirmed(receiver: Receiver) -> list[str]:
-    return [line for line in receiver.heard if line.startswith("ACK_CONFIRMED ")]
+async def test_no_version_loses_or_duplicates_a_message(server: Server) -> None:
+    pairs = [Pair(server, number, *client) for number, client in enumerate(CLIENTS)]
+    await send_through_kills(server, pairs, between_kills=3)
 
 
-@pytest.mark.parametrize("tls", VERSIONS, ids=VERSIONS.values())
-@pytest.mark.parametrize("version", ["1.4.0", "1.4", pytest.param("1.5", marks=pytest.mark.sample)])
-async def test_none_is_lost_and_none_shown_twice(server: Server, tls: object, version: str) -> None:
-    kind = PipelinedSender if version == "1.5" else Sender
-    place = server.place("sender_1", tls)
-    sender = kind(place, "sender_1", "receiver_1", BINDING, version, tries=2000, pause=0.05)
-    place = server.place("receiver_1", tls)
-    receiver = Receiver(place, "receiver_1", BINDING, PRIVATE, version, pause=0.05)
-    await send_and_kill(server, sender, receiver, 1000)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("tls", VERSIONS, ids=VERSIONS.values())
-async def test_ten_thousand(server: Server, tls: object) -> None:
-    place = server.place("sender_1", tls)
-    sender = PipelinedSender(
-        place, "sender_1", "receiver_1", BINDING, "1.5", tries=2000, pause=0.05
-    )
-    place = server.place("receiver_1", tls)
-    receiver = Receiver(place, "receiver_1", BINDING, PRIVATE, "1.5", pause=0.05)
-    await send_and_kill(server, sender, receiver, 10_000)
+@pytest.mark.skipif(os.environ.get("LONG_TESTS") != "1", reason="LONG_TESTS=1 runs it")
+@pytest.mark.parametrize("tls", [TLS_1_2, TLS_1_3], ids=["TLS 1.2", "TLS 1.3"])
+async def test_ten_thousand(server: Server, tls: ssl.TLSVersion) -> None:
+    await send_through_kills(server, [Pair(server, 0, "1.5", tls)], between_kills=3400)

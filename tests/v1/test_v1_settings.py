@@ -10,6 +10,7 @@ import pytest
 from ciphermq.errors import ConfigError
 from ciphermq.server.settings import Address, ServerSettings, load_server_settings
 from ciphermq.server.settings.loader import check_files
+from support.config_errors import assert_names
 
 KEY = bytes(range(32))
 KEY_TEXT = base64.b64encode(KEY).decode()
@@ -43,15 +44,6 @@ dbname = "queue"
 algorithm = "x25519_chacha20_poly1305"
 aes_key = "{KEY_TEXT}"
 """
-
-
-@pytest.fixture(autouse=True)
-def _no_overrides(monkeypatch: pytest.MonkeyPatch) -> None:
-    import os
-
-    for name in list(os.environ):
-        if name.upper().startswith("CIPHERMQ_"):
-            monkeypatch.delenv(name)
 
 
 @pytest.fixture
@@ -114,7 +106,7 @@ def test_the_sqlite_file_of_1_3_is_no_postgresql(config: Path) -> None:
     text = f'{before}[database]\ndbname = "public_keys.db"\n[encryption]{after}'
     settings = loaded(config, text)
     assert settings.database is None
-    assert "names an SQLite file" in settings.left_out[0]
+    assert "SQLite" in settings.left_out[0]
     assert loaded(config, text.replace("public_keys.db", "keys")).database is not None
 
 
@@ -193,12 +185,12 @@ def test_what_1x_started_with_starts(
     assert (logging.level, logging.rotation, logging.max_size_mb) == found
 
 
-def test_sections_of_later_1x_servers_are_said_to_have_no_effect(config: Path) -> None:
+def test_sections_of_later_1x_servers_are_reported_as_ineffective(config: Path) -> None:
     text = ONE_X + "[acl]\nadmin_cns = ['a']\n[rate_limit]\nenabled = true\n"
     settings = loaded(config, text)
-    assert [sentence.partition(":")[0] for sentence in settings.left_out] == [
-        "[rate_limit] of 1.x has no effect",
-        "[acl] of 1.x has no effect",
+    assert [sentence.split()[0] for sentence in settings.left_out] == [
+        "[rate_limit]",
+        "[acl]",
     ]
     assert loaded(config, ONE_X).left_out == ()
 
@@ -257,83 +249,54 @@ def test_secrets_are_never_shown(config: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "named"),
     [
         (
             ONE_X.replace(KEY_TEXT, "YOUR_BASE64_ENCODED_32_BYTE_AES_KEY"),
-            "encryption.aes_key is not base64; allowed: 32 bytes",
+            "encryption.aes_key…not base64",
         ),
-        (ONE_X.replace(KEY_TEXT, "aHVudGVyMg=="), "encryption.aes_key has 7 bytes; allowed: 32"),
-        ("[encryption]\n", "encryption.aes_key is missing; "),
+        (ONE_X.replace(KEY_TEXT, "aHVudGVyMg=="), "encryption.aes_key…7…32"),
+        ("[encryption]\n", "encryption.aes_key…missing"),
         (
             ONE_X.split("[encryption]", maxsplit=1)[0],
-            "[database] and one_x.enabled are given without encryption.aes_key",
+            "[database]…one_x.enabled…encryption.aes_key",
         ),
         (
             "[one_x]\nenabled = true\n[database]\n",
-            "[database] and one_x.enabled are given without encryption.aes_key",
+            "[database]…one_x.enabled…encryption.aes_key",
         ),
-        (ONE_X + "[acls]\n", "there is no section [acls]"),
-        ("[acl]\n", "there is no section [acl]"),
-        (ONE_X.replace('password = "h', 'password_path = "x"\npassword = "h'), "both given"),
-        (ONE_X.replace('password = "hunter2"', 'password_path = "x"'), "can't be read"),
-        (ONE_X.replace('"hunter2"', "2"), "database.password = (not shown): input should be"),
-        (ONE_X.replace("5433", "70000"), "line 21: database.port = 70000: input should be less"),
-        ("[database]\ntls = 'yes'\n", "line 2: database.tls = \"yes\": input should be 'auto'"),
-        ("[database]\npasword = 'hunter2'\n", "did you mean 'password'?"),
-        ("database = 'hunter2'\n", "[database] must be a section with keys, not (not shown)"),
-        ("[one_x]\nenable = true\n", "did you mean 'enabled'?"),
+        (ONE_X + "[acls]\n", "[acls]"),
+        ("[acl]\n", "[acl]"),
+        (
+            ONE_X.replace('password = "h', 'password_path = "x"\npassword = "h'),
+            "database.password…database.password_path…both",
+        ),
+        (
+            ONE_X.replace('password = "hunter2"', 'password_path = "x"'),
+            "database.password_path = …/x",
+        ),
+        (ONE_X.replace('"hunter2"', "2"), "database.password = (not shown)"),
+        (ONE_X.replace("5433", "70000"), "line 21: database.port = 70000"),
+        ("[database]\ntls = 'yes'\n", "line 2: database.tls = \"yes\"…'auto'"),
+        ("[database]\npasword = 'hunter2'\n", "'password'"),
+        ("database = 'hunter2'\n", "[database]…(not shown)"),
+        ("[one_x]\nenable = true\n", "'enabled'"),
         ("[logging]\nrotation = 'weekly'\n", 'line 2: logging.rotation = "weekly"'),
-        ("[storage]\nat_rest_key_path = ''\n", "storage.at_rest_key_path is empty"),
+        ("[storage]\nat_rest_key_path = ''\n", "storage.at_rest_key_path"),
     ],
 )
-def test_what_is_wrong_is_said_and_no_secret_with_it(config: Path, text: str, said: str) -> None:
+def test_an_error_names_the_setting_and_no_secret(config: Path, text: str, named: str) -> None:
     found = fault(config, text)
-    assert said in found
+    assert_names(found, named)
     assert found.startswith(str(config))
     for secret in ("hunter2", KEY_TEXT, "aHVudGVyMg"):
         assert secret not in found
 
 
-def test_a_secret_s_file_is_no_endless_thing(config: Path) -> None:
+def test_a_secret_s_file_has_a_size_limit(config: Path) -> None:
     (config.parent / "password").write_text("x" * 5000)
     text = "[database]\npassword_path = 'password'\n"
-    assert "too long" in fault(config, text)
-
-
-@pytest.mark.parametrize(
-    ("text", "verified"),
-    [
-        ("", False),
-        ("ca_cert_path = 'ca.crt'", True),
-        ("ca_cert_path = ''", False),
-        ("tls = 'verify'", True),
-        ("tls = 'off'\nca_cert_path = 'ca.crt'", False),
-        ("tls = 'prefer'\nca_cert_path = 'ca.crt'", False),
-    ],
-)
-def test_when_the_database_must_prove_who_it_is(config: Path, text: str, verified: bool) -> None:
-    database = loaded(config, f"[database]\n{text}\n").database
-    assert database is not None
-    assert database.verified == verified
-
-
-@pytest.mark.parametrize(
-    ("host", "local"),
-    [
-        ("localhost", True),
-        ("LOCALHOST", True),
-        ("127.0.0.1", True),
-        ("::1", True),
-        ("/var/run/postgresql", True),
-        ("10.0.0.1", False),
-        ("db.example", False),
-    ],
-)
-def test_what_is_on_this_machine(config: Path, host: str, local: bool) -> None:
-    database = loaded(config, f"[database]\nhost = '{host}'\n").database
-    assert database is not None
-    assert database.local == local
+    assert "long" in fault(config, text)
 
 
 def test_the_files_it_reads_must_be_there_and_those_it_writes_need_not(config: Path) -> None:

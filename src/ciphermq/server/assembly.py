@@ -41,7 +41,7 @@ def assemble(settings: ServerSettings, logs: Logging | None, config: Path | None
     # A server that shares CRLs checks their dates once it has the database's.
     check_dates(settings, lists=not shares_crls)
     lender = SpaceLender()
-    catalog = configured_catalog(settings, make_room=lender)
+    catalog = configured_catalog(settings, free_space=lender)
     _make_directory(settings.storage.directory)
     parts = _engine_parts(settings, catalog, lender)
     sharing = None

@@ -42,7 +42,8 @@ os.execv(sys.argv[4], sys.argv[4:])
 
 
 def binaries() -> Path | None:
-    """Where PostgreSQL's programs are; the newest, if there are several."""
+    """Return the folder of PostgreSQL's programs; that of the newest version, if there are
+    several."""
     found = sorted(_DEBIAN.glob("*/bin/initdb"), key=lambda path: int(path.parts[-3]))
     if found:
         return found[-1].parent
@@ -54,7 +55,7 @@ class PostgresServer:
     """One server and its databases. It runs until the block ends."""
 
     def __init__(self, binaries: Path, *, password: str | None = None) -> None:
-        """Make its directory; `password`: of the user `USER`, by default a random one."""
+        """Create the data directory. The user `USER` gets `password`, or a random one."""
         self._binaries = binaries
         self._process: subprocess.Popen[bytes] | None = None
         self._uid, self._gid = _owner()
@@ -86,7 +87,7 @@ class PostgresServer:
         return self.directory / "data"
 
     def configure(self, **settings: str) -> None:
-        """Add settings; they count from the next start."""
+        """Add settings, which apply from the next start."""
         with (self.data / "postgresql.conf").open("a") as file:
             for name, value in settings.items():
                 file.write(f"{name} = '{value}'\n")
@@ -98,7 +99,7 @@ class PostgresServer:
         self._chown(path)
 
     def start(self) -> None:
-        """Serve, and return when it does."""
+        """Start the server, and wait until it accepts connections."""
         deadline = time.monotonic() + _START_TIMEOUT
         while not self._try_to_start(deadline):
             # Children of a server that was killed hold its memory until they notice.
@@ -124,7 +125,7 @@ class PostgresServer:
             dynamic_shared_memory_type="mmap",
             shared_buffers="16MB",
             max_connections="40",
-            # A kill of the server is not one of the machine: what it wrote is there.
+            # Only the server is ever killed, never the machine, so its writes survive.
             fsync="off",
         )
 
@@ -132,7 +133,7 @@ class PostgresServer:
         os.chown(path, self._uid, self._gid)
 
     def _command(self, program: str, *words: str) -> list[str]:
-        """A program of PostgreSQL's, as the server's user, and no longer than this process."""
+        """Return a command that runs `program` as the server's user, and ends with this process."""
         launch = [sys.executable, "-I", "-S", "-c", _LAUNCH]
         who = [str(os.getpid()), str(self._uid), str(self._gid)]
         return [*launch, *who, str(self._binaries / program), *words]
@@ -183,7 +184,7 @@ class PostgresServer:
 
 
 def _owner() -> tuple[int, int]:
-    """The user and group that the server runs as."""
+    """Return the user and group that the server runs as."""
     if os.getuid():
         return os.getuid(), os.getgid()
     try:

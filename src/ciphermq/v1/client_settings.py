@@ -6,11 +6,11 @@ There are three generations, identified by their content::
     1.4     ``bindings``, ``logging``
     1.5     a section ``sender``
 
-All are read unchanged. Relative paths count from the file's directory, in which 1.x had to be
+All are read unchanged. Relative paths are relative to the file's directory, in which 1.x had to be
 started. An unknown key is ignored, as in 1.x, with a warning. An invalid value is an error that
 names file, key, value and what is allowed.
 
-The section ``one_x`` is an extension, which 1.x ignores: it sets the dialect of the peers where the
+The section ``one_x`` is our addition, which 1.x ignores: it sets the dialect of the peers where the
 file's generation does not.
 """
 
@@ -33,7 +33,7 @@ from ciphermq.server.settings.values import MillisecondsValue, SecondsValue
 
 FileT = TypeVar("FileT", bound="ClientFile")
 
-_LONGEST_SHOWN: Final = 80
+_MAX_VALUE_LENGTH: Final = 80
 
 
 class Generation(StrEnum):
@@ -44,12 +44,12 @@ class Generation(StrEnum):
     V1_5 = "1.5"
 
 
-def _listed(value: Any) -> Any:
+def _as_list(value: Any) -> Any:
     return [value] if isinstance(value, str) else value
 
 
 def _as_text(value: Any) -> Any:
-    """A number as text, as written in the file; other types are returned unchanged."""
+    """Return a number as the text that the file has; leave other types unchanged."""
     return json.dumps(value) if isinstance(value, int | float) else value
 
 
@@ -71,7 +71,7 @@ class _Part(BaseModel):
 class TlsPart(_Part):
     """``tls``. The server's certificate is always verified; the check of its name is optional."""
 
-    certificate_path: Path = Field(description="the authority's certificate, a PEM file")
+    certificate_path: Path = Field(description="the CA's certificate, a PEM file")
     client_cert_path: Path = Field(description="the client's certificate, a PEM file")
     client_key_path: Path = Field(description="the private key of that certificate, a PEM file")
     protocol: Literal["PROTOCOL_TLS_CLIENT", "PROTOCOL_TLS", "PROTOCOL_TLSv1_2"] = Field(
@@ -94,7 +94,7 @@ class LoggingPart(LoggingSection):
 
 
 class V1Part(_Part):
-    """``one_x``, an extension: the peers' dialect."""
+    """``one_x``, which 1.x lacks: the peers' dialect."""
 
     dialect: Literal["ciphermq-1.4", "ciphermq-1.5"] | None = Field(
         default=None, description="ciphermq-1.4 or ciphermq-1.5"
@@ -125,7 +125,7 @@ class MessagePart(_Part):
     )
 
     def render(self, **values: str) -> str:
-        """The text with these values and the extra fields in place of their names."""
+        """Return the text with these values and the extra fields in place of their names."""
         text = self.content_template
         for name, value in {**values, **self.extra_fields}.items():
             text = text.replace(f"{{{name}}}", value)
@@ -137,7 +137,7 @@ class SenderPart(_Part):
 
     num_messages: int = Field(default=100, ge=0, description="messages, from 0")
     max_inflight: int = Field(default=20, ge=1, description="messages, from 1")
-    max_retries: int = Field(default=3, ge=1, description="tries, from 1")
+    max_retries: int = Field(default=3, ge=1, description="attempts, from 1")
     ack_timeout_secs: SecondsValue = Field(default=30.0, gt=0, description="seconds, above 0")
     tcp_connect_timeout_secs: SecondsValue = Field(
         default=120.0, gt=0, description="seconds, above 0"
@@ -149,7 +149,7 @@ class SenderPart(_Part):
     message: MessagePart = Field(default_factory=MessagePart, description="a section")
 
 
-_BEFORE: Final[Mapping[Generation, SenderPart]] = {
+_DEFAULT_PACE: Final[Mapping[Generation, SenderPart]] = {
     # Ten in one `publish_batch`, and the next ones a tenth of a second later.
     Generation.V1_4_0: SenderPart(
         num_messages=10, max_inflight=10, ack_timeout_secs=10.0, batch_delay_ms=100.0
@@ -189,7 +189,7 @@ class ReceiverFile(ClientFile):
 class SenderFile(ClientFile):
     """A sender's file."""
 
-    receiver_client_ids: Annotated[tuple[ClientId, ...], BeforeValidator(_listed)] = Field(
+    receiver_client_ids: Annotated[tuple[ClientId, ...], BeforeValidator(_as_list)] = Field(
         default=("receiver_1",), min_length=1, description="a client's id, or a list of them"
     )
     bindings: tuple[BindingPart, ...] = Field(
@@ -208,7 +208,7 @@ class SenderFile(ClientFile):
     @property
     def pace(self) -> SenderPart:
         """The section ``sender``, or the values of versions without it."""
-        return _BEFORE[self.generation] if self.sender is None else self.sender
+        return _DEFAULT_PACE[self.generation] if self.sender is None else self.sender
 
     @property
     def declared(self) -> tuple[BindingPart, ...]:
@@ -219,16 +219,21 @@ class SenderFile(ClientFile):
         return (BindingPart(exchange_name=self.exchange_name, **one),)
 
     def key_for(self, receiver: str) -> str:
-        """The routing key for `receiver`: that of the queue ``RECEIVER_queue`` if it is bound, else
-        the one of 1.4.0, else ``RECEIVER_key``."""
+        """Return the routing key for `receiver`.
+
+        That is the key of the queue ``RECEIVER_queue`` if it is bound, else the one of 1.4.0, else
+        ``RECEIVER_key``.
+        """
         queue = f"{receiver}_queue"
         keys = {each.queue_name: each.routing_key for each in self.bindings}
         return keys.get(queue) or self.routing_key or f"{receiver}_key"
 
 
 def load_client_file(path: Path, kind: type[FileT]) -> tuple[FileT, list[str]]:
-    """Read `path` as a file of this `kind`, with absolute paths; also returns a warning for each
-    unknown key. `ConfigError` when the file is invalid."""
+    """Read a file of this `kind`, with absolute paths, and a warning for each unknown key.
+
+    Raises `ConfigError` if the file is invalid.
+    """
     path = path.absolute()
     values = _parse(path)
     try:
@@ -279,7 +284,7 @@ def _absolute(part: PartT, base: Path) -> PartT:
 
 
 def _explain(error: ValidationError, path: Path, kind: type[ClientFile]) -> str:
-    """The first error as a sentence, and how many more there are."""
+    """Describe the first error in a sentence, and say how many more there are."""
     faults = error.errors(include_url=False, include_context=False)
     more = f" (and {len(faults) - 1} more)" if len(faults) > 1 else ""
     return f"{path}: {_describe(faults[0], kind)}{more}"
@@ -292,11 +297,12 @@ def _describe(fault: ErrorDetails, kind: type[ClientFile]) -> str:
     if fault["type"] == "missing":
         return f"{key} is missing; allowed: {allowed}"
     reason = fault["msg"].removeprefix("Value error, ")
-    return f"{key} = {_shown(fault['input'])}: {reason[:1].lower()}{reason[1:]}; allowed: {allowed}"
+    value = _format_value(fault["input"])
+    return f"{key} = {value}: {reason[:1].lower()}{reason[1:]}; allowed: {allowed}"
 
 
 def _allowed(location: tuple[int | str, ...], kind: type[BaseModel]) -> str:
-    """What is allowed for the innermost known key of `location`."""
+    """Return what is allowed for the innermost known key of `location`."""
     model: type[BaseModel] | None = kind
     allowed = ""
     for part in location:
@@ -308,7 +314,7 @@ def _allowed(location: tuple[int | str, ...], kind: type[BaseModel]) -> str:
 
 
 def _model_in(model: type[BaseModel], name: str) -> type[BaseModel] | None:
-    """The section in a field, or in a field's list."""
+    """Return the section in a field, or in a field's list."""
     annotation = model.model_fields[name].annotation
     kinds = (annotation, *get_args(annotation))
     return next(
@@ -319,15 +325,15 @@ def _model_in(model: type[BaseModel], name: str) -> type[BaseModel] | None:
 _SECTIONS: Final = (_Part, LoggingPart)
 
 
-def _shown(value: Any) -> str:
+def _format_value(value: Any) -> str:
     shown = json.dumps(value, ensure_ascii=False, default=str)
-    return shown if len(shown) <= _LONGEST_SHOWN else shown[:_LONGEST_SHOWN] + "…"
+    return shown if len(shown) <= _MAX_VALUE_LENGTH else shown[:_MAX_VALUE_LENGTH] + "…"
 
 
 def _unknown(
     values: Mapping[str, Any], kind: type[BaseModel], inside: str = ""
 ) -> Iterator[tuple[str, list[str]]]:
-    """The unknown names in `values`, each with the known names of its section."""
+    """Yield the unknown names in `values`, each with the known names of its section."""
     known = [name for name, field in kind.model_fields.items() if not field.exclude]
     for name, value in values.items():
         if name not in known:

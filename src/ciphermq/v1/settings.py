@@ -90,8 +90,10 @@ def _add_implied(values: dict[str, Any]) -> None:
 
 
 def _remove_unsupported(values: dict[str, Any]) -> tuple[str, ...]:
-    """Remove the sections without a meaning here; returns a sentence for each. Names that 1.x did
-    not have stay, and are refused as mistakes."""
+    """Remove the sections that have no effect here; return a sentence for each.
+
+    Names that 1.x did not have stay, and are refused as mistakes.
+    """
     found = [name for name in _UNSUPPORTED if values.pop(name, None) is not None]
     sentences = [f"[{name}] of 1.x has no effect: {_UNSUPPORTED[name]}" for name in found]
     database = values.get("database")
@@ -106,8 +108,11 @@ def _remove_unsupported(values: dict[str, Any]) -> tuple[str, ...]:
 
 
 def _normalise_logging(section: Any) -> None:
-    """Replace values that 1.x accepted: empty ones stood for its defaults, and unknown words for
-    `never` and `info`. 1.x read the largest size of a file, but did not apply it."""
+    """Replace the invalid values that 1.x accepted.
+
+    Empty ones stood for its defaults, and unknown words for `never` and `info`. 1.x read the
+    maximum size of a file, but did not apply it.
+    """
     if not isinstance(section, dict):
         return
     rotation, level = section.get("rotation"), section.get("level")

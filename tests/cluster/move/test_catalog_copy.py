@@ -37,7 +37,7 @@ async def test_a_catalog_in_sqlite_is_taken_over(open_catalog: Opener, tmp_path:
         await catalog.put_key("ann", 2, b"newer")
         catalog.note_event("acked", batches[0], 10, NOW_MS + 9)
         assert await copy_keys(former, catalog) == 1
-        for _ in range(2):  # a move that is taken up again copies nothing twice
+        for _ in range(2):  # a resumed move copies nothing twice
             await copy_metadata(former, catalog)
         assert [await catalog.get_key(client) for client in ("ann", "bob")] == [b"newer", b"bob's"]
         assert await catalog.trace(batches[-1]) == await former.trace(batches[-1])

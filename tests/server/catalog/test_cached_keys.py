@@ -8,7 +8,7 @@ from ciphermq.server.catalog import (
 from ciphermq.server.catalog.cached_keys import CachedKeys
 
 
-def test_a_cached_record_is_given_out_for_a_limited_time() -> None:
+def test_a_cached_record_is_served_for_a_limited_time() -> None:
     now = 0.0
     cache = CachedKeys(60, lambda: now)
     cache.put("a", 2, b"a")

@@ -48,7 +48,7 @@ def open_catalog(server: Postgres, port: int, database: str) -> Opener:
 
 
 class TestBehindPgBouncer(CatalogConformance):
-    """Everything a catalog must do."""
+    """The conformance suite."""
 
 
 @pytest.mark.parametrize("port", MODES, indirect=True)

@@ -43,7 +43,7 @@ __all__ = ["database", "open_catalog", "server", "short_intervals"]
 
 
 class TestPostgresCatalog(CatalogConformance):
-    """Everything a catalog must do."""
+    """The conformance suite."""
 
 
 # --- the start ----------------------------------------------------------------------------------
@@ -143,7 +143,7 @@ async def test_two_servers_that_start_at_once_migrate_once(server: Postgres, dat
     assert await server.rows("SELECT * FROM ciphermq_writers", database) == []
 
 
-async def test_a_stolen_database_shows_no_key_record(
+async def test_a_stolen_database_reveals_no_key_record(
     server: Postgres, database: str, open_catalog: Opener
 ) -> None:
     async with open_catalog() as catalog:
@@ -197,9 +197,7 @@ async def test_the_database_is_verified(tls_server: Postgres, certificates: Cert
     await catalog.stop()
 
 
-async def test_a_database_of_another_authority_is_refused(
-    tls_server: Postgres, tmp_path: Path
-) -> None:
+async def test_a_database_of_another_ca_is_refused(tls_server: Postgres, tmp_path: Path) -> None:
     other = Certificates(tmp_path / "other").authority.path / "ca.crt"
     for changes in ({"ca_cert_path": other}, {"tls": "verify"}):
         error = await start_error(
@@ -218,7 +216,7 @@ async def test_a_certificate_for_another_name_is_refused(
     assert "database.ca_cert_path" in await start_error(catalog)
 
 
-async def test_what_demands_tls_is_not_spoken_to_without(tls_server: Postgres) -> None:
+async def test_a_database_that_demands_tls_refuses_a_log_in_without(tls_server: Postgres) -> None:
     error = await start_error(postgres_catalog(tls_server, "postgres", tls="off"))
     assert "database.user" in error
     catalog = postgres_catalog(tls_server, "postgres", tls="prefer")
@@ -226,9 +224,7 @@ async def test_what_demands_tls_is_not_spoken_to_without(tls_server: Postgres) -
     await catalog.stop()
 
 
-async def test_an_authority_s_file_that_can_not_be_used(
-    tls_server: Postgres, tmp_path: Path
-) -> None:
+async def test_an_unusable_ca_file_is_named(tls_server: Postgres, tmp_path: Path) -> None:
     path = tmp_path / "ca.crt"
     error = await start_error(postgres_catalog(tls_server, "postgres", ca_cert_path=path))
     assert f"database.ca_cert_path = {path}" in error

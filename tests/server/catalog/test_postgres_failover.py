@@ -158,7 +158,7 @@ async def test_connections_that_turn_read_only_are_dropped(
 # --- the cache ------------------------------------------------------------------------------------
 
 
-async def test_only_records_that_were_seen_are_given_out_in_an_outage(
+async def test_only_records_that_were_seen_are_served_in_an_outage(
     link: DatabaseLink, start: Start
 ) -> None:
     other, catalog = await start(), await start(port=link.port)

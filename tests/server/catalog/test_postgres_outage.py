@@ -58,7 +58,7 @@ async def test_every_row_is_written_once_through_kills_of_the_database(
 
 
 @pytest.mark.parametrize("word", [b"COMMIT", b"ciphermq_writers"])
-async def test_what_was_committed_unheard_is_not_written_again(
+async def test_a_commit_whose_answer_was_lost_is_not_repeated(
     server: Postgres, database: str, open_catalog: Opener, word: bytes
 ) -> None:
     async with open_catalog():
@@ -76,7 +76,7 @@ async def test_what_was_committed_unheard_is_not_written_again(
         await catalog.stop()
 
 
-async def test_while_the_database_is_away_it_is_said_and_memory_is_bounded(
+async def test_an_outage_is_reported_and_memory_is_bounded(
     server: Postgres, open_catalog: Opener, caplog: pytest.LogCaptureFixture
 ) -> None:
     ids = [new_batch_id(NOW_MS) for _ in range(40)]
@@ -114,7 +114,7 @@ async def test_while_the_database_is_away_it_is_said_and_memory_is_bounded(
     assert PASSWORD not in caplog.text
 
 
-async def test_a_database_that_does_not_answer_is_away_too(
+async def test_a_database_that_does_not_answer_is_unavailable(
     server: Postgres, open_catalog: Opener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with open_catalog() as catalog:
@@ -138,7 +138,7 @@ async def test_a_database_that_does_not_answer_is_away_too(
         assert await catalog.trace(BATCH_ID) is not None
 
 
-async def test_a_stop_while_the_database_is_away_ends_and_says_what_is_lost(
+async def test_a_stop_during_an_outage_logs_the_lost_rows(
     server: Postgres, database: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     catalog = postgres_catalog(server, database)

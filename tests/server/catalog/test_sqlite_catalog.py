@@ -69,10 +69,10 @@ def open_catalog(path: Path, key: AtRestKey) -> Opener:
 
 
 class TestSqliteCatalog(CatalogConformance):
-    """Everything a catalog must do."""
+    """The conformance suite."""
 
 
-async def test_a_stolen_disk_shows_no_key_record(open_catalog: Opener, tmp_path: Path) -> None:
+async def test_a_stolen_disk_reveals_no_key_record(open_catalog: Opener, tmp_path: Path) -> None:
     marker = b"this stands in the record"
     async with open_catalog() as catalog:
         await catalog.put_key("a", 1, marker)
@@ -222,9 +222,7 @@ async def test_a_backup_may_hold_the_file_for_a_moment(open_catalog: Opener, pat
         assert await catalog.get_key("a") == b"record"
 
 
-async def test_one_who_gives_up_waiting_takes_nobody_along(
-    open_catalog: Opener, path: Path
-) -> None:
+async def test_a_cancelled_call_does_not_affect_others(open_catalog: Opener, path: Path) -> None:
     async with open_catalog() as catalog:
         other = sqlite3.connect(path, isolation_level=None)
         other.execute("BEGIN IMMEDIATE")
@@ -260,7 +258,7 @@ async def test_a_copy_made_while_it_is_open_is_whole(
         copy_catalog(path, copy)
 
 
-async def test_a_damaged_catalog_is_not_taken_for_sound(
+async def test_a_damaged_catalog_fails_the_check(
     open_catalog: Opener, path: Path, tmp_path: Path
 ) -> None:
     async with open_catalog() as catalog:

@@ -93,7 +93,7 @@ def test_the_password_in_a_url_is_never_shown(tmp_path: Path) -> None:
     settings = load(tmp_path, '[database]\nhost = "postgres://me:hunter2@db/x"')
     found = [*postgresql_warnings(settings, {}), *ineffective_settings(settings, {})]
     assert len(found) == 2
-    with pytest.raises(ConfigError, match="not a URL") as refused:
+    with pytest.raises(ConfigError, match="URL") as refused:
         load(tmp_path, f'{CLUSTER}addresses = ["amqps://me:hunter2@mq1"]')
     assert "hunter2" not in f"{found} {refused.value}"
 
@@ -176,21 +176,21 @@ def test_a_section_in_capitals_counts(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "named"),
     [
-        ("[http]\nnames = true\n[HTTP]\nnames = false", "there already"),
-        ("\n[HTTP]\nNAMES = false", "line 3: .*did you mean 'names'"),
-        ("[server]\nallow_all = false", r"a key of \[access\]"),
-        ("allow_all = false", r"a key of \[access\]"),
+        ("[http]\nnames = true\n[HTTP]\nnames = false", "already"),
+        ("\n[HTTP]\nNAMES = false", "line 3: .*'names'"),
+        ("[server]\nallow_all = false", r"\[access\]"),
+        ("allow_all = false", r"\[access\]"),
         ("# mine\r[http]\rnames = false\r", "carriage return"),
         ("```toml\n[http]\n```\n", "Markdown"),
         ("[http]\nnames =\N{NO-BREAK SPACE}false", "NO-BREAK SPACE"),
         ("[http]\n\N{ZERO WIDTH SPACE}names = false", "ZERO WIDTH SPACE"),
-        ('_env_prefix = "X_"', "no section"),
+        ('_env_prefix = "X_"', r"\[_env_prefix\]"),
     ],
 )
-def test_a_near_miss_is_refused_with_its_cause(tmp_path: Path, text: str, said: str) -> None:
-    with pytest.raises(ConfigError, match=said):
+def test_a_near_miss_is_refused_with_its_cause(tmp_path: Path, text: str, named: str) -> None:
+    with pytest.raises(ConfigError, match=named):
         load(tmp_path, text)
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import tomllib
+
 import pytest
 from pydantic import ValidationError
 
@@ -44,3 +46,36 @@ def test_a_password_in_the_place_of_a_host_is_not_shown(host: str) -> None:
 def test_a_database_is_local_only_if_all_its_hosts_are() -> None:
     assert DatabaseSection(host="localhost:1,[::1]:2").local
     assert not DatabaseSection(host="localhost,db").local
+
+
+@pytest.mark.parametrize(
+    ("text", "verified"),
+    [
+        ("", False),
+        ("ca_cert_path = 'ca.crt'", True),
+        ("ca_cert_path = ''", False),
+        ("tls = 'verify'", True),
+        ("tls = 'off'\nca_cert_path = 'ca.crt'", False),
+        ("tls = 'prefer'\nca_cert_path = 'ca.crt'", False),
+    ],
+)
+def test_when_the_certificate_is_verified(text: str, verified: bool) -> None:
+    database = DatabaseSection.model_validate(tomllib.loads(text))
+    assert database.verified == verified
+
+
+@pytest.mark.parametrize(
+    ("host", "local"),
+    [
+        ("localhost", True),
+        ("LOCALHOST", True),
+        ("127.0.0.1", True),
+        ("::1", True),
+        ("/var/run/postgresql", True),
+        ("10.0.0.1", False),
+        ("db.example", False),
+    ],
+)
+def test_which_hosts_are_local(host: str, local: bool) -> None:
+    database = DatabaseSection(host=host)
+    assert database.local == local

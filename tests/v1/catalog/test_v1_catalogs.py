@@ -64,7 +64,7 @@ async def test_a_1x_key_is_kept_and_found(open_catalog: Opener) -> None:
         assert [entry.client for entry in await catalog.keys()] == ["a"]
 
 
-async def test_a_1x_key_takes_the_place_of_the_one_before(open_catalog: Opener) -> None:
+async def test_a_1x_key_replaces_the_previous_one(open_catalog: Opener) -> None:
     async with open_catalog() as catalog:
         await v1_catalog(catalog).put_v1_key("a", b"1" * 32)
         await v1_catalog(catalog).put_v1_key("a", b"2" * 32)
@@ -115,7 +115,9 @@ async def test_a_delivery_may_be_noted_before_the_message(open_catalog: Opener) 
 
 
 @pytest.mark.parametrize("apart", [False, True])
-async def test_the_first_to_use_a_message_id_stands(open_catalog: Opener, apart: bool) -> None:
+async def test_the_first_client_to_use_a_message_id_counts(
+    open_catalog: Opener, apart: bool
+) -> None:
     async with open_catalog() as catalog:
         v1_catalog(catalog).note_message(message("a", "first"))
         if apart:
@@ -128,7 +130,7 @@ async def test_the_first_to_use_a_message_id_stands(open_catalog: Opener, apart:
 
 async def test_many_1x_messages_at_once(open_catalog: Opener) -> None:
     names = [f"m-{number}" for number in range(900)]
-    # A message that changes while it is written takes the room of two.
+    # A message that changes while it is written takes two rows of the buffer.
     async with open_catalog(max_pending=1800) as catalog:
         for name in names:
             v1_catalog(catalog).note_message(message(name))

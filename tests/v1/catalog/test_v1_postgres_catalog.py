@@ -68,7 +68,7 @@ TABLES_OF_1X = """
 
 
 def key_of_1x(client: str, cipher: type[AESGCM | ChaCha20Poly1305]) -> str:
-    """A statement of 1.x's."""
+    """Return the statement with which 1.x stores a key."""
     sealed = cipher(AES_KEY).encrypt(b"n" * 12, client.encode().ljust(32), None)
     parts = (base64.b64encode(part).decode() for part in (sealed[:-16], b"n" * 12, sealed[-16:]))
     values = "', '".join([client, *parts])
@@ -118,7 +118,7 @@ async def test_a_database_of_1x_is_taken_over_in_place(
     assert [await shape(server, database_of_1x, table) for table in tables] == before
 
 
-async def test_a_message_that_came_again_leaves_its_row_as_it_is(
+async def test_a_duplicate_leaves_its_row_as_it_is(
     server: Postgres, database: str, open_catalog: Opener
 ) -> None:
     """The broker may have been killed after it stored the message and before it noted that."""
@@ -148,7 +148,7 @@ async def stop_writer(catalog: PostgresCatalog) -> None:
     await catalog._writer._task
 
 
-async def test_what_waited_is_written_by_the_next_broker(
+async def test_spooled_metadata_is_written_by_the_next_broker(
     server: Postgres, database: str, tmp_path: Path
 ) -> None:
     waiting = tmp_path / "waiting"
@@ -179,7 +179,7 @@ async def test_what_waited_is_written_by_the_next_broker(
 async def test_a_note_that_is_read_again_takes_nothing_from_its_row(
     server: Postgres, database: str, tmp_path: Path
 ) -> None:
-    """A message is often handed out before its publish is noted. If the files turned just between,
+    """A message is often delivered before its publish is noted. If the spool rotated in between,
     and the broker was killed when the database had both, then only the second is left to read."""
 
     def catalog() -> PostgresCatalog:
@@ -205,7 +205,7 @@ async def test_a_note_that_is_read_again_takes_nothing_from_its_row(
     row = await v1_catalog(after).trace_message("m")
     assert row is not None
     assert row["delivered_time"] == "2027-01-15T08:00:01.000+00:00"
-    # Another message of the same id is another one still.
+    # A later message with the same id still replaces the row.
     v1_catalog(after).note_message(
         msgspec.structs.replace(message("m"), published_ms=NOW_MS + 5000)
     )
@@ -218,7 +218,7 @@ async def test_a_note_that_is_read_again_takes_nothing_from_its_row(
     await killed.pool.stop()
 
 
-async def test_and_1x_can_take_it_back(
+async def test_1x_can_use_the_database_again(
     server: Postgres, database_of_1x: str, open_catalog: Opener
 ) -> None:
     async with open_catalog() as catalog:
@@ -253,7 +253,7 @@ async def test_rows_of_1x_are_kept_for_ever(
     assert rows == [(1,)]
 
 
-async def test_another_aes_key_is_said_and_has_clients_register_again(
+async def test_another_aes_key_is_logged_and_has_clients_register_again(
     server: Postgres, database_of_1x: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     for key in (bytes(32), bytes(31) + b"1"):
@@ -307,7 +307,7 @@ async def test_a_message_is_found_by_index_however_many_there_are(
         assert found["acknowledged_time"] is not None
 
 
-async def test_news_of_a_message_that_never_was_is_given_up(
+async def test_an_event_of_an_unknown_message_is_discarded(
     open_catalog: Opener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with open_catalog() as catalog:

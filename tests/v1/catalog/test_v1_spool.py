@@ -120,13 +120,13 @@ async def test_a_note_that_was_cut_ends_the_file(path: Path) -> None:
         assert left(path).keys() == {"m-1", "m-3"}
 
 
-async def test_what_is_no_file_of_ours_stops_the_start(path: Path) -> None:
+async def test_a_foreign_file_stops_the_start(path: Path) -> None:
     path.with_name("waiting.0").write_bytes(b"\0\0\0\5phello")
     with pytest.raises(CatalogError, match=r"waiting\.\*"):
         opened(path)
 
 
-async def test_a_full_disk_is_said_once_and_stops_nobody(
+async def test_a_full_disk_is_logged_once_and_raises_nothing(
     path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     spool = opened(path)
@@ -144,7 +144,7 @@ async def test_a_full_disk_is_said_once_and_stops_nobody(
     assert left(path) == {}
 
 
-async def test_it_has_a_bound(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_spool_has_a_size_limit(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("ciphermq.v1.catalog.spool.WAITING_METADATA", 2000)
     spool = opened(path)
     for number in range(200):

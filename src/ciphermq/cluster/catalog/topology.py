@@ -156,7 +156,7 @@ class PostgresTopology:
     async def add(self, spec: Spec) -> Spec:
         """Add a queue or an exchange unless there is one of that name; return the one there is.
 
-        A queue is no leftover after this.
+        The queue is no longer a leftover afterwards.
         """
         table, text = _TABLE_OF[type(spec)], _encode(spec)
 
@@ -171,7 +171,7 @@ class PostgresTopology:
         return spec if found is None else _decode(found, type(spec))
 
     async def update(self, name: str, change: Callable[[QueueSpec], QueueSpec]) -> QueueSpec | None:
-        """Replace a queue's settings by what `change` makes of them, while no other server can.
+        """Apply `change` to a queue's settings, under a lock on its row.
 
         Returns the new settings; None if there is no such queue.
         """
@@ -209,14 +209,14 @@ class PostgresTopology:
         values = (binding.exchange, binding.queue, binding.routing_key)
         await self._pool.ask(lambda connection: connection.execute(_UNBIND, *values))
 
-    # --- leftovers: queues that have moved to a journal, and stay for what turns up late -------
+    # --- leftovers: queues that have moved to a journal, and stay for late messages ------------
 
     async def leave(self, queues: list[str]) -> None:
-        """Note that these queues are leftovers."""
+        """Mark these queues as leftovers."""
         await self._pool.ask(lambda connection: connection.execute(_LEAVE, queues))
 
     async def leftovers(self) -> set[str]:
-        """Return the names of the leftovers. `read` has their settings, as of any queue."""
+        """Return the names of the leftovers. `read` returns their settings too."""
         return {name for (name,) in await self._pool.ask(lambda each: each.fetch(_LEFTOVERS))}
 
     async def forget(self, queues: list[str]) -> None:
@@ -228,6 +228,6 @@ class PostgresTopology:
         return bool(await self._pool.ask(lambda connection: connection.fetchval(_MOVED_BACK)))
 
     async def set_moved_back(self, *, moved: bool) -> None:
-        """Note what `has_moved_back` answers."""
+        """Set the flag that `has_moved_back` returns."""
         statement = _NOTE_MOVED_BACK if moved else FORGET_MOVED_BACK
         await self._pool.ask(lambda connection: connection.execute(statement))

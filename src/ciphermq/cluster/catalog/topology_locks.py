@@ -1,8 +1,8 @@
 """Row locks that keep a queue, an exchange or bindings in the catalog while RabbitMQ is changed.
 
-A server deletes a queue in RabbitMQ while it holds the row's lock. For exchanges and bindings, and
-at released servers also for queues, the row is removed first. So whatever is declared in RabbitMQ
-under the lock can't outlive a deletion: either the row is gone already, or the deletion waits.
+A server deletes a queue in RabbitMQ while it holds the row's lock. The row of an exchange or a
+binding is removed first, and older servers do the same with a queue's. So whatever is declared in
+RabbitMQ under the lock can't outlive a deletion: either the row is gone, or the deletion waits.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""Which messages of CipherMQ 1.x were published, in PostgreSQL, where several servers share it.
+"""The digests of recently published 1.x messages in PostgreSQL, where several servers share them.
 
-A client of 1.x publishes a message again when it has heard no answer, perhaps at another server.
+A client of 1.x publishes a message again if it gets no answer, perhaps at another server.
 """
 
 from __future__ import annotations
@@ -30,24 +30,24 @@ _ADD: Final = """
     SELECT * FROM unnest($1::text[], $2::bytea[], $3::bytea[], $4::bigint[])
     ON CONFLICT (client, id) DO UPDATE SET mark = excluded.mark, at_ms = excluded.at_ms
 """
-_FORGET: Final = "DELETE FROM ciphermq_onex_published WHERE at_ms <= $1"
+_PRUNE: Final = "DELETE FROM ciphermq_onex_published WHERE at_ms <= $1"
 
-V1Key = tuple[str, bytes]
+MessageKey = tuple[str, bytes]
 """A client, and the internal id of its message."""
 
 
-class V1Mark(NamedTuple):
+class V1Digest(NamedTuple):
     """A message that was published."""
 
     client: str
     id: bytes
-    mark: bytes
-    """Distinguishes its text from others."""
+    digest: bytes
+    """The hash of its text, in the column ``mark``."""
     at_ms: int
 
 
 class PostgresV1Published:
-    """The messages of 1.x that any server has stored lately.
+    """The messages of 1.x that any server has stored recently.
 
     Every method raises `CatalogError` if the database fails.
     """
@@ -55,17 +55,17 @@ class PostgresV1Published:
     def __init__(self, pool: PostgresPool) -> None:
         self._pool = pool
 
-    async def find(self, keys: Iterable[V1Key], since_ms: int) -> dict[V1Key, bytes]:
-        """Return the marks of those that were published after `since_ms`."""
+    async def find(self, keys: Iterable[MessageKey], since_ms: int) -> dict[MessageKey, bytes]:
+        """Return the digests of the messages that were published after `since_ms`."""
         clients, ids = zip(*keys, strict=True)
         rows = await self._pool.ask(lambda each: each.fetch(_FIND, clients, ids, since_ms))
-        return {(client, message_id): mark for client, message_id, mark in rows}
+        return {(client, message_id): digest for client, message_id, digest in rows}
 
-    async def add(self, marks: Iterable[V1Mark]) -> None:
-        """Note published messages, each client and id once; durable when this returns."""
-        columns = tuple(zip(*marks, strict=True))
+    async def add(self, digests: Iterable[V1Digest]) -> None:
+        """Record published messages, each client and id once; durable when this returns."""
+        columns = tuple(zip(*digests, strict=True))
         await self._pool.ask(lambda each: each.execute(_ADD, *columns))
 
-    async def forget(self, before_ms: int) -> None:
-        """Forget what was published before then."""
-        await self._pool.ask(lambda each: each.execute(_FORGET, before_ms))
+    async def prune(self, before_ms: int) -> None:
+        """Delete the rows of messages that were published before `before_ms`."""
+        await self._pool.ask(lambda each: each.execute(_PRUNE, before_ms))

@@ -1,5 +1,5 @@
-"""What clients of CipherMQ 1.x need of a cluster beside what others do.
+"""The cluster's support for clients of CipherMQ 1.x. It is loaded only with the extension for 1.x.
 
-They can't tell a repeated message from a new one, and have no Inbox. So all servers recognise what
-is published again, and an ack is confirmed when a crash of the server can't undo it.
+These clients can't detect a duplicate, and have no Inbox. So all servers deduplicate their
+publishes together, and an ack is confirmed only when a crash of the server can't undo it.
 """

@@ -1,7 +1,7 @@
-"""Publishes messages of 1.x, and recognises those that any server has stored before.
+"""Publishes messages of 1.x, and deduplicates them across all servers.
 
-What is known of the last minutes is in PostgreSQL. While that is away, messages go on, and each
-server recognises what it has stored itself.
+The digests of recent messages are in PostgreSQL. While that is unavailable, publishing continues,
+and each server detects only duplicates of the messages that it has stored itself.
 """
 
 from __future__ import annotations
@@ -13,15 +13,15 @@ from hashlib import sha256
 from typing import Final
 
 from ciphermq._common.telemetry import get_logger
-from ciphermq.cluster.catalog.v1_published import PostgresV1Published, V1Key, V1Mark
+from ciphermq.cluster.catalog.v1_published import MessageKey, PostgresV1Published, V1Digest
 from ciphermq.cluster.engine.publisher import ConfirmedPublisher
 from ciphermq.cluster.payloads.sequencer import PublishSequencer, done
 from ciphermq.errors import CatalogError, ConflictingDuplicate
 from ciphermq.server.engine.interface import Published, PublishRequest, Sealed
 
-_AWAY: Final = 5.0
-"""Seconds for which a database that failed is not asked again."""
-_FORGET: Final = 60.0
+_COOL_DOWN: Final = 5.0
+"""Seconds for which a database that failed is not queried again."""
+_PRUNE_INTERVAL: Final = 60.0
 
 _log = get_logger("engine")
 
@@ -37,28 +37,28 @@ class V1Publishes:
         clock: Callable[[], int],
         window_ms: int,
     ) -> None:
-        """`publish` sends a message to RabbitMQ. `window_ms`: how long repeats are recognised."""
+        """`publish` sends a message to RabbitMQ. `window_ms` is the deduplication window."""
         self._store = store
         self._publish_new = publish
         self._turns = PublishSequencer(publisher)
         self._clock = clock
         self._window_ms = window_ms
-        self._asked: dict[V1Key, asyncio.Future[bytes | None]] = {}
-        self._stored: dict[V1Key, tuple[V1Mark, asyncio.Future[None]]] = {}
+        self._lookups: dict[MessageKey, asyncio.Future[bytes | None]] = {}
+        self._unsaved: dict[MessageKey, tuple[V1Digest, asyncio.Future[None]]] = {}
         self._tasks: dict[str, asyncio.Task[None]] = {}
-        self._away_until = self._forget_at = 0.0
+        self._cool_down_until = self._next_prune = 0.0
 
     def publish(self, publish: PublishRequest) -> asyncio.Task[Published]:
         """Publish a message, in the order of the calls for each client."""
         key = (publish.client, publish.header.batch_id)
-        known = self._asked.get(key)
+        known = self._lookups.get(key)
         if known is None:
-            known = self._asked[key] = asyncio.get_running_loop().create_future()
-            self._start("asking", self._ask)
+            known = self._lookups[key] = asyncio.get_running_loop().create_future()
+            self._start("lookup", self._look_up)
         return self._turns.submit(publish.client, publish, partial(self._publish, known))
 
     def _start(self, name: str, work: Callable[[], Awaitable[None]]) -> None:
-        """Start `work` if it does not run: it takes what comes meanwhile, too."""
+        """Start `work` unless it runs: a running task also handles what is added meanwhile."""
 
         async def run() -> None:
             try:
@@ -72,66 +72,66 @@ class V1Publishes:
     async def _publish(
         self, known: asyncio.Future[bytes | None], publish: PublishRequest
     ) -> Awaitable[Published]:
-        before, mark = await asyncio.shield(known), _mark(publish.sealed)
+        before, digest = await asyncio.shield(known), _digest(publish.sealed)
         if before is None:
-            return self._send(publish, mark, self._publish_new(publish))
-        if before != mark:
+            return self._send(publish, digest, self._publish_new(publish))
+        if before != digest:
             return _refuse(publish)
         return done(Published(duplicate=True, queues=0))
 
     async def _send(
-        self, publish: PublishRequest, mark: bytes, sending: Awaitable[Published]
+        self, publish: PublishRequest, digest: bytes, sending: Awaitable[Published]
     ) -> Published:
         published = await sending
         key = (publish.client, publish.header.batch_id)
-        if not published.duplicate and key not in self._stored:
+        if not published.duplicate and key not in self._unsaved:
             stored = asyncio.get_running_loop().create_future()
-            self._stored[key] = V1Mark(*key, mark, self._clock()), stored
-            self._start("storing", self._store_marks)
+            self._unsaved[key] = V1Digest(*key, digest, self._clock()), stored
+            self._start("storing", self._store_digests)
             await stored
         return published
 
     # --- PostgreSQL, many messages at a time --------------------------------------------------
 
-    async def _ask(self) -> None:
-        while self._asked:
-            asked, self._asked = self._asked, {}
-            found: dict[V1Key, bytes] = {}
-            if self._is_there():
+    async def _look_up(self) -> None:
+        while self._lookups:
+            lookups, self._lookups = self._lookups, {}
+            found: dict[MessageKey, bytes] = {}
+            if self._may_query():
                 try:
-                    found = await self._store.find(asked, self._clock() - self._window_ms)
+                    found = await self._store.find(lookups, self._clock() - self._window_ms)
                 except CatalogError as error:
                     self._failed(error)
-            for key, future in asked.items():
+            for key, future in lookups.items():
                 future.set_result(found.get(key))
 
-    async def _store_marks(self) -> None:
-        while self._stored:
-            stored, self._stored = self._stored, {}
-            if self._is_there():
+    async def _store_digests(self) -> None:
+        while self._unsaved:
+            stored, self._unsaved = self._unsaved, {}
+            if self._may_query():
                 try:
-                    await self._store.add([mark for mark, _ in stored.values()])
-                    await self._forget()
+                    await self._store.add([digest for digest, _ in stored.values()])
+                    await self._prune()
                 except CatalogError as error:
                     self._failed(error)
             for _, future in stored.values():
                 future.set_result(None)
 
-    async def _forget(self) -> None:
+    async def _prune(self) -> None:
         now = asyncio.get_running_loop().time()
-        if now >= self._forget_at:
-            self._forget_at = now + _FORGET
-            await self._store.forget(self._clock() - self._window_ms)
+        if now >= self._next_prune:
+            self._next_prune = now + _PRUNE_INTERVAL
+            await self._store.prune(self._clock() - self._window_ms)
 
-    def _is_there(self) -> bool:
-        return asyncio.get_running_loop().time() >= self._away_until
+    def _may_query(self) -> bool:
+        return asyncio.get_running_loop().time() >= self._cool_down_until
 
     def _failed(self, error: CatalogError) -> None:
-        _log.warning("repeated messages of 1.x may be stored twice for now", reason=str(error))
-        self._away_until = asyncio.get_running_loop().time() + _AWAY
+        _log.warning("duplicates of 1.x messages may be stored for now", reason=str(error))
+        self._cool_down_until = asyncio.get_running_loop().time() + _COOL_DOWN
 
 
-def _mark(sealed: Sealed) -> bytes:
+def _digest(sealed: Sealed) -> bytes:
     return sha256(sealed).digest()[:16]
 
 

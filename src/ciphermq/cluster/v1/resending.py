@@ -1,4 +1,4 @@
-"""Has a message of 1.x delivered again, at its sender's request, by whichever server has it."""
+"""Redelivers a 1.x message at its sender's request, from whichever server holds it."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from ciphermq.server.broker import Broker
 
 
 class V1Resends:
-    """The requests of clients, and of other servers."""
+    """Handles requests to resend, from clients and from other servers."""
 
     def __init__(
         self,
@@ -20,7 +20,7 @@ class V1Resends:
         clock: Callable[[], int],
         wake: Callable[[], None],
     ) -> None:
-        """`wake`: deliver."""
+        """`wake` starts a round of deliveries."""
         self._broker = broker
         self._notices = notices
         self._clock = clock
@@ -36,8 +36,8 @@ class V1Resends:
         self._wake()
         return True
 
-    def asked(self, notice: str) -> None:
-        """Follow a notice that begins with `RESEND`."""
+    def on_notice(self, notice: str) -> None:
+        """Handle a notice that begins with `RESEND`."""
         client, batch_id = notice.removeprefix(RESEND).split()
         with suppress(Refused):
             self._broker.requeue(client, bytes.fromhex(batch_id), self._clock())

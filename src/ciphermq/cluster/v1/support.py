@@ -38,7 +38,7 @@ class ClusterV1:
     def on_notice(self, notice: str) -> None:
         """Deliver a message again if another server's client asks for it."""
         if notice.startswith(RESEND):
-            self._resends.asked(notice)
+            self._resends.on_notice(notice)
 
     async def watch(self) -> None:
         """Requeue the sealed messages that clients of 1.x can't take, until cancelled."""

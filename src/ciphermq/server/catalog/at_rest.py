@@ -50,7 +50,7 @@ class AtRestKey:
     """The key; encrypts and decrypts records. It is never printed."""
 
     def __init__(self, key: bytes, *, derived: bool = False) -> None:
-        """`derived`: the key comes from an ``aes_key`` of 1.x, which may change at any time."""
+        """A `derived` key comes from an ``aes_key`` of 1.x, which may change at any time."""
         self.derived = derived
         if len(key) != _KEY_SIZE:
             raise CatalogError(f"an at-rest key has {_KEY_SIZE} bytes, not {len(key)}")
@@ -122,7 +122,7 @@ class AtRestKey:
     def find(self, client: str, version: int, sealed: bytes) -> bytes | None:
         """Decrypt a record as `open` does, but return None if that fails.
 
-        For callers that have a new record to replace it.
+        A caller that has a new record can then replace it.
         """
         try:
             return self.open(client, version, sealed)
@@ -145,7 +145,7 @@ class AtRestKey:
             ) from None
 
     def check_value(self) -> bytes:
-        """Return a value for a new catalog, by which a start with another key is noticed."""
+        """Return a value for a new catalog, with which a start with another key is detected."""
         nonce = secrets.token_bytes(_NONCE_SIZE)
         return nonce + self._cipher.encrypt(nonce, b"", _CHECK_LABEL)
 

@@ -1,4 +1,4 @@
-"""The key records that a server has read from PostgreSQL or written there, for when it is down."""
+"""An LRU cache of key records, which a server serves while PostgreSQL is unavailable."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ class CachedKey(NamedTuple):
 
 
 class CachedKeys:
-    """The most recently used records. That a name has no record is never cached."""
+    """The most recently used records. The absence of a record is never cached."""
 
     def __init__(self, max_age: float, clock: Callable[[], float]) -> None:
-        """`max_age`: seconds for which a record is given out after it was last checked."""
+        """A record is served for `max_age` seconds after it was last checked."""
         self._max_age = max_age
         self._clock = clock
         self._records: dict[str, CachedKey] = {}
@@ -40,7 +40,7 @@ class CachedKeys:
         return self._records.get(name)
 
     def recent(self, name: str) -> bytes | None:
-        """Return the record if it may be given out in the place of the database's."""
+        """Return the record if it is recent enough to be served instead of the database's."""
         found = self._records.get(name)
         if found is None or self._clock() - found.checked >= self._max_age:
             return None

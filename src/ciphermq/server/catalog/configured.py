@@ -19,15 +19,15 @@ def configured_catalog(
     settings: ServerSettings,
     *,
     make_key: bool = True,
-    make_room: Callable[[], bool] = lambda: False,
+    free_space: Callable[[], bool] = lambda: False,
 ) -> Catalog:
     """Return a catalog, not started: PostgreSQL if there is a ``[database]``, otherwise SQLite.
 
     Without `make_key` the catalog is only for reading: nothing is written, not even the at-rest key
-    that a server with this configuration creates. `make_room`: see `SqliteCatalog`.
+    that a server with this configuration creates. `free_space` is passed to `SqliteCatalog`.
 
-    Raises an error if something is wrong with the keys: `CatalogError`, `ConfigError`, a subclass
-    of `TokenError`, or `TokenAway`.
+    Raises `CatalogError`, `ConfigError`, a subclass of `TokenError` or `TokenAway` if the keys
+    can't be loaded.
     """
     storage = settings.storage
     aes_key = settings.encryption.key() if settings.encryption else None
@@ -39,7 +39,7 @@ def configured_catalog(
         raise ConfigError("neither storage.at_rest_key_path nor encryption.aes_key is given")
     if settings.database is None:
         return SqliteCatalog(
-            storage.catalog_path, key, metadata_days=storage.metadata_days, make_room=make_room
+            storage.catalog_path, key, metadata_days=storage.metadata_days, free_space=free_space
         )
     return PostgresCatalog(
         settings.database,

@@ -1,4 +1,4 @@
-"""What tells one catalog from another, read without creating or changing the catalog.
+"""A catalog's identity, which is read without creating or changing the catalog.
 
 Each catalog has had a random value from its first start on: the check of its at-rest key. Its name
 is derived from that, so dumps and backups of any age have it, too. When a derived key changes and
@@ -26,7 +26,7 @@ _DAMAGED: Final = frozenset({sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB})
 
 
 class CatalogIdentity(NamedTuple):
-    """A catalog's name, and what shows whether an at-rest key is its own."""
+    """A catalog's name, and the check value of its at-rest key."""
 
     name: str
     """`SQLITE` or `POSTGRES`, and 32 hexadecimal digits."""

@@ -56,7 +56,7 @@ class Catalog(Protocol):
         """Open and, if necessary, migrate the catalog; raise `CatalogError` if that fails."""
 
     async def stop(self) -> None:
-        """Write everything that waits, then close. May be called again."""
+        """Flush the buffered metadata, then close. May be called again."""
 
     async def put_key(self, client: str, version: int, record: bytes) -> None:
         """Store `record` as the client's newest, durably and encrypted.
@@ -68,10 +68,10 @@ class Catalog(Protocol):
     async def replace_key(
         self, client: str, version: int, record: bytes, *, expected: bytes | None
     ) -> bool:
-        """Store `record` as `put_key` does, but only in the place of `expected` (compare-and-set).
+        """Store `record` as `put_key` does, if `expected` is stored (compare-and-set).
 
         `expected` is None if there must be no record yet. Returns whether `record` is the stored
-        one now. Of several calls with one `expected`, by any servers, at most one stores anything.
+        one now. At most one call with a given `expected` stores anything, on whichever server.
         """
 
     async def get_key(self, client: str, *, cached: bool = False) -> bytes | None:
@@ -88,21 +88,21 @@ class Catalog(Protocol):
         """Return the version of each stored record of a group, whose name has a slash."""
 
     def note_published(self, publication: Publication) -> None:
-        """Record a stored batch. Never blocks; drops and counts the row if too many wait."""
+        """Record a stored batch. Never blocks; drops and counts the row if the buffer is full."""
 
     def note_event(self, event: str, batch_id: bytes, messages: int, at_ms: int) -> None:
-        """Record an engine's event of a batch or 1.x message. Never blocks.
+        """Record an engine's event of a batch, or pass it to the extension. Never blocks.
 
         Events are ``published``, ``delivered``, ``acked`` and ``dead``. The signature is that of
         `Engine.on_event`'s callback.
         """
 
     async def trace(self, batch_id: bytes) -> dict[str, Any] | None:
-        """Return everything recorded of a batch, including what waits to be written; or None.
+        """Return everything recorded of a batch, including what is still buffered; or None.
 
         The values are plain: ``batch_id`` (bytes), ``client``, ``exchange``, ``routing_key``,
-        ``messages``, ``size`` and ``published_ms``. For each of ``delivered``, ``acked`` and
-        ``dead`` there are the number of messages, ``first_…_ms`` and ``last_…_ms`` (None if it
+        ``messages``, ``size`` and ``published_ms``. Each of ``delivered``, ``acked`` and ``dead``
+        has the number of messages, ``first_…_ms`` and ``last_…_ms`` (None if it
         never happened). ``conflicts`` is above 0 if other clients published with this id too, which
         only a malicious client does.
         """

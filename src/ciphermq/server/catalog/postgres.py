@@ -113,7 +113,7 @@ class PostgresCatalog(MetadataNotes):
         self._writer.start()
 
     async def stop(self) -> None:
-        """Write everything that waits, then close."""
+        """Flush the buffered metadata, then close."""
         await self._keys.stop()
         await self._writer.stop()
         if self.extension is not None:
@@ -155,7 +155,7 @@ class PostgresCatalog(MetadataNotes):
         if not found:
             await self._check_v1_tables(connection)
         for version in range(found, schema.VERSION):
-            # Creating an index on years of 1.x's rows takes longer than the usual time-out.
+            # Creating an index on years of 1.x's rows takes longer than the usual timeout.
             await connection.execute(schema.step(version), timeout=_MIGRATION_TIMEOUT)
             await connection.execute(schema.REACHED_VERSION, version + 1)
 
@@ -195,7 +195,7 @@ class PostgresCatalog(MetadataNotes):
     async def replace_key(
         self, client: str, version: int, record: bytes, *, expected: bytes | None
     ) -> bool:
-        """Store a record only in the place of `expected`; return whether it is stored now."""
+        """Store a record if the stored one is `expected`; return whether it is stored now."""
         return await self._keys.replace(client, version, record, expected)
 
     async def get_key(self, client: str, *, cached: bool = False) -> bytes | None:
@@ -213,10 +213,9 @@ class PostgresCatalog(MetadataNotes):
     # --- metadata -------------------------------------------------------------------------------
 
     async def merge(self, source: bytes, number: int, rows: list[tuple[Any, ...]]) -> None:
-        """Add what another catalog has recorded of batches.
+        """Add a group of rows of batches from another catalog, unless it was added before.
 
-        `source`: 16 bytes for that catalog; `number`: above those of its earlier groups. A group
-        that was added before is left out.
+        `source` is 16 bytes that name that catalog, and `number` rises with each of its groups.
         """
 
         async def add(connection: Connection) -> None:
@@ -253,7 +252,7 @@ class PostgresCatalog(MetadataNotes):
     # --- the database ---------------------------------------------------------------------------
 
     async def flush_and_fetch(self, query: str, name: object) -> Any:
-        """Write everything that waits, then return the row with that id."""
+        """Flush the buffered metadata, then return the row with that id."""
         if self.pool.open:
             try:
                 await self._writer.flush()
@@ -263,7 +262,7 @@ class PostgresCatalog(MetadataNotes):
 
     async def _ask(self, work: Callable[[Connection], Awaitable[T]]) -> T:
         """Run `work`, which must be safe to repeat; `CatalogError` if the database fails."""
-        return await self.pool.ask(work, repeat=True)
+        return await self.pool.ask(work, retry=True)
 
     def _now_ms(self) -> int:
         return int(self._clock() * 1000)

@@ -1,7 +1,7 @@
 """Key records in PostgreSQL, with a cache that bridges an outage.
 
 Every look-up asks the database first. The cache answers only if that fails, and is compared with
-the database every few seconds, so that it doesn't have what another server has replaced long ago.
+the database every few seconds, so that it drops the records that another server has replaced.
 
 A record's version never decreases. If the database has a lower one than the cache, a failover has
 lost a commit, and the cached record is stored again: it may be the removal of a group's member.
@@ -31,12 +31,12 @@ _log = get_logger("catalog")
 
 
 class PostgresKeys:
-    """The key records of `ciphermq.server.catalog.interface.Catalog`, which documents them."""
+    """Implements the methods of `ciphermq.server.catalog.interface.Catalog` for key records."""
 
     def __init__(
         self, pool: PostgresPool, key: AtRestKey, now_ms: Callable[[], int], max_age: float
     ) -> None:
-        """`max_age`: seconds of an outage for which cached records are given out."""
+        """Cached records are served for `max_age` seconds of an outage."""
         self._pool = pool
         self._key = key
         self._now_ms = now_ms
@@ -45,11 +45,11 @@ class PostgresKeys:
         self.counters = Counters("keys_from_cache", "keys_restored")
 
     def start(self) -> None:
-        """Begin to keep the cache current."""
+        """Start refreshing the cache."""
         self._task = asyncio.get_running_loop().create_task(self._run())
 
     async def stop(self) -> None:
-        """End that. May be called again."""
+        """Stop refreshing the cache. May be called again."""
         task, self._task = self._task, None
         if task is not None:
             task.cancel()
@@ -73,7 +73,7 @@ class PostgresKeys:
         version, sealed = row
         known = self._cache.get(client)
         if known is not None and known.version > version:
-            # Nothing is stored if this answer is only older than a write of this server.
+            # If this server's own write has merely overtaken the answer, nothing is stored.
             if await self._write(schema.PUT_KEY, client, known.version, known.record):
                 self.counters.add("keys_restored")
                 _log.warning(
@@ -89,18 +89,18 @@ class PostgresKeys:
 
     async def entries(self) -> list[KeyEntry]:
         """Return all stored records' names and versions."""
-        rows = await self._pool.ask(lambda each: each.fetch(schema.LIST_KEYS), repeat=True)
+        rows = await self._pool.ask(lambda each: each.fetch(schema.LIST_KEYS), retry=True)
         entries = [KeyEntry(name, _number(version), stored_ms) for name, version, stored_ms in rows]
         self._cache.confirm((entry.client, entry.version) for entry in entries)
         return entries
 
     async def group_versions(self) -> dict[str, int]:
         """Return the version of each group's record."""
-        rows = await self._pool.ask(lambda each: each.fetch(schema.LIST_GROUPS), repeat=True)
+        rows = await self._pool.ask(lambda each: each.fetch(schema.LIST_GROUPS), retry=True)
         return {group: _number(version) for group, version in rows}
 
     async def _row(self, client: str) -> tuple[int, bytes] | None:
-        row = await self._pool.ask(lambda each: each.fetchrow(schema.GET_KEY, client), repeat=True)
+        row = await self._pool.ask(lambda each: each.fetchrow(schema.GET_KEY, client), retry=True)
         return None if row is None else (_number(row[0]), row[1])
 
     # --- writing --------------------------------------------------------------------------------
@@ -109,13 +109,13 @@ class PostgresKeys:
         """Store a record with a higher version than the stored one."""
         while not await self._write(schema.PUT_KEY, client, version, record):
             if (row := await self._row(client)) is None or row[0] < version:
-                continue  # a failover has just lost the row that was in the way
+                continue  # a failover has just lost the conflicting row
             stored, sealed = row
             if stored == version:
-                kept = self._key.find(client, version, sealed)
-                if kept == record:
+                found = self._key.find(client, version, sealed)
+                if found == record:
                     return
-                if kept is None and await self._write(schema.SEAL_ANEW, client, version, record):
+                if found is None and await self._write(schema.RESEAL_KEY, client, version, record):
                     return
             raise _rolled_back(client, version, stored)
 
@@ -146,7 +146,7 @@ class PostgresKeys:
         """Run a statement that may store a record; return whether it has."""
         sealed = self._key.seal(client, version, record)
         values = (client, _bytes(version), sealed, self._now_ms(), *more)
-        written = await self._pool.ask(lambda each: each.fetchval(statement, *values), repeat=True)
+        written = await self._pool.ask(lambda each: each.fetchval(statement, *values), retry=True)
         if written:
             self._cache.put(client, version, record)
         return bool(written)

@@ -32,11 +32,11 @@ from ciphermq.server.catalog.postgres_primary import (
     require_writable,
 )
 from ciphermq.server.settings import DatabaseSection
-from ciphermq.server.settings.catalog import shown
+from ciphermq.server.settings.catalog import format_host
 from ciphermq.server.settings.values import Address
 
 DATABASE_TIMEOUT: Final = 10.0
-"""For one statement, or one attempt to connect."""
+"""The timeout of one statement, or of one attempt to connect."""
 
 
 T = TypeVar("T")
@@ -93,7 +93,9 @@ class PostgresPool:
         failures = self._primary.failures
         if len(self._database.hosts) == 1:
             return "".join(map(self.explain, failures.values()))
-        return "; ".join(f"{shown(host)}: {self.explain(why)}" for host, why in failures.items())
+        return "; ".join(
+            f"{format_host(host)}: {self.explain(why)}" for host, why in failures.items()
+        )
 
     @property
     def open(self) -> bool:
@@ -132,11 +134,11 @@ class PostgresPool:
 
     @contextlib.asynccontextmanager
     async def connection(self) -> AsyncIterator[asyncpg.pool.PoolConnectionProxy[Any]]:
-        """Lend one of the connections."""
+        """Acquire a connection for the block."""
         pool = self._pool
         if pool is None:
             raise CatalogError("the catalog is not open")
-        self._require_answers()
+        self._fail_if_hanging()
         connection = await pool.acquire(timeout=DATABASE_TIMEOUT)
         try:
             if self._poolers[self._primary.host]:
@@ -156,28 +158,28 @@ class PostgresPool:
         finally:
             await pool.release(connection, timeout=DATABASE_TIMEOUT)
 
-    async def ask(self, work: Callable[[Any], Awaitable[T]], *, repeat: bool = False) -> T:
+    async def ask(self, work: Callable[[Any], Awaitable[T]], *, retry: bool = False) -> T:
         """Return what `work` gets from a connection; raise `CatalogError` if the database fails.
 
-        `repeat`: if the connection proves to be broken, as all are after a restart or a failover,
-        `work` runs once more on another one.
+        With `retry`, `work` runs once more on another connection if the first one is broken, as all
+        are after a restart or a failover.
         """
         try:
             async with self.connection() as connection:
                 return await work(connection)
         except FAILURES as error:
-            if not (repeat and isinstance(error, _BROKEN)):
+            if not (retry and isinstance(error, _BROKEN)):
                 raise self.failed(error) from error
         return await self.ask(work)
 
     # --- connecting -----------------------------------------------------------------------------
 
-    def _require_answers(self) -> None:
+    def _fail_if_hanging(self) -> None:
         if self._primary.hangs:
             raise TimeoutError
 
     async def _connect_for_pool(self, *_: object, **_options: object) -> Connection:
-        self._require_answers()  # the caller may have waited for a free connection
+        self._fail_if_hanging()  # the caller may have waited for a free connection
         host = self._primary.host
         connection = await self._connect(host)
         if host != self._primary.host:
@@ -225,7 +227,7 @@ class PostgresPool:
         if self.outage:
             _log.error("the database is unavailable", where=self.where, reason=self.outage)
         else:
-            _log.info("the database is available", host=shown(self._primary.host))
+            _log.info("the database is available", host=format_host(self._primary.host))
 
     def failed(self, error: BaseException) -> CatalogError:
         """Return the error for a failure, with the database's address."""
@@ -233,9 +235,9 @@ class PostgresPool:
 
     def explain(self, error: BaseException) -> str:
         """Return what went wrong and what to do, without the password."""
-        said = _explain(error)
+        explanation = _explain(error)
         # No known message contains the password; this makes sure of it.
-        return said.replace(self._password, "(hidden)") if self._password else said
+        return explanation.replace(self._password, "(hidden)") if self._password else explanation
 
     def _tls(self) -> ssl.SSLContext | str:
         database = self._database
@@ -250,7 +252,7 @@ class PostgresPool:
 
 
 async def _behind_a_pooler(options: dict[str, Any]) -> bool:
-    """Whether there is a pooler: then another session answers than the one logged in to.
+    """Whether there is a pooler: then the answering session is not the one of the log-in.
 
     A pooler sends a made-up process id at log-in. This query is one that every pooler accepts, and
     runs in a transaction.
@@ -258,8 +260,8 @@ async def _behind_a_pooler(options: dict[str, Any]) -> bool:
     connection = await asyncpg.connect(**options, server_settings=_NAME, statement_cache_size=0)
     try:
         async with connection.transaction():
-            answers = await connection.fetchval("SELECT pg_backend_pid()")
-        return bool(answers != connection.get_server_pid())
+            backend_pid = await connection.fetchval("SELECT pg_backend_pid()")
+        return bool(backend_pid != connection.get_server_pid())
     finally:
         connection.terminate()
 
@@ -279,7 +281,7 @@ def _explain_refusal(error: BaseException) -> str:
         case asyncpg.InvalidCatalogNameError():
             return f"{error}: make it with `createdb`, or correct database.dbname"
         case asyncpg.InsufficientPrivilegeError():
-            return f"{error}: the user must own 1.x's tables and may make more (GRANT CREATE)"
+            return f"{error}: the user must own 1.x's tables and may create more (GRANT CREATE)"
         case asyncpg.TooManyConnectionsError():
             return f"{error}: lower database.connections or raise max_connections there"
         case asyncpg.ReadOnlySQLTransactionError():

@@ -43,7 +43,7 @@ async def require_writable(connection: Connection) -> None:
 
 
 class PrimaryMonitor:
-    """The writable one of the database's hosts, or why there is none."""
+    """Tracks which of the database's hosts is writable, or why none is."""
 
     def __init__(
         self,
@@ -71,7 +71,7 @@ class PrimaryMonitor:
 
     @property
     def hangs(self) -> bool:
-        """Whether `host` has stopped answering, so that any use of it would wait in vain."""
+        """Whether `host` has stopped answering, so that any request would time out."""
         return isinstance(self.failures.get(self.host), TimeoutError)
 
     async def start(self) -> None:
@@ -81,7 +81,7 @@ class PrimaryMonitor:
             self._task = asyncio.get_running_loop().create_task(self._run())
 
     async def stop(self) -> None:
-        """End the checks. May be called again."""
+        """Stop the checks. May be called again."""
         task, self._task = self._task, None
         if task is not None:
             task.cancel()
@@ -109,7 +109,7 @@ class PrimaryMonitor:
             self._report({self.host: error})
             self._on_lost()
         except FAILURES:
-            self._disconnect()  # this says nothing about the others, which may be newer
+            self._disconnect()  # the pool's connections may be newer, and still work
 
     def _report(self, failures: dict[Address, Exception], *, moved: bool = False) -> None:
         changed = moved or bool(failures) != bool(self.failures)

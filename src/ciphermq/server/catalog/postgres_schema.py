@@ -129,7 +129,7 @@ PUT_KEY: Final = """
 """
 """Returns no row if the version is not newer."""
 
-SEAL_ANEW: Final = """
+RESEAL_KEY: Final = """
     UPDATE ciphermq_keys SET sealed = $3, stored_ms = $4 WHERE client = $1 AND version = $2
     RETURNING 1
 """

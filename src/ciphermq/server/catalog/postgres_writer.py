@@ -1,9 +1,9 @@
 """Writes metadata to PostgreSQL in the background: in groups, in order, each once.
 
-A group is taken from the pending rows and tried until it is committed. Its number is committed
-with it, so that repeating a committed group does no harm. While the database is unavailable, the
+A group is taken from the pending rows and retried until it is committed. Its number is committed
+with it, so that a retry of a committed group writes nothing. While the database is unavailable, the
 other rows wait in `PendingMetadata`, which has a limit. The database may reject a row, for
-example if a client's name has a character that it can't store. Such a row is found by halving its
+example if a client's name has a character that it can't store. Such a row is found by bisecting its
 group, then counted and left out.
 """
 
@@ -35,7 +35,7 @@ _log = get_logger("catalog")
 _PRUNE_ROWS: Final = 5_000
 _WRITER_SIZE: Final = 16
 _LOG_EVERY: Final = 1000
-"""How many rejected rows there are for each log line, since a malicious client can cause many."""
+"""Only every so many rejected rows are logged, since a malicious client can cause many."""
 
 _ROW_ERRORS: Final = (
     asyncpg.DataError,
@@ -108,7 +108,7 @@ class MetadataWriter:
         self._task = asyncio.get_running_loop().create_task(self._run())
 
     async def stop(self) -> None:
-        """Write everything that waits if the database accepts it; log what was lost otherwise."""
+        """Flush once more; if that fails, log how many rows are lost."""
         task, self._task = self._task, None
         if task is None:
             return
@@ -134,7 +134,7 @@ class MetadataWriter:
             try:
                 await self.flush()
                 await self._prune()
-            except Exception:  # noqa: BLE001  (`flush` has logged it, and it is tried again)
+            except Exception:  # noqa: BLE001  (`flush` has logged it, and it is retried)
                 await self._pause(delay)
                 delay = min(2 * delay, limits.RECONNECT_BACKOFF_MAX)
             else:
@@ -149,7 +149,7 @@ class MetadataWriter:
     # --- writing ------------------------------------------------------------------------------
 
     async def flush(self) -> None:
-        """Write everything that waits. If that fails, raise the error and keep the rows."""
+        """Write all buffered rows. If that fails, raise the error and keep the rows."""
         async with self._writing:
             deferred, self._deferred = self._deferred, []
             if self._messages is not None:
@@ -194,7 +194,7 @@ class MetadataWriter:
         self._attempted = False
 
     def _isolate_bad_row(self, group: PendingRows, error: Exception) -> None:
-        """Halve a group with a row that the database rejects, so that the others can be written."""
+        """Bisect a group with a rejected row, so that the other rows can be written."""
         if group.rows > 1:
             self._unwritten.extendleft(reversed(_halves(group)))
             return
@@ -232,7 +232,7 @@ class MetadataWriter:
         if pruned < _PRUNE_ROWS:
             self._next_prune = now + limits.METADATA_PRUNE
 
-    # --- losing the database ------------------------------------------------------------------
+    # --- outages ------------------------------------------------------------------------------
 
     def _note_outage(self, error: Exception) -> None:
         if not self.outage:

@@ -42,12 +42,13 @@ _PRUNE_ROWS: Final = 5_000
 """Rows pruned in one transaction: that takes some milliseconds, so key look-ups don't wait."""
 
 _FULL: Final = frozenset({sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_SHMSIZE})
-"""What SQLite reports on a full disk: the second one while it opens a file."""
+"""SQLite's codes for a full disk. It reports the second one while it opens a file."""
 
 _GROUP_ROWS: Final = 1_000
+"""Rows that a move to PostgreSQL copies at a time."""
 
-_ROOM_ATTEMPTS: Final = 4
-"""How often a key's write asks for room: others may take the space before it is used."""
+_FREE_SPACE_ATTEMPTS: Final = 4
+"""How often a key's write asks for disk space: other writers may take it first."""
 
 _log = get_logger("catalog")
 
@@ -65,8 +66,8 @@ SQLITE_EXTENSIONS: Final = Seam[Callable[["SqliteCatalog"], SqliteExtension]]("s
 class SqliteCatalog(MetadataNotes):
     """Implements `ciphermq.server.catalog.interface.Catalog` with the file `path`.
 
-    The file is created if it doesn't exist. With `metadata_days` 0, no metadata is kept. `clock`
-    returns seconds since the epoch. `make_room` is called on the catalog's thread when the disk is
+    The file is created if it doesn't exist. With `metadata_days` 0, no metadata is stored. `clock`
+    returns seconds since the epoch. `free_space` is called on the catalog's thread when the disk is
     too full for a key, and returns whether it has freed some space.
     """
 
@@ -78,11 +79,11 @@ class SqliteCatalog(MetadataNotes):
         metadata_days: float = 30.0,
         clock: Callable[[], float] = time.time,
         max_pending: int = limits.MAX_PENDING_METADATA,
-        make_room: Callable[[], bool] = lambda: False,
+        free_space: Callable[[], bool] = lambda: False,
     ) -> None:
         super().__init__(metadata_days, max_pending)
         self.identity = ""
-        self._make_room = make_room
+        self._free_space = free_space
         self._path = path
         self.key = key
         self._clock = clock
@@ -110,7 +111,7 @@ class SqliteCatalog(MetadataNotes):
         await asyncio.wrap_future(opened)
 
     async def stop(self) -> None:
-        """Write everything that waits, then close."""
+        """Flush the buffered metadata, then close."""
         thread, self._thread = self._thread, None
         if thread is None:
             return
@@ -127,7 +128,7 @@ class SqliteCatalog(MetadataNotes):
     async def replace_key(
         self, client: str, version: int, record: bytes, *, expected: bytes | None
     ) -> bool:
-        """Store a record only in the place of `expected`; return whether it is stored now."""
+        """Store a record if the stored one is `expected`; return whether it is stored now."""
         stored = False
 
         def replace(connection: sqlite3.Connection) -> None:
@@ -162,15 +163,16 @@ class SqliteCatalog(MetadataNotes):
         return {group: int.from_bytes(version, "big") for group, version in rows}
 
     async def store(self, write: Callable[[sqlite3.Connection], object]) -> None:
-        """Write a key durably, also on a full disk: its receiver may be the one to empty that."""
+        """Write a key durably, also on a full disk: its client may be the receiver that frees
+        it."""
 
         def store(connection: sqlite3.Connection) -> None:
-            for left in reversed(range(_ROOM_ATTEMPTS + 1)):
+            for left in reversed(range(_FREE_SPACE_ATTEMPTS + 1)):
                 try:
                     with _synced(connection), _transaction(connection):
                         write(connection)
                 except sqlite3.Error as error:
-                    if not (left and error.sqlite_errorcode in _FULL and self._make_room()):
+                    if not (left and error.sqlite_errorcode in _FULL and self._free_space()):
                         raise
                 else:
                     return
@@ -183,10 +185,10 @@ class SqliteCatalog(MetadataNotes):
         found = _stored(connection, client)
         if found is not None and found[0] >= version:
             # None means that it was changed, or encrypted with another `aes_key`.
-            kept = self.key.find(client, version, found[1]) if found[0] == version else b""
-            if kept == record:
+            stored = self.key.find(client, version, found[1]) if found[0] == version else b""
+            if stored == record:
                 return
-            if kept is not None:
+            if stored is not None:
                 raise KeyRecordRolledBack(
                     f"version {version} of {client!r}'s key record is not newer than the stored "
                     f"version {found[0]}"
@@ -227,7 +229,7 @@ class SqliteCatalog(MetadataNotes):
         return await self.call(read)
 
     async def flush_and_fetch(self, query: str, name: bytes) -> Any:
-        """Write everything that waits, then return the row with that id."""
+        """Flush the buffered metadata, then return the row with that id."""
 
         def look(connection: sqlite3.Connection) -> Any:
             self._flush(connection)
@@ -254,7 +256,7 @@ class SqliteCatalog(MetadataNotes):
 
         def job(connection: sqlite3.Connection) -> None:
             if not future.set_running_or_notify_cancel():
-                return  # the caller has given up
+                return  # the caller was cancelled
             try:
                 future.set_result(work(connection))
             except sqlite3.Error as error:

@@ -189,8 +189,8 @@ class AccessSection(Section):
     def _check_brackets(cls, rules: object) -> object:
         if isinstance(rules, dict):
             # A ValueError, because pydantic doesn't catch a TypeError.
-            said = "rules are a list: write [[access.rules]], with two brackets"
-            raise ValueError(said)  # noqa: TRY004
+            message = "rules are a list: write [[access.rules]], with two brackets"
+            raise ValueError(message)  # noqa: TRY004
         return rules
 
     @model_validator(mode="after")
@@ -211,8 +211,7 @@ class AccessSection(Section):
         return self
 
     def clients_of(self, rule: AccessRule) -> Iterator[str]:
-        """The patterns of client ids that `rule` applies to, with groups replaced by their
-        members."""
+        """Yield the patterns of the clients that `rule` applies to, with groups expanded."""
         for client in rule.clients:
             if client.startswith(_GROUP_MARK):
                 yield from self.groups[client[1:]]

@@ -1,8 +1,7 @@
-"""``[database]`` and ``[encryption]``: a catalog in PostgreSQL, and the key to read one of CipherMQ
-1.x.
+"""The catalog's sections: ``[database]``, ``[encryption]`` and ``[token]``.
 
-Both sections are optional. A secret can be in the configuration, in the environment or in a file of
-its own, such as a container's secret.
+All are optional. A secret can be in the configuration, in the environment or in a file of its own,
+such as a container's secret.
 """
 
 from __future__ import annotations
@@ -62,7 +61,7 @@ class DatabaseSection(Section):
     )
     ca_cert_path: Path | None = Field(
         default=None,
-        description="the authority of the database's certificate, a PEM file; \"\": the system's",
+        description="the CA of the database's certificate, a PEM file; \"\": the system's",
     )
     connections: int = Field(
         default=4,
@@ -74,8 +73,8 @@ class DatabaseSection(Section):
         default=3600.0,
         ge=0,
         le=7 * limits.DAY,
-        description="for how long a server that can't reach the database gives out the key records "
-        "that it has seen, up to 7 days; 0: not at all",
+        description="for how long a server that can't reach the database serves the key records "
+        "that it has cached, up to 7 days; 0: not at all",
     )
 
     _absent = field_validator("password", "password_path", "ca_cert_path", mode="before")(
@@ -105,7 +104,7 @@ class DatabaseSection(Section):
     @property
     def where(self) -> str:
         """The hosts, for messages."""
-        return ", ".join(map(shown, self.hosts))
+        return ", ".join(map(format_host, self.hosts))
 
     @property
     def verified(self) -> bool:
@@ -118,20 +117,20 @@ class DatabaseSection(Section):
         return self.host.startswith("/") or all(is_loopback(each.host) for each in self.hosts)
 
     def secret(self) -> str | None:
-        """The password, from the setting or its file; `ConfigError` when the file can't be read."""
+        """Return the password; raise `ConfigError` if its file can't be read."""
         return secret_of("database.password", self.password, self.password_path)
 
 
 def _address(entry: str, default_port: int) -> Address:
-    if not is_host(entry):  # which a bare IPv6 address is
+    if not is_host(entry):  # a bare IPv6 address counts as a host
         with suppress(ValueError):
             if (address := parse_address(entry, default_port)).port:
                 return address
     return Address(entry, default_port)
 
 
-def shown(address: Address) -> str:
-    """One of the database's hosts, for messages. A URL in its place may contain a password."""
+def format_host(address: Address) -> str:
+    """Format a host for messages. A malformed one is hidden: it may be a URL with a password."""
     if is_host(address.host) or address.host.startswith("/"):
         return str(address)
     return "(a malformed database.host)"
@@ -154,8 +153,7 @@ class EncryptionSection(Section):
     _absent = field_validator("aes_key", "aes_key_path", mode="before")(none_when_empty)
 
     def key(self) -> bytes:
-        """The key's 32 bytes; `ConfigError`, which doesn't show the value, when it is missing or
-        wrong."""
+        """Return the key's 32 bytes; raise `ConfigError`, without the value, if it is invalid."""
         text = secret_of("encryption.aes_key", self.aes_key, self.aes_key_path)
         if not text:
             raise ConfigError(
@@ -179,8 +177,7 @@ class EncryptionSection(Section):
 
 
 class TokenSection(Section):
-    """``[token]``: the token with the key that `ciphermq hsm wrap` has wrapped the at-rest key
-    with."""
+    """``[token]``: the hardware token with which `ciphermq hsm wrap` wrapped the at-rest key."""
 
     module_path: Path = Field(
         default=Path("/usr/lib/x86_64-linux-gnu/opensc-pkcs11.so"),

@@ -91,7 +91,7 @@ class EngineSection(Section):
     )
     ca_cert_path: Path | None = Field(
         default=None,
-        description="the authority of the nodes' certificates, a PEM file; \"\": the system's",
+        description="the CA of the nodes' certificates, a PEM file; \"\": the system's",
     )
     confirm_seconds: SecondsValue = Field(
         default=30.0,
@@ -112,7 +112,7 @@ class EngineSection(Section):
     )
 
     @model_validator(mode="after")
-    def _keeps_password_secret(self) -> Self:
+    def _refuse_password_without_tls(self) -> Self:
         if self.tls and (exposed := self.unencrypted_management_urls()):
             raise ValueError(
                 f"management_urls has {exposed[0]}, which would get the password without TLS "
@@ -121,7 +121,7 @@ class EngineSection(Section):
         return self
 
     def unencrypted_management_urls(self) -> list[str]:
-        """The management URLs that are reached over a network without TLS."""
+        """Return the management URLs that are reached over a network without TLS."""
         return [
             url
             for url in self.management_urls
@@ -129,7 +129,8 @@ class EngineSection(Section):
         ]
 
     def secret(self) -> str:
-        """The password, from the setting or its file; `ConfigError` when there is none."""
+        """Return the password, from the setting or its file; raise `ConfigError` if it is
+        missing."""
         secret = secret_of("engine.password", self.password, self.password_path)
         if not secret:
             raise ConfigError("engine.password is missing: give it or password_path")

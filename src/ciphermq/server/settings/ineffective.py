@@ -30,7 +30,7 @@ _MANAGEMENT_PORTS: Final = (15671, 15672)
 
 
 def ineffective_settings(settings: ServerSettings, environment: Mapping[str, str]) -> Iterator[str]:
-    """Yield a sentence for each such setting or environment variable, with the way out."""
+    """Yield a warning for each such setting or environment variable, with the remedy."""
     yield from _access(settings.access)
     yield from _listeners(settings)
     yield from _engine(settings.engine, has_database=settings.database is not None)
@@ -49,7 +49,7 @@ def ineffective_settings(settings: ServerSettings, environment: Mapping[str, str
 
 
 def _changed(section: Section) -> list[str]:
-    """The keys of `section` that don't have their default value."""
+    """Return the keys of `section` that don't have their default value."""
     fields = type(section).model_fields
     return [key for key, field in fields.items() if getattr(section, key) != field.default]
 

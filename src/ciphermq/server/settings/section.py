@@ -21,8 +21,7 @@ class Section(BaseModel):
     @field_validator("*", mode="before")
     @classmethod
     def _without_line_end(cls, value: object) -> object:
-        """Remove a line end after the value: secret stores and container tools keep the one of the
-        file that a value came from."""
+        """Remove a trailing newline, which secret stores keep from the file that held the value."""
         return value.rstrip("\r\n") if isinstance(value, str) else value
 
 
@@ -31,24 +30,24 @@ def none_when_empty(value: object) -> object:
     return value or None
 
 
-_LONGEST_SECRET: Final = 4096
+_MAX_SECRET_LENGTH: Final = 4096
 
 
 def secret_of(name: str, value: SecretStr | None, path: Path | None) -> str | None:
-    """The secret in `value` or in the file `path`, without line breaks around it; None without
-    either.
+    """Return the secret in `value` or in the file `path`; None if there is neither.
 
-    Raises `ConfigError`, which calls the setting `name`, when both are given or the file can't be
-    read."""
+    Line breaks around a file's text are removed. Raises `ConfigError`, which calls the setting
+    `name`, if both are given or the file can't be read.
+    """
     if path is None:
         return None if value is None else value.get_secret_value()
     if value is not None:
         raise ConfigError(f"{name} and {name}_path are both given: remove one of them")
     try:
         with textfile.open_text(path) as file:
-            text = file.read(_LONGEST_SECRET + 1)
+            text = file.read(_MAX_SECRET_LENGTH + 1)
     except (OSError, UnicodeDecodeError) as error:
         raise ConfigError(f"{name}_path = {path}: can't be read: {error}") from None
-    if len(text) > _LONGEST_SECRET:
+    if len(text) > _MAX_SECRET_LENGTH:
         raise ConfigError(f"{name}_path = {path}: too long for a secret")
     return text.strip("\r\n")

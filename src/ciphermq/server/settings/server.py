@@ -82,7 +82,7 @@ class ServerSection(Section):
 
 
 class TlsSection(Section):
-    """``[tls]``: the broker's certificate, and the authority that it trusts."""
+    """``[tls]``: the broker's certificate, and the CA that it trusts."""
 
     cert_path: Path = Field(
         default=Path("server.crt"), description="the server's certificate chain, a PEM file"
@@ -97,11 +97,11 @@ class TlsSection(Section):
     )
     ca_cert_path: Path = Field(
         default=Path("ca.crt"),
-        description="the authority whose clients may connect, a PEM file (the certificate only)",
+        description="the CA whose clients may connect, a PEM file (the certificate only)",
     )
     crl_path: Path | None = Field(
         default=Path("crl.pem"),
-        description='the authority\'s revocation list, a PEM file; "" for none, as in 1.x: then no '
+        description='the CA\'s CRL (revocation list), a PEM file; "" for none, as in 1.x: then no '
         "client can be revoked, and no batch of cmq/2 be verified",
     )
 
@@ -115,15 +115,17 @@ class TlsSection(Section):
 
     allow_authority_key: bool = Field(
         default=False,
-        description="true or false: start although the authority's private key is in the same "
+        description="true or false: start although the CA's private key is in the same "
         "directory, as in 1.x; an intruder could then issue certificates",
     )
 
     _absent = field_validator("crl_path", "key_password_path", mode="before")(none_when_empty)
 
     def key_password(self) -> str | None:
-        """The private key's password; None when the key is not encrypted. `ConfigError` when the
-        password can't be read."""
+        """Return the private key's password; None if the key is not encrypted.
+
+        Raises `ConfigError` if the password can't be read.
+        """
         return secret_of("tls.key_password", None, self.key_password_path)
 
 
@@ -170,7 +172,7 @@ class StorageSection(Section):
 
     @property
     def move_path(self) -> Path:
-        """The file that says how far a move of the queues to another engine is."""
+        """The file that records the progress of a move of the queues to another engine."""
         return self.directory / MOVE_FILE
 
 
@@ -242,7 +244,7 @@ class AuditSection(Section):
 
 
 class LimitsSection(Section):
-    """``[limits]``: the most that one broker accepts."""
+    """``[limits]``: the limits of one broker."""
 
     max_queues: int = Field(default=limits.MAX_QUEUES, ge=1, description="queues, from 1")
     max_exchanges: int = Field(default=limits.MAX_EXCHANGES, ge=1, description="exchanges, from 1")
@@ -257,7 +259,7 @@ class LimitsSection(Section):
         default=limits.MAX_PAYLOAD / limits.MIB,
         gt=0,
         le=limits.MAX_PAYLOAD / limits.MIB,
-        description="MiB of the largest payload that comes in pieces, above 0 to 1048576",
+        description="MiB of the largest payload that comes in chunks, above 0 to 1048576",
     )
 
 
@@ -282,13 +284,13 @@ class HttpSection(Section):
 
 
 class DeliverySection(Section):
-    """``[delivery]``: how long repeated batches are recognised and unfinished payloads kept."""
+    """``[delivery]``: the deduplication window, and how long unfinished payloads are kept."""
 
     dedup_window_seconds: SecondsValue = Field(
         default=limits.DEDUP_WINDOW,
         gt=0,
         le=limits.DAY,
-        description="seconds in which a repeated batch is recognised, above 0 to 86400",
+        description="seconds in which a duplicate batch is detected, above 0 to 86400",
     )
     max_dedup_entries: int = Field(
         default=limits.MAX_DEDUP_ENTRIES,
@@ -357,13 +359,15 @@ class ServerSettings(BaseSettings):
 
     @property
     def makes_at_rest_key(self) -> bool:
-        """Whether the server creates its at-rest key when it is missing. It does with a file of 1.x
-        that has no ``aes_key``: such a file must work unchanged, and `ciphermq init` has not made a
-        key for it."""
+        """Whether the server creates its at-rest key if that is missing.
+
+        It does so for a file of 1.x without an ``aes_key``: such a file must work unchanged, and
+        `ciphermq init` has not made a key for it.
+        """
         return self.server.connection_type is not None and self.encryption is None
 
     def with_left_out(self, sentences: tuple[str, ...]) -> ServerSettings:
-        """A copy of the settings with these sentences as `left_out`."""
+        """Return a copy of the settings with these sentences as `left_out`."""
         copy = self.model_copy()
         copy._left_out = sentences  # noqa: SLF001  (of the same class)
         return copy
@@ -377,13 +381,12 @@ class ServerSettings(BaseSettings):
         dotenv_settings: PydanticBaseSettingsSource,
         file_secret_settings: PydanticBaseSettingsSource,
     ) -> tuple[PydanticBaseSettingsSource, ...]:
-        """Read the environment, then the file, but no ``.env`` file that happens to be in the
-        directory."""
+        """Read the environment, then the file, but never a stray ``.env`` file."""
         return env_settings, init_settings
 
 
 def sections() -> dict[str, type[Section]]:
-    """Each section's name and type, in the order of the file."""
+    """Return each section's name and type, in the order of the file."""
     return {
         name: kind
         for name, field in ServerSettings.model_fields.items()
@@ -393,5 +396,5 @@ def sections() -> dict[str, type[Section]]:
 
 
 def optional_sections() -> set[str]:
-    """The sections that may be absent, and whose presence has a meaning."""
+    """Return the sections that may be absent, and whose presence has a meaning."""
     return {name for name, field in ServerSettings.model_fields.items() if field.default is None}

@@ -20,8 +20,8 @@ DEFAULT_PORT: Final = 7443
 DEFAULT_HTTP_PORT: Final = 7480
 _MAX_PORT: Final = 65_535
 _LOCAL_NAMES: Final = frozenset({"localhost", "localhost.localdomain"})
-_LONGEST_HOST: Final = 253  # of a name in the DNS
-_LEVELS_OF_1X: Final = {"warn": "warning", "trace": "debug"}
+_MAX_HOST_LENGTH: Final = 253  # the limit of the DNS
+_V1_LEVELS: Final = {"warn": "warning", "trace": "debug"}
 
 
 class Address(NamedTuple):
@@ -86,8 +86,10 @@ def _ip_address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | No
 
 
 def parse_hosts(value: Any) -> Any:
-    """The host names in a list or in text with commas. An entry may be a URL or have a port, as it
-    is when copied from a browser."""
+    """Parse host names from a list, or from text with commas.
+
+    An entry may be a URL or have a port, as it is when copied from a browser.
+    """
     entries = [value] if isinstance(value, str) else value
     if not isinstance(entries, list | tuple) or not all(isinstance(e, str) for e in entries):
         return value
@@ -101,11 +103,11 @@ def _host_of(text: str) -> str:
 
 
 def parse_level(value: Any) -> Any:
-    """A log level in lower case, with the names of 1.x translated."""
+    """Return a log level in lower case, with the names of 1.x translated."""
     if not isinstance(value, str):
         return value
     level = value.strip().lower()
-    return _LEVELS_OF_1X.get(level, level)
+    return _V1_LEVELS.get(level, level)
 
 
 def parse_names(value: Any) -> Any:
@@ -139,7 +141,7 @@ MebibytesValue = Annotated[float, BeforeValidator(WithUnit(parse_size, "MiB"))]
 """A size: a number of MiB, or text such as ``"2GB"``."""
 
 HostNames = Annotated[
-    tuple[Annotated[str, Field(max_length=_LONGEST_HOST)], ...],
+    tuple[Annotated[str, Field(max_length=_MAX_HOST_LENGTH)], ...],
     NoDecode,
     BeforeValidator(parse_hosts),
 ]

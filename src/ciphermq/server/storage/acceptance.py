@@ -1,4 +1,5 @@
-"""Lets a broker start again without what is lost. Nothing here deletes a file."""
+"""Lets a broker start again after its operator has accepted a loss of data. Nothing here deletes a
+file."""
 
 from __future__ import annotations
 
@@ -14,8 +15,8 @@ from ciphermq.server.storage.marker import (
     INNER,
     Marker,
     journal_id,
+    modification_times,
     outer_paths,
-    touched,
     write_marker,
 )
 from ciphermq.server.storage.presence import is_server_absent
@@ -37,9 +38,9 @@ def check_acceptable(storage: BrokerStorage, found: Inspection) -> None:
 
 
 def accept(storage: BrokerStorage, found: Inspection) -> list[str]:
-    """Make what is there the broker's state; return a sentence for each file that was changed.
+    """Accept the remaining parts as the state; return a sentence for each file that was changed.
 
-    A catalog that can't be read or decrypted is set aside. It can be repeated after a crash.
+    A catalog that can't be read or decrypted is set aside. The call can be repeated after a crash.
     """
     parts, done = {loss.part for loss in found.losses}, []
     catalog = found.catalog.name if found.catalog else ""
@@ -47,7 +48,7 @@ def accept(storage: BrokerStorage, found: Inspection) -> list[str]:
         done.append(f"the old catalog is in {_set_aside(storage.catalog)}")
         catalog = ""
     elif found.unchecked is not None or storage.settings is None:
-        # A catalog that was not looked at is still expected.
+        # A catalog that could not be checked is still expected.
         former = next((each.catalog for each in found.markers.values()), "")
         catalog = former if found.unchecked or former.startswith(POSTGRES) else catalog
     key = storage.settings.storage.at_rest_key_path if storage.settings else None
@@ -87,7 +88,7 @@ def start_empty(storage: BrokerStorage) -> None:
     if storage.settings is None or storage.config is None:
         raise UsageError(f"{storage.directory} belongs to no configuration: name the config.toml")
     _check_stopped(storage)
-    copies = touched(outer_paths(storage.settings, storage.config))
+    copies = modification_times(outer_paths(storage.settings, storage.config))
     marker = Marker(directory=str(storage.directory), accepted=True, copies=copies)
     write_marker(storage.directory / INNER, marker)
 

@@ -41,7 +41,7 @@ _log = get_logger("server")
 
 
 class LostPart(Enum):
-    """What a loss is about."""
+    """The part of a broker's state that is lost."""
 
     EVERYTHING = auto()
     RESTORE = auto()
@@ -86,20 +86,20 @@ class BrokerStorage(NamedTuple):
 
     def refusal(self, losses: list[Loss]) -> CipherMQError:
         """Return the error that names each loss, and says what the operator can do."""
-        said = "; ".join(f"{loss.path}: {loss.reason}" for loss in losses)
+        details = "; ".join(f"{loss.path}: {loss.reason}" for loss in losses)
         parts, where = {loss.part for loss in losses}, self.config or self.directory
         if LostPart.RESTORE in parts:
-            return JournalDamaged(f"{said}. Run the same `ciphermq restore` again")
+            return JournalDamaged(f"{details}. Run the same `ciphermq restore` again")
         if LostPart.EVERYTHING in parts:
             return JournalDamaged(
-                f"{said}. Mount its volume, or restore a backup: move the server's directory "
+                f"{details}. Mount its volume, or restore a backup: move the server's directory "
                 "aside, run `ciphermq restore BACKUP` with that directory's name, and copy the "
                 "present crl.pem into it. To go on without any of the "
                 f"former messages and keys, run `ciphermq journal start-empty {where}`"
             )
         kind = JournalDamaged if parts & {LostPart.JOURNAL, LostPart.MARKER} else CatalogError
         return kind(
-            f"{said}. Put the right one back, restore a backup, or accept the loss with "
+            f"{details}. Put the right one back, restore a backup, or accept the loss with "
             f"`ciphermq journal repair {where}`"
         )
 
@@ -109,11 +109,11 @@ class Inspection(NamedTuple):
 
     losses: list[Loss]
     markers: dict[Path, Marker]
-    """Those that count."""
+    """The markers that apply."""
     catalog: CatalogIdentity | None
     """None if there is none, or it is `unchecked`."""
     unchecked: CipherMQError | None
-    """Why the catalog could not be looked at."""
+    """Why the catalog could not be checked."""
 
     @property
     def is_repairable(self) -> bool:
@@ -126,7 +126,7 @@ async def inspect(storage: BrokerStorage, *, database: bool = True) -> Inspectio
 
     Args:
         storage: Without a configuration, only what is in the data directory is compared.
-        database: Whether a catalog in PostgreSQL is looked at.
+        database: Whether a catalog in PostgreSQL is checked.
 
     Raises:
         JournalFailed: The data directory can't be read.
@@ -161,7 +161,7 @@ async def inspect(storage: BrokerStorage, *, database: bool = True) -> Inspectio
 
 
 def _markers(storage: BrokerStorage, losses: list[Loss]) -> dict[Path, Marker]:
-    """Return the markers that count, the inner one first; add damaged ones to `losses`."""
+    """Return the markers that apply, the inner one first; add damaged ones to `losses`."""
     paths = [storage.directory / INNER]
     if storage.settings is not None and storage.config is not None:
         paths += outer_paths(storage.settings, storage.config)
@@ -239,11 +239,11 @@ def _key_losses(settings: ServerSettings, catalog: CatalogIdentity | None) -> li
 
 
 async def check_before_start(settings: ServerSettings, config: Path) -> None:
-    """Raise an error that names what is missing of a broker's state, before any part is made anew.
+    """Raise an error if a part of a broker's state is missing, before the start recreates it.
 
     Raises:
         JournalError: The journal or the whole data directory is missing, or another broker's.
-        CatalogError: The catalog or its key is, or the catalog can't be read.
+        CatalogError: The catalog or its key is missing or another broker's, or can't be read.
     """
     storage = BrokerStorage(settings.storage.directory, settings, config)
     found = await inspect(storage)

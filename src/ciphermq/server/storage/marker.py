@@ -30,7 +30,7 @@ _log = get_logger("server")
 
 
 class Marker(msgspec.Struct, frozen=True):
-    """The parts that a broker has. An empty id stands for a part that it has not, or not yet."""
+    """The parts that a broker has. An empty id means that it has no such part."""
 
     journal: str = ""
     catalog: str = ""
@@ -41,16 +41,17 @@ class Marker(msgspec.Struct, frozen=True):
     restoring: bool = False
     """Whether a restore into the data directory has begun and not ended."""
     copies: list[int] | None = None
-    """After `start-empty`: when each copy was last touched, which every start does. A broker that
-    has run since then had its volume after all, and this marker was left beneath that."""
+    """Set by `start-empty`: the copies' modification times, which every start changes. If they
+    differ, a broker has run with its volume since, and this marker lay hidden beneath the mount.
+    """
 
     def overrules(self, paths: list[Path]) -> bool:
-        """Whether this inner marker counts instead of the copies at `paths`."""
-        return self.accepted and self.copies in (None, touched(paths))
+        """Whether this inner marker takes precedence over the copies at `paths`."""
+        return self.accepted and self.copies in (None, modification_times(paths))
 
 
-def touched(paths: list[Path]) -> list[int]:
-    """Return the times of the last change of those files that exist."""
+def modification_times(paths: list[Path]) -> list[int]:
+    """Return the modification times of those files that exist."""
     return [path.stat().st_mtime_ns for path in paths if os.path.exists(path)]  # noqa: PTH110
 
 
@@ -89,23 +90,24 @@ def journal_id(directory: Path) -> str:
 def outer_paths(settings: ServerSettings, config: Path) -> list[Path]:
     """Return where the copy of the marker may be, the best place first.
 
-    That is beside the configuration, with the logs, or in the user's directory for state.
+    The places are beside the configuration, with the logs, or in the user's directory for state.
     """
-    data, home = _plain(settings.storage.directory), _plain(config.parent)
+    data, home = _normalised(settings.storage.directory), _normalised(config.parent)
     # A deployment that is moved as a whole keeps the marker beside its configuration.
     beside = home / _outer_name(data.relative_to(home) if data.is_relative_to(home) else data)
     others = filter(None, (settings.logging.directory, _state_home()))
-    outside = [place for place in others if not _plain(place).is_relative_to(data)]
+    outside = [place for place in others if not _normalised(place).is_relative_to(data)]
     return [beside, *(place / _outer_name(data) for place in outside)]
 
 
-def _plain(path: Path) -> Path:
+def _normalised(path: Path) -> Path:
     # Links are not followed: one may lead elsewhere while a volume is not mounted.
     return Path(os.path.normpath(path.absolute()))
 
 
 def _outer_name(data: Path) -> str:
-    """Each data directory has its own, since several servers may share a configuration."""
+    """Return a copy's name. Each data directory has its own, since several servers may share a
+    configuration."""
     return OUTER.replace("*", sha256(os.fsencode(data)).hexdigest()[:12])
 
 
@@ -149,7 +151,8 @@ def _warn_of_one_volume(copy: Path, inner: Path, beside_config: Path) -> None:
 
 
 def _write_copies(paths: list[Path], marker: Marker, inner: Path) -> bool:
-    """Update the copies, or make one in the first place that allows it; return if none is stale."""
+    """Update the copies, or make one in the first place that allows it; return false if one is
+    stale."""
     existing = [path for path in paths if os.path.exists(path)]  # noqa: PTH110  (never raises)
     stale = False
     for path in existing or paths:

@@ -1,4 +1,4 @@
-"""The file that says where a server's queues are to move, and how far they are."""
+"""The file that records a move of a server's queues to another engine, and its progress."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _MODE: Final = 0o644
 
 
 class MoveStep(StrEnum):
-    """How far a move is."""
+    """The stage of a move."""
 
     ASKED = "asked"
     """No server has noticed it."""
@@ -39,28 +39,29 @@ class MoveNote(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     target: EngineKind
     step: MoveStep = MoveStep.ASKED
     moved: int = 0
-    """Messages that are over. Some count twice after a crash."""
+    """Messages that have moved. Some count twice after a crash."""
     left: int = 0
-    """Messages that are still to move, `delayed` ones included. Batches on the way to the
-    journal: RabbitMQ counts nothing else."""
+    """Messages that are still to move, `delayed` ones included. In a move to the journal these are
+    batches, because RabbitMQ counts nothing else.
+    """
     delayed: int = 0
     """Messages that move when they are due."""
     kept: dict[str, int] = {}
     """Messages that the new engine can't take, by queue: they stay where they are."""
     roomy: list[str] = []
-    """Queues that are partly moved, and that nothing which moves can make full."""
+    """Partly moved queues that have capacity for all of their remaining messages."""
     reason: str = ""
     """Why it was refused or interrupted, or what it waits for."""
     interrupted: bool = False
     """Whether it had begun, and the server has gone back to the former engine."""
     turns: MoveNote | None = None
-    """The move in the other direction, which goes on if this one can't begin."""
+    """The move in the other direction, which resumes if this one can't begin."""
     not_turned: str = ""
-    """Why the last request to turn this move round was refused."""
+    """Why the last request to reverse this move was refused."""
 
     @property
     def under_way(self) -> bool:
-        """Whether a server of the new configuration has to go on with it."""
+        """Whether a server of the new configuration has to resume it."""
         return self.begins or self.step is MoveStep.MOVING
 
     @property
@@ -98,13 +99,13 @@ class MoveFile:
             ) from error
 
     def write(self, note: MoveNote) -> None:
-        """Replace the note, all of it or nothing."""
+        """Replace the note atomically."""
         text = msgspec.json.format(msgspec.json.encode(note), indent=2)
         # Others may read it: a command of root's must not leave a file that the server can't read.
         disk.write_file(self.path, text + b"\n", mode=_MODE, replace=True)
 
     def ask(self, target: EngineKind) -> None:
-        """Ask for a move, which may turn round one that is under way."""
+        """Ask for a move, which may reverse one that is under way."""
         with self._locked():
             found = self.read()
             if found is not None and found.begins:
@@ -113,7 +114,7 @@ class MoveFile:
             self.write(MoveNote(target=target, turns=found if opposite else None))
 
     def update(self, note: MoveNote) -> None:
-        """Write down how far a move is, without undoing a request for another one."""
+        """Record a move's progress, without undoing a request for another one."""
         with self._locked():
             found, note = self.read(), replace(note, turns=None)
             if found is None:
@@ -129,13 +130,13 @@ class MoveFile:
         return note if note is not None and note.step is MoveStep.ASKED else None
 
     def noticed(self, reason: str = "") -> None:
-        """Write down that the server ends its sessions; `reason`: what it does before."""
+        """Record that the server closes its sessions. `reason` says what it must finish first."""
         with self._locked():
             if (note := self.read()) is not None:
                 self.write(replace(note, step=MoveStep.STOPPING, reason=reason))
 
     def refuse(self, reason: str) -> bool:
-        """Give up a move that has not begun; return whether there was one."""
+        """Refuse a move that has not begun; return whether there was one."""
         with self._locked():
             try:
                 note = self.read()
@@ -150,9 +151,9 @@ class MoveFile:
             return True
 
     def abort(self, reason: str) -> None:
-        """Write down that the server goes on with the former engine.
+        """Record that the server continues with the former engine.
 
-        A move that has begun stays under way, so a start with its engine goes on with it.
+        A move that has begun stays under way, so a start with its engine resumes it.
         """
         with self._locked():
             note = self.read()
@@ -162,14 +163,14 @@ class MoveFile:
         self.refuse(reason)
 
     def server_starts(self, kind: EngineKind) -> None:
-        """Correct what an earlier server has left, for one that starts with the engine `kind`."""
+        """Correct an earlier server's note for a server that starts with the engine `kind`."""
         note = self.read()
         # A move that was only asked for may be newer than `kind`. The running server looks at it.
         if note is None or note.step not in {MoveStep.STOPPING, MoveStep.MOVING}:
             return
         if note.target != kind and not note.interrupted:
             self.abort(f'the server was started with engine.kind = "{kind}"')
-            note = self.read() or note  # now perhaps the move that it was to turn round
+            note = self.read() or note  # now perhaps the move that it was to reverse
         if note.target == kind and note.interrupted:
             self.update(replace(note, interrupted=False, reason=""))
 
@@ -186,6 +187,6 @@ class MoveFile:
                     file = stack.enter_context(self.path.open("rb"))
                     fcntl.flock(file, fcntl.LOCK_EX)
                     if not os.path.samestat(os.fstat(file.fileno()), self.path.stat()):
-                        continue  # who had the lock has replaced the file
+                        continue  # the previous holder of the lock has replaced the file
                 yield
                 return

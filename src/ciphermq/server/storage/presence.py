@@ -1,7 +1,7 @@
-"""Whether a server runs, which the note of a move can't say: it outlasts a crash.
+"""Shows whether a server runs. The note of a move can't, because it outlasts a crash.
 
 A server holds a shared lock on its `storage.directory`, also while it starts again with another
-engine. The kernel ends the lock with the process.
+engine. The kernel releases the lock when the process exits.
 """
 
 from __future__ import annotations

@@ -50,11 +50,11 @@ class V1PostgresCatalog(V1Catalog, PostgresExtension):
 
     async def put_v1_key(self, client: str, public_key: bytes) -> None:
         row = (client, *self._required_key().seal(public_key))
-        await self._pool.ask(lambda each: each.execute(statements.PUT_V1_KEY, *row), repeat=True)
+        await self._pool.ask(lambda each: each.execute(statements.PUT_V1_KEY, *row), retry=True)
 
     async def get_v1_key(self, client: str) -> bytes | None:
         row = await self._pool.ask(
-            lambda each: each.fetchrow(statements.GET_V1_KEY, client), repeat=True
+            lambda each: each.fetchrow(statements.GET_V1_KEY, client), retry=True
         )
         return None if row is None else self._required_key().open(client, StoredKey(*row))
 

@@ -1,9 +1,10 @@
 """Keeps metadata of 1.x messages in files until PostgreSQL has it, in case the broker is killed.
 
 1.x has a row for each message, so a killed broker must not lose any. Notes are appended without a
-sync, which protects them from the end of the broker, but not from that of the machine. There are at
-most two files: one whose notes are being written to the database, and one that grows meanwhile. A
-start reads both. Notes may be repeated, because a row combines all of its notes.
+sync, which protects them from a crash of the broker, but not of the machine. There are at
+most two files: one whose notes are being written to the database, and the current one, to which new
+notes are appended. A start reads both. Duplicate notes do no harm, because all notes of a message
+are merged into one row.
 """
 
 from __future__ import annotations
@@ -25,14 +26,16 @@ from ciphermq.v1.catalog.interface import V1Publication
 from ciphermq.v1.catalog.rows import MessageRow, PendingMessages
 
 WAITING_METADATA: Final = 64 * limits.MIB  # limit
-"""Notes on 1.x messages in a file, until PostgreSQL has them. `MAX_PENDING_METADATA` rows need
-less."""
+"""The size of a spool file, which keeps metadata of 1.x messages until PostgreSQL has it.
+`MAX_PENDING_METADATA` rows need less.
+"""
 
 
 _LENGTH: Final = 4
 _MAX_BUFFERED: Final = 32
-"""Notes written together at most. The journal syncs acks in another thread: what is not written by
-then has no time of its ack after a kill."""
+"""The most notes that are buffered before a write. The journal syncs acks in another thread, and a
+kill after that loses the ack times that are still buffered.
+"""
 _PRIVATE: Final = 0o600
 _EVENT: Final = b"e"
 _PUBLISHED: Final = b"p"
@@ -51,15 +54,15 @@ class SpooledEvent(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SpoolFile:
-    """Notes of one event loop on their way to the database.
+    """The spool of one event loop.
 
-    Errors of the disk are logged once. After one, the notes are only in memory.
+    A disk error is logged once. After it, the notes are only in memory.
     """
 
     def __init__(self, path: Path) -> None:
         self._paths = (path.with_name(f"{path.name}.0"), path.with_name(f"{path.name}.1"))
         self._current = 0
-        """Which of the two files grows."""
+        """The index of the current file."""
         self._descriptor = -1
         self._size = 0
         self._notes: list[bytes] = []
@@ -111,7 +114,7 @@ class SpoolFile:
         self._note(_EVENT + _pack(SpooledEvent(event, batch_id, at_ms)))
 
     def add_deferred(self, rows: list[MessageRow]) -> None:
-        """Note events again that still wait for their messages' rows."""
+        """Note again the events that still wait for their messages' rows."""
         for row in rows:
             for event, at_ms in (("delivered", row.delivered_ms), ("acked", row.acked_ms)):
                 if at_ms is not None:
@@ -168,7 +171,7 @@ class SpoolFile:
 
     def delete_previous(self) -> None:
         """Delete the previous file: its notes are in the database, or were noted again."""
-        self._write()  # first write the repeated notes, or a kill in between would lose them
+        self._write()  # first write the deferred events, or a kill in between would lose them
         with self._logging_errors():
             self._paths[1 - self._current].unlink(missing_ok=True)
 

@@ -42,7 +42,7 @@ ADD_MESSAGES: Final = f"""{_ADD}
 """
 """If a client uses its own id again, the row is that of the new message from then on, as in 1.x.
 
-The same id with the same time is the same message, recorded twice: by a broker that was killed
+An equal id and time mean one message that was recorded twice: by a broker that was killed
 before it knew that the row was committed, and by the next one. The next one may have read only part
 of the message's events.
 """

@@ -1,0 +1,89 @@
+"""Writes configurations: the commented file of a new deployment, and the settings in effect."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, Final
+
+from ciphermq.server.settings.server import (
+    ServerSettings,
+    optional_sections,
+    sections,
+)
+from ciphermq.server.settings.values import Address
+
+_ALWAYS: Final = {
+    ("server", "address"),
+    ("tls", "cert_path"),
+    ("tls", "key_path"),
+    ("tls", "ca_cert_path"),
+    ("tls", "crl_path"),
+    ("storage", "directory"),
+    ("storage", "at_rest_key_path"),
+    ("logging", "level"),
+    ("logging", "directory"),
+}
+"""The keys that are set in the file. The others are comments, so that a new default of a later
+release applies."""
+
+_STRICT: Final[Mapping[tuple[str, str], object]] = {
+    ("access", "foreign_dead_letters"): "refuse",
+}
+"""The values of a new deployment that are stricter than the defaults, which must keep older
+deployments working."""
+
+_BARE_KEY: Final = re.compile(r"[A-Za-z0-9_-]+")
+"""Matches a key that needs no quotes in TOML."""
+
+_HEAD: Final = """\
+# CipherMQ server. Relative paths are relative to this file; ~ and $NAME are replaced in them.
+# Any value can be overridden by the environment: CIPHERMQ_SECTION__KEY, such as
+# CIPHERMQ_SERVER__ADDRESS. Commented keys show their defaults; commented sections are absent.
+# A duration or size is a number in the unit of its key, or text such as "90s", "12h" or "2GiB".
+"""
+
+
+def render_config(*, address: str = "127.0.0.1:7443") -> str:
+    """Return a complete, commented configuration that listens on `address`."""
+    lines = [_HEAD]
+    chosen = {("server", "address"): address, **_STRICT}
+    for name, section in sections().items():
+        absent = name in optional_sections()
+        lines.append(f"#[{name}]" if absent else f"[{name}]")
+        for key, member in section.model_fields.items():
+            value = chosen.get((name, key), member.default)
+            mark = "#" if absent else "" if (name, key) in {*_ALWAYS, *chosen} else "# "
+            lines.append(f"{mark}{key} = {_toml(value)}  # {member.description}")
+        lines.append("")
+    return "\n".join(lines)
+
+
+def render_settings(settings: ServerSettings) -> str:
+    """Write every value of `settings` as in a configuration file, with secrets hidden."""
+    lines = []
+    for name, section in settings.model_dump(mode="json").items():
+        if section is not None:
+            lines += [f"[{name}]", *(f"{key} = {_toml(section[key])}" for key in section), ""]
+    return "\n".join(lines)
+
+
+def _toml(value: Any) -> str:
+    """Encode `value` as TOML, which is like JSON except for tables."""
+    if value is None:
+        return '""'
+    if isinstance(value, dict):
+        return (
+            "{" + ", ".join(f"{_key(name)} = {_toml(each)}" for name, each in value.items()) + "}"
+        )
+    if isinstance(value, Address):
+        return _toml(str(value))
+    if isinstance(value, list | tuple):
+        return "[" + ", ".join(map(_toml, value)) + "]"
+    return json.dumps(str(value) if isinstance(value, Path) else value, ensure_ascii=False)
+
+
+def _key(name: str) -> str:
+    return name if _BARE_KEY.fullmatch(name) else json.dumps(name, ensure_ascii=False)
