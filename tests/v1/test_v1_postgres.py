@@ -152,7 +152,7 @@ async def test_every_message_has_its_row_after_kills_of_postgresql_and_the_broke
         await run.received(COUNT // 5)
         await run.restart_broker()
         await run.received(2 * COUNT // 5)
-        await run.database_outage(until=3 * COUNT // 5)
+        await run.database_outage(until=len(run.texts) + COUNT // 5)
         await run.received(4 * COUNT // 5)
         await run.restart_broker()
         await run.received(len(run.texts) + 1)  # both clients have reconnected

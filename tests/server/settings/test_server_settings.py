@@ -354,7 +354,7 @@ objects = ["queue:jobs"]
         ("[access]\ndefault_exchange = true\n", "access.default_exchange = True"),
         (
             '[access.groups]\nworkers = "bob"\n',
-            'line 2: access.groups.workers = "bob"ut should',
+            'line 2: access.groups.workers = "bob"…list',
         ),
         ('[access.groups]\nadministrators = ["bob"]\n', "'administrators'…[access.groups]"),
         ('[access]\nrules = ["bob"]\n', "access.rules, number 1…table"),
