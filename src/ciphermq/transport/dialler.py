@@ -26,7 +26,7 @@ from ciphermq.protocol.cmq2.frames import Close, Frame, Hello
 from ciphermq.protocol.cmq2.rules import Role
 from ciphermq.transport import tls_errors
 from ciphermq.transport.address import SCHEME, HostPort, format_address, parse_address, split_url
-from ciphermq.transport.extensions import TRANSPORTS, Transport
+from ciphermq.transport.extensions import TRANSPORTS, TransportExtension
 from ciphermq.transport.forking import keep_from_children
 from ciphermq.transport.frame_connection import FrameConnection, OnFrame
 from ciphermq.transport.keepalive_thread import keep_alive
@@ -110,7 +110,7 @@ async def _over_tcp(
 
 
 async def _over_extension(
-    transport: Transport,
+    transport: TransportExtension,
     probe: socket.socket,
     context: ssl.SSLContext,
     greeting: _Greeting,

@@ -27,7 +27,7 @@ class TransportListener(Protocol):
         """End the remaining connections, and release the socket."""
 
 
-class Transport(Protocol):
+class TransportExtension(Protocol):
     """Carries TLS between a client and a server."""
 
     def connect(
@@ -53,5 +53,5 @@ class Transport(Protocol):
         """Return a listener that is not started yet."""
 
 
-TRANSPORTS: Final = Seam[Transport]("transports")
+TRANSPORTS: Final = Seam[TransportExtension]("transports")
 """A transport under the scheme of its URLs."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from ciphermq.transport.extensions import Transport
+from ciphermq.transport.extensions import TransportExtension
 from ciphermq.zmq.sockets.connection import open_connection
 from ciphermq.zmq.sockets.listener import ZmqListener
 
@@ -16,4 +16,4 @@ class ZmqTransport:
     listener = ZmqListener
 
 
-TRANSPORT: Final[Transport] = ZmqTransport()
+TRANSPORT: Final[TransportExtension] = ZmqTransport()

@@ -26,7 +26,6 @@ from ciphermq.server.broker.pages import PagingOptions
 from ciphermq.server.broker.queues import Unacked
 from ciphermq.server.broker.records import RecordKind, decode_copy
 from support.broker_rig import Connection, Rig, batch_id, number
-from support.journal_faults import LONG
 
 SPECS = {
     "plain": QueueSpec("plain", owner="ann", max_tries=2, ttl_ms=5000),
@@ -797,9 +796,9 @@ class PagedBrokerMachine(BrokerMachine):
             assert found == [(each.number, each.bits()) for each in self.model.queues[queue]][:most]
 
 
-EXAMPLES = settings().max_examples // (1 if LONG else 3)
+EXAMPLES = settings().max_examples
 
 TestBroker = BrokerMachine.TestCase
 TestBroker.settings = settings(stateful_step_count=100, max_examples=EXAMPLES)
 TestPagedBroker = PagedBrokerMachine.TestCase
-TestPagedBroker.settings = settings(stateful_step_count=100, max_examples=EXAMPLES // 2)
+TestPagedBroker.settings = settings(stateful_step_count=100, max_examples=EXAMPLES // 3)

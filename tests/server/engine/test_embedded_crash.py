@@ -16,7 +16,7 @@ from ciphermq.server.broker.pages import PagingOptions
 from ciphermq.server.engine.embedded import EmbeddedEngine, EmbeddedOptions
 from ciphermq.server.engine.embedded.journal_store import StoreOptions
 from support.engine_kit import batch
-from support.journal_faults import LONG, SimDisk
+from support.journal_faults import SimDisk
 
 COUNT = 3
 FULL = 0b111
@@ -118,7 +118,7 @@ async def check(engine: EmbeddedEngine, disk: SimDisk, promises: Promises) -> No
 
 
 @pytest.mark.parametrize("paged", [False, True])
-@pytest.mark.parametrize("seed", range(12 if LONG else 3))
+@pytest.mark.parametrize("seed", range(12))
 async def test_crashes_break_no_promise(
     seed: int, paged: bool, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -22,7 +22,7 @@ from ciphermq.server.journal.format import (
 from ciphermq.server.journal.scan import walk
 from ciphermq.server.journal.segments import list_segments, segment_path
 from ciphermq.server.journal.tools import verify
-from support.journal_faults import LONG, SimDisk
+from support.journal_faults import SimDisk
 from support.journal_harness import DIRECTORY, Log, Owner, found_on, open_log
 
 
@@ -34,7 +34,7 @@ def test_any_flipped_byte_is_noticed_or_harmless() -> None:
         path = segment_path(DIRECTORY, segment)
         size = len(log.content(index))
         places = {*range(48), *range(SPARE_AT, SPARE_AT + 48), *range(BLOCK_SIZE, BLOCK_SIZE + 150)}
-        places |= {rng.randrange(BLOCK_SIZE, size) for _ in range(250 if LONG else 50)}
+        places |= {rng.randrange(BLOCK_SIZE, size) for _ in range(250)}
         for at in sorted(places):
             disk = log.copy()
             disk.content(path)[at] ^= 1 << rng.randrange(8)

@@ -18,7 +18,7 @@ from ciphermq.server.journal.tools import verify
 
 LONG = os.environ.get("LONG_TESTS") == "1"
 pytestmark = pytest.mark.timeout(600 if LONG else 120)
-KILLS = 60 if LONG else 3
+KILLS = 60 if LONG else 6
 
 
 def payload_of(number: int) -> bytes:

@@ -20,7 +20,7 @@ from ciphermq.server.catalog import (
     PostgresCatalog,
 )
 from ciphermq.v1.catalog import V1Publication, statements, v1_catalog
-from ciphermq.v1.catalog.rows import PendingMessages
+from ciphermq.v1.catalog.rows import PendingV1Rows
 from ciphermq.v1.catalog.spool import SpoolFile
 from support.catalog_kit import (
     AES_KEY,
@@ -324,7 +324,7 @@ async def test_the_spool_survives_a_broker_without_the_extension(
     path = tmp_path / "waiting"
     async with open_catalog() as catalog:
         spool = SpoolFile(path)
-        spool.open(PendingMessages(catalog.pending))
+        spool.open(PendingV1Rows(catalog.pending))
         spool.add_publication(message("m"))
         spool.close()
     with monkeypatch.context() as patch:

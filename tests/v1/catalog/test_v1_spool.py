@@ -14,7 +14,7 @@ from ciphermq.errors import CatalogError
 from ciphermq.protocol.v1_format import internal_id
 from ciphermq.server.catalog.pending import PendingMetadata
 from ciphermq.v1.catalog import V1Publication
-from ciphermq.v1.catalog.rows import MessageRow, PendingMessages
+from ciphermq.v1.catalog.rows import MessageRow, PendingV1Rows
 from ciphermq.v1.catalog.spool import SpoolFile
 
 
@@ -29,7 +29,7 @@ def path(tmp_path: Path) -> Path:
 
 def opened(path: Path) -> SpoolFile:
     made = SpoolFile(path)
-    made.open(PendingMessages(PendingMetadata(1000)))
+    made.open(PendingV1Rows(PendingMetadata(1000)))
     return made
 
 
@@ -37,7 +37,7 @@ def left(path: Path) -> dict[str | None, MessageRow]:
     """Return the rows that a broker would recover if it started now."""
     pending = PendingMetadata(1000)
     found = SpoolFile(path)
-    found.open(PendingMessages(pending))
+    found.open(PendingV1Rows(pending))
     found.close()
     return {row.message_id: row for row in pending.take().messages}
 

@@ -17,7 +17,7 @@ from ciphermq.server.catalog.postgres_primary import Connection
 from ciphermq.v1.catalog import statements
 from ciphermq.v1.catalog.at_rest import StoredKey, V1AtRestKey
 from ciphermq.v1.catalog.interface import V1Catalog, V1Publication
-from ciphermq.v1.catalog.rows import MessageRow, PendingMessages, timestamp
+from ciphermq.v1.catalog.rows import MessageRow, PendingV1Rows, timestamp
 from ciphermq.v1.catalog.spool import SpoolFile
 
 DATABASE_GRACE: Final = 10.0  # limit
@@ -33,7 +33,7 @@ class V1PostgresCatalog(V1Catalog, PostgresExtension):
     def __init__(self, catalog: PostgresCatalog, aes_key: bytes | None, spool: Path | None) -> None:
         self._catalog = catalog
         self._pool = catalog.pool
-        self._pending = PendingMessages(catalog.pending)
+        self._pending = PendingV1Rows(catalog.pending)
         self._key = None if aes_key is None else V1AtRestKey(aes_key)
         self._spool = None if spool is None else SpoolFile(spool)
 

@@ -31,7 +31,7 @@ class MessageRow(msgspec.Struct):
     """See `V1Publication.duplicate`. Not a column."""
 
 
-class PendingMessages:
+class PendingV1Rows:
     """Merges a message's publish and its events into one row of the catalog's buffer."""
 
     def __init__(self, pending: PendingMetadata) -> None:

@@ -23,7 +23,7 @@ from ciphermq._common import limits
 from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import CatalogError
 from ciphermq.v1.catalog.interface import V1Publication
-from ciphermq.v1.catalog.rows import MessageRow, PendingMessages
+from ciphermq.v1.catalog.rows import MessageRow, PendingV1Rows
 
 WAITING_METADATA: Final = 64 * limits.MIB  # limit
 """The size of a spool file, which keeps metadata of 1.x messages until PostgreSQL has it.
@@ -71,7 +71,7 @@ class SpoolFile:
 
     # --- open and close -----------------------------------------------------------------------
 
-    def open(self, pending: PendingMessages) -> None:
+    def open(self, pending: PendingV1Rows) -> None:
         """Add the notes in the files to `pending`, then append further ones.
 
         Raises `CatalogError` if the files can't be read: a start without them would lose their

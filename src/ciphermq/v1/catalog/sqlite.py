@@ -17,7 +17,7 @@ import msgspec
 from ciphermq.protocol.v1_format import internal_id
 from ciphermq.server.catalog.sqlite import SqliteCatalog, SqliteExtension
 from ciphermq.v1.catalog.interface import V1Catalog, V1Publication
-from ciphermq.v1.catalog.rows import MessageRow, PendingMessages, timestamp
+from ciphermq.v1.catalog.rows import MessageRow, PendingV1Rows, timestamp
 
 _KEY_LABEL: Final = b"CipherMQ/2 at rest 1.x\0"
 
@@ -46,7 +46,7 @@ class V1SqliteCatalog(V1Catalog, SqliteExtension):
 
     def __init__(self, catalog: SqliteCatalog) -> None:
         self._catalog = catalog
-        self._pending = PendingMessages(catalog.pending)
+        self._pending = PendingV1Rows(catalog.pending)
 
     async def put_v1_key(self, client: str, public_key: bytes) -> None:
         catalog = self._catalog
