@@ -94,15 +94,12 @@ def another(alice: Party, bob: Party, carol: Party) -> bytes:
 def test_no_flipped_bit_is_accepted_or_stops_a_receiver(
     genuine: bytes, bob: Party, verifier: ChainVerifier
 ) -> None:
-    """Flips each bit that a parser reads, and one bit of each byte in wraps and body, which are
-    only hashed. A `ReceiverFault` would let a broker stop any receiver."""
+    """Flips every bit of a batch. A `ReceiverFault` would let a broker stop any receiver."""
     parts = Parts.of(genuine)
     wraps = 20 + len(parts.header)
     chain = wraps + len(parts.wraps) + len(parts.body)
     for bit in range(8 * len(genuine)):
         at = bit // 8
-        if wraps <= at < chain and bit % 8 != at % 8:
-            continue
         changed = bytearray(genuine)
         changed[at] ^= 1 << bit % 8
         with pytest.raises(BatchError) as caught:
