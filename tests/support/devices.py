@@ -15,7 +15,6 @@ from types import TracebackType
 from typing import Self
 
 import zmq
-from ciphermq.testing.processes import free_port
 
 
 class Device:
@@ -23,6 +22,9 @@ class Device:
 
     def __init__(self, behind: str, *, fault: str = "", seed: int = 0, each: int = 40) -> None:
         """`fault`: "lose", "repeat", "reorder" or none; about one message in `each`."""
+        # Not at the top: the device's own process would spend most of its start on this import.
+        from ciphermq.testing.processes import free_port
+
         self.behind = behind
         self.port = free_port()
         self._arguments = [fault, str(seed), str(each)]

@@ -7,6 +7,7 @@ import time
 from collections.abc import AsyncIterator, Callable
 from typing import Any
 
+import httpx
 import pytest
 import uvloop
 
@@ -45,6 +46,11 @@ CLIENTS = ["alice", "bob", "carol"]
 def pytest_asyncio_loop_factories() -> dict[str, Callable[[], asyncio.AbstractEventLoop]]:
     """What a real server runs on."""
     return {"uvloop": uvloop.new_event_loop}
+
+
+def http_client(port: int, **headers: str) -> httpx.AsyncClient:
+    """A client for plain HTTP. By default httpx would load the system's CAs, which takes 30 ms."""
+    return httpx.AsyncClient(base_url=f"http://127.0.0.1:{port}", headers=headers, verify=False)
 
 
 def now_ms() -> int:

@@ -25,7 +25,7 @@ def test_small_neighbours_share_a_part() -> None:
     assert list(coalesce([b"a", b"b", b"c"])) == [b"abc"]
 
 
-def test_a_large_piece_is_not_copied() -> None:
+def test_a_large_buffer_is_not_copied() -> None:
     large = bytearray(2 * CHUNK)
     head, *parts = coalesce([b"head", large])
     assert head == b"head"

@@ -17,7 +17,7 @@ from support.certificates import Certificates
 
 async def test_the_port_is_taken(server, certificates: Certificates) -> None:
     other = TcpListener(("127.0.0.1", server.port), certificates.server, ConnectionAcceptor({}))
-    with pytest.raises(ConfigError, match=f"127.0.0.1:{server.port}: the port is taken"):
+    with pytest.raises(ConfigError, match=f"127.0.0.1:{server.port}.*taken"):
         other.start()
     other.stop()
 
@@ -25,7 +25,7 @@ async def test_the_port_is_taken(server, certificates: Certificates) -> None:
 @pytest.mark.usefixtures("no_name_server")
 @pytest.mark.parametrize("host", ["192.0.2.1", "nowhere.invalid"])
 async def test_an_address_that_is_not_ours(certificates: Certificates, host: str) -> None:
-    with pytest.raises(ConfigError, match=f"{host}:0: this machine has no such address"):
+    with pytest.raises(ConfigError, match=f"{host}:0.*address"):
         TcpListener((host, 0), certificates.server, ConnectionAcceptor({})).start()
 
 
@@ -45,7 +45,7 @@ async def test_connections_are_bounded(start: Callable[..., Any], refusals) -> N
     await server.dial("bob")
     with pytest.raises(TransportError):
         await server.dial("carol")
-    assert any("all 2 connections are in use" in line for line in refusals())
+    assert any("2 connections" in line for line in refusals())
     first.link.close()
     await first.end()
     while server.listener.connections == 2:
@@ -57,9 +57,9 @@ async def test_connections_of_one_client_are_bounded(start: Callable[..., Any], 
     server = start(max_connections_per_client=2)
     first = await server.dial("alice")
     await server.dial("alice")
-    with pytest.raises(ResourceLimit, match="alice has 2 connections already"):
+    with pytest.raises(ResourceLimit, match=r"alice.* 2 "):
         await server.dial("alice")
-    assert any("alice has 2 connections already" in line for line in refusals())
+    assert any("alice" in line and "2 connections" in line for line in refusals())
     first.link.close()
     await first.end()
     await server.dial("alice")
@@ -101,7 +101,7 @@ async def test_a_listener_that_stops_keeps_what_it_has(server) -> None:
     assert not client.lost.done()
 
 
-async def test_who_comes_and_goes_leaves_nothing(server) -> None:
+async def test_aborted_connections_leave_nothing(server) -> None:
     for _ in range(20):
         _, writer = await asyncio.open_connection("127.0.0.1", server.port)
         writer.transport.abort()

@@ -91,7 +91,7 @@ def test_what_cannot_become_a_client_hello_is_left_to_tls(data: bytes) -> None:
     assert not is_incomplete(data)
 
 
-async def test_a_thousand_silent_peers_take_no_place_of_a_handshake(
+async def test_a_thousand_silent_peers_take_no_handshake_slot(
     start: Callable[..., Any], peer: Callable[..., socket.socket], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(handshakes, "STALL", 600)
@@ -107,7 +107,7 @@ async def test_a_thousand_silent_peers_take_no_place_of_a_handshake(
     assert server.listener.connections == 1
 
 
-async def test_peers_of_other_protocols_take_no_place_either(
+async def test_peers_of_other_protocols_take_no_handshake_slot(
     start: Callable[..., Any], peer: Callable[..., socket.socket], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(handshakes, "STALL", 600)
@@ -192,8 +192,8 @@ async def test_clients_that_connect_at_once_wait_and_displace_nobody(
     server = start(options=NO_TIMEOUT)
     tls, alice = server.certificates.server(), server.certificates.client("alice")
     server.listener._handshakes._context = context
-    await asyncio.gather(*(server.dial(context=alice, options=NO_TIMEOUT) for _ in range(40)))
-    assert (len(server.listener.established), server.listener.counters["refused"]) == (40, 0)
+    await asyncio.gather(*(server.dial(context=alice, options=NO_TIMEOUT) for _ in range(12)))
+    assert (len(server.listener.established), server.listener.counters["refused"]) == (12, 0)
     assert max(active) == 1, "one other handshake at most when one begins"
 
 

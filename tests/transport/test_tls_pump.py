@@ -168,7 +168,7 @@ def test_a_damaged_record_is_not_taken_for_another_protocol(certificates: Certif
     server.receive(b"GET / HTTP/1.1\r\n\r\n")
     with pytest.raises(ssl.SSLError) as caught:
         server.handshake()
-    assert "doesn't speak TLS there" in str(explain(caught.value, Role.CLIENT, "there"))
+    assert "plain TCP" in str(explain(caught.value, Role.CLIENT, "there"))
 
 
 def test_an_alert_gets_out_when_the_client_is_refused(certificates: Certificates) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import socket
 import ssl
 import time
@@ -25,6 +26,7 @@ from ciphermq.errors import (
 from ciphermq.protocol.cmq2.codec import encode
 from ciphermq.protocol.cmq2.frames import Hello
 from ciphermq.transport import tls
+from ciphermq.transport.address import parse_url
 from ciphermq.transport.options import LinkOptions
 from support.certificates import DAY_MS, Certificates
 
@@ -32,32 +34,32 @@ Refusals = Callable[[], list[str]]
 
 
 @pytest.fixture(scope="session")
-def strangers(tmp_path_factory: pytest.TempPathFactory) -> Certificates:
-    """Another authority, and its clients."""
-    return Certificates(tmp_path_factory.mktemp("strangers"))
+def other_ca(tmp_path_factory: pytest.TempPathFactory) -> Certificates:
+    """Another CA, and its clients."""
+    return Certificates(tmp_path_factory.mktemp("other_ca"))
 
 
-SAID = ("connection refused", "TLS handshake failed")
+REFUSALS = ("connection refused", "TLS handshake failed")
 
 
 @pytest.mark.parametrize("hide", [b"", b"\x01"], ids=["in the open", "hidden from our own reader"])
-def test_a_certificate_in_the_revocation_list_makes_no_authority(
-    certificates: Certificates, strangers: Certificates, tmp_path: Path, hide: bytes
+def test_a_certificate_in_the_crl_file_is_refused(
+    certificates: Certificates, other_ca: Certificates, tmp_path: Path, hide: bytes
 ) -> None:
-    """With its own list beside it, hidden in a way that OpenSSL overlooks, it would."""
+    """Otherwise a foreign CA with its own CRL, hidden from our parser, would be trusted."""
     begin = b"-----BEGIN X509 CRL-----"
-    theirs = strangers.authority.path
+    theirs = other_ca.authority.path
     lists = tmp_path / "crl.pem"
     text = (theirs / "ca.crt").read_bytes() + (theirs / "crl.pem").read_bytes()
     ours = (certificates.authority.path / "crl.pem").read_bytes()
     lists.write_bytes(ours + text.replace(begin, begin + hide))
-    with pytest.raises(IdentityError, match=r"crl\.pem holds a certificate.*may have only lists"):
+    with pytest.raises(IdentityError, match=r"crl\.pem.*certificate"):
         certificates.server(revocations=lists)
-    with pytest.raises(IdentityError, match=r"crl\.pem holds a certificate"):
+    with pytest.raises(IdentityError, match=r"crl\.pem.*certificate"):
         certificates.client("alice", revocations=lists)
 
 
-async def said_to_client(server, context: ssl.SSLContext, **changes) -> str:
+async def client_error(server, context: ssl.SSLContext, **changes) -> str:
     with pytest.raises(TlsFailed) as caught:
         await server.dial(context=context, **changes)
     text = str(caught.value)
@@ -70,110 +72,112 @@ async def logged(refusals: Refusals, *words: str) -> str:
     async with asyncio.timeout(10):
         while True:
             for line in refusals():
-                if line.startswith(SAID) and all(word in line for word in ("127.0.0.1:", *words)):
+                if line.startswith(REFUSALS) and all(
+                    word in line for word in ("127.0.0.1:", *words)
+                ):
                     return line
             await asyncio.sleep(0.01)
 
 
-async def test_a_client_of_another_authority(server, certificates, strangers, refusals) -> None:
-    context = strangers.client(
+async def test_a_client_of_another_ca(server, certificates, other_ca, refusals) -> None:
+    context = other_ca.client(
         "mallory",
         authority=certificates.authority.path / "ca.crt",
         revocations=certificates.authority.path / "crl.pem",
     )
-    assert "doesn't trust the authority" in await said_to_client(server, context)
-    await logged(refusals, "client's certificate was not issued by the authority")
+    assert "trust" in await client_error(server, context)
+    await logged(refusals, "client's", "not issued")
 
 
-async def test_a_server_of_another_authority(server, strangers, refusals) -> None:
-    text = await said_to_client(server, strangers.client("mallory"))
-    assert "server's certificate was not issued by the authority this side trusts" in text
-    await logged(refusals, "the client doesn't trust the authority")
+async def test_a_server_of_another_ca(server, other_ca, refusals) -> None:
+    text = await client_error(server, other_ca.client("mallory"))
+    assert re.search("server's.*not issued", text)
+    await logged(refusals, "client", "trust")
 
 
 async def test_an_expired_client_certificate(server, certificates, refusals) -> None:
     context = certificates.client("old", days=(-300, -2))
-    assert "this side's certificate has expired" in await said_to_client(server, context)
-    await logged(refusals, "client's certificate has expired")
+    assert re.search("this side's.*expired", await client_error(server, context))
+    await logged(refusals, "client's", "expired")
 
 
 async def test_a_client_certificate_that_is_not_valid_yet(server, certificates, refusals) -> None:
     context = certificates.client("young", days=(2, 300))
-    said = await said_to_client(server, context)
+    said = await client_error(server, context)
     assert "not valid yet" in said
     assert "another name" not in said  # which a server doesn't check
-    await logged(refusals, "client's certificate is not valid yet", "clock")
+    await logged(refusals, "client's", "not valid yet", "clock")
 
 
 async def test_a_revoked_client_certificate(start, certificates, refusals) -> None:
     context = certificates.client("lost")
     certificates.revoke_last()
     server = start()
-    assert "revoked" in await said_to_client(server, context)
-    await logged(refusals, "client's certificate has been revoked")
+    assert "revoked" in await client_error(server, context)
+    await logged(refusals, "client's", "revoked")
 
 
-async def test_a_revocation_list_that_has_expired(start, tmp_path, refusals) -> None:
+async def test_an_expired_crl(start, tmp_path, refusals) -> None:
     certificates = Certificates(tmp_path)
     client = certificates.client("alice")
     certificates.renew_crl(at_ms=int(time.time() * 1000) - 60 * DAY_MS)
     server = start(context=certificates.server())
-    text = await said_to_client(server, client)
-    assert "its own revocation list has" in text
-    await logged(refusals, "can't be checked: the revocation list has expired")
+    text = await client_error(server, client)
+    assert "CRL" in text
+    await logged(refusals, "CRL", "expired")
 
 
 async def test_a_client_without_a_certificate(server, certificates, refusals) -> None:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.set_alpn_protocols([tls.ALPN])
     context.load_verify_locations(certificates.authority.path / "ca.crt")
-    assert "demands a certificate, and none was sent" in await said_to_client(server, context)
-    await logged(refusals, "the client sent no certificate, which is required")
+    assert "demands" in await client_error(server, context)
+    await logged(refusals, "no certificate")
 
 
 async def test_a_servers_certificate_does_not_authenticate_a_client(
     server, certificates, refusals
 ) -> None:
     context = certificates.client("server")
-    assert "refuses this side's certificate" in await said_to_client(server, context)
-    await logged(refusals, "not made for this side of a connection")
+    assert "refuses" in await client_error(server, context)
+    await logged(refusals, "not made for")
 
 
 async def test_a_server_certificate_for_another_name(server, certificates, refusals) -> None:
-    text = await said_to_client(server, certificates.client("alice"), server_name="broker.example")
+    text = await client_error(server, certificates.client("alice"), server_name="broker.example")
     assert "another name" in text
     assert "broker.example" in text
-    await logged(refusals, "refuses", "for another name than it connected to")
+    await logged(refusals, "refuses", "another name")
 
 
 async def test_an_expired_server_certificate(start, certificates) -> None:
     certificates.issue("stale", server=True, days=(-300, -2))
     server = start(context=certificates.server("stale"))
-    text = await said_to_client(server, certificates.client("alice"))
-    assert "server's certificate has expired" in text
+    text = await client_error(server, certificates.client("alice"))
+    assert re.search("server's.*expired", text)
 
 
 async def test_a_revoked_server_certificate(start, certificates, refusals) -> None:
     certificates.issue("stolen", server=True)
     certificates.revoke_last()
     server = start(context=certificates.server("stolen"))
-    text = await said_to_client(server, certificates.client("alice"))
-    assert "server's certificate has been revoked" in text
+    text = await client_error(server, certificates.client("alice"))
+    assert re.search("server's.*revoked", text)
 
 
 async def test_a_client_does_not_pass_for_the_server(start, certificates, refusals) -> None:
     certificates.client("mallory")
     server = start(context=certificates.server("mallory"))
-    text = await said_to_client(server, certificates.client("alice"))
-    assert "not made for this side of a connection" in text
+    text = await client_error(server, certificates.client("alice"))
+    assert "not made for" in text
 
 
 async def test_a_server_that_only_speaks_tls_1_2(start, certificates, refusals) -> None:
     context = certificates.server()
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.maximum_version = ssl.TLSVersion.TLSv1_2
-    text = await said_to_client(start(context=context), certificates.client("alice"))
-    assert "doesn't speak TLS 1.3" in text
+    text = await client_error(start(context=context), certificates.client("alice"))
+    assert "TLS 1.3" in text
 
 
 async def test_no_session_is_resumed(server, certificates) -> None:
@@ -200,7 +204,7 @@ async def test_a_client_that_only_speaks_tls_1_2(server, certificates, refusals)
     context = certificates.client("alice")
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.maximum_version = ssl.TLSVersion.TLSv1_2
-    assert "TLS 1.3" in await said_to_client(server, context)
+    assert "TLS 1.3" in await client_error(server, context)
     await logged(refusals, "TLS 1.3")
 
 
@@ -212,21 +216,21 @@ async def test_a_client_without_our_protocol(server, certificates, refusals, pro
     context.load_cert_chain(certificates.path("alice", "crt"), certificates.path("alice", "key"))
     if protocols:
         context.set_alpn_protocols(protocols)
-    with pytest.raises(ProtocolNotOffered, match="doesn't speak cmq/2"):
+    with pytest.raises(ProtocolNotOffered, match="cmq/2"):
         await server.dial(context=context)
-    await logged(refusals, "alice", "offered none of: cmq/2")
+    await logged(refusals, "alice", "cmq/2")
 
 
 async def test_a_server_without_our_protocol(start, certificates) -> None:
     context = certificates.server()
     context.set_alpn_protocols(["http/1.1"])
     server = start(context=context)
-    with pytest.raises(ProtocolNotOffered, match="is it a CipherMQ 2 server"):
+    with pytest.raises(ProtocolNotOffered, match="cmq/2"):
         await server.dial()
 
 
 @pytest.mark.parametrize("sent", [b"", b"GET /health HTTP/1.1\r\n\r\n"])
-async def test_who_only_looks_whether_it_is_there_is_no_error(server, caplog, sent: bytes) -> None:
+async def test_a_port_probe_is_no_error(server, caplog, sent: bytes) -> None:
     """A load balancer does, every few seconds."""
     caplog.set_level("DEBUG", "ciphermq")
     for _ in range(3):
@@ -246,7 +250,7 @@ async def test_a_peer_that_speaks_plain_tcp(server, refusals, sent: bytes) -> No
     async with asyncio.timeout(10):
         await reader.read()
     writer.close()
-    await logged(refusals, "doesn't speak TLS", "plain TCP")
+    await logged(refusals, "plain TCP")
 
 
 async def test_a_server_that_speaks_plain_tcp(server, certificates) -> None:
@@ -257,19 +261,19 @@ async def test_a_server_that_speaks_plain_tcp(server, certificates) -> None:
 
     plain = await asyncio.start_server(talk, "127.0.0.1", 0)
     port = plain.sockets[0].getsockname()[1]
-    with pytest.raises(TlsFailed, match="doesn't speak TLS there: plain TCP"):
+    with pytest.raises(TlsFailed, match="plain TCP"):
         await server.dial(url=f"cmq://127.0.0.1:{port}")
     plain.close()
     await plain.wait_closed()
 
 
-async def test_a_peer_that_leaves_before_it_has_said_who_it_is(server, refusals) -> None:
+async def test_a_peer_that_leaves_during_the_handshake(server, refusals) -> None:
     _, writer = await asyncio.open_connection("127.0.0.1", server.port)
     writer.write(b"\x16\x03\x01")  # of a handshake: without a word it would be a health check
     writer.close()
     await writer.wait_closed()
     # Whose log would that be? The server's operator has none of a client's.
-    assert "log" not in (await logged(refusals, "ended the connection")).partition("ended")[2]
+    assert "log" not in (await logged(refusals, "ended")).partition("ended")[2]
 
 
 async def test_a_server_that_leaves_in_the_middle_of_the_handshake(server) -> None:
@@ -279,26 +283,26 @@ async def test_a_server_that_leaves_in_the_middle_of_the_handshake(server) -> No
 
     leaving = await asyncio.start_server(leave, "127.0.0.1", 0)
     port = leaving.sockets[0].getsockname()[1]
-    with pytest.raises(TlsFailed, match="the server ended the connection; its log says why"):
+    with pytest.raises(TlsFailed, match=r"ended.*log"):
         await server.dial(url=f"cmq://127.0.0.1:{port}")
     leaving.close()
     await leaving.wait_closed()
 
 
-async def test_a_peer_that_says_nothing(start, refusals) -> None:
+async def test_a_silent_peer_times_out(start, refusals) -> None:
     server = start(options=LinkOptions(handshake_timeout=0.1))
     reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
     async with asyncio.timeout(10):
         assert await reader.read() == b""
     writer.close()
-    await logged(refusals, "did not finish the handshake within 0.1 s")
+    await logged(refusals, "0.1 s")
     assert server.listener.connections == 0
 
 
-async def test_a_server_that_says_nothing(server, certificates) -> None:
+async def test_a_silent_server_times_out(server, certificates) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         port = silent.getsockname()[1]
-        with pytest.raises(TlsFailed, match=r"finish the handshake within 0\.1 s"):
+        with pytest.raises(TlsFailed, match=r"0\.1 s"):
             await server.dial(
                 url=f"cmq://127.0.0.1:{port}", options=LinkOptions(handshake_timeout=0.1)
             )
@@ -306,7 +310,7 @@ async def test_a_server_that_says_nothing(server, certificates) -> None:
 
 @pytest.mark.parametrize("url", ["cmq://127.0.0.1:{}", " cmq://127.0.0.1:{} "])
 async def test_nothing_listens_there(server, free_port: int, url: str) -> None:
-    with pytest.raises(ConnectFailed, match=f"nothing listens at 127.0.0.1:{free_port}"):
+    with pytest.raises(ConnectFailed, match=f"listens.*127.0.0.1:{free_port}"):
         await server.dial(url=url.format(free_port))
 
 
@@ -315,35 +319,35 @@ async def test_one_of_several_servers_is_enough(server, free_port: int) -> None:
     for scheme in ["", " cmq://"] * 6:  # in a random order
         urls = f"cmq://127.0.0.1:{free_port},{scheme}127.0.0.1:{server.port}, nowhere.invalid"
         await server.dial(url=urls)
-    with pytest.raises(UsageError, match="no server's URL"):
+    with pytest.raises(UsageError):
         await server.dial(url=f"cmq://127.0.0.1:{server.port},,")
 
 
 @pytest.mark.usefixtures("no_name_server")
 async def test_a_name_without_an_address(server) -> None:
-    with pytest.raises(ConnectFailed, match=r"no address is known for 'nowhere.invalid'"):
+    with pytest.raises(ConnectFailed, match=r"'nowhere\.invalid'"):
         await server.dial(url="cmq://nowhere.invalid:7443")
     # Longer than a name can be: no name server is asked, so none can be silent.
-    with pytest.raises(HostUnknown, match="no address is known"):
+    with pytest.raises(HostUnknown):
         await server.dial(url=f"cmq://{'.'.join(['nowhere' * 8] * 6)}")
 
 
 @pytest.mark.parametrize(
     ("url", "said"),
     [
-        ("http://host", "must begin with cmq://"),
-        ("host:7443", "must begin with cmq://"),
-        ("cmq://", "the host is missing"),
+        ("http://host", r"cmq:// \(TCP"),
+        ("host:7443", r"cmq:// \(TCP"),
+        ("cmq://", "missing"),
         ("cmq://host:port", "port"),
         ("cmq://two..dots", "label"),
         ("cmq://host:99999", "Port"),
-        ("cmq://user@host", "only cmq://host:port"),
-        ("cmq://host/queue", "only cmq://host:port"),
+        ("cmq://user@host", "cmq://host:port"),
+        ("cmq://host/queue", "cmq://host:port"),
     ],
 )
-async def test_a_url_that_is_none(server, url: str, said: str) -> None:
+def test_a_malformed_url(url: str, said: str) -> None:
     with pytest.raises(UsageError, match=said) as caught:
-        await server.dial(url=url)
+        parse_url(url)
     assert repr(url) in str(caught.value)
 
 
@@ -364,7 +368,7 @@ def test_a_missing_file_is_named(certificates: Certificates, tmp_path: Path) -> 
             certificates.client("alice", **{what: tmp_path / "gone"})
 
 
-def test_a_file_that_is_none_is_named(certificates: Certificates, tmp_path: Path) -> None:
+def test_a_malformed_file_is_named(certificates: Certificates, tmp_path: Path) -> None:
     certificates.client("alice")
     (tmp_path / "junk").write_text("junk")
     for what in ("certificate", "key", "authority", "revocations"):
@@ -375,15 +379,15 @@ def test_a_file_that_is_none_is_named(certificates: Certificates, tmp_path: Path
 def test_a_key_of_another_certificate(certificates: Certificates) -> None:
     certificates.client("alice")
     certificates.client("bob")
-    with pytest.raises(CertificateError, match=r"bob\.key is not that of .*alice\.crt"):
+    with pytest.raises(CertificateError, match=r"bob\.key.*alice\.crt"):
         certificates.client("alice", key=certificates.path("bob", "key"))
 
 
 def test_an_encrypted_key(certificates: Certificates, tmp_path: Path) -> None:
     certificates.client("alice")
     key = certificates.encrypted("alice", b"right", tmp_path / "alice.key")
-    with pytest.raises(PassphraseError, match="no passphrase was given"):
+    with pytest.raises(PassphraseError, match="no passphrase"):
         certificates.client("alice", key=key)
-    with pytest.raises(PassphraseError, match="is wrong"):
+    with pytest.raises(PassphraseError, match="wrong"):
         certificates.client("alice", key=key, passphrase="wrong")
     certificates.client("alice", key=key, passphrase="right")

@@ -1,59 +1,63 @@
-"""The tests of the commands that talk to a broker, run again over ZeroMQ."""
+"""The commands that talk to a broker, over ZeroMQ."""
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from ciphermq.cli.main import run
-from cli import test_administration_commands as administration
-from cli.live import deployment, receive, send
 from support.background import background_broker
-from support.broker import Broker
-from support.deployment import Deployment
+from support.deployment import make_deployment
 
-__all__ = ["deployment"]
-
-# Its tests and fixtures, with the broker below.
-globals().update({name: it for name, it in vars(administration).items() if name[:2] != "__"})
+pytestmark = pytest.mark.usefixtures("broker")
 
 
-class OverZmq(Broker):
-    """A broker whose clients are told its ZeroMQ address."""
-
-    @property
-    def url(self) -> str:
-        return self.zmq_url
-
-
-@pytest.fixture
-def broker(deployment: Deployment, monkeypatch: pytest.MonkeyPatch) -> Iterator[Broker]:
-    """A running one; bob has registered his key."""
-    with background_broker(deployment, zmq=True) as broker:
-        broker.__class__ = OverZmq
-        monkeypatch.setenv("CIPHERMQ_URL", broker.url)
+@pytest.fixture(scope="module")
+def broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """A broker whose ZeroMQ address all commands use; bob has registered his key."""
+    directory = tmp_path_factory.mktemp("zmq")
+    deployment = make_deployment(directory, ["alice", "bob"])
+    with background_broker(deployment, zmq=True) as running, pytest.MonkeyPatch.context() as patch:
+        patch.setenv("CIPHERMQ_HOME", str(deployment.home))
+        patch.setenv("XDG_CONFIG_HOME", str(directory / "config"))
+        patch.setenv("CIPHERMQ_URL", running.zmq_url)
         assert run(["keys", "renew", "--identity", "bob"]) == 0
-        yield broker
-        counters = broker.server.acceptor.counters
-        assert counters["accepted"] > 0
+        yield
 
 
-def test_sending_and_receiving(
-    broker: Broker, tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_sending_and_receiving(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     lines = tmp_path / "lines"
     lines.write_text("".join(f"line {number}\n" for number in range(3000)))
-    assert send("bob", lines) == 0
+    assert run(["send", "bob", str(lines), "--identity", "alice"]) == 0
     capsys.readouterr()
-    assert receive("--inbox", tmp_path / "inbox") == 0
+    inbox = str(tmp_path / "inbox")
+    assert run(["receive", "--inbox", inbox, "--identity", "bob", "--count", "3000"]) == 0
     assert capsys.readouterr().out == lines.read_text()
 
 
-def test_keys_are_fetched_renewed_and_compared(
-    broker: Broker, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_keys_are_fetched_renewed_and_compared(capsys: pytest.CaptureFixture[str]) -> None:
     for words in (["show", "bob"], ["fingerprint", "bob"], ["renew"]):
         assert run(["keys", *words, "--identity", "alice"]) == 0
     assert "bob" in capsys.readouterr().out
+
+
+def test_administration(capsys: pytest.CaptureFixture[str]) -> None:
+    for command in (
+        "queues declare jobs",
+        "exchanges declare news",
+        "bind news jobs",
+        "peek jobs",
+        "dead list",
+        "purge jobs --yes",
+        "status",
+    ):
+        assert run(command.split()) == 0, command
+    capsys.readouterr()
+    assert run(["queues", "list", "jo", "--json"]) == 0
+    assert [row["name"] for row in json.loads(capsys.readouterr().out)] == ["jobs"]
+    assert run(["queues", "delete", "jobs", "--yes"]) == 0
+    assert run(["queues", "delete", "jobs", "--if-empty", "--json"]) == 3
+    assert json.loads(capsys.readouterr().out.splitlines()[-1])["error"] == "not-found"

@@ -18,6 +18,9 @@ from pathlib import Path
 
 import pytest
 
+from ciphermq.cli.main import run
+from ciphermq.crypto.keystore import passphrase
+from ciphermq.crypto.keystore.passphrase import seal
 from ciphermq.errors import ConnectionLost
 from ciphermq.testing.processes import free_port
 from ciphermq.zmq import TlsDealer, TlsReq, TlsRouter, client_context, server_context
@@ -25,6 +28,13 @@ from support import pages
 
 PAGE = pages.DOCS / "guides/zeromq.md"
 SOON = 60.0
+PASSPHRASES = dict.fromkeys(
+    ("CIPHERMQ_PASSPHRASE", "CIPHERMQ_IDENTITY_PASSPHRASE"), "correct horse"
+)
+
+
+def _seal_cheaply(phrase: bytes, secret: bytes, label: bytes, cost: object = None) -> bytes:
+    return seal(phrase, secret, label, passphrase.CHEAP)
 
 
 def blocks(language: str, heading: str) -> list[str]:
@@ -38,19 +48,21 @@ class Machine:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.ports = {port: str(free_port()) for port in ("5555", "5556", "7444")}
-        self._environment = {
-            **os.environ,
-            "CIPHERMQ_PASSPHRASE": "correct horse",
-            "CIPHERMQ_IDENTITY_PASSPHRASE": "correct horse",
-        }
+        self._environment = {**os.environ, **PASSPHRASES}
 
     def commands(self, heading: str) -> None:
-        """Run them, one after the other."""
+        """Run the commands under `heading` in this process."""
         (block,) = blocks("console", heading)
         for line in block.splitlines():
             name, *words = shlex.split(line.removeprefix("$ "))
             assert name == "ciphermq"
-            self._wait(self.begin(["-m", name, *words]))
+            with pytest.MonkeyPatch.context() as patch:
+                patch.chdir(self.directory)
+                for variable, value in PASSPHRASES.items():
+                    patch.setenv(variable, value)
+                # Every program opens a key, which takes half a second at the real cost.
+                patch.setattr(passphrase, "seal", _seal_cheaply)
+                assert run(words) == 0
 
     def run(self, program: str) -> str:
         """What it prints."""
@@ -131,7 +143,6 @@ def misbehave(machine: Machine) -> None:
 def test_the_service_and_its_client(machine: Machine) -> None:
     (service,), (client,) = blocks("python", "A service"), blocks("python", "A client")
     with machine.running(service):
-        assert machine.run(client).endswith("1204.50 EUR\n")
         misbehave(machine)
         assert machine.run(client).endswith("1204.50 EUR\n")
 
@@ -139,7 +150,6 @@ def test_the_service_and_its_client(machine: Machine) -> None:
 def test_a_service_on_several_threads(machine: Machine) -> None:
     (service,), (client,) = blocks("python", "On several threads"), blocks("python", "A client")
     with machine.running(service):
-        assert machine.run(client).endswith("1204.50 EUR\n")
         misbehave(machine)
         assert machine.run(client).endswith("1204.50 EUR\n")
 

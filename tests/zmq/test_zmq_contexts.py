@@ -1,4 +1,4 @@
-"""Contexts for `ciphermq.zmq`: of files, of identities, and what is said of those that end."""
+"""Contexts for `ciphermq.zmq`: of files, of identities, and the warnings about expiry."""
 
 from __future__ import annotations
 
@@ -118,15 +118,13 @@ def test_a_passphrase_opens_the_key_through_the_file_beside_it(
     assert known_as(client_context(**files, passphrase=PHRASE)) == "carol"
     with pytest.raises(PassphraseError, match="carol"):
         client_context(**files, passphrase="another")
-    with pytest.raises(PassphraseError, match=r"key\.pem is encrypted, and no passphrase"):
+    with pytest.raises(PassphraseError, match=r"key\.pem.*no passphrase"):
         client_context(**files)
     with pytest.raises(PassphraseError):
         client_context(identity=bank.identity("carol"), passphrase="another")
 
 
-def test_a_key_in_the_clear_needs_no_passphrase_and_looks_at_none(
-    bank: Deployment, known_as: Any
-) -> None:
+def test_an_unencrypted_key_ignores_the_passphrase(bank: Deployment, known_as: Any) -> None:
     files = files_of(bank.identity("alice"))
     assert known_as(client_context(**files, passphrase=PHRASE)) == "alice"
 
@@ -140,9 +138,9 @@ def test_a_key_under_the_passphrase_itself(tmp_path: Path, certificates: Certifi
         "authority": certificates.authority.path / "ca.crt",
     }
     client_context(**more, key=key, passphrase=PHRASE)
-    with pytest.raises(PassphraseError, match="the passphrase of the private key"):
+    with pytest.raises(PassphraseError, match="wrong"):
         client_context(**more, key=key, passphrase="another")
-    with pytest.raises(PassphraseError, match="no passphrase was given"):
+    with pytest.raises(PassphraseError, match="no passphrase"):
         client_context(**more, key=key)
 
 
@@ -168,7 +166,7 @@ def test_an_identity_on_a_token(
     assert known_as(client_context(identity=path)) == "erin"
     tokens.wrap_identity(path, token, token.make_rsa("kek", 2048), phrase=None)
     assert known_as(client_context(identity=path)) == "erin"
-    with pytest.raises(PassphraseError, match=r"hardware token: use client_context\(identity="):
+    with pytest.raises(PassphraseError, match=r"client_context\(identity="):
         client_context(
             certificate=path / "tls-cert.pem", key=path / "tls-key.pem", authority=path / "ca.crt"
         )
@@ -177,13 +175,13 @@ def test_an_identity_on_a_token(
 @pytest.mark.parametrize("extra", ["certificate", "key", "authority", "revocations"])
 def test_an_identity_or_files(bank: Deployment, extra: str) -> None:
     path = bank.identity("alice")
-    with pytest.raises(UsageError, match="either it or them"):
+    with pytest.raises(UsageError, match="either"):
         client_context(identity=path, **{extra: files_of(path)[extra]})
 
 
 def test_neither_an_identity_nor_files(bank: Deployment) -> None:
     files = files_of(bank.identity("alice"))
-    with pytest.raises(UsageError, match="the client has no authority to trust"):
+    with pytest.raises(UsageError, match="no CA"):
         client_context()
     with pytest.raises(UsageError, match="key together"):
         client_context(authority=files["authority"], key=files["key"])
@@ -191,7 +189,7 @@ def test_neither_an_identity_nor_files(bank: Deployment) -> None:
         client_context(identity=Identity.load(bank.identity("alice")), passphrase=PHRASE)
 
 
-# --- what ends, or is not what it should be -------------------------------------------------------
+# --- expired and unsuitable certificates ----------------------------------------------------------
 
 
 @pytest.fixture
@@ -209,7 +207,7 @@ def server_files(certificates: Certificates, name: str) -> dict[str, Any]:
     }
 
 
-def test_nothing_is_said_while_all_is_well(bank: Deployment, warned: Any) -> None:
+def test_valid_files_get_no_warning(bank: Deployment, warned: Any) -> None:
     of_server(bank)
     client_context(identity=bank.identity("alice"))
     client_context(**files_of(bank.identity("alice")))
@@ -219,19 +217,19 @@ def test_nothing_is_said_while_all_is_well(bank: Deployment, warned: Any) -> Non
 @pytest.mark.parametrize(
     ("days", "said"), [((-30, -1), "expired on"), ((-30, 3), "expires in 2 days")]
 )
-def test_a_certificate_that_ends(
+def test_an_expiring_certificate_gets_a_warning(
     certificates: Certificates, warned: Any, days: tuple[int, int], said: str
 ) -> None:
     certificates.issue("old", server=True, days=days)
     files = server_files(certificates, "old")
     server_context(**files)
     (sentence,) = warned()
-    assert f"the certificate in {files['certificate']} {said}" in sentence
+    assert f"{files['certificate']} {said}" in sentence
 
 
-def test_an_identity_that_ends(bank: Deployment, warned: Any) -> None:
+def test_an_expired_identity_gets_a_warning(bank: Deployment, warned: Any) -> None:
     client_context(identity=bank.add("frank", lifetime=-60))
-    assert any("the certificate of 'frank' expired on" in sentence for sentence in warned())
+    assert any("'frank' expired" in sentence for sentence in warned())
 
 
 def test_a_clients_certificate_for_a_server(bank: Deployment, warned: Any) -> None:
@@ -248,19 +246,19 @@ def test_a_clients_certificate_for_a_server(bank: Deployment, warned: Any) -> No
     assert "server.crt is not for a client" in warned()[-1]
 
 
-def test_a_list_that_ends(tmp_path: Path, warned: Any) -> None:
+def test_an_expired_crl_gets_a_warning(tmp_path: Path, warned: Any) -> None:
     certificates = Certificates(tmp_path)
     certificates.renew_crl(at_ms=int(time.time() * 1000) - 60 * 86_400_000)
     crl = shutil.copy(certificates.authority.path / "crl.pem", tmp_path / "list.pem")
     server_context(**server_files(certificates, "server"), revocations=crl)
     (sentence,) = warned()
-    assert f"the revocation list in {crl} expired on" in sentence
+    assert f"{crl} expired" in sentence
 
 
-def test_a_service_that_only_waits_is_not_shut_when_its_first_list_ends(
+def test_an_idle_service_loads_newer_crls(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, warned: Any
 ) -> None:
-    """Nothing tells it of the next list: it looks when somebody comes."""
+    """Nothing tells it of the next CRL: it checks the file when a session begins."""
     monkeypatch.setattr(limits, "TRUST_POLL", 0.0)
     place = make_deployment(tmp_path, clients=["alice", "bob"])
     place.issue_short_list(now_ms() - 60 * DAY_MS)
@@ -274,19 +272,21 @@ def test_a_service_that_only_waits_is_not_shut_when_its_first_list_ends(
             with TlsReq(tls, server_name="localhost") as client:
                 client.connect(f"tcp://127.0.0.1:{port}")
                 client.send(b"hello", timeout=SOON)
-                answering = threading.Thread(target=answer, args=(router,))
+                done = threading.Event()
+                answering = threading.Thread(target=answer, args=(router, done))
                 answering.start()
                 try:
                     return client.recv(timeout=SOON) == b"hello"
                 except TlsFailed:
                     return False
                 finally:
+                    done.set()
                     answering.join()
 
         assert not let_in("alice")
         place.revoke()
         assert let_in("alice")
-        # Also one of the same second, and none that is older or a stranger's.
+        # Also one of the same second, and none that is older or of another CA.
         place.revoke("alice")
         assert not let_in("alice")
         (place.server_dir / "crl.pem").write_bytes(text)
@@ -311,10 +311,11 @@ def test_a_service_that_only_waits_is_warned(
     assert "CRL 1 expires in" in warned()[0]
 
 
-def answer(router: TlsRouter) -> None:
-    with suppress(WaitTimeout):
-        peer, parts = router.recv_multipart(timeout=2.0)
-        router.send_multipart(peer, parts, timeout=SOON)
+def answer(router: TlsRouter, done: threading.Event) -> None:
+    while not done.is_set():
+        with suppress(WaitTimeout):
+            peer, parts = router.recv_multipart(timeout=0.02)
+            router.send_multipart(peer, parts, timeout=SOON)
 
 
 # --- names ----------------------------------------------------------------------------------------

@@ -66,7 +66,7 @@ def test_always_again_once_they_have_gone() -> None:
     assert processor.turns == given + 100
 
 
-def test_a_turn_is_the_systems(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_default_yield_is_the_systems(monkeypatch: pytest.MonkeyPatch) -> None:
     yields: list[None] = []
     monkeypatch.setattr(os, "sched_yield", lambda: yields.append(None), raising=False)
     turns = CpuYield()

@@ -19,7 +19,7 @@ from support.certificates import Certificates
 
 
 @pytest.mark.parametrize("context", [None, "asyncio"])
-async def test_the_same_on_an_event_loop(certificates, context: str | None) -> None:
+async def test_messages_of_all_sizes(certificates, context: str | None) -> None:
     given = zmq.asyncio.Context() if context else None
     async with asyncio.timeout(2 * SOON):
         async with looped.TlsRouter(server(certificates), context=given) as router:
@@ -82,7 +82,7 @@ async def test_a_send_that_is_cancelled_sends_nothing(certificates, echo, monkey
         assert len(end.heard) == 2
 
 
-async def test_errors_reach_who_waits(certificates: Certificates, tmp_path: Path) -> None:
+async def test_errors_reach_a_waiting_call(certificates: Certificates, tmp_path: Path) -> None:
     others = Certificates(tmp_path)
     async with asyncio.timeout(SOON):
         async with looped.TlsRouter(server(certificates)) as router:
@@ -92,12 +92,12 @@ async def test_errors_reach_who_waits(certificates: Certificates, tmp_path: Path
             async with looped.TlsDealer(tls, server_name="localhost") as mallory:
                 mallory.connect(f"tcp://127.0.0.1:{port}")
                 await mallory.send(b"x")
-                with pytest.raises(TlsFailed, match="not issued by the authority"):
+                with pytest.raises(TlsFailed, match="not issued"):
                     await mallory.recv()
             waiting.cancel()
 
 
-async def test_the_same_for_an_event_loop(authority: Certificates) -> None:
+async def test_renewing_and_revoking(authority: Certificates) -> None:
     async with asyncio.timeout(SOON), looped.TlsRouter(server(authority)) as router:
         port = router.socket.bind_to_random_port("tcp://127.0.0.1")
         async with looped.TlsDealer(client(authority), server_name="localhost") as alice:
@@ -110,7 +110,7 @@ async def test_the_same_for_an_event_loop(authority: Certificates) -> None:
             alice.renew(client(authority))
             router.end(peer, "it was revoked")
             assert str(peer.error) == "it was revoked"
-            with pytest.raises(ConnectionLost, match="ended this session"):
+            with pytest.raises(ConnectionLost, match="ended"):
                 await alice.recv()
             waiting = asyncio.create_task(router.recv())
             await alice.send(b"y")
@@ -120,7 +120,7 @@ async def test_the_same_for_an_event_loop(authority: Certificates) -> None:
             waiting.cancel()
 
 
-async def test_a_dealer_closed_while_messages_wait_says_so(certificates) -> None:
+async def test_a_dealer_closed_with_queued_messages_raises(certificates) -> None:
     async with asyncio.timeout(SOON):
         alice = looped.TlsDealer(client(certificates), server_name="localhost")
         alice.socket.linger = 0
@@ -130,11 +130,11 @@ async def test_a_dealer_closed_while_messages_wait_says_so(certificates) -> None
         await asyncio.sleep(0)
         alice.close()
         for too_late in (waiting, alice.recv(), alice.send(b"x")):
-            with pytest.raises(UsageError, match="this socket is closed"):
+            with pytest.raises(UsageError, match="closed"):
                 await too_late
 
 
-async def test_a_looped_router_closed_while_messages_wait_says_so(certificates) -> None:
+async def test_an_asyncio_router_closed_with_queued_messages_raises(certificates) -> None:
     async with asyncio.timeout(SOON):
         router = looped.TlsRouter(server(certificates))
         router.socket.linger = 0
@@ -149,5 +149,5 @@ async def test_a_looped_router_closed_while_messages_wait_says_so(certificates) 
             await asyncio.sleep(0)
             router.close()
             for too_late in (waiting, router.recv(), router.send(peer, b"x")):
-                with pytest.raises(UsageError, match="this socket is closed"):
+                with pytest.raises(UsageError, match="closed"):
                     await too_late

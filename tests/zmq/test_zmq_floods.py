@@ -1,12 +1,13 @@
-"""What strangers and bad clients do to a server over ZeroMQ: ever new identities, answers that
-nobody takes. Memory stays bounded, and those who behave are served."""
+"""Floods of unauthenticated peers and of unread answers take a bounded amount of memory."""
 
 from __future__ import annotations
 
 import asyncio
 import gc
 import logging
+import os
 import ssl
+import sys
 import threading
 import time
 from pathlib import Path
@@ -25,23 +26,26 @@ from ciphermq.zmq.sockets.connection import ZmqTlsConnection
 from ciphermq.zmq.sockets.listener import ZmqListener
 from support.certificates import Certificates
 
-IDENTITIES = 100_000
-SETTLED = 10_000
-"""Identities that fill every place there is; those that follow can only take another's."""
+LONG = os.environ.get("LONG_TESTS") == "1"
+IDENTITIES = 100_000 if LONG else 4000
+SETTLED = 10_000 if LONG else 1500
+"""Identities that fill every handshake slot; later ones can only displace others."""
 
 START = b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03"
-"""Of a ClientHello whose rest never comes."""
+"""The start of a ClientHello whose rest never comes."""
 
-MOST_GROWTH = 100 * limits.MIB
-"""Of the process, in all."""
+MAX_GROWTH = 100 * limits.MIB
+"""The growth of the process in all. Each identity that is kept takes over 20 KiB."""
 
-MOST_EACH = limits.KIB
-"""Of the process, for an identity that comes later: one that is kept takes over twenty times that.
-So a hundred thousand more would find room, and any number if it is none."""
+MAX_BYTES_EACH = limits.KIB
+"""The growth for each identity after `SETTLED`. Only a long run averages out the allocator."""
+
+MAX_BLOCKS_EACH = 1
+"""Python's memory blocks for each identity after `SETTLED`: a leak of one object exceeds it."""
 
 SOON = 200.0
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(240)]
+pytestmark = pytest.mark.timeout(240)
 
 
 def resident() -> int:
@@ -55,21 +59,24 @@ class Growth:
     """What the process grows by, in all and once every place is filled."""
 
     def __init__(self) -> None:
-        self._before, self._settled = resident(), 0
+        self._before, self._settled, self._blocks = resident(), 0, 0
 
     def note(self, identities: int) -> None:
         """So many have come."""
         if not self._settled and identities >= SETTLED:
-            self._settled = resident()
+            self._settled, self._blocks = resident(), sys.getallocatedblocks()
 
     def check(self) -> None:
         """Now that all have come, and the server still runs."""
         now = resident()
-        assert now - self._before < MOST_GROWTH
-        assert now - self._settled < (IDENTITIES - SETTLED) * MOST_EACH
+        assert now - self._before < MAX_GROWTH
+        later = IDENTITIES - SETTLED
+        assert sys.getallocatedblocks() - self._blocks < later * MAX_BLOCKS_EACH
+        if LONG:
+            assert now - self._settled < later * MAX_BYTES_EACH
 
 
-class Strangers:
+class Flood:
     """One DEALER as the last hop of many clients, each with a session of its own."""
 
     def __init__(self, address: str) -> None:
@@ -92,13 +99,13 @@ class Strangers:
         self._socket.close()
 
 
-def test_a_router_among_ever_new_identities(certificates: Certificates) -> None:
+def test_a_router_in_a_flood_of_identities(certificates: Certificates) -> None:
     tls, bounds = certificates.server(protocols=(ALPN,)), SessionLimits(handshakes=100)
     with TlsRouter(tls, bounds=bounds) as router:
         port = router.socket.bind_to_random_port("tcp://127.0.0.1")
         growth, most = Growth(), 0
         deadline = time.monotonic() + SOON
-        with Strangers(f"tcp://127.0.0.1:{port}"):
+        with Flood(f"tcp://127.0.0.1:{port}"):
             while router._machine.refused < IDENTITIES - 100:
                 router._end.take_in()
                 router._end.push()
@@ -111,38 +118,39 @@ def test_a_router_among_ever_new_identities(certificates: Certificates) -> None:
 
 async def flooded_broker(tls: ssl.SSLContext) -> int:
     """The most connections there were at a time."""
-    reception, most, growth = ConnectionAcceptor({}), 0, Growth()
-    listener = ZmqListener(("127.0.0.1", 0), lambda: tls, reception)
+    acceptor, most, growth = ConnectionAcceptor({}), 0, Growth()
+    listener = ZmqListener(("127.0.0.1", 0), lambda: tls, acceptor)
     port = listener.start()[1]
     async with asyncio.timeout(SOON):
-        with Strangers(f"tcp://127.0.0.1:{port}"):
-            while reception.counters["accepted"] < IDENTITIES:
-                most = max(most, len(listener._connections), reception.connections)
-                growth.note(reception.counters["accepted"])
+        with Flood(f"tcp://127.0.0.1:{port}"):
+            while acceptor.counters["accepted"] < IDENTITIES:
+                most = max(most, len(listener._connections), acceptor.connections)
+                growth.note(acceptor.counters["accepted"])
                 await asyncio.sleep(0)
+    await asyncio.sleep(0)  # displaced connections end in the loop's next iteration
     growth.check()
     await listener.close()
     return most
 
 
-def test_a_broker_among_ever_new_identities(
+def test_a_broker_in_a_flood_of_identities(
     certificates: Certificates, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.WARNING)
     tls = certificates.server(protocols=(ALPN,))
     assert asyncio.run(flooded_broker(tls)) == limits.MAX_HANDSHAKES
-    lines = [line for line in caplog.messages if "oldest handshakes" in line]
+    lines = [line for line in caplog.messages if "number=" in line]
     assert 0 < len(lines) <= SOON + 1
-    # Those that still were there at the end are told of one by one.
+    # Those that still were there at the end are logged one by one.
     assert len(caplog.messages) <= len(lines) + limits.MAX_HANDSHAKES
 
 
-async def test_answers_that_nobody_takes_do_not_pile_up(certificates: Certificates) -> None:
+async def test_unread_answers_do_not_pile_up(certificates: Certificates) -> None:
     sent: list[list[Buffer]] = []
-    room = True
+    has_capacity = True
 
     def send(frames: list[Buffer]) -> None:
-        if not room:
+        if not has_capacity:
             raise zmq.Again
         sent.append(frames)
 
@@ -159,11 +167,11 @@ async def test_answers_that_nobody_takes_do_not_pile_up(certificates: Certificat
         peer="a peer",
         before=(b"",),
     )
-    room = False
+    has_capacity = False
     for _ in range(1000):
         channel.receive(PacketHeader(PacketKind.PING, b"t" * 16), [])
     assert len(channel._stuck) == 1
-    room = True
+    has_capacity = True
     channel.tick()
     assert len(sent) == 2  # the one that was stuck, and one for all the others
     channel._finish()

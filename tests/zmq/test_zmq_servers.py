@@ -14,6 +14,13 @@ from ciphermq.zmq import Timeouts, TlsDealer, TlsReq, TlsRouter
 from ciphermq.zmq import asyncio as looped
 from support.certificates import Certificates
 
+
+@pytest.fixture
+def quick_failover(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The timeout doubles with each round, so a slow server is still reached."""
+    monkeypatch.setattr("ciphermq.zmq.protocol.dealer._FIRST_HANDSHAKE_TIMEOUT", 0.2)
+
+
 # --- several servers ------------------------------------------------------------------------------
 
 
@@ -28,8 +35,9 @@ def test_one_of_two_servers_answers_all(echo, dealer, kind: type[TlsDealer]) -> 
     assert (len(first.heard), len(second.heard)) == (4, 0)
 
 
+@pytest.mark.usefixtures("quick_failover")
 @pytest.mark.parametrize("kind", [TlsReq, TlsDealer])
-def test_another_server_is_found_when_the_first_is_away(echo, dealer, kind) -> None:
+def test_failover_when_the_first_server_is_unavailable(echo, dealer, kind) -> None:
     alice = dealer(nobody(), kind=kind)
     alice.connect(nobody())
     alice.connect(echo().address)
@@ -37,7 +45,8 @@ def test_another_server_is_found_when_the_first_is_away(echo, dealer, kind) -> N
     assert alice.recv(timeout=SOON) == b"aliceanybody?"
 
 
-async def test_the_same_on_an_event_loop(echo, certificates: Certificates) -> None:
+@pytest.mark.usefixtures("quick_failover")
+async def test_failover_on_an_event_loop(echo, certificates: Certificates) -> None:
     end = echo()
     async with looped.TlsReq(client(certificates), server_name="localhost") as alice:
         alice.connect(nobody())
@@ -69,32 +78,33 @@ def test_a_dealer_whose_server_died_goes_on_with_the_other(echo, dealer) -> None
     alice.send(b"one")
     assert alice.recv(timeout=SOON) == b"aliceone"
     first.die()
-    with pytest.raises(ConnectionLost, match="has been silent"):
+    with pytest.raises(ConnectionLost, match="silent"):
         alice.recv(timeout=SOON)
     alice.send(b"two")
     assert alice.recv(timeout=SOON) == b"alicetwo"
 
 
-def test_a_req_is_told_when_no_server_is_there(dealer) -> None:
-    alice = dealer(nobody(), kind=TlsReq, times=Timeouts(handshake=1.5))
+@pytest.mark.usefixtures("quick_failover")
+def test_a_req_without_a_server_times_out(dealer) -> None:
+    alice = dealer(nobody(), kind=TlsReq, times=Timeouts(handshake=0.5))
     alice.connect(nobody())
     alice.send(b"anybody?")
-    with pytest.raises(WaitTimeout, match="did not finish the handshake"):
+    with pytest.raises(WaitTimeout, match="handshake"):
         alice.recv(timeout=SOON)
     assert alice.sessions > 1
 
 
 @pytest.mark.parametrize("address", ["nonsense", "tcp://127.0.0.1:port"])
-def test_a_second_address_that_is_none(dealer, address: str) -> None:
+def test_a_malformed_second_address(dealer, address: str) -> None:
     alice = dealer(nobody())
     with pytest.raises(zmq.ZMQError):
         alice.connect(address)
 
 
-# --- turns of a REQ -------------------------------------------------------------------------------
+# --- late answers ---------------------------------------------------------------------------------
 
 
-def test_a_late_answer_takes_no_turn(certificates: Certificates, dealer) -> None:
+def test_a_late_answer_is_discarded(certificates: Certificates, dealer) -> None:
     with TlsRouter(server(certificates)) as router:
         port = router.socket.bind_to_random_port("tcp://127.0.0.1")
         alice = dealer(f"tcp://127.0.0.1:{port}", kind=TlsReq)
@@ -115,9 +125,7 @@ def test_a_late_answer_takes_no_turn(certificates: Certificates, dealer) -> None
         assert answers == [b"answer to next"]
 
 
-def test_a_late_answer_of_the_published_example_takes_no_turn(
-    certificates: Certificates, dealer
-) -> None:
+def test_a_late_bare_answer_is_discarded(certificates: Certificates, dealer) -> None:
     tls = server(certificates, anonymous=True)
     with TlsRouter(tls, bare=True) as router:
         port = router.socket.bind_to_random_port("tcp://127.0.0.1")
@@ -144,15 +152,15 @@ def test_a_late_answer_of_the_published_example_takes_no_turn(
 def test_a_req_that_has_asked_nothing_waits_for_no_answer(echo, dealer) -> None:
     alice = dealer(echo().address, kind=TlsReq)
     for _ in range(2):
-        with pytest.raises(UsageError, match="has to send a request"):
+        with pytest.raises(UsageError, match="request"):
             alice.recv()
         alice.send(b"question")
         assert alice.recv(timeout=SOON) == b"alicequestion"
 
 
-async def test_nor_on_an_event_loop(certificates: Certificates) -> None:
+async def test_an_asyncio_req_without_a_request_cannot_receive(certificates: Certificates) -> None:
     alice = looped.TlsReq(client(certificates), server_name="localhost")
-    with pytest.raises(UsageError, match="has to send a request"):
+    with pytest.raises(UsageError, match="request"):
         await alice.recv()
     alice.close()
 

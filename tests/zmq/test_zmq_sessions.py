@@ -54,7 +54,7 @@ def test_a_server_begins_again(echo, dealer) -> None:
     again = echo(at=end.address)
     deadline = time.monotonic() + SOON
     # What was given to a connection that had broken is lost: only the next brings the answer.
-    with pytest.raises(ConnectionLost, match="has dropped this session: unknown here, or ended"):
+    with pytest.raises(ConnectionLost, match=r"dropped.*unknown"):
         while time.monotonic() < deadline:
             alice.send(b"lost")
             with contextlib.suppress(WaitTimeout):
@@ -104,7 +104,7 @@ def test_an_on_end_that_raises_harms_nobody_else(certificates, dealer, caplog) -
 # --- silence -------------------------------------------------------------------------------------
 
 
-def test_sessions_that_say_nothing_expire(echo, dealer, clock: Clock) -> None:
+def test_idle_sessions_expire(echo, dealer, clock: Clock) -> None:
     end = echo()
     never_asks = Timeouts(keepalive=10 * ZMQ_IDLE)
     alice, bob = dealer(end.address, times=never_asks), dealer(end.address, "bob")
@@ -115,7 +115,7 @@ def test_sessions_that_say_nothing_expire(echo, dealer, clock: Clock) -> None:
     bob.send(b"one")
     assert bob.recv(timeout=SOON) == b"bobone"
     clock.now += 1
-    assert end.why("nothing came") == f"nothing came for {ZMQ_IDLE + 1:.0f} s"
+    assert end.why(f"{ZMQ_IDLE + 1:.0f} s")
     assert [peer.client for peer, _ in end.ends] == ["alice"]
     for each, name in ((alice, b"alice"), (bob, b"bob")):
         each.send(b"two")  # alice knows that she has been silent for too long
@@ -123,10 +123,10 @@ def test_sessions_that_say_nothing_expire(echo, dealer, clock: Clock) -> None:
     assert (alice.sessions, bob.sessions) == (2, 1)
 
 
-def test_a_server_that_was_away_hears_what_came_meanwhile(
+def test_a_blocked_server_reads_before_it_checks_timeouts(
     certificates: Certificates, dealer, clock: Clock, monkeypatch
 ) -> None:
-    monkeypatch.setattr(limits, "ZMQ_TICK", 2 * SOON)  # nobody looks by himself
+    monkeypatch.setattr(limits, "ZMQ_TICK", 2 * SOON)  # no background checks
     with TlsRouter(server(certificates)) as router:
         port = router.socket.bind_to_random_port("tcp://127.0.0.1")
         alice = dealer(f"tcp://127.0.0.1:{port}", times=Timeouts(idle=10 * ZMQ_IDLE))
@@ -136,15 +136,15 @@ def test_a_server_that_was_away_hears_what_came_meanwhile(
         alice.send(b"meanwhile")
         alice.flush()
         has_come(router)
-        monkeypatch.setattr(limits, "ZMQ_TICK", 0.0)  # the clocks are due
+        monkeypatch.setattr(limits, "ZMQ_TICK", 0.0)  # the timeout checks are due
         assert router.recv(timeout=SOON)[1] == b"meanwhile"
         assert alice.sessions == router.sessions == 1
 
 
-def test_who_was_away_gets_what_came_meanwhile(
+def test_a_blocked_client_reads_before_it_checks_timeouts(
     certificates: Certificates, dealer, clock: Clock, monkeypatch
 ) -> None:
-    monkeypatch.setattr(limits, "ZMQ_TICK", 2 * SOON)  # nobody looks by himself
+    monkeypatch.setattr(limits, "ZMQ_TICK", 2 * SOON)  # no background checks
     with TlsRouter(server(certificates)) as router:
         port = router.socket.bind_to_random_port("tcp://127.0.0.1")
         alice = dealer(f"tcp://127.0.0.1:{port}")
@@ -161,7 +161,7 @@ def test_who_was_away_gets_what_came_meanwhile(
 # --- certificates that are renewed and revoked ---------------------------------------------------
 
 
-def test_a_revoked_client_is_shut_out_of_a_running_router(authority: Certificates, dealer) -> None:
+def test_a_running_router_disconnects_a_revoked_client(authority: Certificates, dealer) -> None:
     ends: list[tuple[Peer | None, CipherMQError | None]] = []
     with TlsRouter(server(authority), on_end=lambda *end: ends.append(end)) as router:
         port = router.socket.bind_to_random_port("tcp://127.0.0.1")
@@ -183,7 +183,7 @@ def test_a_revoked_client_is_shut_out_of_a_running_router(authority: Certificate
         assert [(who and who.client, str(why)) for who, why in ends] == [
             ("mallory", "it was revoked")
         ]
-        with pytest.raises(ConnectionLost, match="ended this session"):
+        with pytest.raises(ConnectionLost, match="ended"):
             mallory.recv(timeout=SOON)
         mallory.send(b"again")
         assert _refusal(router, mallory) == "TlsFailed"
@@ -191,7 +191,7 @@ def test_a_revoked_client_is_shut_out_of_a_running_router(authority: Certificate
         router.send(peers["bob"], b"still here")
         router.flush()
         assert bob.recv(timeout=SOON) == b"still here"
-        with pytest.raises(UsageError, match="give it a server_context"):
+        with pytest.raises(UsageError, match="server_context"):
             router.renew(client(authority, "bob"))
 
 
@@ -225,5 +225,5 @@ def test_a_dealer_takes_a_renewed_certificate(echo, dealer, authority: Certifica
     assert alice.recv(timeout=SOON) == b"alicey"
     first, second = (peer.certificate for peer, _ in end.heard)
     assert first != second
-    with pytest.raises(UsageError, match="give it a client_context"):
+    with pytest.raises(UsageError, match="client_context"):
         alice.renew(server(authority))

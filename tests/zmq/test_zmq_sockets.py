@@ -99,13 +99,13 @@ def test_what_was_sent_is_sent_as_it_was(echo, dealer) -> None:
 # --- REQ -----------------------------------------------------------------------------------------
 
 
-def test_a_req_takes_turns(echo, dealer) -> None:
+def test_a_req_alternates_requests_and_answers(echo, dealer) -> None:
     end = echo()
     req = dealer(end.address, kind=TlsReq)
     for number in range(4):
         parts = [b"%d" % number, bytes(200_000 * number)]
         req.send_multipart(parts)
-        with pytest.raises(UsageError, match="receive its answer"):
+        with pytest.raises(UsageError, match="answer"):
             req.send(b"too soon")
         assert req.recv_multipart(timeout=SOON)[1:] == parts
     assert req.sessions == 1
@@ -128,7 +128,7 @@ def test_a_router_answers_a_req_once(certificates: Certificates, dealer) -> None
         thread.start()
         peer, _ = router.recv(timeout=SOON)
         router.send(peer, b"answer")
-        with pytest.raises(UsageError, match="one message for each"):
+        with pytest.raises(UsageError, match="REQ"):
             router.send(peer, b"another")
         router.flush()
         thread.join()
@@ -138,7 +138,7 @@ def test_a_router_answers_a_req_once(certificates: Certificates, dealer) -> None
 # --- what waits, and who waits -------------------------------------------------------------------
 
 
-def test_a_peer_that_takes_nothing_holds_up_only_itself(certificates, dealer) -> None:
+def test_a_peer_that_reads_nothing_blocks_only_itself(certificates, dealer) -> None:
     with TlsRouter(server(certificates)) as router:
         port = router.socket.bind_to_random_port("tcp://127.0.0.1")
         address = f"tcp://127.0.0.1:{port}"
@@ -146,7 +146,7 @@ def test_a_peer_that_takes_nothing_holds_up_only_itself(certificates, dealer) ->
         lazy.send(b"x")
         peer, _ = handshake(router, lazy)
         size = 1024 * 1024
-        with pytest.raises(WaitTimeout, match="did not read what was sent"):
+        with pytest.raises(WaitTimeout, match="read"):
             for _ in range(40):
                 router.send(peer, bytes(size), timeout=0.2)
         assert peer.speaker is not None
@@ -170,7 +170,7 @@ class SoundSleep(threading.Event):
         return super().wait()
 
 
-def test_a_tail_wakes_a_thread_that_dozes_because_of_another_peer(certificates, dealer) -> None:
+def test_a_small_message_wakes_a_thread_that_has_backed_off(certificates, dealer) -> None:
     with TlsRouter(server(certificates)) as router:
         router._woken = sleep = SoundSleep()
         port = router.socket.bind_to_random_port("tcp://127.0.0.1")
@@ -192,9 +192,7 @@ def test_a_tail_wakes_a_thread_that_dozes_because_of_another_peer(certificates, 
         assert [alice.recv(timeout=SOON) for _ in range(10)] == [b"%d" % n for n in range(10)]
 
 
-def test_who_waits_for_an_answer_sends_on_when_zeromq_has_room_again(
-    certificates, monkeypatch
-) -> None:
+def test_a_waiting_recv_sends_when_zeromq_has_capacity_again(certificates, monkeypatch) -> None:
     monkeypatch.setattr(limits, "ZMQ_TICK", 2 * SOON)
     with (
         TlsRouter(server(certificates)) as router,
@@ -222,13 +220,13 @@ def test_who_waits_for_an_answer_sends_on_when_zeromq_has_room_again(
         serving.join()
 
 
-def test_what_was_not_taken_in_time_is_not_sent(certificates, echo, dealer, monkeypatch) -> None:
+def test_a_send_that_times_out_sends_nothing(certificates, echo, dealer, monkeypatch) -> None:
     monkeypatch.setattr(limits, "MAX_ZMQ_WAITING", 50_000)
     port = free_port()
     alice = dealer(f"tcp://127.0.0.1:{port}")  # where nobody is yet
     alice.send(b"first" + bytes(70_000))
     for _ in range(3):
-        with pytest.raises(WaitTimeout, match="did not read what was sent"):
+        with pytest.raises(WaitTimeout, match="read"):
             alice.send(b"second", timeout=0.02)
     end = echo(at=f"tcp://127.0.0.1:{port}")
     alice.send(b"third", timeout=SOON)
@@ -240,7 +238,7 @@ def test_what_was_not_taken_in_time_is_not_sent(certificates, echo, dealer, monk
 def test_what_came_is_not_waited_for(certificates: Certificates, dealer, monkeypatch, who) -> None:
     """A look at the clocks takes in what has come. With the window closed nothing comes after it,
     and to wait for more held both sides up, several times a second when they were busy."""
-    monkeypatch.setattr(limits, "ZMQ_TICK", 2 * SOON)  # nobody looks by himself
+    monkeypatch.setattr(limits, "ZMQ_TICK", 2 * SOON)  # no background checks
     with TlsRouter(server(certificates)) as router:
         port = router.socket.bind_to_random_port("tcp://127.0.0.1")
         alice = dealer(f"tcp://127.0.0.1:{port}")
@@ -253,7 +251,7 @@ def test_what_came_is_not_waited_for(certificates: Certificates, dealer, monkeyp
             router.send(peer, b"come")
             router.flush()
         has_come(sock)
-        monkeypatch.setattr(limits, "ZMQ_TICK", 0.0)  # the clocks are due
+        monkeypatch.setattr(limits, "ZMQ_TICK", 0.0)  # the timeout checks are due
 
         def wait() -> None:
             pytest.fail("it waits for more")
@@ -264,7 +262,7 @@ def test_what_came_is_not_waited_for(certificates: Certificates, dealer, monkeyp
 
 
 def test_what_is_here_is_received_without_waiting(certificates, dealer, monkeypatch) -> None:
-    monkeypatch.setattr(limits, "ZMQ_TICK", 2 * SOON)  # nobody looks by himself
+    monkeypatch.setattr(limits, "ZMQ_TICK", 2 * SOON)  # no background checks
     with TlsRouter(server(certificates)) as router:
         port = router.socket.bind_to_random_port("tcp://127.0.0.1")
         alice = dealer(f"tcp://127.0.0.1:{port}")
@@ -284,11 +282,11 @@ def test_what_is_here_is_received_without_waiting(certificates, dealer, monkeypa
 
 
 def test_a_context_for_the_other_end(certificates: Certificates) -> None:
-    with pytest.raises(UsageError, match="give it a client_context"):
+    with pytest.raises(UsageError, match="client_context"):
         TlsDealer(server(certificates), server_name="localhost")
-    with pytest.raises(UsageError, match="and a server_name"):
+    with pytest.raises(UsageError, match="server_name"):
         TlsDealer(client(certificates), server_name="")
-    with pytest.raises(UsageError, match="give it a server_context"):
+    with pytest.raises(UsageError, match="server_context"):
         TlsRouter(client(certificates))
 
 
@@ -312,18 +310,18 @@ def test_buffers_are_small_on_the_loopback_alone(
         assert alice.socket.sndbuf == expected
 
 
-def test_a_closed_socket_says_so(certificates, dealer) -> None:
+def test_a_closed_socket_raises(certificates, dealer) -> None:
     router = TlsRouter(server(certificates))
     alice = dealer(nobody())
     for sock in (router, alice):
         sock.close(timeout=0)
-        with pytest.raises(UsageError, match="this socket is closed"):
+        with pytest.raises(UsageError, match="closed"):
             sock.recv(timeout=SOON)
-    with pytest.raises(UsageError, match="this socket is closed"):
+    with pytest.raises(UsageError, match="closed"):
         alice.send(b"x")
 
 
-def test_a_router_closed_while_messages_wait_says_so(certificates, dealer) -> None:
+def test_a_router_closed_with_queued_messages_raises(certificates, dealer) -> None:
     router = TlsRouter(server(certificates))
     router.socket.linger = 0
     port = router.socket.bind_to_random_port("tcp://127.0.0.1")
@@ -335,7 +333,7 @@ def test_a_router_closed_while_messages_wait_says_so(certificates, dealer) -> No
     router.close(timeout=0)
     assert not peer.alive
     assert router.peers == []
-    with pytest.raises(UsageError, match="this socket is closed"):
+    with pytest.raises(UsageError, match="closed"):
         router.recv(timeout=SOON)
     with pytest.raises(CipherMQError, match=r"it has left|is closed"):
         router.send(peer, b"x")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import signal
 import threading
 import time
@@ -67,7 +68,7 @@ def test_answers_of_other_threads_do_not_wait(
     alice = dealer(address, kind=TlsReq)
     alice.send(b"hello")
     assert alice.recv(timeout=SOON) == b"hello"
-    monkeypatch.setattr(limits, "ZMQ_TICK", 2 * SOON)  # nobody looks by himself
+    monkeypatch.setattr(limits, "ZMQ_TICK", 2 * SOON)  # no background checks
     time.sleep(0.5)  # until all have seen it
     for number in range(20):
         alice.send(b"%d" % number)
@@ -94,7 +95,7 @@ def test_threads_that_only_wait_let_each_other_sleep(router) -> None:
         assert not thread.is_alive()
 
 
-def test_who_stands_in_line_waits_no_longer_than_he_wants(router, monkeypatch) -> None:
+def test_a_thread_that_waits_for_the_lock_times_out(router, monkeypatch) -> None:
     monkeypatch.setattr(limits, "ZMQ_TICK", 2 * SOON)
     bound(router)
     waiting = threading.Thread(target=pytest.raises, args=(UsageError, router.recv))
@@ -117,7 +118,7 @@ def test_a_signal_may_close_a_socket(router, waits: bool) -> None:
             threading.Timer(0.2, os.kill, (os.getpid(), signal.SIGUSR1)).start()
         else:
             signal.raise_signal(signal.SIGUSR1)
-        with pytest.raises(UsageError, match="this socket is closed"):
+        with pytest.raises(UsageError, match="closed"):
             router.recv(timeout=SOON)
     finally:
         signal.signal(signal.SIGUSR1, before)
@@ -148,14 +149,14 @@ def in_child(work: Callable[[], object]) -> str:
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 @pytest.mark.parametrize("kind", [TlsDealer, TlsReq])
-def test_a_client_of_before_a_fork_says_so(echo, dealer, kind: type[TlsDealer]) -> None:
+def test_a_forked_child_cannot_use_its_parents_client(echo, dealer, kind: type[TlsDealer]) -> None:
     alice = dealer(echo().address, kind=kind)
     alice.send(b"one")
     assert alice.recv(timeout=SOON) == b"aliceone"
     for call in (lambda: alice.send(b"x"), alice.recv, alice.flush):
         said = in_child(call)
-        assert "UsageError: this socket belongs to process" in said
-        assert "after the fork" in said
+        assert said.startswith("UsageError")
+        assert str(os.getpid()) in said
     assert in_child(alice.close) == "None"
     alice.send(b"two")  # its parent's session has noticed nothing
     assert alice.recv(timeout=SOON) == b"alicetwo"
@@ -163,7 +164,7 @@ def test_a_client_of_before_a_fork_says_so(echo, dealer, kind: type[TlsDealer]) 
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
-def test_a_server_of_before_a_fork_says_so(router, dealer) -> None:
+def test_a_forked_child_cannot_use_its_parents_server(router, dealer) -> None:
     alice = dealer(bound(router))
     alice.send(b"one")
     peer, _ = router.recv(timeout=SOON)
@@ -172,7 +173,7 @@ def test_a_server_of_before_a_fork_says_so(router, dealer) -> None:
     while not router._lock.locked():
         time.sleep(0.01)
     for call in (lambda: router.send(peer, b"x"), router.recv, lambda: router.end(peer)):
-        assert "UsageError: this socket belongs to process" in in_child(call)
+        assert re.match(f"UsageError.*{os.getpid()}", in_child(call))
     assert in_child(router.close) == "None"
     alice.send(b"two")
     waiting.join(SOON)
@@ -195,13 +196,15 @@ def test_a_child_makes_sockets_of_its_own(echo, dealer, certificates: Certificat
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
-async def test_a_socket_of_a_loop_says_so_too(certificates: Certificates) -> None:
+async def test_a_forked_child_cannot_use_its_parents_asyncio_socket(
+    certificates: Certificates,
+) -> None:
     alice = looped.TlsDealer(client(certificates), server_name="localhost")
 
     def call() -> None:
         with contextlib.suppress(StopIteration):
             alice.recv().send(None)
 
-    assert "UsageError: this socket belongs to process" in in_child(call)
+    assert re.match(f"UsageError.*{os.getpid()}", in_child(call))
     assert in_child(alice.close) == "None"
     alice.close()

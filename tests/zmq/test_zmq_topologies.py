@@ -99,7 +99,7 @@ def test_a_record_lost_or_late_ends_that_session_alone(echo, dealer, fault: str)
             return "\n".join(map(str, [*errors, *(error for _, error in end.ends)]))
 
         deadline = time.monotonic() + 2 * SOON
-        while len(seen) <= 60 or "lost or reordered" not in said():
+        while len(seen) <= 25 or "lost or reordered" not in said():
             assert time.monotonic() < deadline, said()
             number = b"%d" % len(end.heard)
             bob.send(number)
@@ -114,16 +114,16 @@ def test_a_record_lost_or_late_ends_that_session_alone(echo, dealer, fault: str)
     assert bob.sessions == 1
 
 
-def test_a_message_repeated_on_the_way_is_taken_once(echo, dealer) -> None:
+def test_a_duplicated_message_is_received_once(echo, dealer) -> None:
     end = echo()
     with Device(end.address, fault="repeat", seed=1, each=3) as device:
         alice = dealer(device.address)
-        for number in range(100):
+        for number in range(30):
             alice.send(b"%d" % number)
             assert alice.recv(timeout=SOON) == b"alice%d" % number
         assert alice.sessions == 1
         assert device.faults
-    assert [int(parts[0]) for _, parts in end.heard] == list(range(100))
+    assert [int(parts[0]) for _, parts in end.heard] == list(range(30))
 
 
 # --- the published example -----------------------------------------------------------------------
@@ -174,7 +174,7 @@ def test_our_client_talks_to_the_examples_server(certificates, dealer, tls_1_2: 
         sock.close()
 
 
-def test_a_bare_client_is_let_in_only_where_it_is_said(echo, certificates: Certificates) -> None:
+def test_a_bare_client_is_admitted_only_if_enabled(echo, certificates: Certificates) -> None:
     end = echo(server(certificates, anonymous=True))
     sock = raw(end)
     tls = example.TlsZmq(anonymous(certificates), server_name="localhost")

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from ciphermq._common.telemetry import get_logger
-from ciphermq.errors import CipherMQError, ConfigError
+from ciphermq.errors import CipherMQError, ConfigError, NotInstalled
 from ciphermq.server.cluster_extension import cluster_extension, has_cluster_extension
 from ciphermq.server.cluster_parts import EngineMove
 from ciphermq.server.settings import ServerSettings, load_server_settings
@@ -36,7 +36,7 @@ async def watch_for_move(
             if (note := file.asked()) is None:
                 continue
             kind = load_server_settings(config).engine.kind
-        except ConfigError as error:
+        except (ConfigError, NotInstalled) as error:
             file.refuse(str(error))
             continue
         if kind != note.target:

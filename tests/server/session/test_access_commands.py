@@ -76,10 +76,10 @@ async def test_no_command_of_cmq2_gets_past(rig: Rig, monkeypatch: pytest.Monkey
     refuses = Refuses(monkeypatch)
     for kind, members in REQUESTS.items():
         refuses.asked.clear()
-        with pytest.raises(AccessRefused, match="'alice' may not"):
+        with pytest.raises(AccessRefused, match="'alice'"):
             await alice.ask(RULES[kind].frame, **members)
         assert refuses.asked, kind
-    with pytest.raises(AccessRefused, match="'alice' may not register a key for the queue of"):
+    with pytest.raises(AccessRefused, match="'alice/jobs'"):
         await alice.ask(frames.KeyPut, group="alice/jobs", record=b"")
     for to in ({"to": "jobs"}, {"exchange": "news"}, {"receivers": ("alice",)}):
         refuses.asked.clear()

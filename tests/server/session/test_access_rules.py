@@ -59,21 +59,20 @@ async def test_a_rule_opens_what_it_names_and_nothing_else(start: Callable[..., 
     assert await names(bob, "queues") == ["bob", "jobs", "jobs.eu"]
     with pytest.raises(AccessRefused) as caught:
         await bob.ask(Consume, queue="other")
-    assert str(caught.value) == (
-        "'bob' may not consume queue 'other': it may do what its rules grant, and none of them "
-        "grants this (of [access]: 1); a rule that would allow it: "
-        '{clients = ["bob"], actions = ["consume"], objects = ["queue:other"]}'
+    assert "[access]: 1" in str(caught.value)
+    assert '{clients = ["bob"], actions = ["consume"], objects = ["queue:other"]}' in str(
+        caught.value
     )
     for kind in (Purge, Delete):
-        with pytest.raises(AccessRefused, match=r"a rule that would allow it"):
+        with pytest.raises(AccessRefused, match="queue:jobs"):
             await bob.ask(kind, queue="jobs")
     with pytest.raises(AccessRefused, match=r'actions = \["configure"\]'):
         await bob.ask(Declare, queue={"name": "his"})
     # What is granted and isn't there is not found, not refused.
     with pytest.raises(NotFound):
         await bob.ask(Fetch, queue="jobs.asia")
-    # Who has no rules is bound by ownership, as ever.
-    with pytest.raises(AccessRefused, match="only its owner or an administrator may"):
+    # Ownership decides for a client without rules.
+    with pytest.raises(AccessRefused, match=r"owner.*administrator"):
         await (await rig.client("carol")).ask(Consume, queue="jobs")
     # Its own inbox stays its own, and so do the dead letters of that.
     assert await alice.send(batch(to="bob")) == ""
@@ -94,13 +93,13 @@ async def test_no_rule_opens_an_inbox(start: Callable[..., Any]) -> None:
     assert await bob.ask(Peek, queue="bob") == []
 
 
-async def test_who_may_administer_is_an_administrator(start: Callable[..., Any]) -> None:
+async def test_the_administer_rule_makes_an_administrator(start: Callable[..., Any]) -> None:
     rig: Rig = await start(access={"rules": (rule("alice", "administer", objects=("*",)),)})
     alice, _ = await rig.client("alice"), await rig.registered("bob")
     assert "server" in await alice.ask(Status)
     assert await alice.ask(Peek, queue="bob") == []
     assert await names(alice, "queues") == ["bob"]
-    with pytest.raises(AccessRefused, match="only its owner may"):
+    with pytest.raises(AccessRefused, match="owner"):
         await alice.ask(Consume, queue="bob")
 
 
@@ -135,7 +134,7 @@ def own(tmp_path: Path) -> Deployment:
 
 @pytest.fixture
 async def live(own: Deployment) -> AsyncIterator[Rig]:
-    """A broker that looks often whether its configuration has changed."""
+    """A broker that checks often whether its configuration has changed."""
     async with running_broker(own, rereads=True, tls={"reload_seconds": 0.02}) as broker:
         rig = Rig(own, broker)
         yield rig
@@ -168,12 +167,12 @@ async def test_rules_are_taken_over_and_a_bad_file_is_refused_whole(
     assert 'access.rules, number 2: actions = "peak"' in caplog.text
     assert await bob.ask(Peek, queue="jobs") == []
     assert await alice.ask(Purge, queue="jobs") == 0
-    # Who puts the former rules back reads that the file is good, although nothing changes.
+    # When the former rules are restored, the log says so, although nothing changes.
     own.config.write_text(plain + RULES)
     async with asyncio.timeout(20):
-        while "the configuration is good again" not in caplog.text:
+        while "good again" not in caplog.text:
             await asyncio.sleep(0.01)
-    # Without the rule, who consumed by it is ended; the queue keeps what it had in hand.
+    # Without the rule, the consumer is cancelled, and its unacked message is requeued.
     assert await alice.send(batch(to="jobs")) == ""
     await bob.until(lambda: bob.deliveries)
     own.config.write_text(plain)
@@ -192,7 +191,7 @@ async def test_what_else_is_new_in_the_file_counts_later(
     own.config.write_text(text.replace("# max_queues = 100000", "max_queues = 7") + RULES)
     assert load_server_settings(own.config).limits.max_queues == 7
     await until(live, "access_reloads", 1)
-    assert "these sections count from the next start on" in caplog.text
+    assert "sections=limits" in caplog.text
 
 
 # --- asked ----------------------------------------------------------------------------------------
@@ -210,7 +209,7 @@ async def test_a_check_answers_as_the_broker_would(start: Callable[..., Any]) ->
         assert bool(found["rule"]) <= (not found["allowed"])
         return found["allowed"], found["reason"]
 
-    assert (await check("bob", "consume", "queue:jobs"))[1].startswith("rule 1 grants it: {clie")
+    assert (await check("bob", "consume", "queue:jobs"))[1].startswith("rule 1 ")
     assert (await check("bob", "consume", "exchange:news"))[0]
     assert not (await check("bob", "configure", "exchange:news"))[0]
     assert not (await check("bob", "configure", "queue:new"))[0]
@@ -220,7 +219,7 @@ async def test_a_check_answers_as_the_broker_would(start: Callable[..., Any]) ->
     assert await check("alice", "consume", "queue:bob") == (False, "only its owner may")
     assert await check("alice", "administer", "broker") == (False, "only an administrator may")
     assert await check("admin", "purge", "queue:jobs") == (True, "an administrator may")
-    assert "first dead letter" in (await check("alice", "configure", "queue:dead.x"))[1]
+    assert "dead-letter" in (await check("alice", "configure", "queue:dead.x"))[1]
     for bad in (
         ("bob", "purge", "exchange:news"),
         ("b b", "peek", "queue:j"),

@@ -20,20 +20,27 @@ from ciphermq.protocol.suites import Suite
 from ciphermq.server import client_certificates
 from ciphermq.server.settings.values import Address
 from support.deployment import Deployment, make_deployment, now_ms
-from support.server_rig import Rig
+from support.server_rig import Rig, http_client
 
 ANYWHERE = {"address": Address("127.0.0.1", 0)}
 
 
-@pytest.fixture
-def deployment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Deployment:
+@pytest.fixture(scope="module")
+def template(tmp_path_factory: pytest.TempPathFactory) -> Deployment:
     """The certificates of "sender" and "receiver" expire in five and six days."""
-    monkeypatch.setattr(client_certificates, "_CATALOG_WAIT", 60)
-    made = make_deployment(tmp_path, at_ms=now_ms() - 200 * DAY_MS, suite=Suite.X25519)
+    made = make_deployment(
+        tmp_path_factory.mktemp("expiring"), at_ms=now_ms() - 200 * DAY_MS, suite=Suite.X25519
+    )
     made.add("fresh")
     for name, days in (("sender", 105), ("receiver", 106)):
         made.add(name, at_ms=now_ms() - 100 * DAY_MS, lifetime=days * limits.DAY)
     return made
+
+
+@pytest.fixture
+def deployment(template: Deployment, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Deployment:
+    monkeypatch.setattr(client_certificates, "_CATALOG_WAIT", 60)
+    return template.copy(tmp_path / "deployment")
 
 
 def renew(deployment: Deployment, name: str) -> None:
@@ -44,8 +51,8 @@ def renew(deployment: Deployment, name: str) -> None:
 
 
 async def get(rig: Rig, path: str) -> httpx.Response:
-    async with httpx.AsyncClient() as client:
-        return await client.get(f"http://127.0.0.1:{rig.broker.server.web.where[1]}{path}")
+    async with http_client(rig.broker.server.web.where[1]) as client:
+        return await client.get(path)
 
 
 async def metric(rig: Rig, name: str, unit: float = limits.DAY) -> dict[str, int]:
@@ -66,7 +73,7 @@ async def leave_all(rig: Rig) -> None:
     await rig.broker.until(lambda broker: not broker.server.acceptor.connections)
 
 
-async def test_senders_and_offline_receivers_are_told_of(
+async def test_senders_and_offline_receivers_are_reported(
     start: Callable, caplog: pytest.LogCaptureFixture
 ) -> None:
     rig: Rig = await start(http=ANYWHERE)
@@ -91,7 +98,7 @@ async def test_senders_and_offline_receivers_are_told_of(
     assert [row[:2] for row in listed] == [[name, "offline"] for name in days]
 
 
-async def test_without_names_only_the_first_expiry_is_told(start: Callable) -> None:
+async def test_without_names_only_the_first_expiry_is_reported(start: Callable) -> None:
     rig: Rig = await start(http={**ANYWHERE, "names": False})
     await rig.client("sender")
     assert (await metric(rig, "certificate_remaining_seconds"))["client_certificate"] == 5

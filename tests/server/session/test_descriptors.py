@@ -1,8 +1,9 @@
-"""A broker that may have few open files, and more who want to connect."""
+"""A broker with a low limit of open files, and more peers than that."""
 
 from __future__ import annotations
 
 import contextlib
+import re
 import resource
 import socket
 import sys
@@ -29,7 +30,7 @@ def test_the_journal_goes_on_when_connections_use_up_the_descriptors(tmp_path: P
         resource.prlimit(server.pid, resource.RLIMIT_NOFILE, (100, 300))
         port = int(server.wait_for(r"ciphermq ready on 127\.0\.0\.1:(\d+)\n")[1])
         assert resource.prlimit(server.pid, resource.RLIMIT_NOFILE) == (300, 300)
-        assert "75 connections are possible, not server.max_connections = 10000" in server.output
+        assert re.search(r"\b75 .*server\.max_connections = 10000", server.output)
         alice = stack.enter_context(ciphermq.sync.connect(identity=deployment.load("alice")))
         alice.register_key()
         crowd = [

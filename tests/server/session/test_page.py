@@ -18,7 +18,7 @@ from ciphermq.protocol.topology import Binding, ExchangeSpec, ExchangeType, Queu
 from ciphermq.server.engine.interface import Disk
 from ciphermq.server.page import queue_history
 from ciphermq.server.settings.values import Address
-from support.server_rig import Rig, batch, now_ms
+from support.server_rig import Rig, batch, http_client, now_ms
 
 ANYWHERE = {"address": Address("127.0.0.1", 0)}
 
@@ -27,7 +27,7 @@ def page(rig: Rig, **headers: str) -> httpx.AsyncClient:
     """What the page's script is to the broker."""
     where = rig.broker.server.web.where
     assert where is not None
-    return httpx.AsyncClient(base_url=f"http://127.0.0.1:{where[1]}", headers=headers)
+    return http_client(where[1], **headers)
 
 
 async def view(rig: Rig, name: str, /, **query: str) -> dict[str, Any]:

@@ -59,7 +59,7 @@ def address(broker: Broker, host: str = "127.0.0.1") -> str:
     return f"http://{host}:{broker.settings.http.address.port}/"
 
 
-def test_it_is_live_and_strangers_names_stay_text(window: Browser, broker: Broker) -> None:
+def test_it_is_live_and_untrusted_names_stay_text(window: Browser, broker: Broker) -> None:
     declare(broker, EVIL)
     window.complaints()
     window.open(address(broker))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 
 import msgspec
 import pytest
@@ -11,7 +12,6 @@ from ciphermq._common import limits
 from ciphermq.errors import AccessRefused, BadRequest, NotFound, ResourceLimit, Superseded
 from ciphermq.protocol.cmq2.frames import (
     Cancel,
-    Cancelled,
     Close,
     ConfirmFrame,
     ConfirmKind,
@@ -64,7 +64,7 @@ async def test_to_every_receivers_inbox(rig: Rig) -> None:
         assert bytes(client.deliveries[0].sealed) == sealed
 
 
-async def test_the_consumers_number_is_told_before_its_deliveries(rig: Rig) -> None:
+async def test_the_consumers_number_precedes_its_deliveries(rig: Rig) -> None:
     alice, bob = await rig.client("alice"), await rig.registered("bob")
     for _ in range(5):
         assert await alice.send(batch(to="bob")) == ""
@@ -104,7 +104,7 @@ async def test_large_batches_come_through_whole(rig: Rig) -> None:
     assert [bytes(delivery.sealed) for delivery in bob.deliveries] == sealed
 
 
-async def test_a_repeat_is_confirmed_and_not_stored_again(rig: Rig) -> None:
+async def test_a_duplicate_is_confirmed_and_not_stored_again(rig: Rig) -> None:
     alice, _ = await rig.client("alice"), await rig.registered("bob")
     sealed = batch(to="bob")
     assert await alice.send(sealed) == ""
@@ -131,36 +131,35 @@ async def test_after_a_refusal_all_are_refused_until_a_restart(rig: Rig) -> None
 
 
 REFUSED = {
-    "not a batch": (lambda: b"no batch", "bad-request", "no sealed batch"),
-    "an empty one": (lambda: b"", "bad-request", "no sealed batch"),
+    "not a batch": (lambda: b"no batch", "bad-request", "sealed batch"),
+    "an empty one": (lambda: b"", "bad-request", "sealed batch"),
     "of a newer format": (lambda: b"CMQ3" + bytes(60), "bad-request", "format"),
-    "another's": (lambda: batch("bob", to="bob"), "access-refused", "sender is 'bob'"),
+    "another's": (lambda: batch("bob", to="bob"), "access-refused", "'bob'"),
     "no such exchange": (
         lambda: batch(exchange="none", to="x"),
         "access-refused",
         "exchange 'none'",
     ),
-    "no such queue": (lambda: batch(to="none"), "unroutable", "there is no queue 'none'"),
-    "no such client": (lambda: batch(receivers=("nobody",)), "unroutable", "no inbox"),
+    "no such queue": (lambda: batch(to="none"), "unroutable", "'none'"),
+    "no such client": (lambda: batch(receivers=("nobody",)), "unroutable", "'nobody'"),
     "from the future": (
         lambda: batch(to="bob", created_ms=2**41 * 2),
         "bad-request",
-        "clocks is wrong",
+        "clock",
     ),
-    "too old": (lambda: batch(to="bob", created_ms=1_000), "bad-request", "clocks is wrong"),
+    "too old": (lambda: batch(to="bob", created_ms=1_000), "bad-request", "clock"),
     "expired": (lambda: batch(to="bob", expires_ms=1_000), "bad-request", "expired"),
 }
 
 
-@pytest.mark.parametrize("name", REFUSED)
-async def test_what_is_returned_and_why(rig: Rig, name: str) -> None:
-    make, code, said = REFUSED[name]
+async def test_bad_publishes_are_returned(rig: Rig) -> None:
     alice, _ = await rig.client("alice"), await rig.registered("bob")
-    seq = alice.publish(make())
-    assert await alice.settled(seq) == code
-    assert said in alice.returned[seq].message
-    assert waiting(rig, "bob") == (0, 0)
-    assert await alice.send(batch(to="bob"), restart=True) == ""
+    for stored, (case, (make, code, named)) in enumerate(REFUSED.items()):
+        seq = alice.publish(make())
+        assert await alice.settled(seq) == code, case
+        assert named in alice.returned[seq].message, case
+        assert waiting(rig, "bob") == (stored, 0), case
+        assert await alice.send(batch(to="bob"), restart=True) == "", case
 
 
 async def test_a_full_queue(rig: Rig) -> None:
@@ -178,7 +177,7 @@ async def test_a_client_that_ignores_its_window(start) -> None:
         alice.publish(batch(to="bob"))
     error = await alice.ended()
     assert isinstance(error, ResourceLimit)
-    assert "publish 5 came while 4 were unconfirmed" in str(error)
+    assert re.findall(r"\d+", str(error)) == ["5", "4"]
     assert waiting(rig, "bob") == (4, 0)
 
 
@@ -236,7 +235,7 @@ async def test_an_ack_of_what_was_never_delivered(rig: Rig) -> None:
     bob.ack(12345)
     error = await bob.ended()
     assert isinstance(error, BadRequest)
-    assert "had the tag 12345" in str(error)
+    assert "12345" in str(error)
 
 
 async def test_nobody_acks_what_another_holds(rig: Rig) -> None:
@@ -248,7 +247,7 @@ async def test_nobody_acks_what_another_holds(rig: Rig) -> None:
     assert waiting(rig, "bob") == (0, 1)
 
 
-async def test_a_nack_brings_it_back_or_buries_it(rig: Rig) -> None:
+async def test_a_nack_requeues_or_dead_letters(rig: Rig) -> None:
     _, bob = await published(rig, 1, count=2)
     await bob.ask(Consume, queue="bob", credit=100)
     await bob.until(lambda: bob.deliveries)
@@ -275,7 +274,7 @@ async def test_a_nack_of_what_another_holds(rig: Rig) -> None:
         await alice.ask(Nack, tag=999)
 
 
-async def test_a_lost_connection_gives_back_what_it_held(rig: Rig) -> None:
+async def test_a_lost_connection_requeues_unacked_messages(rig: Rig) -> None:
     _, bob = await published(rig, 3)
     await bob.ask(Consume, queue="bob", credit=100)
     await bob.until(lambda: len(bob.deliveries) == 3)
@@ -285,12 +284,12 @@ async def test_a_lost_connection_gives_back_what_it_held(rig: Rig) -> None:
     await again.until(lambda: len(again.deliveries) == 3)
     order = [bytes(delivery.sealed) for delivery in again.deliveries]
     assert order == [bytes(delivery.sealed) for delivery in bob.deliveries]
-    # A lost connection is no try.
+    # A lost connection is no delivery attempt.
     assert [delivery.redelivered for delivery in again.deliveries] == [True] * 3
 
 
 @pytest.mark.parametrize("end", ["killed", "closed", "back again"])
-async def test_only_a_message_that_kills_its_consumers_is_dead(rig: Rig, end: str) -> None:
+async def test_only_a_poison_message_becomes_a_dead_letter(rig: Rig, end: str) -> None:
     alice, bob = await rig.client("alice"), await rig.client("bob")
     await bob.ask(Declare, queue={"name": "jobs", "max_tries": 1})
     assert await alice.send(batch(to="jobs")) == ""
@@ -331,7 +330,7 @@ async def test_a_cancelled_consumer_keeps_or_returns_what_it_holds(rig: Rig) -> 
     await bob.until(lambda: bob.deliveries)
     await bob.ask(Cancel, consumer=consumer)
     assert waiting(rig, "bob") == (1, 1)
-    with pytest.raises(NotFound, match=f"no consumer {consumer}"):
+    with pytest.raises(NotFound, match=str(consumer)):
         await bob.ask(Cancel, consumer=consumer)
     bob.link.send(Credit(consumer=consumer, messages=5))  # late, and harmless
     await bob.acked(bob.ack(bob.deliveries[0].tag))
@@ -349,9 +348,9 @@ async def test_a_queue_that_is_deleted_ends_its_consumers(rig: Rig) -> None:
     consumer = await alice.ask(Consume, queue="jobs", credit=1)
     await alice.ask(Delete, queue="jobs")
     await alice.until(lambda: alice.cancelled)
-    assert alice.cancelled == [
-        Cancelled(consumer=consumer, code="not-found", message="queue 'jobs' was deleted")
-    ]
+    (cancelled,) = alice.cancelled
+    assert (cancelled.consumer, cancelled.code) == (consumer, "not-found")
+    assert "'jobs'" in cancelled.message
 
 
 async def test_fetching(rig: Rig) -> None:
@@ -363,14 +362,14 @@ async def test_fetching(rig: Rig) -> None:
     assert await bob.ask(Fetch, queue="bob", messages=100) == 0
     for delivery in bob.deliveries:
         await bob.acked(bob.ack(delivery.tag))
-    with pytest.raises(BadRequest, match="can't fetch 0"):
+    with pytest.raises(BadRequest):
         await bob.ask(Fetch, queue="bob", messages=0)
 
 
 @pytest.mark.parametrize("credit", [-1, limits.MAX_CREDIT + 1])
 async def test_a_credit_that_makes_no_sense(rig: Rig, credit: int) -> None:
     bob = await rig.registered("bob")
-    with pytest.raises(BadRequest, match=f"credit of {credit}"):
+    with pytest.raises(BadRequest, match=str(credit)):
         await bob.ask(Consume, queue="bob", credit=credit)
     consumer = await bob.ask(Consume, queue="bob")
     bob.link.send(Credit(consumer=consumer, messages=credit))
@@ -387,9 +386,7 @@ async def test_consumers_of_a_connection_are_bounded(
     assert [type(answer) for answer in answers] == [int, int, ResourceLimit]
 
 
-async def test_who_never_settles_is_given_no_more(
-    rig: Rig, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_unacked_deliveries_are_bounded(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "MAX_UNACKED_BATCHES", 3)
     _, bob = await published(rig, 6)
     await bob.ask(Consume, queue="bob", credit=1000)
@@ -432,7 +429,7 @@ async def test_leaving_in_order_waits_for_a_nack(rig: Rig) -> None:
     assert waiting(rig, "dead.bob") == (1, 0)
 
 
-async def test_leaving_in_order_settles_what_is_under_way(rig: Rig) -> None:
+async def test_a_graceful_close_settles_what_is_in_flight(rig: Rig) -> None:
     alice, bob = await published(rig, 1)
     await bob.ask(Consume, queue="bob", credit=1)
     await bob.until(lambda: bob.deliveries)

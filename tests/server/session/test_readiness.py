@@ -8,7 +8,6 @@ import ssl
 from collections.abc import Callable
 from pathlib import Path
 
-import httpx
 import pytest
 
 from ciphermq.crypto.pki.dates import DAY_MS
@@ -20,7 +19,7 @@ from ciphermq.transport.tls import client_context
 from ciphermq.transport.tls_pump import TlsPump
 from support.certificates import Certificates
 from support.deployment import make_deployment
-from support.server_rig import Rig, now_ms
+from support.server_rig import Rig, http_client, now_ms
 
 ANYWHERE = {"address": Address("127.0.0.1", 0)}
 
@@ -28,7 +27,7 @@ ANYWHERE = {"address": Address("127.0.0.1", 0)}
 async def readiness(rig: Rig) -> str:
     """The reason why it is not ready, or "ok"; the status and the metric must agree with it."""
     port = rig.broker.server.web.where[1]
-    async with httpx.AsyncClient(base_url=f"http://127.0.0.1:{port}") as client:
+    async with http_client(port) as client:
         answer, metrics = await client.get("/health/ready"), await client.get("/metrics")
         assert (await client.get("/health/live")).status_code == 200
     ready = answer.text == "ok\n"
@@ -41,9 +40,9 @@ async def test_readiness_follows_the_clock(start: Callable) -> None:
     rig: Rig = await start(http=ANYWHERE)
     for days, wanted in (
         (364, "ok"),
-        (366, "the broker's certificate expired"),
-        (4000, "the CA's certificate expired"),
-        (-30, "set the clock"),
+        (366, "ciphermq ca server"),
+        (4000, "ciphermq init"),
+        (-30, "clock"),
         (0, "ok"),
     ):
         rig.broker.clock_ahead_ms = days * DAY_MS
@@ -111,10 +110,10 @@ def connects(state: TlsState, own: Certificates, crl: Path | None = None) -> boo
     ("spoil", "wanted"),
     [
         (lambda own: None, None),
-        (lambda own: own.issue("server", server=True, days=(-9, -1)), "certificate expired"),
-        (lambda own: own.issue("server", server=True, days=(1, 9)), "set the clock"),
+        (lambda own: own.issue("server", server=True, days=(-9, -1)), "ciphermq ca server"),
+        (lambda own: own.issue("server", server=True, days=(1, 9)), "clock"),
         (lambda own: own.renew_crl(at_ms=now_ms() - 31 * DAY_MS), "ca crl"),
-        (lambda own: own.renew_crl(at_ms=now_ms() + DAY_MS), "set the clock"),
+        (lambda own: own.renew_crl(at_ms=now_ms() + DAY_MS), "clock"),
     ],
     ids=["sound", "expired", "not yet valid", "CRL expired", "CRL not yet valid"],
 )

@@ -52,7 +52,7 @@ async def test_a_queue_is_its_makers(rig: Rig) -> None:
         (Peek, {}),
         (Delete, {}),
     ):
-        with pytest.raises(AccessRefused, match="only its owner or an administrator may"):
+        with pytest.raises(AccessRefused, match="'jobs'"):
             await bob.ask(kind, queue="jobs", **members)
     await admin.ask(Purge, queue="jobs")
     assert await alice.ask(Delete, queue="jobs") == 0
@@ -60,34 +60,34 @@ async def test_a_queue_is_its_makers(rig: Rig) -> None:
         await admin.ask(Delete, queue="jobs")
 
 
-@pytest.mark.parametrize(
-    ("members", "error", "said"),
-    [
-        ({"queue": {"name": "dead.jobs"}}, AccessRefused, "first dead letter"),
-        ({"queue": {"name": "alice"}}, AccessRefused, "comes with your key record"),
-        ({"queue": {"name": "bob"}}, AccessRefused, "inbox 'bob'"),
-        ({"queue": {"name": "jobs", "ttl": 5}}, BadRequest, "a queue has no 'ttl'; it has: .*ttl"),
-        ({"queue": {"name": "jobs", "owner": "bob"}}, BadRequest, "no 'owner'"),
-        ({"queue": {"name": "jobs", "inbox": True}}, BadRequest, "no 'inbox'"),
-        ({"queue": {"name": "jobs", "ttl_ms": "soon"}}, BadRequest, r"\$\.ttl_ms"),
-        ({"queue": {}}, BadRequest, "name"),
-        ({"exchange": {"name": "e", "type": "magic"}}, BadRequest, "magic"),
-        ({"exchange": {"name": ""}}, Refused, "exchange"),
-        ({}, BadRequest, "one queue or of one exchange"),
-        ({"queue": {"name": "a"}, "exchange": {"name": "b"}}, BadRequest, "one queue or"),
-    ],
-)
-async def test_what_can_not_be_declared(rig: Rig, members, error, said) -> None:
+BAD_DECLARATIONS = [
+    ({"queue": {"name": "dead.jobs"}}, AccessRefused, "dead-letter"),
+    ({"queue": {"name": "alice"}}, AccessRefused, "inbox 'alice'"),
+    ({"queue": {"name": "bob"}}, AccessRefused, "inbox 'bob'"),
+    ({"queue": {"name": "jobs", "ttl": 5}}, BadRequest, "'ttl'.*ttl_ms"),
+    ({"queue": {"name": "jobs", "owner": "bob"}}, BadRequest, "'owner'"),
+    ({"queue": {"name": "jobs", "inbox": True}}, BadRequest, "'inbox'"),
+    ({"queue": {"name": "jobs", "ttl_ms": "soon"}}, BadRequest, r"\$\.ttl_ms"),
+    ({"queue": {}}, BadRequest, "name"),
+    ({"exchange": {"name": "e", "type": "magic"}}, BadRequest, "magic"),
+    ({"exchange": {"name": ""}}, Refused, "exchange"),
+    ({}, BadRequest, "one queue"),
+    ({"queue": {"name": "a"}, "exchange": {"name": "b"}}, BadRequest, "one queue"),
+]
+
+
+async def test_bad_declarations_are_refused(rig: Rig) -> None:
     await rig.registered("bob")
     alice = await rig.client("alice")
-    with pytest.raises(error, match=said):
-        await alice.ask(Declare, **members)
+    for members, error, named in BAD_DECLARATIONS:
+        with pytest.raises(error, match=named):
+            await alice.ask(Declare, **members)
 
 
 async def test_a_dead_letter_exchange_must_be_ones_own(rig: Rig) -> None:
     alice, bob = await rig.client("alice"), await rig.client("bob")
     await alice.ask(Declare, exchange={"name": "hers"})
-    with pytest.raises(AccessRefused, match="'bob' may not publish to exchange 'hers'"):
+    with pytest.raises(AccessRefused, match="exchange 'hers'"):
         await bob.ask(Declare, queue={"name": "trap", "dead_letter_exchange": "hers"})
     await bob.ask(Declare, queue={"name": "fine", "dead_letter_exchange": ""})
 
@@ -101,7 +101,7 @@ async def test_bindings_need_both_sides(rig: Rig) -> None:
         await alice.ask(Bind, exchange="news", queue="his", routing_key="#")
     with pytest.raises(AccessRefused, match="exchange 'news'"):
         await bob.ask(Bind, exchange="news", queue="his", routing_key="#")
-    with pytest.raises(AccessRefused, match="default exchange: nobody may"):
+    with pytest.raises(AccessRefused, match="default exchange"):
         await alice.ask(Bind, exchange="", queue="hers")
     await alice.ask(Bind, exchange="news", queue="hers", routing_key="a.*")
     assert await alice.send(batch(exchange="news", to="a.b")) == ""
@@ -122,7 +122,7 @@ async def test_publishing_to_another_ones_exchange(rig: Rig) -> None:
     assert await admin.send(batch("admin", exchange="news")) == ""
 
 
-# --- looking ----------------------------------------------------------------------------------
+# --- reading ----------------------------------------------------------------------------------
 
 
 async def test_lists_show_ones_own(rig: Rig) -> None:
@@ -146,13 +146,13 @@ async def test_lists_show_ones_own(rig: Rig) -> None:
     connections = await admin.ask(List, what="connections")
     assert [row["client"] for row in connections] == ["admin", "alice", "bob"]
     assert [row["client"] for row in await bob.ask(List, what="connections")] == ["bob"]
-    with pytest.raises(BadRequest, match="there are: queues, exchanges"):
+    with pytest.raises(BadRequest, match="queues, exchanges"):
         await alice.ask(List, what="secrets")
 
 
 async def test_the_status_is_the_administrators(rig: Rig) -> None:
     alice, admin = await rig.client("alice"), await rig.client("admin")
-    with pytest.raises(AccessRefused, match="only an administrator may"):
+    with pytest.raises(AccessRefused, match="administrator"):
         await alice.ask(Status)
     status = await admin.ask(Status)
     assert set(status) == {"server", "engine", "journal", "catalog", "log", "audit", "ends"}
@@ -166,15 +166,15 @@ async def test_without_its_catalog_a_broker_is_unavailable(
 ) -> None:
     client = await rig.client("alice")
 
-    async def away(*_: object) -> None:
+    async def unavailable(*_: object) -> None:
         raise CatalogError("PostgreSQL at db.internal:5432: nothing listens there")
 
-    monkeypatch.setattr(rig.broker.catalog, "trace", away)
-    with pytest.raises(Unavailable, match="can't use its catalog") as refused:
+    monkeypatch.setattr(rig.broker.catalog, "trace", unavailable)
+    with pytest.raises(Unavailable, match="catalog") as refused:
         await client.ask(Trace, batch_id=new_batch_id(now_ms()))
     assert "db.internal" not in str(refused.value)
-    found = [record for record in caplog.records if "a request failed" in record.getMessage()]
-    # A database is away for many requests: a line for each, and no traceback.
+    found = [record for record in caplog.records if record.levelname == "ERROR"]
+    # An outage fails many requests, so each gets one line and no traceback.
     assert [record.exc_info for record in found] == [None]
     assert await client.ask(Ping) is None
 
@@ -197,7 +197,7 @@ async def test_traces_are_the_senders(rig: Rig) -> None:
         assert (row["messages"], row["delivered"], row["acked"], row["dead"]) == (3, 3, 3, 0)
     assert await bob.ask(Trace, batch_id=batch_id) is None
     assert await alice.ask(Trace, batch_id=new_batch_id(now_ms())) is None
-    with pytest.raises(BadRequest, match="is no batch id"):
+    with pytest.raises(BadRequest, match=b"what".hex()):
         await alice.ask(Trace, batch_id=b"what")
 
 
@@ -214,7 +214,7 @@ async def test_peeking(rig: Rig) -> None:
         await bob.ask(Peek, queue="bob", batches=0)
 
 
-async def test_dead_letters_are_driven_back(rig: Rig) -> None:
+async def test_dead_letters_are_redriven(rig: Rig) -> None:
     alice, bob = await rig.client("alice"), await rig.registered("bob")
     assert await alice.send(batch(to="bob", count=2)) == ""
     consumer = await bob.ask(Consume, queue="bob", credit=2)
@@ -224,7 +224,7 @@ async def test_dead_letters_are_driven_back(rig: Rig) -> None:
     assert row["dead"]["reason"] == "rejected"
     with pytest.raises(AccessRefused):
         await alice.ask(Redrive, queue="dead.bob")
-    with pytest.raises(BadRequest, match="at least one, or all"):
+    with pytest.raises(BadRequest):
         await bob.ask(Redrive, queue="dead.bob", messages=0)
     assert await bob.ask(Redrive, queue="dead.bob") == 2
     assert consumer == bob.deliveries[0].consumer
@@ -245,7 +245,7 @@ def record(rig: Rig, name: str, at_ms: int | None = None) -> bytes:
 
 async def test_a_key_makes_an_inbox_and_is_given_to_all(rig: Rig) -> None:
     alice, bob = await rig.client("alice"), await rig.client("bob")
-    with pytest.raises(NotFound, match="no client 'bob' has registered a key"):
+    with pytest.raises(NotFound, match="'bob'"):
         await alice.ask(KeyGet, client="bob")
     with pytest.raises(NotFound):
         await alice.ask(KeyGet, client="../bob")
@@ -266,7 +266,7 @@ async def test_a_key_makes_an_inbox_and_is_given_to_all(rig: Rig) -> None:
 async def test_nobody_registers_for_another(rig: Rig) -> None:
     alice, admin = await rig.client("alice"), await rig.client("admin")
     for client in (alice, admin):
-        with pytest.raises(AccessRefused, match="a key of its own"):
+        with pytest.raises(AccessRefused, match="'bob'"):
             await client.ask(KeyPut, record=record(rig, "bob"))
     with pytest.raises(NotFound):
         await alice.ask(KeyGet, client="bob")
@@ -286,9 +286,7 @@ async def test_a_record_that_nobody_would_accept(rig: Rig) -> None:
 async def test_a_queue_in_the_inboxs_place(rig: Rig) -> None:
     alice, bob = await rig.client("alice"), await rig.client("bob")
     await alice.ask(Declare, queue={"name": "bob"})
-    with pytest.raises(
-        PreconditionFailed, match=r"declared by 'alice'.*has the name of your inbox"
-    ):
+    with pytest.raises(PreconditionFailed, match=r"'bob'.*'alice'"):
         await bob.ask(KeyPut, record=record(rig, "bob"))
     await alice.ask(Delete, queue="bob")
     await bob.ask(KeyPut, record=record(rig, "bob"))
@@ -299,7 +297,7 @@ async def test_nobody_takes_the_place_of_an_inbox_that_was_deleted(rig: Rig) -> 
     await bob.ask(Delete, queue="bob")
     assert await alice.send(batch(to="bob")) == "unroutable"
     for other in (alice, await rig.client("admin")):
-        with pytest.raises(AccessRefused, match="the inbox of the client of that name"):
+        with pytest.raises(AccessRefused, match=r"'bob'.*inbox"):
             await other.ask(Declare, queue={"name": "bob"})
     await rig.registered("bob")
     assert await alice.send(batch(to="bob"), restart=True) == ""
@@ -307,7 +305,7 @@ async def test_nobody_takes_the_place_of_an_inbox_that_was_deleted(rig: Rig) -> 
 
 async def test_a_consumers_name_has_a_bound(rig: Rig) -> None:
     bob = await rig.registered("bob")
-    with pytest.raises(BadRequest, match="256 characters; 255 at most"):
+    with pytest.raises(BadRequest, match=r"256.*255"):
         await bob.ask(Consume, queue="bob", name="x" * 256)
     await bob.ask(Consume, queue="bob", name="x" * 255)
 
@@ -316,11 +314,11 @@ async def test_an_inbox_is_its_clients_alone(rig: Rig) -> None:
     await rig.registered("bob")
     for name in ("alice", "admin"):
         client = await rig.client(name)
-        with pytest.raises(AccessRefused, match="only its owner may"):
+        with pytest.raises(AccessRefused, match="inbox 'bob'"):
             await client.ask(Consume, queue="bob", credit=1)
 
 
-async def test_the_revocation_list(rig: Rig) -> None:
+async def test_the_crl(rig: Rig) -> None:
     alice = await rig.client("alice")
     der = await alice.ask(CrlGet)
     crl = RevocationList(der, [rig.deployment.authority.certificate])

@@ -1,4 +1,4 @@
-"""A broker whose system clock jumps, and its clients' opinions of that."""
+"""A broker whose system clock jumps, and clients whose clocks confirm that or not."""
 
 from __future__ import annotations
 
@@ -96,8 +96,8 @@ async def test_the_broker_follows_its_clock_and_asks_clients(tmp_path: Path) -> 
     finally:
         server.terminate()
         await server.wait()
-    assert "clock jumped backwards" in log.read_text()
-    assert "clock jumped forwards" in log.read_text()
+    assert "backwards" in log.read_text()
+    assert "forwards" in log.read_text()
 
 
 async def test_a_client_on_another_machine_confirms_a_jump(

@@ -27,24 +27,24 @@ async def test_an_inbox_gets_a_limit_and_loses_it(rig: Rig) -> None:
     assert await alice.send(batch(), restart=True) == ""
 
 
-@pytest.mark.parametrize(
-    "properties",
-    [
-        {"owner": "bob"},
-        {"inbox": True},
-        {"declared": None},
-        {"max_mesages": 1},
-        {"ttl_ms": "5m"},
-        {"ttl_ms": -1},
-    ],
-)
-async def test_what_is_no_property_is_refused(rig: Rig, properties: dict[str, Any]) -> None:
+BAD_PROPERTIES = [
+    {"owner": "bob"},
+    {"inbox": True},
+    {"declared": None},
+    {"max_mesages": 1},
+    {"ttl_ms": "5m"},
+    {"ttl_ms": -1},
+]
+
+
+async def test_bad_properties_are_refused(rig: Rig) -> None:
     alice = await rig.client("alice")
     await alice.ask(Declare, queue={"name": "q"})
-    with pytest.raises(BadRequest):
-        await alice.ask(Update, queue="q", properties=properties)
-    with pytest.raises(BadRequest):
-        await alice.ask(Declare, queue={"name": "p", **properties})
+    for properties in BAD_PROPERTIES:
+        with pytest.raises(BadRequest):
+            await alice.ask(Update, queue="q", properties=properties)
+        with pytest.raises(BadRequest):
+            await alice.ask(Declare, queue={"name": "p", **properties})
 
 
 async def test_nobody_routes_dead_letters_with_the_rights_of_another(

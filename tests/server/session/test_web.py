@@ -18,7 +18,7 @@ from ciphermq.server import metrics
 from ciphermq.server.journal import Journal
 from ciphermq.server.settings.values import Address
 from support.broker import Broker
-from support.server_rig import Rig, batch
+from support.server_rig import Rig, batch, http_client
 
 ANYWHERE = {"address": Address("127.0.0.1", 0)}
 
@@ -26,7 +26,7 @@ ANYWHERE = {"address": Address("127.0.0.1", 0)}
 def http(broker: Broker, **headers: str) -> httpx.AsyncClient:
     where = broker.server.web.where
     assert where is not None
-    return httpx.AsyncClient(base_url=f"http://127.0.0.1:{where[1]}", headers=headers)
+    return http_client(where[1], **headers)
 
 
 async def samples(broker: Broker) -> dict[tuple[str, ...], float]:
@@ -152,9 +152,9 @@ async def test_it_is_ready_between_start_and_drain(start: Callable) -> None:
         assert (ready.status_code, ready.text) == (200, "ok\n")
         assert ready.headers["ciphermq-broker"] == f"127.0.0.1:{rig.broker.port}"
         stopping = asyncio.create_task(rig.broker.stop())
-        await asyncio.sleep(0.05)
+        await rig.broker.until(lambda broker: broker.server._stopped)
         ready = await client.get("/health/ready")
-        assert (ready.status_code, ready.text) == (503, "the broker is stopping\n")
+        assert (ready.status_code, "stopping" in ready.text) == (503, True)
         assert (await client.get("/health/live")).status_code == 200
         assert (await client.get("/metrics")).status_code == 200
         await bob.acked(bob.ack(bob.deliveries[0].tag))
@@ -182,7 +182,7 @@ async def test_it_is_not_ready_while_it_starts(start: Callable, deployment) -> N
     await reading.wait()
     async with http(broker) as client:
         ready = await client.get("/health/ready")
-        assert (ready.status_code, ready.text) == (503, "the broker is starting\n")
+        assert (ready.status_code, "starting" in ready.text) == (503, True)
         assert (await client.get("/metrics")).status_code == 503
         go_on.set()
         await starting
@@ -200,7 +200,7 @@ async def test_a_full_disk_is_not_ready(start: Callable, monkeypatch: pytest.Mon
     async with http(rig.broker) as client:
         ready = await client.get("/health/ready")
         assert ready.status_code == 503
-        assert "the disk is full" in ready.text
+        assert "full" in ready.text
     assert (await samples(rig.broker))["ciphermq_ready",] == 0
 
 
@@ -210,7 +210,7 @@ async def test_a_start_on_a_full_disk_is_in_the_log(
     monkeypatch.setattr(Journal, "space_needed", property(lambda _: 1 << 60))
     with caplog.at_level(logging.WARNING, logger="ciphermq"):
         await start()
-    assert "the disk is full: nothing new is stored" in caplog.text
+    assert "free_mb=" in caplog.text
 
 
 # --- who may ask ----------------------------------------------------------------------------------
@@ -265,6 +265,6 @@ async def test_a_taken_port_is_a_warning(start: Callable, caplog: pytest.LogCapt
     with caplog.at_level(logging.WARNING, logger="ciphermq"):
         second: Rig = await start(http={"address": Address("127.0.0.1", port)})
     assert second.broker.server.web.where is None
-    assert "the broker can't listen there" in caplog.text
+    assert "http.address" in caplog.text
     alice = await second.client("alice")
     assert await alice.ask(List, what="queues") == []

@@ -1,5 +1,5 @@
 # What wakes an operator, and what doesn't: `promtool test rules` runs this against the alert rules.
-rule_files: [../../deploy/prometheus-alerts.yaml]
+rule_files: [../../../deploy/prometheus-alerts.yaml]
 evaluation_interval: 1m
 
 tests:

@@ -112,7 +112,7 @@ HEARD: dict[bytes, Command | InvalidCommand] = {
 
 
 @pytest.mark.parametrize("line", list(HEARD), ids=lambda line: line.decode(errors="replace"))
-def test_what_a_server_hears(line: bytes) -> None:
+def test_commands_are_decoded(line: bytes) -> None:
     assert decode_command(line) == HEARD[line]
 
 
@@ -125,7 +125,7 @@ def test_every_command_is_in_the_table_above_with_and_without_its_words() -> Non
 
 @pytest.mark.parametrize("verb", ["ack", "resend"])
 @pytest.mark.parametrize("text", ["two words", "a\x85", "a\u2028b", "\x1b[2J", "x" * 300])
-def test_what_can_be_no_id_is_said_so(verb: str, text: str) -> None:
+def test_a_malformed_id_is_refused(verb: str, text: str) -> None:
     heard = decode_command(f"{verb} {text}".encode())
     assert isinstance(heard, InvalidCommand)
     assert isinstance(heard.reply, ErrorReply)
@@ -136,7 +136,7 @@ def test_what_can_be_no_id_is_said_so(verb: str, text: str) -> None:
 @pytest.mark.parametrize(
     "line", [b"consume \xff", b"bind q \xff k", b"ack \xff", b"publish \xff k {}"]
 )
-def test_a_name_that_is_not_text_is_said_so(line: bytes) -> None:
+def test_a_name_that_is_not_utf8_is_refused(line: bytes) -> None:
     heard = decode_command(line)
     assert isinstance(heard, InvalidCommand)
     assert isinstance(heard.reply, ErrorReply)
@@ -144,7 +144,7 @@ def test_a_name_that_is_not_text_is_said_so(line: bytes) -> None:
 
 
 @given(commands)
-def test_what_a_client_says_is_what_a_server_hears(command: Command) -> None:
+def test_commands_round_trip(command: Command) -> None:
     line = encode_command(command)
     assert line.endswith(b"\n")
     assert line.count(b"\n") == 1
@@ -180,7 +180,7 @@ def test_what_a_client_says_is_what_a_server_hears(command: Command) -> None:
     ],
     ids=lambda command: repr(command)[:60],
 )
-def test_what_no_line_can_say_is_not_said(command: Command) -> None:
+def test_a_command_that_fits_no_line_is_not_encoded(command: Command) -> None:
     with pytest.raises(LocalProtocolError):
         encode_command(command)
 
@@ -226,7 +226,7 @@ def test_every_fixed_reply_is_among_them() -> None:
 
 
 @given(replies)
-def test_what_a_server_says_is_what_a_client_hears(reply: Reply) -> None:
+def test_replies_round_trip(reply: Reply) -> None:
     assert decode_reply(encode_reply(reply)[:-1]) == reply
 
 
@@ -268,7 +268,7 @@ def test_whatever_a_reply_quotes_it_is_one_line(reply: Reply) -> None:
         UnknownReply("anything"),
     ],
 )
-def test_what_could_be_heard_as_something_else_is_not_said(reply: Reply) -> None:
+def test_an_ambiguous_reply_is_not_encoded(reply: Reply) -> None:
     with pytest.raises(LocalProtocolError):
         encode_reply(reply)
 

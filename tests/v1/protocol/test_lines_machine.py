@@ -55,7 +55,7 @@ cuts = st.lists(st.integers(1, 300), max_size=20)
 
 
 @given(st.lists(commands, max_size=8), cuts, st.sampled_from([b"\n", b"\r\n"]))
-def test_however_the_stream_is_cut_a_server_hears_the_same(
+def test_a_server_decodes_any_split_of_the_stream(
     said: list[Command], cuts: list[int], end: bytes
 ) -> None:
     data = b"".join(encode_command(command).replace(b"\n", end) for command in said)
@@ -70,9 +70,7 @@ def test_however_the_stream_is_cut_a_server_hears_the_same(
 
 
 @given(st.lists(replies, max_size=8), cuts)
-def test_however_the_stream_is_cut_a_client_hears_the_same(
-    said: list[Reply], cuts: list[int]
-) -> None:
+def test_a_client_decodes_any_split_of_the_stream(said: list[Reply], cuts: list[int]) -> None:
     data = b"".join(map(encode_reply, said))
     client = V1ClientMachine()
     heard: list[Reply] = []
@@ -147,7 +145,7 @@ TOO_LONG = {
 
 @pytest.mark.parametrize("line", list(TOO_LONG), ids=lambda line: line[:14].decode())
 @pytest.mark.parametrize("size", [1000, 65_536, 100_000_000])
-def test_a_server_says_that_a_line_is_too_long_and_hears_the_next(line: bytes, size: int) -> None:
+def test_a_server_refuses_a_long_line_and_reads_the_next(line: bytes, size: int) -> None:
     server = V1ServerMachine()
     heard: list[Command | InvalidCommand] = []
     for piece in pieces(b"ack a\n" + line + b"\nack b\n", iter([size] * 100_000)):
@@ -161,7 +159,7 @@ def test_a_server_says_that_a_line_is_too_long_and_hears_the_next(line: bytes, s
     assert server.fault is None
 
 
-def test_it_says_so_before_the_line_ends_and_keeps_none_of_it() -> None:
+def test_a_long_line_is_refused_early_and_not_buffered() -> None:
     server = V1ServerMachine()
     server.receive_data(b"x" * MAX_LINE)
     assert server.events() == []

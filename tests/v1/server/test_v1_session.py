@@ -65,31 +65,30 @@ async def test_every_command_has_its_reply(v1_rig: V1Rig, tls: ssl.TLSVersion) -
     assert v1_rig.broker.queue("q") == (0, 0)
 
 
-@pytest.mark.parametrize(
-    ("line", "reply"),
-    [
-        ("bind nowhere x k", "Error: .*'nowhere'"),
-        ("bind q nowhere k", "Error: .*'nowhere'"),
-        (f"publish nowhere k {message('m')}", "Error: .*'nowhere'"),
-        (f"publish x other {message('m')}", "Error: no queue is bound"),
-        ("publish x k {}", "Invalid message format: .*'message_id' is missing"),
-        (f"publish x k {message('a b')}", "Invalid message format: .*white space"),
-        ("publish_batch x k {}", "Invalid batch format: "),
-        ("publish_batch x k []", "Invalid batch format: "),
-        ("fetch nowhere", "Error: .*'nowhere'"),
-        ("declare_queue dead.q", "Error: "),
-        ("register_public_key AAAA", "Error: this is no public key"),
-        (f"register_key bob {PUBLIC}", "Error: 'alice' can only register a key of its own"),
-        ("x" * (MAX_LINE + 1), "Error: a command has"),
-    ],
-)
-async def test_what_is_refused_and_why(v1_rig: V1Rig, line: str, reply: str) -> None:
+BAD_LINES = [
+    ("bind nowhere x k", "Error: .*'nowhere'"),
+    ("bind q nowhere k", "Error: .*'nowhere'"),
+    (f"publish nowhere k {message('m')}", "Error: .*'nowhere'"),
+    (f"publish x other {message('m')}", "Error: .*bound"),
+    ("publish x k {}", "Invalid message format: .*'message_id' is missing"),
+    (f"publish x k {message('a b')}", "Invalid message format: .*white space"),
+    ("publish_batch x k {}", "Invalid batch format: "),
+    ("publish_batch x k []", "Invalid batch format: "),
+    ("fetch nowhere", "Error: .*'nowhere'"),
+    ("declare_queue dead.q", "Error: "),
+    ("register_public_key AAAA", "Error: .*public key"),
+    (f"register_key bob {PUBLIC}", "Error: 'alice'.*'bob'"),
+    ("x" * (MAX_LINE + 1), f"Error: .*{MAX_LINE}"),
+]
+
+
+async def test_a_bad_line_gets_one_error(v1_rig: V1Rig) -> None:
     peer = await v1_rig.peer()
     await peer.set_up()
-    peer.say(line)
-    said = await peer.hear()
-    assert re.match(reply, said), said
-    assert await peer.silent()
+    for line, reply in BAD_LINES:
+        said = await peer.ask(line)
+        assert re.match(reply, said), (line[:80], said)
+        assert await peer.silent(), line[:80]
 
 
 async def test_a_batch_has_a_reply_for_each_message(v1_rig: V1Rig) -> None:
@@ -99,9 +98,7 @@ async def test_a_batch_has_a_reply_for_each_message(v1_rig: V1Rig) -> None:
     texts = [message("m-0"), message("m-1", nonce="other"), "{}", message("m-3"), message("m-0")]
     peer.say(f"publish_batch x k [{','.join(texts)}]", "fetch q")
     assert await peer.hear() == "ACK m-0"
-    assert await peer.hear() == (
-        "Error: this message_id was published before, with other content for message m-1"
-    )
+    assert re.fullmatch("Error: .*content for message m-1", await peer.hear())
     assert (await peer.hear()).endswith("'message_id' is missing for message number 3 of the batch")
     assert await peer.hear() == "ACK m-3"
     assert await peer.hear() == "ACK m-0"
@@ -146,7 +143,7 @@ async def test_thousands_of_commands_without_reading(v1_rig: V1Rig) -> None:
 # --- what 1.x gets wrong ------------------------------------------------------------------------
 
 
-async def test_a_line_may_come_in_any_pieces_and_with_others(v1_rig: V1Rig) -> None:
+async def test_lines_may_be_split_and_joined(v1_rig: V1Rig) -> None:
     peer = await v1_rig.peer()
     await peer.set_up()
     large = message("m-large", padding="x" * 300_000)
@@ -249,7 +246,7 @@ async def test_a_retry_after_a_lost_ack_is_acknowledged_again(v1_rig: V1Rig) -> 
     assert await peer.publish("m-1") == "ACK m-1"
     assert v1_rig.broker.queue("q") == (1, 0)
     refused = await peer.publish("m-1", nonce="another")
-    assert refused == "Error: this message_id was published before, with other content"
+    assert re.match("Error: .*content", refused)
 
 
 async def test_a_resend_is_delivered_again(v1_rig: V1Rig) -> None:
@@ -264,7 +261,7 @@ async def test_a_resend_is_delivered_again(v1_rig: V1Rig) -> None:
     assert await bob.ask("ack m-1") == "ACK_CONFIRMED m-1"
     assert v1_rig.broker.queue("q") == (0, 0)
     said = await sender.ask("resend m-1")
-    assert said.startswith("Error: nothing to send again, since 20")
+    assert re.match(r"Error: .* 20\d\d-", said)
     assert said.endswith(" for message m-1")
     assert await carol.ask("resend m-1") == "Unauthorized resend request"
     assert await bob.silent()
@@ -335,9 +332,7 @@ async def test_redeliveries_do_not_use_up_the_window(v1_rig: V1Rig) -> None:
     assert await receiver.message() == "more"
 
 
-async def test_an_ack_makes_room_in_the_window(
-    v1_rig: V1Rig, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_an_ack_opens_the_window(v1_rig: V1Rig, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "V1_WINDOW", 2)
     sender, receiver = await v1_rig.peer(), await v1_rig.peer("bob")
     await sender.set_up()
@@ -371,7 +366,7 @@ async def test_what_a_connection_holds_is_bounded(
     assert [await receiver.message() for _ in range(4)] == [f"m-{n}" for n in range(4)]
     assert await receiver.silent()
     assert v1_rig.broker.queue("q") == (2, 4)
-    assert await receiver.ask("fetch q") == ("Error: this connection has 4 messages without an ack")
+    assert re.match("Error: .* 4 ", await receiver.ask("fetch q"))
     receiver.say("ack m-1", "ack m-0")
     heard = {await receiver.hear() for _ in range(4)}
     assert {line.split("{")[0] for line in heard} == {
@@ -382,7 +377,7 @@ async def test_what_a_connection_holds_is_bounded(
     }
 
 
-async def test_resends_without_end_are_one_message_in_hand(v1_rig: V1Rig) -> None:
+async def test_repeated_resends_count_as_one_unacked_message(v1_rig: V1Rig) -> None:
     sender, receiver = await v1_rig.peer(), await v1_rig.peer("bob")
     await sender.set_up()
     await receiver.ask("consume q")
@@ -508,9 +503,7 @@ async def test_cmq2_is_refused_below_tls_1_3(
     await reader.read()
     writer.close()
     await v1_rig.broker.until(
-        lambda _: any(
-            "which is only for CipherMQ 1.x" in each.getMessage() for each in caplog.records
-        )
+        lambda _: any("needs TLSv1.3" in each.getMessage() for each in caplog.records)
     )
 
 
@@ -535,7 +528,7 @@ async def test_a_connection_ends_before_its_keys_wear_out(begin: Callable[..., A
     assert await (await rig.peer()).silent()
 
 
-async def test_large_messages_again_and_again_with_little_room(begin: Callable[..., Any]) -> None:
+async def test_resends_of_a_large_message_under_backpressure(begin: Callable[..., Any]) -> None:
     rig: V1Rig = await begin(LinkOptions(linger=0.3, write_high_water=10_000, max_unsent=10_000))
     peer = await rig.peer()
     await peer.set_up()

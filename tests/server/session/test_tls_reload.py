@@ -1,4 +1,4 @@
-"""Certificates, keys, authorities and revocation lists that are replaced under a running broker."""
+"""Certificates, keys, CAs and CRLs that are replaced under a running broker."""
 
 from __future__ import annotations
 
@@ -21,21 +21,46 @@ from ciphermq.crypto.pki import keyfile
 from ciphermq.crypto.pki.authority import Authority
 from ciphermq.errors import AccessRefused, TlsFailed
 from ciphermq.protocol.cmq2.frames import Close, Consume, Declare, Frame, Ping, Status
+from ciphermq.server import tls_reload
 from support.deployment import Deployment, make_deployment
 from support.odd_certificates import DAY_MS
 from support.server_rig import Client, Rig, batch, now_ms
 
-SOON = {"reload_seconds": 0.05}
+SOON = {"reload_seconds": 0.02}
 Start = Callable[..., Any]
 over_each_transport = pytest.mark.parametrize(
     "zmq", [False, pytest.param(True, marks=pytest.mark.needs("zmq"))], ids=["tcp", "zmq"]
 )
 
 
+@pytest.fixture(scope="module")
+def template(tmp_path_factory: pytest.TempPathFactory) -> Deployment:
+    return make_deployment(tmp_path_factory.mktemp("reload"), ["alice", "bob"])
+
+
 @pytest.fixture
-def deployment(tmp_path: Path) -> Deployment:
-    """Each test's own: they change it."""
-    return make_deployment(tmp_path, ["alice", "bob"])
+def deployment(template: Deployment, tmp_path: Path) -> Deployment:
+    """A copy for each test, since they change it."""
+    return template.copy(tmp_path / "deployment")
+
+
+@pytest.fixture(autouse=True)
+def short_settle(monkeypatch: pytest.MonkeyPatch) -> None:
+    """These tests replace several files without yielding to the loop, so any delay is enough."""
+    monkeypatch.setattr(tls_reload, "_SETTLE", 0.01)
+
+
+async def more_checks(rig: Rig) -> None:
+    """Wait until the broker has checked its files twice more."""
+    reloader, checks = rig.broker.server._tls, []
+    reload = reloader._reload
+
+    async def counted(*, requested: bool) -> bool:
+        checks.append(await reload(requested=requested))
+        return checks[-1]
+
+    reloader._reload = counted
+    await until(lambda: len(checks) >= 2)
 
 
 def reloads(rig: Rig, *, failed: bool = False) -> int:
@@ -56,7 +81,7 @@ def renew_server(deployment: Deployment) -> int:
 
 
 async def served(rig: Rig, *, zmq: bool = False) -> int:
-    """The serial of the certificate that the broker shows now."""
+    """The serial of the certificate that the broker presents now."""
     client = await rig.client("bob", zmq=zmq)
     serial = x509.load_der_x509_certificate(client.link.peer_certificate).serial_number
     await client.leave()
@@ -67,7 +92,7 @@ async def served(rig: Rig, *, zmq: bool = False) -> int:
 
 
 @over_each_transport
-async def test_a_client_that_is_revoked_is_told_and_ended_and_no_other(
+async def test_only_the_revoked_client_is_disconnected(
     start: Start, deployment: Deployment, zmq: bool
 ) -> None:
     rig = await start(tls=SOON, zmq=zmq)
@@ -82,9 +107,8 @@ async def test_a_client_that_is_revoked_is_told_and_ended_and_no_other(
     for client in (alice, again):
         error = await client.ended()
         assert isinstance(error, AccessRefused)
-        assert "'alice' is no longer accepted: the certificate (serial " in str(error)
-        assert "has been revoked, says CRL 2" in str(error)
-    with pytest.raises(TlsFailed, match="this side's certificate has been revoked"):
+        assert re.search(r"'alice'.*serial.*revoked.*CRL 2", str(error))
+    with pytest.raises(TlsFailed, match="revoked"):
         await rig.client("alice", zmq=zmq)
     # What she held is back in its queue, and the others have not noticed.
     await until(lambda: rig.broker.queue("hers") == (1, 0))
@@ -93,7 +117,9 @@ async def test_a_client_that_is_revoked_is_told_and_ended_and_no_other(
     assert (status["clients_shut_out"], status["crl_number"]) == (2, 2)
 
 
-async def test_who_is_shut_out_is_not_heard_any_more(start: Start, deployment: Deployment) -> None:
+async def test_a_revoked_clients_last_frames_are_ignored(
+    start: Start, deployment: Deployment
+) -> None:
     rig = await start(tls=SOON)
     bob = await rig.registered("bob")
 
@@ -144,33 +170,33 @@ async def test_a_handshake_that_began_before_the_revocation(
             pass
     writer.close()
     await writer.wait_closed()
-    assert "connection refused" in caplog.text
-    assert "has been revoked, says CRL 2" in caplog.text
+    assert rig.broker.server.acceptor.counters["refused"] == 1
+    assert re.search("revoked.*CRL 2", caplog.text)
     assert not rig.broker.server.context.sessions
 
 
-async def test_who_is_of_an_authority_that_is_gone(
+async def test_clients_of_a_removed_ca_are_disconnected(
     start: Start, deployment: Deployment, tmp_path: Path
 ) -> None:
     other = make_deployment(tmp_path / "other", ["carol"])
     server, identity = deployment.server_dir, deployment.made.identities / "carol"
     other.identity("carol").rename(identity)
 
-    def believe(name: str, directory: Path, *whom: Deployment) -> None:
+    def trust(name: str, directory: Path, *whom: Deployment) -> None:
         text = b"".join((one.ca_dir / name).read_bytes() for one in whom)
         (directory / name).write_bytes(text)
 
     for directory in (server, identity):
-        believe("ca.crt", directory, deployment, other)
-        believe("crl.pem", directory, deployment, other)
+        trust("ca.crt", directory, deployment, other)
+        trust("crl.pem", directory, deployment, other)
     rig = await start(tls=SOON)
     carol, bob = await rig.client("carol"), await rig.client("bob")
-    believe("ca.crt", server, deployment)
-    believe("crl.pem", server, deployment)
+    trust("ca.crt", server, deployment)
+    trust("crl.pem", server, deployment)
     error = await carol.ended()
     assert isinstance(error, AccessRefused)
-    assert "which is not trusted here any more" in str(error)
-    with pytest.raises(TlsFailed, match="doesn't trust the authority"):
+    assert "not trusted" in str(error)
+    with pytest.raises(TlsFailed, match="trust"):
         await rig.client("carol")
     assert await bob.ask(Ping) is None
 
@@ -179,7 +205,7 @@ async def test_who_is_of_an_authority_that_is_gone(
 
 
 @over_each_transport
-async def test_a_renewed_certificate_is_shown_to_the_next(
+async def test_a_renewed_certificate_is_presented_to_the_next_client(
     start: Start, deployment: Deployment, zmq: bool
 ) -> None:
     rig = await start(tls=SOON, zmq=zmq)
@@ -216,7 +242,7 @@ async def test_only_when_it_is_asked_to(start: Start, deployment: Deployment) ->
     rig.broker.server.reread()
     await until(lambda: reloads(rig) == 1)
     assert await served(rig) == second
-    rig.broker.server.reread()  # though nothing has changed: who asks wants an answer
+    rig.broker.server.reread()  # a requested reload counts even if nothing has changed
     await until(lambda: reloads(rig) == 2)
 
 
@@ -237,7 +263,7 @@ def other_key(deployment: Deployment) -> None:
     keyfile.write_key(deployment.server_dir / "server.key", key, None, replace=True)
 
 
-def outlived(deployment: Deployment) -> None:
+def expired_certificate(deployment: Deployment) -> None:
     key = keyfile.read_key(deployment.server_dir / "server.key", None).public_key()
     made = deployment.authority.issue_server(real.DEFAULT_HOSTS, key, now_ms=now_ms(), lifetime=-60)
     (deployment.server_dir / "server.crt").write_bytes(made.public_bytes(Encoding.PEM))
@@ -247,25 +273,25 @@ def not_yet(deployment: Deployment) -> None:
     real.renew_server(deployment.made, deployment.authority, now_ms=now_ms() + 3 * DAY_MS)
 
 
-def no_list(deployment: Deployment) -> None:
+def no_crl(deployment: Deployment) -> None:
     (deployment.server_dir / "crl.pem").unlink()
 
 
-def an_empty_list(deployment: Deployment) -> None:
+def empty_crl(deployment: Deployment) -> None:
     (deployment.server_dir / "crl.pem").write_bytes(b"")
 
 
-def an_old_list(deployment: Deployment) -> None:
+def expired_crl(deployment: Deployment) -> None:
     deployment.issue_short_list(now_ms() - 60 * DAY_MS)
     text = (deployment.ca_dir / "crl.pem").read_bytes()
     (deployment.server_dir / "crl.pem").write_bytes(text)
 
 
-def no_authority(deployment: Deployment) -> None:
+def bad_ca(deployment: Deployment) -> None:
     (deployment.server_dir / "ca.crt").write_text("nobody")
 
 
-def the_authority_s_key(deployment: Deployment) -> None:
+def stray_ca_key(deployment: Deployment) -> None:
     (deployment.server_dir / "ca.key").write_text("secret")
     renew_server(deployment)
 
@@ -274,18 +300,18 @@ def the_authority_s_key(deployment: Deployment) -> None:
     ("spoil", "why"),
     [
         (half, r"server\.crt"),
-        (no_key, r"server\.key doesn't exist"),
-        (other_key, r"server\.key is not that of .*server\.crt"),
-        (outlived, r"server\.crt expired on"),
-        (not_yet, r"set the clock"),
-        (no_list, r"crl\.pem doesn't exist"),
-        (an_empty_list, r"crl\.pem"),
-        (an_old_list, r"2 expired on"),
-        (no_authority, r"ca\.crt"),
-        (the_authority_s_key, r"private key .*ca\.key is in the server's own"),
+        (no_key, r"server\.key.*exist"),
+        (other_key, r"server\.key.*server\.crt"),
+        (expired_certificate, r"server\.crt expired"),
+        (not_yet, r"server\.crt.*clock"),
+        (no_crl, r"crl\.pem.*exist"),
+        (empty_crl, r"crl\.pem"),
+        (expired_crl, r"2 expired on"),
+        (bad_ca, r"ca\.crt"),
+        (stray_ca_key, r"ca\.key"),
     ],
 )
-async def test_what_does_not_hold_leaves_the_former_in_place(
+async def test_bad_files_leave_the_former_in_use(
     start: Start,
     deployment: Deployment,
     caplog: pytest.LogCaptureFixture,
@@ -299,11 +325,9 @@ async def test_what_does_not_hold_leaves_the_former_in_place(
     await until(lambda: reloads(rig, failed=True) == 1)
     assert await served(rig) == first
     assert await alice.ask(Ping) is None
-    await asyncio.sleep(5 * SOON["reload_seconds"])  # it was said, and is not said again
-    said = [record for record in caplog.records if "were not loaded" in record.message]
+    await more_checks(rig)
+    said = [record for record in caplog.records if record.levelno == logging.ERROR]
     (record,) = said
-    assert record.levelno == logging.ERROR
-    assert "the old ones stay in use" in record.message
     assert re.search(why, str(record.__dict__)), record.__dict__
     (deployment.server_dir / "ca.key").unlink(missing_ok=True)
     for path, data in saved.items():
@@ -313,37 +337,37 @@ async def test_what_does_not_hold_leaves_the_former_in_place(
     assert await served(rig) == first
 
 
-async def test_an_older_list_lets_nobody_back_in(start: Start, deployment: Deployment) -> None:
+async def test_an_older_crl_is_refused(start: Start, deployment: Deployment) -> None:
     rig = await start(tls=SOON)
     before = (deployment.server_dir / "crl.pem").read_bytes()
     deployment.revoke("alice")
     await until(lambda: reloads(rig) == 1)
     (deployment.server_dir / "crl.pem").write_bytes(before)
     await until(lambda: reloads(rig, failed=True) == 1)
-    with pytest.raises(TlsFailed, match="has been revoked"):
+    with pytest.raises(TlsFailed, match="revoked"):
         await rig.client("alice")
 
 
-async def test_who_is_revoked_does_not_stay_for_a_fault_of_another_file(
+async def test_revocation_works_despite_another_bad_file(
     start: Start, deployment: Deployment
 ) -> None:
     rig = await start(tls=SOON)
     alice, bob = await rig.client("alice"), await rig.client("bob")
-    outlived(deployment)
+    expired_certificate(deployment)
     deployment.revoke("alice")
     assert isinstance(await alice.ended(), AccessRefused)
     # The context of TLS is still the former one, which knows nothing of it.
-    with pytest.raises(AccessRefused, match=r"the certificate .* has been revoked, says"):
+    with pytest.raises(AccessRefused, match="revoked"):
         await rig.client("alice")
     assert await bob.ask(Ping) is None
     assert reloads(rig) == 0
     renew_server(deployment)
     await until(lambda: reloads(rig) == 1)
-    with pytest.raises(TlsFailed, match="has been revoked"):
+    with pytest.raises(TlsFailed, match="revoked"):
         await rig.client("alice")
 
 
-async def test_what_is_put_right_without_a_new_file_is_taken_too(
+async def test_refused_files_are_retried(
     start: Start, deployment: Deployment, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Time, permissions, a disk that comes back: nothing is replaced then."""
@@ -359,44 +383,44 @@ async def test_what_is_put_right_without_a_new_file_is_taken_too(
     assert rig.broker.server._tls.current.certificate.serial_number == made.serial_number
 
 
-async def test_another_fault_of_the_same_files_is_said(
+async def test_another_fault_of_the_same_files_is_logged(
     start: Start, deployment: Deployment, caplog: pytest.LogCaptureFixture
 ) -> None:
     rig = await start(tls=SOON)
     other_key(deployment)
     await until(lambda: reloads(rig, failed=True) == 1)
     no_key(deployment)
-    await until(lambda: "server.key doesn't exist" in caplog.text)
+    await until(lambda: re.search(r"server\.key.*exist", caplog.text))
     assert reloads(rig, failed=True) == 2
 
 
 async def test_files_that_were_caught_half_written_are_complained_about_once(
     start: Start, deployment: Deployment
 ) -> None:
-    """A look that falls between two writes is repeated, and by nobody's wish but its own."""
+    """A check between two writes is repeated, and doesn't count as a requested reload."""
     rig = await start(tls=SOON)
-    keeper = rig.broker.server._tls
-    look = keeper._stamps
+    reloader = rig.broker.server._tls
+    look = reloader._stamps
     looks: list[Any] = []
 
     def between() -> Any:
         found = look()
-        if not looks and found != keeper._seen:
+        if not looks and found != reloader._seen:
             found = (None, *found[1:])
             looks.append(found)
         return found
 
-    keeper._stamps = between
+    reloader._stamps = between
     half(deployment)
     await until(lambda: bool(looks) and reloads(rig, failed=True) >= 1)
-    await asyncio.sleep(0.7)  # past the moment that a second look is put off for
+    await more_checks(rig)
     assert reloads(rig, failed=True) == 1
 
 
 async def test_a_replaced_file_that_looks_as_old_and_as_long(
     start: Start, deployment: Deployment
 ) -> None:
-    """As it comes out of archives that say nothing of time."""
+    """Archives without timestamps produce such files."""
     path = deployment.server_dir / "server.crt"
     path.write_bytes(path.read_bytes() + b"\n" * (900 - path.stat().st_size))
     before = path.stat()
@@ -413,17 +437,17 @@ async def test_a_replaced_file_that_looks_as_old_and_as_long(
         before.st_ino,
         before.st_size,
     )
-    await until(lambda: shown(rig) == made.serial_number)
+    await until(lambda: current_serial(rig) == made.serial_number)
 
 
-def shown(rig: Rig) -> int:
+def current_serial(rig: Rig) -> int:
     return int(rig.broker.server._tls.current.certificate.serial_number)
 
 
-async def test_a_newer_list_counts_though_one_before_it_does_not(
+async def test_a_newer_crl_is_used_despite_a_bad_one_before_it(
     start: Start, deployment: Deployment, tmp_path: Path
 ) -> None:
-    """Two authorities: what is wrong with the list of one says nothing about the other's."""
+    """With two CAs, a bad CRL of one does not block the other's."""
     other = make_deployment(tmp_path / "other", ["carol"])
     server = deployment.server_dir
     for name in ("ca.crt", "crl.pem"):
@@ -440,7 +464,7 @@ async def test_a_newer_list_counts_though_one_before_it_does_not(
     assert reloads(rig) == 0
 
 
-async def test_who_can_t_be_told_goes_all_the_same_and_those_after_him(
+async def test_revoked_clients_are_aborted_if_disconnect_fails(
     start: Start, deployment: Deployment, caplog: pytest.LogCaptureFixture
 ) -> None:
     rig = await start(tls=SOON)
@@ -454,21 +478,21 @@ async def test_who_can_t_be_told_goes_all_the_same_and_those_after_him(
     deployment.revoke("alice")
     for client in clients:
         await client.ended()
-    assert caplog.text.count("could not be told that it is shut out") == 3
+    assert sum(bool(record.exc_info) for record in caplog.records) == 3
 
 
-# --- said in time ---------------------------------------------------------------------------------
+# --- warnings -------------------------------------------------------------------------------------
 
 
-async def test_the_end_of_a_list_is_said_ten_days_before(
+async def test_a_crl_gets_a_warning_ten_days_before_it_expires(
     tmp_path: Path, deployment: Deployment, start: Start, caplog: pytest.LogCaptureFixture
 ) -> None:
     deployment.issue_short_list(now_ms() - 21 * DAY_MS)
     text = (deployment.ca_dir / "crl.pem").read_bytes()
     (deployment.server_dir / "crl.pem").write_bytes(text)
     rig = await start(tls=SOON)
-    assert "CRL 2 expires in 8 days" in caplog.text
-    assert "run `ciphermq ca crl` where the CA is" in caplog.text
+    assert re.search("CRL 2 .* 8 days", caplog.text)
+    assert "ciphermq ca crl" in caplog.text
     deployment.revoke()
     await until(lambda: reloads(rig) == 1)
     caplog.clear()
@@ -477,7 +501,7 @@ async def test_the_end_of_a_list_is_said_ten_days_before(
     assert "CRL 3 expires" not in caplog.text
 
 
-async def test_a_server_s_own_certificate_that_is_revoked_is_said(
+async def test_a_revoked_server_certificate_gets_a_warning(
     start: Start, deployment: Deployment, caplog: pytest.LogCaptureFixture
 ) -> None:
     rig = await start(tls=SOON)
@@ -486,5 +510,4 @@ async def test_a_server_s_own_certificate_that_is_revoked_is_said(
     authority.issue_crl(now_ms=now_ms(), revoke=[own.serial_number])
     deployment.revoke()
     await until(lambda: reloads(rig) == 1)
-    await until(lambda: "clients refuse this server" in caplog.text)
-    assert "run `ciphermq ca server`" in caplog.text
+    await until(lambda: re.search("revoked.*ciphermq ca server", caplog.text))

@@ -45,7 +45,7 @@ def context() -> Iterator[zmq.Context[Any]]:
 
 
 @pytest.fixture
-def patient(monkeypatch: pytest.MonkeyPatch) -> None:
+def long_linger(monkeypatch: pytest.MonkeyPatch) -> None:
     """The end of an ``async with`` waits as long as it must, however slow this machine is."""
     monkeypatch.setattr(limits, "LINGER", SOON)
 
@@ -69,29 +69,29 @@ async def until(done: Any) -> None:
 async def test_a_sender_that_is_too_fast_lets_other_tasks_run(
     certificates: Certificates, context: zmq.Context[Any]
 ) -> None:
-    turns = 0
+    iterations = 0
 
-    async def take_turns() -> None:
-        nonlocal turns
+    async def count_iterations() -> None:
+        nonlocal iterations
         while True:
-            turns += 1
+            iterations += 1
             await asyncio.sleep(0)
 
     dealer = looped.TlsDealer(client(certificates), server_name="localhost", context=context)
     to_nobody(dealer)
-    other = asyncio.create_task(take_turns())
+    other = asyncio.create_task(count_iterations())
     for _ in range(40):  # far less than waits before `send` does
         await dealer.send(bytes(32 * limits.KIB))
     other.cancel()
     dealer.close()
-    assert turns >= 10
+    assert iterations >= 10
 
 
 # --- clocks -------------------------------------------------------------------------------------
 
 
 @pytest.mark.long
-async def test_nobody_is_silent_whose_words_are_here(
+async def test_a_peer_with_unread_messages_does_not_time_out(
     certificates: Certificates, context: zmq.Context[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # More clients than two reads take in, without the 192 threads that this needs by default.
@@ -133,7 +133,7 @@ async def test_nobody_is_silent_whose_words_are_here(
 
 
 @pytest.mark.parametrize("how", ["term", "destroy"])
-async def test_who_waits_is_told_that_the_context_has_ended(
+async def test_a_terminated_context_ends_waiting_calls(
     certificates: Certificates, how: str
 ) -> None:
     faults: list[Any] = []
@@ -162,8 +162,8 @@ async def test_who_waits_is_told_that_the_context_has_ended(
     assert faults == []
 
 
-async def test_the_end_of_a_with_says_that_the_context_has_ended(
-    certificates: Certificates, patient: None
+async def test_exit_raises_for_a_terminated_context(
+    certificates: Certificates, long_linger: None
 ) -> None:
     context: zmq.Context[Any] = zmq.Context()
     thread = threading.Thread(target=context.term, daemon=True)
@@ -180,12 +180,12 @@ async def test_the_end_of_a_with_says_that_the_context_has_ended(
 # --- the end of an ``async with`` ---------------------------------------------------------------
 
 
-async def test_the_end_of_a_with_raises_what_nobody_was_told(
-    certificates: Certificates, patient: None
+async def test_exit_raises_an_unreported_error(
+    certificates: Certificates, long_linger: None
 ) -> None:
     async with asyncio.timeout(SOON), looped.TlsRouter(server(certificates)) as router:
         address = listening(router)
-        with pytest.raises(TlsFailed, match="is for another name"):
+        with pytest.raises(TlsFailed, match="another name"):
             async with looped.TlsDealer(client(certificates), server_name="elsewhere") as dealer:
                 dealer.connect(address)
                 await dealer.send(b"this can't be sent")
@@ -203,17 +203,17 @@ async def test_the_end_of_a_with_raises_nothing_twice(certificates: Certificates
             router.end(peer)
             await until(lambda: dealer._machine.error is not None)
 
-        with pytest.raises(ConnectionLost, match="ended this session"):
+        with pytest.raises(ConnectionLost, match="ended"):
             async with looped.TlsDealer(client(certificates), server_name="localhost") as dealer:
                 await lose(dealer)
         async with looped.TlsDealer(client(certificates), server_name="localhost") as dealer:
             await lose(dealer)
-            with pytest.raises(ConnectionLost, match="ended this session"):
+            with pytest.raises(ConnectionLost, match="ended"):
                 await dealer.recv()
         async with looped.TlsDealer(client(certificates), server_name="elsewhere") as dealer:
             dealer.connect(address)
             await dealer.send(b"this can't be sent, however often it is tried")
-            with pytest.raises(TlsFailed, match="is for another name"):
+            with pytest.raises(TlsFailed, match="another name"):
                 await dealer.recv()
         with pytest.raises(ZeroDivisionError):
             async with looped.TlsDealer(client(certificates), server_name="localhost") as dealer:
@@ -221,8 +221,8 @@ async def test_the_end_of_a_with_raises_nothing_twice(certificates: Certificates
                 raise ZeroDivisionError
 
 
-async def test_who_closes_it_ends_the_wait_at_the_end_of_a_with(
-    certificates: Certificates, context: zmq.Context[Any], patient: None
+async def test_close_ends_the_drain_at_exit(
+    certificates: Certificates, context: zmq.Context[Any], long_linger: None
 ) -> None:
     async with asyncio.timeout(SOON / 2):
         async with looped.TlsDealer(
@@ -236,8 +236,8 @@ async def test_who_closes_it_ends_the_wait_at_the_end_of_a_with(
         await waiting
 
 
-async def test_who_gives_the_wait_up_at_the_end_of_a_with_leaves_no_socket(
-    certificates: Certificates, context: zmq.Context[Any], patient: None
+async def test_a_cancelled_exit_closes_the_socket(
+    certificates: Certificates, context: zmq.Context[Any], long_linger: None
 ) -> None:
     made: list[looped.TlsDealer] = []
 
@@ -268,7 +268,7 @@ async def test_what_a_close_leaves_unsent_is_in_the_log(
     to_nobody(dealer)
     await dealer.send(b"x")
     dealer.close()
-    assert "closed before all was sent" in caplog.text
+    assert "drain()" in caplog.text
 
 
 # --- a loop that is not there -------------------------------------------------------------------
@@ -291,7 +291,7 @@ async def test_a_req_whose_answer_was_lost_asks_again(certificates: Certificates
         alice.connect(f"tcp://127.0.0.1:{router.socket.bind_to_random_port('tcp://127.0.0.1')}")
         await alice.send(b"one")
         assert (await router.recv())[1] == b"one"
-        with pytest.raises(UsageError, match="receive its answer before"):
+        with pytest.raises(UsageError, match="answer"):
             await alice.send(b"two")
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(alice.recv(), 0.05)

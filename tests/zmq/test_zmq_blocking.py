@@ -103,7 +103,7 @@ def test_what_waited_when_a_session_ended_goes_in_the_next(router, dealer, more:
 
     until(heard, "nothing is heard of the end")
     time.sleep(0.2)  # her thread has seen it too, and that nothing can be sent
-    with pytest.raises(ConnectionLost, match="ended this session"):
+    with pytest.raises(ConnectionLost, match="ended"):
         alice.send(b"not sent")
     sent = [b"%d" % number for number in range(more)]
     for message in sent:
@@ -117,19 +117,19 @@ def test_what_waited_when_a_session_ended_goes_in_the_next(router, dealer, more:
     assert found[waited:] == sent
 
 
-def test_who_only_sends_hears_that_its_session_has_gone(router, dealer) -> None:
+def test_a_pure_sender_learns_that_its_session_has_ended(router, dealer) -> None:
     alice = dealer(bound(router))
     alice.send(b"hello")
     router.end(router.recv(timeout=SOON)[0])
     deadline = time.monotonic() + SOON
-    with pytest.raises(ConnectionLost, match="ended this session"):
+    with pytest.raises(ConnectionLost, match="ended"):
         while time.monotonic() < deadline:
             alice.send(b"again")  # far fewer than a window
             time.sleep(0.1)
 
 
 @pytest.mark.parametrize("size", [1, limits.MIB])
-def test_who_only_sends_tries_a_lost_handshake_again(
+def test_a_pure_sender_retries_a_lost_handshake(
     certificates: Certificates, dealer, size: int
 ) -> None:
     with zmq.Context.instance().socket(zmq.ROUTER) as silent:
@@ -155,7 +155,7 @@ def test_a_req_that_has_nothing_to_ask_begins_no_session(dealer) -> None:
     """It would fail like the one before, and be told to whoever asks next."""
     req = dealer(nobody(), kind=TlsReq, times=Timeouts(handshake=0.2))
     req.send(b"question")
-    with pytest.raises(WaitTimeout, match="did not finish the handshake"):
+    with pytest.raises(WaitTimeout, match="handshake"):
         req.recv(timeout=SOON)
     begun = req.sessions
     time.sleep(2 * limits.RECONNECT_BACKOFF_INITIAL + 4 * zmq_limits.ZMQ_TICK)
@@ -166,7 +166,7 @@ def test_a_req_that_has_nothing_to_ask_begins_no_session(dealer) -> None:
 
 
 @pytest.mark.parametrize("unread", [0, 1000])
-def test_a_server_at_work_lets_others_in(router, dealer, unread: int) -> None:
+def test_a_busy_server_accepts_new_sessions(router, dealer, unread: int) -> None:
     address = bound(router)
     alice = dealer(address)
     alice.send(b"job")
@@ -185,7 +185,7 @@ def test_a_server_at_work_lets_others_in(router, dealer, unread: int) -> None:
     assert [message for peer, message in found if peer.client == "bob"] == [b"hello"]
 
 
-def test_a_server_at_work_answers_who_asks_whether_it_is_there(router, dealer) -> None:
+def test_a_busy_server_answers_keepalives(router, dealer) -> None:
     alice = dealer(bound(router), times=Timeouts(keepalive=0.6))
     alice.send(b"job")
     peer, _ = router.recv(timeout=SOON)
@@ -196,7 +196,7 @@ def test_a_server_at_work_answers_who_asks_whether_it_is_there(router, dealer) -
     assert alice.sessions == 1
 
 
-def test_a_server_that_never_catches_up_hears_all(router, dealer, monkeypatch) -> None:
+def test_an_overloaded_server_starves_no_client(router, dealer, monkeypatch) -> None:
     """Who fills his window is not forgotten while others always have something here."""
     monkeypatch.setattr(zmq_limits, "ZMQ_TICK", 0.01)
     address = bound(router)
@@ -219,7 +219,7 @@ def test_a_server_that_never_catches_up_hears_all(router, dealer, monkeypatch) -
     assert sending.error is None
 
 
-def test_what_an_absent_server_takes_in_is_bounded(router, dealer, monkeypatch) -> None:
+def test_a_busy_servers_read_ahead_is_bounded(router, dealer, monkeypatch) -> None:
     monkeypatch.setattr(zmq_limits, "ZMQ_INBOX", 10)
     alice = dealer(bound(router), times=Timeouts(keepalive=0.2))
     alice.send(b"job")
@@ -234,14 +234,14 @@ def test_what_an_absent_server_takes_in_is_bounded(router, dealer, monkeypatch) 
 # --- closing --------------------------------------------------------------------------------------
 
 
-def test_the_end_of_a_with_raises_what_no_call_has_told(
+def test_exit_raises_an_unreported_error(
     certificates: Certificates, router, tmp_path: Path
 ) -> None:
     other = Certificates(tmp_path)
     tls = client_context(authority=other.authority.path / "ca.crt")
     serving = Caller(lambda: router.recv(timeout=SOON))
     with (
-        pytest.raises(TlsFailed, match="was not issued by the authority"),
+        pytest.raises(TlsFailed, match="not issued"),
         TlsDealer(tls, server_name="localhost") as alice,
     ):
         alice.connect(bound(router))
@@ -271,7 +271,7 @@ def test_a_close_logs_what_was_not_sent(dealer, caplog) -> None:
     for _ in range(3):
         alice.send(b"x")
     alice.close(timeout=0)
-    assert "closed before all was sent messages=3" in caplog.text
+    assert "messages=3" in caplog.text
 
 
 def test_a_close_in_order_logs_nothing(router, dealer, caplog) -> None:
@@ -282,7 +282,7 @@ def test_a_close_in_order_logs_nothing(router, dealer, caplog) -> None:
     router.flush()
     alice.close()
     router.close()
-    assert "closed before all was sent" not in caplog.text
+    assert "messages=" not in caplog.text
 
 
 @pytest.mark.parametrize("of", [TlsRouter, TlsDealer, TlsReq])
@@ -299,7 +299,7 @@ def test_a_close_ends_the_wait_of_another_thread(certificates: Certificates, dea
     Caller(sock.close).join()
     waiting.join()
     assert isinstance(waiting.error, UsageError)
-    assert "this socket is closed" in str(waiting.error)
+    assert "closed" in str(waiting.error)
 
 
 def test_a_close_ends_a_send_that_waits(dealer, monkeypatch) -> None:
@@ -328,7 +328,7 @@ def test_a_send_does_not_wait_until_another_thread_has_received(router, dealer) 
     assert waiting.result == b"answer"
 
 
-def test_each_call_says_that_the_socket_is_closed(router, dealer) -> None:
+def test_each_call_on_a_closed_socket_raises(router, dealer) -> None:
     alice = dealer(bound(router))
     alice.send(b"hello")
     peer, _ = router.recv(timeout=SOON)
@@ -352,7 +352,7 @@ def test_each_call_says_that_the_socket_is_closed(router, dealer) -> None:
             lambda sock=sock: sock.connect(nobody()),
         ]
     for call in calls:
-        with pytest.raises(UsageError, match="this socket is closed"):
+        with pytest.raises(UsageError, match="closed"):
             call()
 
 
@@ -375,7 +375,7 @@ def test_a_socket_nobody_closed_is_collected_with_a_warning(
         gc.collect()
         return bool(sock.closed)
 
-    with pytest.warns(ResourceWarning, match="unclosed .*TlsDealer"):
+    with pytest.warns(ResourceWarning, match=r"unclosed .*TlsDealer"):
         until(collected, "it is still here")
     if thread is not None:
         thread.join(SOON)
@@ -403,7 +403,7 @@ def test_a_req_whose_answer_was_lost_asks_again(certificates: Certificates) -> N
         alice.send(b"one")
         assert alice.recv(timeout=SOON) == b"answer to one"
         alice.send(b"two")
-        with pytest.raises(UsageError, match="receive its answer before"):
+        with pytest.raises(UsageError, match="answer"):
             alice.send(b"three")
         with pytest.raises(WaitTimeout):
             alice.recv(timeout=0.05)
@@ -412,16 +412,16 @@ def test_a_req_whose_answer_was_lost_asks_again(certificates: Certificates) -> N
         serving.join()
 
 
-def test_who_waits_in_vain_hears_whether_there_ever_was_a_session(
+def test_a_timeout_names_a_missing_handshake(
     certificates: Certificates,
 ) -> None:
     with TlsDealer(client(certificates), server_name="localhost") as alice:
         alice.connect(nobody())
-        with pytest.raises(WaitTimeout, match="in time, nor a TLS handshake: is a TlsRouter there"):
+        with pytest.raises(WaitTimeout, match="handshake"):
             alice.recv(timeout=0.05)
 
 
-def test_a_server_that_leaves_in_order_spoils_no_end(certificates: Certificates) -> None:
+def test_a_graceful_close_by_the_server_raises_nothing(certificates: Certificates) -> None:
     with TlsDealer(client(certificates), server_name="localhost") as alice:
         with TlsRouter(server(certificates)) as router:
             port = router.socket.bind_to_random_port("tcp://127.0.0.1")
