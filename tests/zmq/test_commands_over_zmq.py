@@ -59,5 +59,6 @@ def test_administration(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["queues", "list", "jo", "--json"]) == 0
     assert [row["name"] for row in json.loads(capsys.readouterr().out)] == ["jobs"]
     assert run(["queues", "delete", "jobs", "--yes"]) == 0
+    capsys.readouterr()
     assert run(["queues", "delete", "jobs", "--if-empty", "--json"]) == 3
-    assert json.loads(capsys.readouterr().out.splitlines()[-1])["error"] == "not-found"
+    assert json.loads(capsys.readouterr().out)["error"] == "not-found"

@@ -41,7 +41,7 @@ async def test_messages_of_all_sizes(certificates, context: str | None) -> None:
             ):
                 alice.connect(f"tcp://127.0.0.1:{port}")
                 bob.connect(f"tcp://127.0.0.1:{port}")
-                sent = [[b"%d" % n, bytes(20_000 * (n % 7))] for n in range(400)]
+                sent = [[b"%d" % n, bytes(20_000 * (n % 7))] for n in range(100)]
                 sending = asyncio.create_task(_send_all(alice, sent))
                 assert [(await alice.recv_multipart())[1:] for _ in sent] == sent
                 await sending

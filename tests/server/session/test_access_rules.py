@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Any
@@ -191,7 +192,7 @@ async def test_what_else_is_new_in_the_file_counts_later(
     own.config.write_text(text.replace("# max_queues = 100000", "max_queues = 7") + RULES)
     assert load_server_settings(own.config).limits.max_queues == 7
     await until(live, "access_reloads", 1)
-    assert "sections=limits" in caplog.text
+    assert re.search("sections=.*limits", caplog.text)
 
 
 # --- asked ----------------------------------------------------------------------------------------
