@@ -33,7 +33,7 @@ class Device:
 
     @property
     def address(self) -> str:
-        """For clients and other devices."""
+        """Where clients and other devices connect."""
         return f"tcp://127.0.0.1:{self.port}"
 
     def start(self) -> Self:

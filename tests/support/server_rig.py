@@ -44,7 +44,7 @@ CLIENTS = ["alice", "bob", "carol"]
 
 
 def pytest_asyncio_loop_factories() -> dict[str, Callable[[], asyncio.AbstractEventLoop]]:
-    """What a real server runs on."""
+    """Use uvloop, as a real server does."""
     return {"uvloop": uvloop.new_event_loop}
 
 
@@ -127,14 +127,14 @@ class Client:
         self._arrived.set()
 
     async def until(self, done: Callable[[], Any]) -> None:
-        """Wait until `done`, looking again whenever a frame has come."""
+        """Wait until `done`, checking again whenever a frame has come."""
         async with asyncio.timeout(20):
             while not done():
                 self._arrived.clear()
                 await self._arrived.wait()
 
     async def ended(self) -> CipherMQError | None:
-        """What the connection ended of."""
+        """Wait for the connection's end, and return the reason."""
         async with asyncio.timeout(20):
             return await self.lost
 
@@ -260,5 +260,5 @@ async def start(deployment: Deployment, tmp_path: Any) -> AsyncIterator[Callable
 
 @pytest.fixture
 async def rig(start: Callable[..., Any]) -> Rig:
-    """One with the defaults."""
+    """A rig with the default settings."""
     return await start()

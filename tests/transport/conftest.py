@@ -1,4 +1,4 @@
-"""A listener and what it takes, on either event loop."""
+"""A listener and its connections, on either event loop."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def pytest_asyncio_loop_factories() -> dict[str, Callable[[], asyncio.AbstractEv
 
 
 class End:
-    """One end of a link: what it was told, and what it does with it."""
+    """One end of a connection, which records its frames and callbacks."""
 
     def __init__(self) -> None:
         self.frames: list[Frame] = []
@@ -57,7 +57,7 @@ class End:
                 await self._arrived.wait()
 
     async def end(self) -> CipherMQError | None:
-        """What the link ended of."""
+        """Wait for the connection's end, and return the reason."""
         async with asyncio.timeout(20):
             return await self.lost
 
@@ -161,5 +161,5 @@ def refusals(caplog: pytest.LogCaptureFixture) -> Callable[[], list[str]]:
 
 @pytest.fixture
 def authority(tmp_path: Path) -> Certificates:
-    """One whose revocation list a test may change."""
+    """A CA whose CRL a test may change."""
     return Certificates(tmp_path)

@@ -287,7 +287,7 @@ async def test_a_peer_that_stops_reading(raw_peer) -> None:
             request += 1
             end.link.send(Ok(request=request, result=bytes(50_000)))
         await asyncio.sleep(0.001)
-    assert request < 500  # what is under way is bounded by the sockets' buffers
+    assert request < 500  # bytes in flight are bounded by the sockets' buffers
     error = await end.end()
     assert isinstance(error, WaitTimeout)
     assert re.search(r"bytes.* 0\.4 s", str(error))

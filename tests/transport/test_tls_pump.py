@@ -47,8 +47,8 @@ def pair(certificates: Certificates) -> tuple[TlsPump, TlsPump]:
 def drain(pump: TlsPump, sizes: Iterable[int] = (100_000,)) -> bytes:
     found = b""
     for size in [*sizes, 10**6]:
-        room = memoryview(bytearray(size))
-        found += room[: pump.fill(room)]
+        buffer = memoryview(bytearray(size))
+        found += buffer[: pump.fill(buffer)]
     return found
 
 
@@ -140,11 +140,11 @@ def test_what_comes_before_damage_counts_and_the_damage_is_not_forgotten(
     bad = bytearray(client.outgoing())
     bad[-1] ^= 1
     server.receive(good + bytes(bad))
-    room = memoryview(bytearray(100))
-    assert server.fill(room) == 4
+    buffer = memoryview(bytearray(100))
+    assert server.fill(buffer) == 4
     for _ in range(2):  # the second word is OpenSSL 3.5's
         with pytest.raises(ssl.SSLError, match=r"BAD_RECORD_MAC|RECORD_LAYER_FAILURE"):
-            server.fill(room)
+            server.fill(buffer)
     assert server.outgoing()  # the alert, for the client
 
 
@@ -182,8 +182,8 @@ def test_an_alert_gets_out_when_the_client_is_refused(certificates: Certificates
 def test_an_alert_gets_out_when_the_server_is_refused(
     certificates: Certificates, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
-    stranger = Certificates(tmp_path_factory.mktemp("stranger"))
-    client, server = pumps(stranger.client("mallory"), certificates.server())
+    other_ca = Certificates(tmp_path_factory.mktemp("other_ca"))
+    client, server = pumps(other_ca.client("mallory"), certificates.server())
     assert exchange(client, server) == ["CERTIFICATE_VERIFY_FAILED", "TLSV1_ALERT_UNKNOWN_CA"]
 
 
@@ -202,19 +202,19 @@ def test_an_end_without_notice(pair: tuple[TlsPump, TlsPump]) -> None:
 
 
 @pytest.mark.parametrize("cut", [1000, RECORD, CHUNK + 1, 4 * CHUNK, 10**7])
-@pytest.mark.parametrize("room", [777, RECORD, 10**6])
+@pytest.mark.parametrize("buffer", [777, RECORD, 10**6])
 def test_what_is_unread_comes_whole_and_openssl_has_little_of_it(
-    pair: tuple[TlsPump, TlsPump], cut: int, room: int
+    pair: tuple[TlsPump, TlsPump], cut: int, buffer: int
 ) -> None:
     client, server = pair
-    rng = random.Random(cut + room)
+    rng = random.Random(cut + buffer)
     sent = [rng.randbytes(rng.choice([1, 100, RECORD, 100_000])) for _ in range(30)]
     for each in sent:
         client.write(each)
-    data, found, buffer = client.outgoing(), b"", memoryview(bytearray(room))
+    data, found, buffer = client.outgoing(), b"", memoryview(bytearray(buffer))
     for at in range(0, len(data), cut):
-        server.unread, got = memoryview(data[at : at + cut]), room
-        while got == room:
+        server.unread, got = memoryview(data[at : at + cut]), buffer
+        while got == buffer:
             got = server.fill(buffer)
             found += buffer[:got]
             assert server._incoming.pending <= CHUNK

@@ -72,5 +72,5 @@ def dealer(certificates: Certificates) -> Iterator[Callable[..., TlsDealer]]:
 
 @pytest.fixture
 def authority(tmp_path: Path) -> Certificates:
-    """One whose revocation list a test may change."""
+    """A CA whose CRL a test may change."""
     return Certificates(tmp_path)

@@ -258,8 +258,8 @@ def test_a_failed_session_is_not_replaced_before_its_error_is_raised(
     certificates: Certificates, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     net = Network(certificates)
-    strangers = Certificates(tmp_path_factory.mktemp("strangers"))
-    net.dealer._context = strangers.client("mallory", protocols=(ALPN,))
+    other_ca = Certificates(tmp_path_factory.mktemp("other_ca"))
+    net.dealer._context = other_ca.client("mallory", protocols=(ALPN,))
     net.dealer.open()
     net.settle()
     for _ in range(5):

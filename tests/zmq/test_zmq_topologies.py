@@ -69,7 +69,7 @@ def test_hops_between_and_hops_before(echo, dealer, certificates: Certificates) 
 
 
 def test_two_sessions_along_one_way(echo, dealer) -> None:
-    """The same identity as far as ZeroMQ knows: the token keeps them apart."""
+    """Both have the same ZeroMQ identity; the token keeps them apart."""
     end = echo()
     alice = dealer(end.address)
     alice.send(b"a")
@@ -99,7 +99,7 @@ def test_a_record_lost_or_late_ends_that_session_alone(echo, dealer, fault: str)
             return "\n".join(map(str, [*errors, *(error for _, error in end.ends)]))
 
         deadline = time.monotonic() + 2 * SOON
-        while len(seen) <= 25 or "lost or reordered" not in said():
+        while len(seen) <= 60 or "lost or reordered" not in said():
             assert time.monotonic() < deadline, said()
             number = b"%d" % len(end.heard)
             bob.send(number)
@@ -118,12 +118,12 @@ def test_a_duplicated_message_is_received_once(echo, dealer) -> None:
     end = echo()
     with Device(end.address, fault="repeat", seed=1, each=3) as device:
         alice = dealer(device.address)
-        for number in range(30):
+        for number in range(100):
             alice.send(b"%d" % number)
             assert alice.recv(timeout=SOON) == b"alice%d" % number
         assert alice.sessions == 1
         assert device.faults
-    assert [int(parts[0]) for _, parts in end.heard] == list(range(30))
+    assert [int(parts[0]) for _, parts in end.heard] == list(range(100))
 
 
 # --- the published example -----------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""For tests of ZeroMQ sockets: a server that answers, a clock that stands still, a raw socket."""
+"""Helpers for tests of ZeroMQ sockets: an echo server, a fake clock, a raw socket."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def nobody() -> str:
 
 
 def bind(sock: TlsDealer | TlsRouter, address: str) -> None:
-    """Bind it, as soon as whoever had that port before has let go of it."""
+    """Bind the socket as soon as the port's previous owner has released it."""
     deadline = time.monotonic() + SOON
     while True:
         try:
@@ -74,7 +74,7 @@ def here(sock: TlsDealer | TlsRouter) -> Any:
 
 
 def met(router: TlsRouter, dealer: TlsDealer) -> Peer:
-    """Who `dealer` is to `router`, once both have heard of each other and have nothing to read."""
+    """Exchange a message in each direction, and return the router's peer for `dealer`."""
     dealer.send(b"hello")
     peer, _ = router.recv(timeout=SOON)
     router.send(peer, b"hello")
@@ -84,7 +84,7 @@ def met(router: TlsRouter, dealer: TlsDealer) -> Peer:
 
 
 def quiet(router: TlsRouter, dealer: TlsDealer) -> None:
-    """Wait until both have said what they took: then neither says anything more by itself."""
+    """Wait until both have acknowledged everything, so that neither sends anything more."""
 
     def untaken() -> int:
         speakers = [dealer._machine._current, *(peer.speaker for peer in router.peers)]
@@ -95,7 +95,7 @@ def quiet(router: TlsRouter, dealer: TlsDealer) -> None:
 
 
 class Clock:
-    """What the sockets take for the time: it stands still until it is put forward."""
+    """A fake clock for the sockets, which moves only when a test advances it."""
 
     sleep = staticmethod(time.sleep)
 
@@ -151,7 +151,7 @@ class Echo:
         raise AssertionError(f"no session ended of {part!r}: {self.ends}")
 
     def die(self) -> None:
-        """End without a word to anybody."""
+        """Close the socket without ending the sessions, as a crash would."""
         self._stop.set()
         self._thread.join()
         self.router.socket.close(linger=0)
@@ -163,14 +163,14 @@ class Echo:
 
 
 def anonymous(certificates: Certificates) -> ssl.SSLContext:
-    """For a client of the published example: it has no certificate."""
+    """The context of the published example's client, which has no certificate."""
     context = ssl.create_default_context(cafile=certificates.authority.path / "ca.crt")
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     return context
 
 
 def handshake(router: TlsRouter, dealer: TlsDealer) -> tuple[Peer, list[bytes]]:
-    """Have a dealer's first message come, where neither has a thread of its own: whose, and it."""
+    """Drive both sockets until the dealer's first message arrives; return its peer and parts."""
     deadline = time.monotonic() + SOON
     while time.monotonic() < deadline:
         dealer.flush()

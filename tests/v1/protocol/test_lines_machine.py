@@ -33,7 +33,7 @@ LONG_MESSAGE = b"publish x k " + b"x" * MAX_V1_MESSAGE
 MESSAGE = b'{"message_id":"a"}'
 
 
-def pieces(data: bytes, sizes: Iterator[int]) -> Iterator[bytes]:
+def chunks(data: bytes, sizes: Iterator[int]) -> Iterator[bytes]:
     at = 0
     while at < len(data):
         size = next(sizes)
@@ -61,8 +61,8 @@ def test_a_server_decodes_any_split_of_the_stream(
     data = b"".join(encode_command(command).replace(b"\n", end) for command in said)
     server = V1ServerMachine()
     heard: list[Command | InvalidCommand] = []
-    for piece in pieces(data, iter(cuts + [100_000] * len(data))):
-        feed(server, piece)
+    for chunk in chunks(data, iter(cuts + [100_000] * len(data))):
+        feed(server, chunk)
         heard += server.events()
     assert heard == said
     assert not server.mid_frame
@@ -74,8 +74,8 @@ def test_a_client_decodes_any_split_of_the_stream(said: list[Reply], cuts: list[
     data = b"".join(map(encode_reply, said))
     client = V1ClientMachine()
     heard: list[Reply] = []
-    for piece in pieces(data, iter(cuts + [100_000] * len(data))):
-        client.receive_data(piece)
+    for chunk in chunks(data, iter(cuts + [100_000] * len(data))):
+        client.receive_data(chunk)
         heard += client.events()
     assert heard == said
     assert not client.mid_frame
@@ -148,8 +148,8 @@ TOO_LONG = {
 def test_a_server_refuses_a_long_line_and_reads_the_next(line: bytes, size: int) -> None:
     server = V1ServerMachine()
     heard: list[Command | InvalidCommand] = []
-    for piece in pieces(b"ack a\n" + line + b"\nack b\n", iter([size] * 100_000)):
-        feed(server, piece)
+    for chunk in chunks(b"ack a\n" + line + b"\nack b\n", iter([size] * 100_000)):
+        feed(server, chunk)
         heard += server.events()
     first, wrong, last = heard
     assert (first, last) == (V1Ack("a"), V1Ack("b"))
