@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import logging
 import socket
 import tempfile
 import threading
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -106,6 +108,15 @@ def test_nothing_is_left_behind(temporary: Path) -> None:
     assert loop_threads() <= threads
     with pytest.raises(ConnectionRefusedError):
         socket.create_connection(("127.0.0.1", port))
+
+
+def test_a_dropped_client_is_closed_before_its_files_are_deleted() -> None:
+    threads = loop_threads()
+    with TemporaryBroker() as broker:
+        client = weakref.ref(broker.connect_sync("bob"))
+        gc.collect()
+        assert client() is not None, "it would close in the background"
+    assert loop_threads() <= threads
 
 
 async def test_a_cancelled_start_leaves_nothing_behind(

@@ -8,7 +8,6 @@ from collections.abc import Mapping
 from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
-from weakref import WeakSet
 
 from ciphermq.errors import UsageError
 
@@ -44,7 +43,9 @@ class TemporaryBroker:
         self._lock = threading.RLock()
         self._deployment: InProcessDeployment | None = None
         self._closed = False
-        self._sync_clients: WeakSet[sync.Client] = WeakSet()
+        # Strong references: a dropped client would close in the background, and could still write
+        # to its identity while the directory is deleted.
+        self._sync_clients: list[sync.Client] = []
 
     @property
     def url(self) -> str:
@@ -124,7 +125,7 @@ class TemporaryBroker:
 
         client = sync.connect(self.url, identity=self.identity(name), **options)
         with self._lock:
-            self._sync_clients.add(client)
+            self._sync_clients.append(client)
         return client
 
     def stop(self) -> None:
