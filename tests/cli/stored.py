@@ -84,17 +84,13 @@ def refused_start(
     capsys: pytest.CaptureFixture[str], config: Path, **environment: str
 ) -> tuple[int, str]:
     """Run ``ciphermq server`` in this process; return its exit status and its error's line."""
-    hang_up = signal.getsignal(signal.SIGHUP)
     capsys.readouterr()
     with pytest.MonkeyPatch.context() as patch:
         for name, value in {"CIPHERMQ_HTTP__ADDRESS": "", **environment}.items():
             patch.setenv(name, value)
         # A broker that starts after all must not run for ever.
         patch.setattr(serve, "_tune_gc", lambda: signal.raise_signal(signal.SIGTERM))
-        try:
-            status = run(["server", "--config", str(config)])
-        finally:
-            signal.signal(signal.SIGHUP, hang_up)
+        status = run(["server", "--config", str(config)])
     out, err = capsys.readouterr()
     assert out == "", "the broker has started"
     return status, err.splitlines()[-1]

@@ -9,6 +9,7 @@ import typer
 
 from ciphermq._common import extensions
 from ciphermq.cli.extensions import add_command, command_of
+from ciphermq.cli.main import run
 from ciphermq.errors import NotInstalled
 from cli.live import broker, deployment
 from cli.stored import run_json
@@ -35,9 +36,8 @@ def no_extensions(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 )
 @pytest.mark.usefixtures("deployment")
 def test_an_option_names_its_extension(command: str, extension: str, capsys: Capture) -> None:
-    status, error = run_json(capsys, *command.split())
-    assert (status, error["error"]) == (2, NotInstalled.code)
-    assert f"ciphermq.{extension}" in error["message"]
+    assert run(command.split()) == 2
+    assert f"ciphermq.{extension}" in capsys.readouterr().err
     assert not Path("made").exists()
 
 

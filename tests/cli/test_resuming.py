@@ -55,7 +55,7 @@ def test_a_killed_sender_resumes(
         "CIPHERMQ_IDENTITY": str(deployment.identity("alice")),
     }
     kills = 0
-    for most in (1, 20_000, 36_000):
+    for most in (1, 8_000, 20_000, 36_000):
         process = CommandProcess("sender", words, log=tmp_path / "log", environment=environment)
         kills += killed_when(process, lambda most=most: waiting(broker) >= most)
     assert kills
@@ -78,11 +78,11 @@ def test_a_killed_receiver_resumes(deployment: Deployment, broker: Broker, tmp_p
         "CIPHERMQ_IDENTITY": str(deployment.identity("bob")),
     }
     kills = 0
-    for share in (0.0001, 0.5, 0.95):
+    for share in (0.0001, 0.3, 0.6, 0.95):
         size = int(len(LINES) * share)
         process = CommandProcess("receiver", words, log=tmp_path / "log", environment=environment)
         kills += killed_when(process, lambda size=size: grown(received, size))
-    assert kills == 3
+    assert kills == 4
     assert receive(*words[1:]) == 0
     assert received.read_bytes() == LINES
 
