@@ -80,7 +80,7 @@ class Deployment:
         try:
             settings = IdentitySettings.read(self.admin)
         except IdentityNotFound:
-            self.authority()  # if there is no authority either, this raises that error
+            self.authority()  # if there is no CA either, this raises that error
             raise UsageError(
                 f"the broker's URL is missing, since {self.admin} is not here: use --url "
                 "cmq://HOST:PORT"

@@ -39,7 +39,7 @@ _STATUSES: Final[tuple[tuple[type[errors.CipherMQError], int], ...]] = (
     (errors.CertificateError, TRUST),
     (errors.IdentityError, USAGE),
     (errors.InboxError, STORED),
-    # This may pass by itself, so a service manager may try again; a refused PIN (status 2) doesn't.
+    # A token may come back, so a service manager may retry. A refused PIN (status 2) stays wrong.
     (errors.TokenAway, CONNECTION),
     (errors.Refused, REFUSED),
     (errors.TransportError, CONNECTION),

@@ -146,7 +146,7 @@ def receive(
     for ever or as long as --idle-timeout says, and prints each new reason to standard error.
 
     A revoked or expired certificate is an error at the start. Later the command prints it and
-    tries again, so it goes on when the identity's directory has a new certificate.
+    retries, so it resumes when the identity's directory has a new certificate.
     """
     from ciphermq.cli.common.connecting import load_identity
     from ciphermq.cli.common.loop import run
