@@ -47,8 +47,8 @@ def pair(certificates: Certificates) -> tuple[TlsPump, TlsPump]:
 def drain(pump: TlsPump, sizes: Iterable[int] = (100_000,)) -> bytes:
     found = b""
     for size in [*sizes, 10**6]:
-        buffer = memoryview(bytearray(size))
-        found += buffer[: pump.fill(buffer)]
+        target = memoryview(bytearray(size))
+        found += target[: pump.fill(target)]
     return found
 
 
@@ -140,11 +140,11 @@ def test_what_comes_before_damage_counts_and_the_damage_is_not_forgotten(
     bad = bytearray(client.outgoing())
     bad[-1] ^= 1
     server.receive(good + bytes(bad))
-    buffer = memoryview(bytearray(100))
-    assert server.fill(buffer) == 4
+    target = memoryview(bytearray(100))
+    assert server.fill(target) == 4
     for _ in range(2):  # the second word is OpenSSL 3.5's
         with pytest.raises(ssl.SSLError, match=r"BAD_RECORD_MAC|RECORD_LAYER_FAILURE"):
-            server.fill(buffer)
+            server.fill(target)
     assert server.outgoing()  # the alert, for the client
 
 
@@ -202,19 +202,19 @@ def test_an_end_without_notice(pair: tuple[TlsPump, TlsPump]) -> None:
 
 
 @pytest.mark.parametrize("cut", [1000, RECORD, CHUNK + 1, 4 * CHUNK, 10**7])
-@pytest.mark.parametrize("buffer", [777, RECORD, 10**6])
+@pytest.mark.parametrize("target", [777, RECORD, 10**6])
 def test_what_is_unread_comes_whole_and_openssl_has_little_of_it(
-    pair: tuple[TlsPump, TlsPump], cut: int, buffer: int
+    pair: tuple[TlsPump, TlsPump], cut: int, target: int
 ) -> None:
     client, server = pair
-    rng = random.Random(cut + buffer)
+    rng = random.Random(cut + target)
     sent = [rng.randbytes(rng.choice([1, 100, RECORD, 100_000])) for _ in range(30)]
     for each in sent:
         client.write(each)
-    data, found, buffer = client.outgoing(), b"", memoryview(bytearray(buffer))
+    data, found, buffer = client.outgoing(), b"", memoryview(bytearray(target))
     for at in range(0, len(data), cut):
-        server.unread, got = memoryview(data[at : at + cut]), buffer
-        while got == buffer:
+        server.unread, got = memoryview(data[at : at + cut]), target
+        while got == target:
             got = server.fill(buffer)
             found += buffer[:got]
             assert server._incoming.pending <= CHUNK

@@ -61,4 +61,4 @@ def test_administration(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["queues", "delete", "jobs", "--yes"]) == 0
     capsys.readouterr()
     assert run(["queues", "delete", "jobs", "--if-empty", "--json"]) == 3
-    assert json.loads(capsys.readouterr().out)["error"] == "not-found"
+    assert json.loads(capsys.readouterr().err)["error"] == "not-found"
