@@ -69,6 +69,7 @@ def peek_batches(access: ConnectionOptions, queue: str, count: int) -> list[dict
 
 
 def print_batches(rows: list[dict[str, Any]]) -> None:
+    """Print the rows of `peek_batches` as a table."""
     columns = ["batch", "messages", "bytes", "from", "to", "key", "published", "tries"]
     delayed = any(row["due"] for row in rows)
     if delayed:

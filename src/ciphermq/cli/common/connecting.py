@@ -65,8 +65,8 @@ async def connected(
 ) -> AsyncIterator[Client]:
     """Connect to the broker as `identity`; the connection is closed when the block ends.
 
-    If the broker can't be reached, the command retries for `wait` seconds. If the connection is lost
-    later, it retries without a limit. Both are reported on standard error.
+    If the broker can't be reached, the command retries for `wait` seconds. If the connection is
+    lost later, it retries without a limit. Both are reported on standard error.
     """
     with printing_notices():
         client = await _connect(access, identity, wait)
