@@ -10,6 +10,7 @@ import ssl
 import sys
 import threading
 import time
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -18,6 +19,7 @@ import zmq
 from ciphermq._common import limits
 from ciphermq.protocol.cmq2.rules import Role
 from ciphermq.transport.listener import ConnectionAcceptor
+from ciphermq.transport.options import LinkOptions
 from ciphermq.transport.tls_pump import TlsPump
 from ciphermq.zmq import SessionLimits, TlsRouter
 from ciphermq.zmq.protocol.blocks import ALPN
@@ -34,6 +36,8 @@ SETTLED = 10_000 if LONG else 1500
 START = b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03"
 """The start of a ClientHello whose rest never comes."""
 
+WAVES = (range(SETTLED), range(SETTLED, IDENTITIES))
+
 MAX_GROWTH = 100 * limits.MIB
 """The growth of the process in all. Each identity that is kept takes over 20 KiB."""
 
@@ -41,7 +45,7 @@ MAX_BYTES_EACH = limits.KIB
 """The growth for each identity after `SETTLED`. Only a long run averages out the allocator."""
 
 MAX_BLOCKS_EACH = 1
-"""Python's memory blocks for each identity after `SETTLED`: a leak of one object exceeds it."""
+"""Python's memory blocks for each identity after `SETTLED`: any leak reaches it."""
 
 SOON = 200.0
 
@@ -56,18 +60,19 @@ def resident() -> int:
 
 
 class Growth:
-    """What the process grows by, in all and once every place is filled."""
+    """The growth of the process, in all and after every handshake slot is filled."""
 
     def __init__(self) -> None:
         self._before, self._settled, self._blocks = resident(), 0, 0
 
-    def note(self, identities: int) -> None:
-        """So many have come."""
-        if not self._settled and identities >= SETTLED:
+    def after(self, wave: range) -> None:
+        """Measure while the server is idle: connections that are ending would hide a leak."""
+        if wave.stop == SETTLED:
             self._settled, self._blocks = resident(), sys.getallocatedblocks()
+        else:
+            self._check()
 
-    def check(self) -> None:
-        """Now that all have come, and the server still runs."""
+    def _check(self) -> None:
         now = resident()
         assert now - self._before < MAX_GROWTH
         later = IDENTITIES - SETTLED
@@ -79,7 +84,8 @@ class Growth:
 class Flood:
     """One DEALER as the last hop of many clients, each with a session of its own."""
 
-    def __init__(self, address: str) -> None:
+    def __init__(self, address: str, numbers: range) -> None:
+        self._numbers = numbers
         self._socket = zmq.Context.instance().socket(zmq.DEALER)
         self._socket.linger, self._socket.sndtimeo = 0, int(SOON * 1000)
         self._socket.connect(address)
@@ -87,7 +93,7 @@ class Flood:
 
     def _run(self) -> None:
         send = self._socket.send_multipart
-        for number in range(IDENTITIES):
+        for number in self._numbers:
             head = PacketHeader(PacketKind.DATA, number.to_bytes(16, "big")).encode()
             send([b"%d" % number, b"", head + START])
 
@@ -101,34 +107,38 @@ class Flood:
 
 def test_a_router_in_a_flood_of_identities(certificates: Certificates) -> None:
     tls, bounds = certificates.server(protocols=(ALPN,)), SessionLimits(handshakes=100)
-    with TlsRouter(tls, bounds=bounds) as router:
+    with TlsRouter(tls, bounds=bounds) as router, ExitStack() as floods:
         port = router.socket.bind_to_random_port("tcp://127.0.0.1")
         growth, most = Growth(), 0
         deadline = time.monotonic() + SOON
-        with Flood(f"tcp://127.0.0.1:{port}"):
-            while router._machine.refused < IDENTITIES - 100:
+        for wave in WAVES:
+            floods.enter_context(Flood(f"tcp://127.0.0.1:{port}", wave))
+            while router._machine.refused < wave.stop - 100:
                 router._end.take_in()
                 router._end.push()
                 most = max(most, router.sessions)
-                growth.note(router._machine.refused)
                 assert time.monotonic() < deadline, router._machine.refused
-        assert most == router.sessions == 100
-        growth.check()
+            assert most == router.sessions == 100
+            growth.after(wave)
 
 
 async def flooded_broker(tls: ssl.SSLContext) -> int:
     """The most connections there were at a time."""
     acceptor, most, growth = ConnectionAcceptor({}), 0, Growth()
-    listener = ZmqListener(("127.0.0.1", 0), lambda: tls, acceptor)
+    options = LinkOptions(handshake_timeout=SOON)
+    listener = ZmqListener(("127.0.0.1", 0), lambda: tls, acceptor, options=options)
     port = listener.start()[1]
     async with asyncio.timeout(SOON):
-        with Flood(f"tcp://127.0.0.1:{port}"):
-            while acceptor.counters["accepted"] < IDENTITIES:
-                most = max(most, len(listener._connections), acceptor.connections)
-                growth.note(acceptor.counters["accepted"])
-                await asyncio.sleep(0)
-    await asyncio.sleep(0)  # displaced connections end in the loop's next iteration
-    growth.check()
+        # The floods stay connected: log records of their lost handshakes would count as growth.
+        with ExitStack() as floods:
+            for wave in WAVES:
+                floods.enter_context(Flood(f"tcp://127.0.0.1:{port}", wave))
+                while acceptor.counters["accepted"] < wave.stop:
+                    most = max(most, len(listener._connections), acceptor.connections)
+                    await asyncio.sleep(0)
+                for _ in range(3):  # displaced connections end in the loop's next iterations
+                    await asyncio.sleep(0)
+                growth.after(wave)
     await listener.close()
     return most
 
