@@ -72,7 +72,7 @@ def test_a_server_on_rabbitmq_does_not_start_without_a_database(tmp_path: Path) 
 @pytest.mark.parametrize(
     ("changes", "reason"),
     [
-        ({"password": "wrong"}, "'keeper'.*password"),
+        ({"password": "wrong"}, "user.*password"),
         ({"vhost": "nowhere"}, "'nowhere'.*add_vhost"),
         ({"nodes": (("127.0.0.1", 1),)}, "127.0.0.1:1: .*refused"),
     ],
