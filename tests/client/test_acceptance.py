@@ -98,7 +98,7 @@ async def test_senders_by_group(
 
 
 @pytest.mark.parametrize("fault", ["no such group", "unavailable", "forged"])
-async def test_a_message_waits_while_the_record_of_its_senders_group_cant_be_had(
+async def test_a_message_is_requeued_while_its_senders_group_record_is_unavailable(
     broker: Broker, alice: Client, bob: Client, monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
     monkeypatch.setattr("ciphermq.client.receiving.unseal.GROUP_KEY_PAUSE", 0.001)
@@ -261,7 +261,7 @@ def test_without_async(deployment: Deployment) -> None:
         assert bob.fetch(senders="bob") == []
 
 
-async def test_a_batch_for_a_strangers_group_ends_in_the_dead_letters(
+async def test_a_batch_for_a_group_that_withholds_its_key_is_dead_lettered(
     broker: Broker, alice: Client, bob: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("ciphermq.client.receiving.unseal.GROUP_KEY_PAUSE", 0.001)

@@ -1,4 +1,4 @@
-"""A healthy receiver of a queue that takes back soon what it hears nothing of."""
+"""A healthy receiver of a queue with a short ack timeout."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from support.broker import Broker
 
 
 @pytest.mark.parametrize("together", [True, False])
-async def test_what_only_waits_is_not_done_twice(
+async def test_prefetched_messages_do_not_time_out(
     broker: Broker, alice: Client, bob: Client, together: bool
 ) -> None:
     await bob.declare_queue("hasty", ack_timeout_ms=600, max_tries=1)
@@ -44,7 +44,7 @@ async def test_what_only_waits_is_not_done_twice(
 
 
 @pytest.mark.parametrize("prefetch", [1, 100])
-async def test_long_work_does_not_have_the_rest_done_twice(
+async def test_a_slow_handler_causes_no_duplicates(
     broker: Broker, alice: Client, bob: Client, prefetch: int
 ) -> None:
     await bob.declare_queue("hasty", ack_timeout_ms=300)
@@ -55,17 +55,17 @@ async def test_long_work_does_not_have_the_rest_done_twice(
     async with bob.receiver("hasty", prefetch=prefetch, timeout=1.5) as messages:
         with pytest.raises(WaitTimeout):
             async for message in messages:
-                # It ends at the moment of a time-out, so its ack may cross the next delivery.
+                # It ends at the moment of a timeout, so its ack may cross the next delivery.
                 await asyncio.sleep(1 if message.payload == b"2" else 0.01)
                 done.append(message.payload)
     assert done == [b"%d" % number for number in range(6)]
     assert broker.queue("hasty") == (0, 0)
 
 
-async def test_what_timed_out_is_not_in_hand_for_ever(
+async def test_timed_out_deliveries_are_forgotten(
     broker: Broker, alice: Client, bob: Client
 ) -> None:
-    """Or a connection on which much times out would be given nothing more one day."""
+    """Otherwise a connection with many timeouts would reach its limit of unacked batches."""
     await bob.declare_queue("hasty", ack_timeout_ms=100)
     sender = alice.sender("bob", queue="hasty")
     for _ in range(5):
@@ -91,13 +91,13 @@ class Session:
         self.acked: list[tuple[int, bytes]] = []
         self.requeued: list[int] = []
 
-    def ack(self, tag: int, bitmap: bytes, *, patience: float = 0.0) -> None:
+    def ack(self, tag: int, bitmap: bytes, *, linger: float = 0.0) -> None:
         if bitmap == b"\0":
             self.renewed.append(tag)
         else:
             self.acked.append((tag, bitmap))
 
-    def put_off(self, tag: int, bitmap: bytes, *, delay_ms: int | None, tried: bool) -> None:
+    def requeue_later(self, tag: int, bitmap: bytes, *, delay_ms: int | None, tried: bool) -> None:
         self.requeued.append(tag)
 
 
@@ -109,30 +109,30 @@ def batch_of(sender: str, batch_id: bytes) -> bytes:
     return envelope.build(envelope.encode_header(header), wraps, bytes(67), (b"c",), b"s")
 
 
-def test_an_ack_that_crosses_a_time_out_is_said_again() -> None:
+def test_an_ack_that_crosses_a_redelivery_is_sent_again() -> None:
     """The broker gives the messages out again before it hears of it: they are done."""
-    session, shown = Session(), []
-    consumer = ConsumerDeliveries(session, on_delivery=shown.append)  # type: ignore[arg-type]
+    session, seen = Session(), []
+    consumer = ConsumerDeliveries(session, on_delivery=seen.append)  # type: ignore[arg-type]
     consumer.started(1, 100)
     batch_id = ids.new_batch_id(1)
     alices = batch_of("alice", batch_id)
     consumer.deliver(DeliverFrame(1, 1, 0, False, 0, b"", b"", alices))
-    shown[0].ack(0b011)
+    seen[0].ack(0b011)
     consumer.deliver(DeliverFrame(1, 2, 1, True, 0, b"", b"", alices))
     assert session.acked == [(1, b"\3"), (2, b"\3")]
     assert session.requeued == [1]  # the work on the third goes on, for the new delivery
-    shown[0].ack(0b100)
+    seen[0].ack(0b100)
     consumer.deliver(DeliverFrame(1, 3, 2, True, 0, b"\4", b"", alices))
     assert session.acked[2:] == [(2, b""), (3, b"")]
-    assert len(shown) == 1
+    assert len(seen) == 1
     assert not consumer.held
     # Whoever knows the id can give it to a batch of his own, and must not have hers swallowed.
     consumer.deliver(DeliverFrame(1, 4, 1, True, 0, b"", b"", batch_of("mallory", batch_id)))
-    assert len(shown) == 2
+    assert len(seen) == 2
 
 
 @pytest.mark.parametrize(("ack_timeout_ms", "tags"), [(None, [2, 3, 4]), (300_000, [2])])
-def test_an_old_broker_is_told_of_each_delivery(
+def test_an_old_broker_gets_a_renewal_for_each_delivery(
     ack_timeout_ms: int | None, tags: list[int]
 ) -> None:
     session = Session()

@@ -5,7 +5,8 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ciphermq.client.sending.batching import Batcher, BatchGroup, BatchItem, BatchSplitter
+from ciphermq.client.sending.batching import Batcher, BatchGroup, BatchItem
+from ciphermq.client.sending.splitting import BatchSplitter
 from ciphermq.protocol.body import HEAD_SIZE, decode, encoded_size
 from ciphermq.protocol.message import OutgoingMessage
 
@@ -85,7 +86,7 @@ def test_a_large_message_does_not_wait_for_others() -> None:
     assert take(batcher) == ["b"]
 
 
-def test_messages_that_end_at_different_times_do_not_share_a_batch() -> None:
+def test_messages_that_expire_at_different_times_do_not_share_a_batch() -> None:
     batcher: Batcher[Item] = Batcher()
     for name, expires in (("a", 0), ("b", 5000), ("c", 5900), ("d", 4800), ("e", 9000), ("f", 0)):
         batcher.add(Item(name, 20, expires))
@@ -177,7 +178,7 @@ def test_many_messages_fill_their_batches_in_order(
         size = HEAD_SIZE + sum(sizes[: body.count])
         assert len(body.data) == size
         assert size <= most or body.count == 1
-        # The next message had no room, unless there is none.
+        # The next message did not fit, unless there is none.
         assert len(sizes) == body.count or size + sizes[body.count] > most
         assert [(each.payload, each.properties.headers) for each in messages] == [
             (each.payload, each.headers) for each in sent[: body.count]

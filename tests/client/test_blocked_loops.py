@@ -15,22 +15,22 @@ from support.background import background_broker
 from support.broker import Broker
 from support.deployment import Deployment
 
-IMPATIENT = LinkOptions(heartbeat=0.8, write_stall_timeout=2.4)
+SHORT_TIMEOUTS = LinkOptions(heartbeat=0.8, write_stall_timeout=2.4)
 BLOCKED = 4.0
-"""Seconds: far more than such a broker, or client, takes for death."""
+"""Seconds: far more than such a broker or client waits for a heartbeat."""
 
 
 @pytest.fixture
 def broker(deployment: Deployment) -> Iterator[Broker]:
     """In a thread of its own: it goes on while the test's event loop is blocked."""
-    with background_broker(deployment, options=IMPATIENT) as broker:
+    with background_broker(deployment, options=SHORT_TIMEOUTS) as broker:
         yield broker
 
 
 @asynccontextmanager
 async def connected(broker: Broker, deployment: Deployment) -> AsyncIterator[Client]:
     identity = deployment.load("bob")
-    async with ciphermq.connect(broker.url, identity=identity, options=IMPATIENT) as bob:
+    async with ciphermq.connect(broker.url, identity=identity, options=SHORT_TIMEOUTS) as bob:
         await bob.register_key()
         yield bob
 
@@ -52,8 +52,10 @@ async def test_a_plain_handler_may_take_long(broker: Broker, deployment: Deploym
         assert bob.connections == 1
 
 
-async def test_what_comes_meanwhile_is_taken(broker: Broker, deployment: Deployment) -> None:
-    """More than sockets hold: a broker that can't write for long takes it for death, too."""
+async def test_deliveries_are_read_while_the_loop_is_blocked(
+    broker: Broker, deployment: Deployment
+) -> None:
+    """More than sockets hold: a broker that can't write for long closes the connection, too."""
     payloads = [bytes([number]) * 1_000_000 for number in range(24)]
     async with connected(broker, deployment) as bob:
         await bob.sender("bob").send_many(payloads)

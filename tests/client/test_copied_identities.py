@@ -53,7 +53,7 @@ async def test_a_newer_key_of_another_copy_is_named(
     async with connect(broker.url, identity=there) as bob:
         await bob.rotate_key()
     async with connect(broker.url, identity=here) as bob:
-        with pytest.raises(IdentityError, match="another copy of 'bob' has made a newer key"):
+        with pytest.raises(IdentityError, match="ciphermq identity export"):
             await bob.register_key()
 
 

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ciphermq._common import limits
-from ciphermq.client.connection.reconnect import Backoff
+from ciphermq.client.connection.backoff import Backoff
 from ciphermq.client.receiving.credit import FIRST_CREDIT
 from ciphermq.client.receiving.deliveries import CreditWindow
 
@@ -22,7 +22,7 @@ def test_small_messages_are_prefetched_by_count() -> None:
     credit.delivered(4000, 4000 * 100)
     assert credit.settled(1000) == 0
     assert credit.settled(1100) == 2100
-    assert credit.promised + credit.in_hand == 4096
+    assert credit.promised + credit.unacked == 4096
 
 
 def test_large_messages_are_prefetched_by_size() -> None:
@@ -31,7 +31,7 @@ def test_large_messages_are_prefetched_by_size() -> None:
     for _ in range(40):
         credit.delivered(1, limits.MIB)
         credit.settled(1)
-    assert credit.promised + credit.in_hand <= 32
+    assert credit.promised + credit.unacked <= 32
 
 
 def test_a_prefetch_of_one_gives_one_at_a_time() -> None:
@@ -57,13 +57,13 @@ def test_a_prefetch_of_none_never_gives_credit() -> None:
     assert (credit.open(), credit.top_up(), credit.change(0)) == (0, 0, 0)
 
 
-def test_the_next_connection_knows_the_size_and_has_nothing_in_hand() -> None:
+def test_the_next_connection_keeps_the_average_size_and_has_nothing_unacked() -> None:
     credit = CreditWindow(100, 1_000_000)
     credit.open()
     credit.delivered(40, 4_000_000)
     following = credit.successor()
     assert following.open() == 10
-    assert following.in_hand == 0
+    assert following.unacked == 0
 
 
 @given(
@@ -78,22 +78,22 @@ def test_the_broker_always_has_credit_once_all_is_settled(
     chance = random.Random(seed)
     credit = CreditWindow(prefetch)
     given = credit.open()
-    used = in_hand = 0
+    used = unacked = 0
     for messages, size in deliveries:
         if given - used <= 0:
-            given += credit.settled(in_hand)
-            in_hand = 0
+            given += credit.settled(unacked)
+            unacked = 0
         assert given - used > 0
         used += messages
-        in_hand += messages
+        unacked += messages
         credit.delivered(messages, size)
         given += credit.top_up()
-        done = chance.randint(0, in_hand)
+        done = chance.randint(0, unacked)
         given += credit.settled(done)
-        in_hand -= done
+        unacked -= done
         assert credit.promised == given - used
-        assert credit.in_hand == in_hand
-        assert credit.promised + credit.in_hand <= prefetch
+        assert credit.unacked == unacked
+        assert credit.promised + credit.unacked <= prefetch
 
 
 def test_delays_double_up_to_the_most_and_begin_again() -> None:
@@ -115,7 +115,7 @@ def test_a_client_that_waits_for_days_still_has_a_delay(attempts: int) -> None:
     assert backoff.next() <= limits.RECONNECT_BACKOFF_MAX
 
 
-def test_each_full_batch_is_made_up_for_at_once() -> None:
+def test_each_full_batch_is_credited_at_once() -> None:
     credit = CreditWindow(4096)
     credit.open()
     credit.delivered(1000, 1_000_000)

@@ -1,4 +1,5 @@
-"""Messages that the broker delivers later: over its end, from every sender, and bad times."""
+"""Messages that the broker delivers later: across a crash, from every kind of sender, and invalid
+times."""
 
 from __future__ import annotations
 
@@ -13,7 +14,8 @@ import pytest
 from ciphermq import sync
 from ciphermq.client import Client, Outbox
 from ciphermq.client.sending import outbox as outboxes
-from ciphermq.client.sending.batching import Batcher, BatchItem, due_ms
+from ciphermq.client.sending.batching import Batcher, BatchItem
+from ciphermq.client.sending.outgoing import due_ms
 from ciphermq.errors import BadRequest, Unavailable, UsageError
 from ciphermq.protocol.message import Payload
 from ciphermq.server.engine.embedded import engine
@@ -59,19 +61,19 @@ def test_when_a_message_is_due() -> None:
 @pytest.mark.parametrize(
     ("delay", "at", "reason"),
     [
-        (-1, None, "from 0 on, not -1"),
-        (float("inf"), None, "not inf"),
-        (float("nan"), None, "not nan"),
-        ("5m", None, "not '5m'"),
-        (1, BEFORE, "not both"),
-        (None, "2027-01-01", "a datetime, not '2027-01-01'"),
-        (None, datetime.max.replace(tzinfo=UTC), "by 365 days"),
-        (366 * 86_400, None, "by 365 days, not by 366"),
-        (60, None, "lives for 30 s and is delayed by 60 s"),
-        (30, None, "lives for 30 s and is delayed by 30 s"),
+        (-1, None, "-1"),
+        (float("inf"), None, "inf"),
+        (float("nan"), None, "nan"),
+        ("5m", None, "'5m'"),
+        (1, BEFORE, "both"),
+        (None, "2027-01-01", "'2027-01-01'"),
+        (None, datetime.max.replace(tzinfo=UTC), "365"),
+        (366 * 86_400, None, "365.*366"),
+        (60, None, "30 s.*60 s"),
+        (30, None, "30 s.*30 s"),
     ],
 )
-def test_times_that_make_no_sense(delay: float, at: datetime, reason: str) -> None:
+def test_invalid_delays_are_refused(delay: float, at: datetime, reason: str) -> None:
     with pytest.raises(UsageError, match=reason):
         due_ms(NOW, delay, at, NOW + 30_000)
 
@@ -94,7 +96,7 @@ def test_messages_that_are_due_together_share_a_batch() -> None:
 
 async def test_a_delay_outlives_the_broker(alice: Client, bob: Client, broker: Broker) -> None:
     sender = alice.sender("bob")
-    later = sender.send("later" * 300_000, delay=2)  # in pieces
+    later = sender.send("later" * 300_000, delay=2)  # in chunks
     soon = sender.send("at a time", at=datetime.now(UTC) + timedelta(seconds=1.5))
     await asyncio.gather(later, soon, sender.send("now"), sender.send("past", at=BEFORE))
     if not broker.differs("delayed messages"):
@@ -137,7 +139,7 @@ async def test_an_older_broker_is_not_asked(
     await asyncio.sleep(0)
     await broker.start()
     for attempt in (waiting, sender.send("x", delay=5), sender.send_many(["x"], delay=5)):
-        with pytest.raises(Unavailable, match="older version, which can't delay"):
+        with pytest.raises(Unavailable, match="delay"):
             await attempt
     await sender.send("and the rest goes on")
     await broker.holds("alice", 1, 0)
@@ -147,11 +149,11 @@ async def test_the_broker_checks_times_itself(
     alice: Client, bob: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sender = alice.sender("bob", ttl=5)
-    for due, reason in ((NOW * 2, "expires .* before it is due"), (2**63, "before it is due")):
+    for due, reason in ((NOW * 2, "expire"), (2**63, "expire")):
         monkeypatch.setattr("ciphermq.client.sending.sender.due_ms", lambda *_, due=due: due)
         with pytest.raises(BadRequest, match=reason):
             await sender.send("x")
-    with pytest.raises(BadRequest, match="a delay of 365 days is the longest"):
+    with pytest.raises(BadRequest, match="365"):
         await alice.sender("bob").send("x")
     del bob
 
@@ -166,7 +168,7 @@ async def test_an_outbox_keeps_the_delay(
     with Outbox(tmp_path / "outbox") as outbox:
         outbox.add("later", to="bob", delay=1)
         outbox.add_many(messages, to="bob", at=BEFORE)
-        with pytest.raises(UsageError, match="not -1"):
+        with pytest.raises(UsageError, match="-1"):
             outbox.add("never", to="bob", delay=-1)
         assert await alice.drain(outbox) == 3
     assert (await received(broker, bob, "b", "c", "later"))["later"] >= 0.9

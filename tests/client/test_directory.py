@@ -115,7 +115,7 @@ async def test_a_revoked_clients_key_is_not_sealed_to(
     await refused(broker, later, KeyRecordRevoked)
 
 
-async def test_a_newer_revocation_list_is_taken_and_an_older_is_not(
+async def test_a_newer_crl_is_installed_and_an_older_one_refused(
     deployment: Deployment, broker: Broker, alice: Client, bob: Client, join: Join
 ) -> None:
     first = alice.identity.crl_ders
@@ -153,7 +153,7 @@ async def test_keys_are_asked_for_once_and_again_after_a_while(
 async def test_nobody_is_registered_by_sending(broker: Broker, alice: Client, bob: Client) -> None:
     await alice.sender("bob").send(b"x")
     assert broker.queue("alice") == (-1, -1)
-    with pytest.raises(UnknownReceiver, match="does so when it first receives"):
+    with pytest.raises(UnknownReceiver, match=r"'alice'.*ciphermq receive"):
         await bob.key_record("alice")
 
 
@@ -170,14 +170,14 @@ async def test_receiving_keeps_the_key_record_fresh(
     assert (await alice.key_record("bob")).version > version
 
 
-async def test_a_record_holds_what_its_owner_said(alice: Client, bob: Client) -> None:
+async def test_a_key_record_names_its_owners_key(alice: Client, bob: Client) -> None:
     record = await alice.key_record("bob")
     assert record.client == "bob"
     assert record.key_id == bob.identity.current_key.key_id
     assert record.public_key == bob.identity.current_key.public_key
 
 
-async def test_who_renewed_its_own_certificate_key_believes_its_own_record(
+async def test_a_client_trusts_its_own_new_certificate_key(
     deployment: Deployment, alice: Client, bob: Client, join: Join
 ) -> None:
     await bob.sender("bob").send(b"to myself")

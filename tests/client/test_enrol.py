@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import stat
 from pathlib import Path
 
@@ -54,7 +55,7 @@ def bundle_of(text: bytes, phrase: str | None = None) -> bundle.Bundle:
     return bundle.unpack(text, phrase)
 
 
-# --- made beside the authority --------------------------------------------------------------------
+# --- made beside the CA --------------------------------------------------------------------
 
 
 def test_nothing_is_overwritten(deployment: Deployment, alice: Path) -> None:
@@ -64,7 +65,7 @@ def test_nothing_is_overwritten(deployment: Deployment, alice: Path) -> None:
     assert bundle.collect(alice) == before
 
 
-def test_an_identity_that_the_authority_refuses_leaves_nothing(
+def test_an_identity_that_the_ca_refuses_leaves_nothing(
     deployment: Deployment, alice: Path
 ) -> None:
     moved = alice.rename(alice.with_name("moved"))
@@ -75,7 +76,7 @@ def test_an_identity_that_the_authority_refuses_leaves_nothing(
 
 @pytest.mark.parametrize("name", ["..", ".", "dead.letters", "a/b"])
 def test_names_that_would_be_paths(deployment: Deployment, name: str) -> None:
-    with pytest.raises(UsageError, match="can't be a client id"):
+    with pytest.raises(UsageError, match="client id"):
         deployment.add(name)
 
 
@@ -97,7 +98,7 @@ def signed(deployment: Deployment, path: Path) -> bytes:
 
 def test_only_the_request_leaves_the_machine(tmp_path: Path, deployment: Deployment) -> None:
     path = requested(tmp_path, passphrase="mine")
-    with pytest.raises(IdentityError, match="has no certificate yet"):
+    with pytest.raises(IdentityError, match=r"request\.pem"):
         Identity.load(path, "mine")
     assert view.describe(path, now_ms())["status"] == "waits for its certificate"
     answer = signed(deployment, path)
@@ -114,26 +115,28 @@ def test_only_the_request_leaves_the_machine(tmp_path: Path, deployment: Deploym
 def test_an_answer_to_somebody_else_s_request(tmp_path: Path, deployment: Deployment) -> None:
     carol, dave = requested(tmp_path), requested(tmp_path, "dave")
     answer = bundle_of(signed(deployment, dave))
-    with pytest.raises(CertificateError, match="is for 'dave', not for 'carol'"):
+    with pytest.raises(CertificateError, match=r"'dave'.*'carol'"):
         enrol.install_certificate(answer, carol, now_ms())
     again = bundle_of(signed(deployment, requested(tmp_path / "other")))
-    with pytest.raises(CertificateError, match="for another key than the one in"):
+    with pytest.raises(CertificateError, match="another key"):
         enrol.install_certificate(again, carol, now_ms())
     renamed = msgspec.structs.replace(answer, name="carol")
-    with pytest.raises(CertificateError, match="not for 'carol'"):
+    with pytest.raises(CertificateError, match="'carol'"):
         enrol.install_certificate(renamed, carol, now_ms())
     assert not (carol / "cert.pem").exists()
     assert not (carol / "ca.crt").exists()
 
 
-def test_an_answer_whose_authority_did_not_sign_it(tmp_path: Path, deployment: Deployment) -> None:
+def test_an_answer_that_its_ca_did_not_sign_is_refused(
+    tmp_path: Path, deployment: Deployment
+) -> None:
     path = requested(tmp_path)
     answer = bundle_of(signed(deployment, path))
     other = Authority.create(tmp_path / "other", passphrase=None, now_ms=now_ms())
     forged = msgspec.structs.replace(
         answer, files={**answer.files, "ca.crt": other.certificate_pem}
     )
-    with pytest.raises(CertificateError, match="does not lead to our CA"):
+    with pytest.raises(CertificateError, match="lead to"):
         enrol.install_certificate(forged, path, now_ms())
     assert not (path / "cert.pem").exists()
 
@@ -153,20 +156,18 @@ def test_a_renewal_on_the_own_machine_keeps_the_key(tmp_path: Path, deployment: 
     assert Identity.load(path).url == URL
 
 
-def test_an_answer_can_t_change_whom_an_identity_believes(
-    tmp_path: Path, deployment: Deployment
-) -> None:
+def test_an_answer_cannot_change_an_identitys_ca(tmp_path: Path, deployment: Deployment) -> None:
     path = requested(tmp_path)
     enrol.install_certificate(bundle_of(signed(deployment, path)), path, now_ms())
     enrol.request_again(path, None)
     other = make_deployment(tmp_path / "elsewhere", suite=Suite.X25519)
     before = bundle.collect(path)
-    with pytest.raises(CertificateError, match=r"does not lead to our CA.*new identity"):
+    with pytest.raises(CertificateError, match="new identity"):
         enrol.install_certificate(bundle_of(signed(other, path)), path, now_ms())
     assert bundle.collect(path) == before
 
 
-def test_an_answer_with_an_old_revocation_list(tmp_path: Path, deployment: Deployment) -> None:
+def test_an_answer_with_an_old_crl_is_refused(tmp_path: Path, deployment: Deployment) -> None:
     path = requested(tmp_path)
     enrol.install_certificate(bundle_of(signed(deployment, path)), path, now_ms())
     enrol.request_again(path, None)
@@ -179,7 +180,7 @@ def test_an_answer_with_an_old_revocation_list(tmp_path: Path, deployment: Deplo
 # --- renewed --------------------------------------------------------------------------------------
 
 
-def test_a_renewal_keeps_the_key_and_takes_the_newest_list(
+def test_a_renewal_keeps_the_key_and_installs_the_newest_crl(
     deployment: Deployment, alice: Path
 ) -> None:
     before, key = Identity.load(alice).certificate, certificate_key(alice)
@@ -219,7 +220,7 @@ def test_a_renewal_of_an_identity_that_lives_elsewhere(
     answer = enrol.answer(deployment.authority, renewed.certificate, URL)
     enrol.install_certificate(bundle_of(answer), path, now_ms())
     assert Identity.load(path).certificate == renewed.certificate
-    with pytest.raises(AuthorityError, match="never certified 'nobody'"):
+    with pytest.raises(AuthorityError, match="'nobody'"):
         enrol.renew_elsewhere("nobody", authority=deployment.authority, now_ms=now_ms())
 
 
@@ -250,18 +251,18 @@ def test_an_export_holds_all_that_a_client_needs(
         assert mode == stat.S_IMODE((path / file.relative_to(target)).stat().st_mode), file
 
 
-def test_an_export_under_a_passphrase_shows_nothing(alice: Path) -> None:
+def test_an_export_with_a_passphrase_reveals_nothing(alice: Path) -> None:
     text = enrol.export(alice, "for the road", CHEAP)
     inside = armour.strip_armour("CIPHERMQ ENCRYPTED IDENTITY", text)
     assert b"alice" not in inside
     assert b"PRIVATE" not in inside
-    with pytest.raises(PassphraseError, match="is wrong: try again"):
+    with pytest.raises(PassphraseError, match="wrong"):
         bundle.unpack(text, "for the rood")
-    with pytest.raises(PassphraseError, match="give the passphrase"):
+    with pytest.raises(PassphraseError, match="encrypted"):
         bundle.unpack(text)
 
 
-def test_an_import_takes_nobody_s_place(deployment: Deployment, alice: Path) -> None:
+def test_an_import_overwrites_no_identity(deployment: Deployment, alice: Path) -> None:
     exported = bundle_of(enrol.export(alice))
     before = bundle.collect(alice)
     with pytest.raises(FileExistsError):
@@ -269,7 +270,7 @@ def test_an_import_takes_nobody_s_place(deployment: Deployment, alice: Path) -> 
     assert bundle.collect(alice) == before
 
 
-def test_lock_files_and_strangers_are_not_exported(alice: Path) -> None:
+def test_lock_files_and_unknown_files_are_not_exported(alice: Path) -> None:
     used = Identity.load(alice)
     used.check(now_ms())
     used.key_record(now_ms())
@@ -326,62 +327,60 @@ def test_names_that_would_leave_the_directory(tmp_path: Path, alice: Path) -> No
     ):
         content = msgspec.structs.replace(exported, files={**exported.files, name: b"x"})
         text = armour.armour("CIPHERMQ IDENTITY", msgspec.msgpack.encode(content))
-        with pytest.raises(IdentityError, match="no part of an identity"):
+        with pytest.raises(IdentityError, match=re.escape(repr(name))):
             bundle.unpack(text)
 
 
 def test_an_answer_holds_no_secret(alice: Path) -> None:
     exported = bundle_of(enrol.export(alice))
-    with pytest.raises(IdentityError, match="no part of a certificate"):
+    with pytest.raises(IdentityError, match="certificate"):
         bundle.pack("certificate", "alice", exported.files)
     text = armour.armour("CIPHERMQ CERTIFICATE", msgspec.msgpack.encode(exported))
-    with pytest.raises(IdentityError, match=r"'CIPHERMQ CERTIFICATE', but holds a identity"):
+    with pytest.raises(IdentityError, match=r"'CIPHERMQ CERTIFICATE'.*identity"):
         bundle.unpack(text)
 
 
-def test_what_is_too_large(alice: Path) -> None:
+def test_an_oversized_bundle_is_refused(alice: Path) -> None:
     exported = bundle_of(enrol.export(alice))
     files = {**exported.files, "key.pem": b"x" * (limits.MAX_KEY_FILE + 1)}
     large = msgspec.structs.replace(exported, files=files)
     text = armour.armour("CIPHERMQ IDENTITY", msgspec.msgpack.encode(large))
-    with pytest.raises(IdentityError, match=r"key\.pem in the file has 65537 bytes"):
+    with pytest.raises(IdentityError, match=r"key\.pem.* 65537 "):
         bundle.unpack(text)
-    with pytest.raises(IdentityError, match="an identity at most"):
+    with pytest.raises(IdentityError, match=str(MAX_IDENTITY_FILE)):
         bundle.unpack(b" " * (MAX_IDENTITY_FILE + 1))
     many = {f"sealing/{index:032x}.key": b"" for index in range(MAX_IDENTITY_PARTS)}
     crowded = msgspec.structs.replace(exported, files={**exported.files, **many})
     text = armour.armour("CIPHERMQ IDENTITY", msgspec.msgpack.encode(crowded))
-    with pytest.raises(IdentityError, match="is damaged"):
+    with pytest.raises(IdentityError, match="damaged"):
         bundle.unpack(text)
 
 
 @pytest.mark.parametrize(
-    ("changes", "sentence"),
+    ("changes", "named"),
     [
-        ({"format": 2}, "upgrade this program"),
-        ({"name": "../evil"}, "not a client id"),
-        ({"files": {}}, r"lacks ca\.crt, cert\.pem, crl\.pem"),
-        ({"kind": "something"}, "is damaged"),
-        ({"more": 1}, "is damaged"),
+        ({"format": 2}, "format 2"),
+        ({"name": "../evil"}, "client id"),
+        ({"files": {}}, r"ca\.crt, cert\.pem, crl\.pem"),
+        ({"kind": "something"}, "damaged"),
+        ({"more": 1}, "damaged"),
     ],
 )
-def test_what_is_not_as_it_should_be(
-    alice: Path, changes: dict[str, object], sentence: str
-) -> None:
+def test_a_malformed_bundle_is_refused(alice: Path, changes: dict[str, object], named: str) -> None:
     exported = msgspec.structs.asdict(bundle_of(enrol.export(alice)))
     content = msgspec.msgpack.encode({**exported, **changes})
-    with pytest.raises(IdentityError, match=sentence):
+    with pytest.raises(IdentityError, match=named):
         bundle.unpack(armour.armour("CIPHERMQ IDENTITY", content))
 
 
 @pytest.mark.parametrize("text", [b"", b"hello", armour.armour("CERTIFICATE", b"x")])
-def test_what_is_no_identity_at_all(text: bytes) -> None:
-    with pytest.raises(IdentityError, match="a file that `ciphermq identity export`"):
+def test_another_kind_of_file_is_refused(text: bytes) -> None:
+    with pytest.raises(IdentityError, match="ciphermq identity export"):
         bundle.unpack(text)
 
 
 @given(st.binary(max_size=200))
-def test_no_bytes_do_anything_else_than_be_refused(data: bytes) -> None:
+def test_random_bytes_are_refused(data: bytes) -> None:
     for label in ("CIPHERMQ IDENTITY", "CIPHERMQ CERTIFICATE", "CIPHERMQ ENCRYPTED IDENTITY"):
         with pytest.raises(IdentityError):
             bundle.unpack(armour.armour(label, data), "phrase")
@@ -418,11 +417,11 @@ def test_another_key_is_used_when_its_certificate_comes(
     assert not {"request.pem", "next-key.pem"} & {each.name for each in path.iterdir()}
     old = deployment.authority.sign_request(load_request(late), now_ms=now_ms(), replace=True)
     answer = enrol.answer(deployment.authority, old, URL, "queue.example.org")
-    with pytest.raises(CertificateError, match="for another key than the one in"):
+    with pytest.raises(CertificateError, match="another key"):
         enrol.install_certificate(bundle_of(answer), path, now_ms())
 
 
-def test_a_request_for_another_key_that_was_given_up(
+def test_an_abandoned_request_for_a_new_key_is_deleted(
     tmp_path: Path, deployment: Deployment
 ) -> None:
     path = requested(tmp_path)

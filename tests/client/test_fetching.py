@@ -45,7 +45,7 @@ async def test_a_fetch_behind_an_unanswered_one_does_not_wait_for_ever(
         assert await client.fetch() == []
         proxy.answers = False
         for _ in range(2):
-            with pytest.raises(WaitTimeout, match=r"did not answer FETCH within 0\.2 s"):
+            with pytest.raises(WaitTimeout, match=r"FETCH.* 0\.2 s"):
                 await client.fetch()
         proxy.answers = True
         proxy.cut()

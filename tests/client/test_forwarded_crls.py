@@ -15,13 +15,13 @@ from ciphermq.client import Client
 from ciphermq.client.identity import enrol
 from ciphermq.client.identity.files import IdentitySettings
 from ciphermq.client.sending import sealing
-from ciphermq.client.sending.batching import bodies
 from ciphermq.client.sending.crl_forwarding import (
     MAX_FORWARDED_CRL,
     CrlForwarding,
-    announced_numbers,
+    crl_numbers_to_send,
     is_forwarded,
 )
+from ciphermq.client.sending.splitting import bodies
 from ciphermq.errors import BadRequest, KeyRecordRevoked, TlsFailed
 from ciphermq.protocol.body import MAX_HEADERS, NUMBER_HEADER, Body, decode
 from ciphermq.protocol.cmq2 import frames
@@ -35,7 +35,7 @@ Join = Callable[..., Awaitable[Client]]
 
 @pytest.fixture
 def deployment(deployment: Deployment) -> Deployment:
-    """There is a newer list, which the broker does not show; Alice has it from elsewhere."""
+    """There is a newer CRL, which the broker hides; Alice has it from elsewhere."""
     deployment.add("carol")
     newest = deployment.authority.issue_crl(
         now_ms=now_ms(), revoke=[deployment.load("carol").certificate.serial_number]
@@ -56,14 +56,14 @@ async def test_a_receiver_learns_what_the_broker_hides(alice: Client, bob: Clien
     assert bob.identity.verifier.crl_number == 2
 
 
-def test_a_full_batch_has_room_for_a_list() -> None:
+def test_a_crl_fits_into_a_full_batch() -> None:
     messages = [b"x" * 1000] * limits.MAX_BATCH_MESSAGES
     full, *_ = bodies(messages)
     assert len(full.data) > limits.SEND_BATCH - 2000
     assert full.with_crl(bytes(MAX_FORWARDED_CRL)) is not None
 
 
-def test_it_goes_again_after_1_2_4_batches_and_each_day(deployment: Deployment) -> None:
+def test_a_crl_is_forwarded_after_1_2_4_batches_and_each_day(deployment: Deployment) -> None:
     alice, now = deployment.load("alice"), now_ms()
     body, forwarding = Body.of_payloads([b"x"], now), CrlForwarding()
 
@@ -81,7 +81,7 @@ def test_it_goes_again_after_1_2_4_batches_and_each_day(deployment: Deployment) 
     assert forwarded("bob", at_ms=now + DAY_MS)
 
 
-def test_a_batch_without_room_for_it_is_not_counted(deployment: Deployment) -> None:
+def test_a_batch_that_cannot_hold_the_crl_is_not_counted(deployment: Deployment) -> None:
     crls, forwarding = deployment.load("alice").verifier.revocation_lists, CrlForwarding()
     full = Body.of([OutgoingMessage(b"", {str(n): "" for n in range(MAX_HEADERS)})])
     for _ in range(2):
@@ -90,7 +90,7 @@ def test_a_batch_without_room_for_it_is_not_counted(deployment: Deployment) -> N
     assert decode(later.data).revocation_list == crls[0].der
 
 
-def test_a_list_that_hides_nothing_or_is_too_long_stays(
+def test_an_empty_or_oversized_crl_is_not_forwarded(
     deployment: Deployment, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (empty,), (crl,) = (
@@ -101,7 +101,7 @@ def test_a_list_that_hides_nothing_or_is_too_long_stays(
     assert not is_forwarded(crl)
 
 
-async def test_what_is_no_list_of_ours_changes_nothing(bob: Client) -> None:
+async def test_an_invalid_forwarded_crl_changes_nothing(bob: Client) -> None:
     await bob._context.crls.install_forwarded(b"nonsense")
     assert bob.identity.verifier.crl_number == 1
 
@@ -212,18 +212,18 @@ async def test_a_receiver_with_a_lower_number_fetches_the_crl(
 
 
 def test_the_setting_is_the_cas_unless_an_identity_has_its_own(deployment: Deployment) -> None:
-    def announced(*options: str, own: bool | None = None) -> list[int]:
+    def numbers_sent(*options: str, own: bool | None = None) -> list[int]:
         assert run(["ca", "crl", *options, "--home", str(deployment.home)]) == 0
         path = deployment.identity("bob")
         structs.replace(IdentitySettings.read(path), crl_number_in_batches=own).write(path)
-        return list(announced_numbers(deployment.load("bob")).values())
+        return list(crl_numbers_to_send(deployment.load("bob")).values())
 
-    assert announced() == [3]
-    assert announced(own=False) == []
-    assert announced("--no-number-in-batches") == []
-    assert announced() == []
-    assert announced(own=True) == [7]
-    assert announced("--number-in-batches") == [8]
+    assert numbers_sent() == [3]
+    assert numbers_sent(own=False) == []
+    assert numbers_sent("--no-number-in-batches") == []
+    assert numbers_sent() == []
+    assert numbers_sent(own=True) == [7]
+    assert numbers_sent("--number-in-batches") == [8]
 
 
 @pytest.mark.parametrize("count", [1, 3])

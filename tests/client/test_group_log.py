@@ -135,7 +135,7 @@ async def test_the_owner_seals_nothing_to_the_key_of_an_unconfirmed_removal(
     await alice.sender(GROUP).send("to the new key")
 
 
-async def test_nor_when_the_removal_was_cancelled_at_a_stalling_broker(
+async def test_the_owner_seals_nothing_to_the_key_of_a_cancelled_removal(
     broker: Broker, alice: Client, bob: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await alice.groups.create(GROUP, ["bob"])
@@ -285,7 +285,7 @@ async def test_a_removal_that_the_broker_lost_is_made_again(
     assert (last.clients, last.key_id == first.key_id) == (("alice",), False)
 
 
-async def test_a_server_that_has_not_been_told_of_a_removal_lets_no_record_undo_it(
+async def test_a_server_with_a_stale_cache_lets_no_record_undo_a_removal(
     broker: Broker, alice: Client, bob: Client
 ) -> None:
     first = await alice.groups.create(GROUP, ["bob"])

@@ -59,7 +59,7 @@ async def carol(deployment: Deployment, join: Join) -> Client:
 
 @pytest.fixture
 async def shop(deployment: Deployment, join: Join) -> Client:
-    """Who sends to the group, and is not in it."""
+    """A client that sends to the group, and is not in it."""
     deployment.add("shop")
     return await join("shop")
 
@@ -70,8 +70,8 @@ async def some(client: Client, count: int, queue: str = GROUP, timeout: float = 
         return [message.text async for message in messages]
 
 
-def install_list(deployment: Deployment, client: Client) -> None:
-    """The client gets the newest revocation list."""
+def install_crl(deployment: Deployment, client: Client) -> None:
+    """The client gets the newest CRL."""
     text = (deployment.ca_dir / REVOCATION_LIST).read_bytes()
     client.identity.install_crl(x509.load_pem_x509_crl(text).public_bytes(Encoding.DER))
 
@@ -143,9 +143,9 @@ async def test_a_removed_member(
         assert before is not None
         before.ack()
         await alice.groups.remove(GROUP, "bob")
-        with pytest.raises(AccessRefused, match="may not consume queue 'alice/jobs' any more"):
+        with pytest.raises(AccessRefused, match=r"consume.*'alice/jobs'"):
             await messages.next()
-    with pytest.raises(AccessRefused, match="only its members may"):
+    with pytest.raises(AccessRefused, match="members"):
         await bob.fetch(GROUP)
     shop._key_cache.discard(GROUP)
     # An exchange, or a hostile broker, can still bring it the messages.
@@ -202,10 +202,10 @@ async def test_what_a_hostile_broker_serves_is_refused(
     await shop.sender(GROUP).send("the newest record was seen")
     key = GroupKey.create(other.suite)
     carols = carol.identity.current_key
-    stranger = wrap(
+    outsider = wrap(
         GROUP, key, ReceiverKey("carol", carols.key_id, carols.suite, carols.public_key)
     )
-    members = (*grouprecord.parse(new).record.members, stranger)
+    members = (*grouprecord.parse(new).record.members, outsider)
     for record, error in (
         (old, KeyRecordRolledBack),
         (others, KeyRecordSwapped),
@@ -220,13 +220,13 @@ async def test_what_a_hostile_broker_serves_is_refused(
                 await alice.groups.show(GROUP)
     # The owner goes on from its own record, and not from the old one.
     serve(monkeypatch, broker, old)
-    with pytest.raises(PreconditionFailed, match="has changed meanwhile"):
+    with pytest.raises(PreconditionFailed, match="changed"):
         await alice.groups.renew(GROUP)
     own = grouprecord.parse(alice.identity.groups.read(GROUP)).record
     assert own.members == grouprecord.parse(new).record.members
 
 
-async def test_members_answer_requests_and_strangers_do_not(
+async def test_only_members_answer_requests(
     alice: Client, bob: Client, carol: Client, shop: Client
 ) -> None:
     await alice.groups.create(GROUP, ["bob"])
@@ -301,7 +301,7 @@ async def test_a_key_that_a_sender_invented(
     await shop.sender(GROUP).send("bad")
     monkeypatch.setattr(shop._sealer, "keys", honest)
     await shop.sender(GROUP).send("good")
-    # It doesn't stop the member, and counts no tries.
+    # It doesn't stop the member, and counts no delivery attempts.
     assert await some(bob, 1) == ["good"]
     redeliveries = 0
     while redeliveries <= limits.MAX_TRIES:
@@ -385,33 +385,33 @@ async def test_a_group_changes_over_to_fips_mode(
 
 
 async def test_bad_input(alice: Client, bob: Client, shop: Client) -> None:
-    with pytest.raises(UnknownReceiver, match=r"no group 'alice/jobs'.*groups create alice/jobs"):
+    with pytest.raises(UnknownReceiver, match="groups create alice/jobs"):
         await shop.sender(GROUP).send("?")
-    with pytest.raises(UnknownReceiver, match="no group"):
+    with pytest.raises(UnknownReceiver, match="groups create"):
         await alice.groups.add(GROUP, "bob")
-    with pytest.raises(UnknownReceiver, match="no client 'nobody' has registered"):
+    with pytest.raises(UnknownReceiver, match="'nobody'"):
         await alice.groups.create(GROUP, ["nobody"])
     await alice.groups.create(GROUP, ["bob"])
     for wrong, sentence in (
         (alice.groups.create(GROUP), "already"),
-        (alice.groups.create("jobs"), "can't be a group"),
-        (alice.groups.create("alice/replies-1"), "can't be a group"),
-        (alice.groups.create("alice/other", days=366), "1 to 365 days"),
-        (bob.groups.add(GROUP, "bob"), "is that of 'alice'"),
-        (alice.groups.remove(GROUP, "shop"), "'shop' is not a member"),
-        (alice.groups.remove(GROUP, "alice"), "owns 'alice/jobs'"),
-        (alice.groups.add(GROUP, "b b"), "can't be a client id"),
+        (alice.groups.create("jobs"), "group"),
+        (alice.groups.create("alice/replies-1"), "group"),
+        (alice.groups.create("alice/other", days=366), "365.*366"),
+        (bob.groups.add(GROUP, "bob"), "'alice'.*'bob'"),
+        (alice.groups.remove(GROUP, "shop"), "'shop'"),
+        (alice.groups.remove(GROUP, "alice"), "'alice'.*'alice/jobs'"),
+        (alice.groups.add(GROUP, "b b"), "client id"),
     ):
         with pytest.raises(UsageError, match=sentence):
             await wrong
-    with pytest.raises(AccessRefused, match=r"it is the inbox .* or the queue of that group"):
+    with pytest.raises(AccessRefused, match="group"):
         await alice.delete_queue(GROUP)
         await bob.declare_queue(GROUP)
 
 
 async def test_a_queue_in_the_group_s_place(alice: Client, bob: Client) -> None:
     await bob.declare_queue(GROUP)
-    with pytest.raises(PreconditionFailed, match="declared by 'bob', has the name of the group"):
+    with pytest.raises(PreconditionFailed, match="'bob'"):
         await alice.groups.create(GROUP)
 
 
@@ -446,9 +446,9 @@ async def test_records_are_renewed_in_time(
     assert first.not_after_ms - first.not_before_ms == limits.DAY * 1000
     await alice.groups.keep()
     assert await alice.groups.show(GROUP) == first
-    # With the next revocation list, a revoked member loses the present key, if not at once.
+    # With the next CRL, a revoked member loses the present key, if not at once.
     deployment.revoke("bob")
-    install_list(deployment, alice)
+    install_crl(deployment, alice)
     with monkeypatch.context() as hostile:
         serve(hostile, broker, b"no record")
         await alice.groups.keep()
@@ -456,9 +456,9 @@ async def test_records_are_renewed_in_time(
     second = await alice.groups.show(GROUP)
     assert second.key_id != first.key_id
     assert [member.client for member in second.members if member.secret] == ["alice", "carol"]
-    # Any list is a reason to look at the members again.
+    # Any CRL is a reason to look at the members again.
     deployment.authority.issue_crl(now_ms=now_ms() + (limits.CLOCK_SKEW + 2) * 1000)
-    install_list(deployment, alice)
+    install_crl(deployment, alice)
     await alice.groups.keep()
     third = await alice.groups.show(GROUP)
     assert (third.version > second.version, third.key_id) == (True, second.key_id)
@@ -484,7 +484,7 @@ async def test_a_certificate_that_a_member_had_is_revoked(
     assert second.key_id == first.key_id
     assert {old, renewed.certificate.serial_number} < {*second.certificates}
     deployment.authority.issue_crl(now_ms=now_ms(), revoke=[old])
-    install_list(deployment, alice)
+    install_crl(deployment, alice)
     if hidden:
         get = broker.server.context.keys.get
 
@@ -504,7 +504,7 @@ async def test_a_certificate_that_a_member_had_is_revoked(
 
 
 @client_only
-async def test_an_ended_record(
+async def test_an_expired_group_record_stops_senders_only(
     broker: Broker, alice: Client, bob: Client, shop: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await alice.groups.create(GROUP, ["bob"], days=1)
@@ -514,7 +514,7 @@ async def test_an_ended_record(
     later = records.now_ms() + 2 * limits.DAY * 1000
     monkeypatch.setattr(records, "now_ms", lambda: later)
     shop._key_cache.discard(GROUP)
-    with pytest.raises(KeyRecordExpired, match=r"groups renew"):
+    with pytest.raises(KeyRecordExpired, match="groups renew"):
         await shop.sender(GROUP).send("too late")
     assert await some(bob, 1) == ["in time"]
 
@@ -536,7 +536,7 @@ async def test_a_deleted_group(broker: Broker, alice: Client, bob: Client, shop:
     await shop.sender(GROUP).send("lost")
     assert await alice.groups.delete(GROUP) == 1
     assert await alice.groups.names() == []
-    with pytest.raises(CipherMQError, match="no inbox"):
+    with pytest.raises(CipherMQError, match="inbox"):
         await shop.sender(GROUP).send("?")
     shop._key_cache.discard(GROUP)
     with pytest.raises(UnknownReceiver):
@@ -544,7 +544,7 @@ async def test_a_deleted_group(broker: Broker, alice: Client, bob: Client, shop:
     with pytest.raises(UnknownReceiver):
         await alice.groups.add(GROUP, "bob")
     await broker.restart()
-    with pytest.raises(AccessRefused, match="the queue of that group"):
+    with pytest.raises(AccessRefused, match="group"):
         await bob.declare_queue(GROUP)
     new = await alice.groups.create(GROUP, ["bob"])
     assert new.key_id != old.key_id
@@ -560,5 +560,5 @@ async def test_deleted_groups_do_not_count(alice: Client, monkeypatch: pytest.Mo
         await alice.groups.delete(f"alice/job-{number}")
     await alice.groups.create("alice/a")
     await alice.groups.create("alice/b")
-    with pytest.raises(ResourceLimit, match="'alice' has 2 groups; 2 at most"):
+    with pytest.raises(ResourceLimit, match=r"'alice'.* 2 "):
         await alice.groups.create("alice/c")

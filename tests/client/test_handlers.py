@@ -25,7 +25,7 @@ from support.deployment import Deployment
 
 @pytest.fixture(autouse=True)
 def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("ciphermq.client.receiving.handling.REQUEUE_PAUSE_FIRST", 0.05)
+    monkeypatch.setattr("ciphermq.client.receiving.handling.REQUEUE_PAUSE_INITIAL", 0.05)
 
 
 @pytest.fixture
@@ -58,7 +58,7 @@ class Database:
         assert all(wait >= 0.025 * 2**number for number, wait in enumerate(waits))
 
 
-async def test_an_outage_costs_no_try(bob: Client) -> None:
+async def test_an_outage_costs_no_delivery_attempt(bob: Client) -> None:
     await bob.declare_queue("work", max_tries=1)
     await bob.sender("bob", queue="work").send(b"x")
     database = Database(fails=4)
@@ -72,7 +72,7 @@ async def test_an_outage_costs_no_try(bob: Client) -> None:
     database.check()
 
 
-def test_an_outage_costs_no_try_in_sync(in_sync: sync.Client) -> None:
+def test_an_outage_costs_no_delivery_attempt_in_sync(in_sync: sync.Client) -> None:
     in_sync.declare_queue("work", max_tries=1)
     in_sync.sender("bob", queue="work").send(b"x")
     database = Database(fails=4)
@@ -91,7 +91,7 @@ async def test_a_pause_outlasts_the_queues_ack_timeout(
 ) -> None:
     """What waits for the end of the outage is still wanted: it must neither time out nor be done
     twice."""
-    monkeypatch.setattr("ciphermq.client.receiving.handling.REQUEUE_PAUSE_FIRST", 5)
+    monkeypatch.setattr("ciphermq.client.receiving.handling.REQUEUE_PAUSE_INITIAL", 5)
     await bob.declare_queue("hasty", max_tries=1, ack_timeout_ms=1000)
     sender = bob.sender("bob", queue="hasty")
     payloads = [b"%d" % number for number in range(4)]
@@ -141,7 +141,7 @@ async def test_a_stored_message_that_failed_wakes_the_idle_workers(
     assert asked == [b"x", b"x"]
 
 
-async def test_a_stored_message_has_the_tries_that_its_queue_allows(
+async def test_a_stored_message_has_its_queues_delivery_attempts(
     bob: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "NACK_BACKOFF_INITIAL", 0.05)
@@ -172,7 +172,7 @@ async def test_a_stored_message_that_a_receiver_leaves_wakes_the_next(
         await second.close()
 
 
-async def test_a_loop_left_by_requeue_gives_the_message_back(bob: Client) -> None:
+async def test_a_loop_left_by_requeue_requeues_the_message(bob: Client) -> None:
     await bob.declare_queue("work", max_tries=1)
     await bob.sender("bob", queue="work").send(b"x")
     with pytest.raises(ciphermq.Requeue):
@@ -240,14 +240,14 @@ def test_long_work_does_not_hold_up_the_acks_in_sync(
         inbox.close()
 
 
-def test_what_ends_one_thread_ends_all(in_sync: sync.Client) -> None:
+def test_an_error_in_one_thread_stops_all(in_sync: sync.Client) -> None:
     with pytest.raises(WaitTimeout):
         in_sync.receiver(timeout=0.1).run(print, concurrency=3)
 
 
 def test_an_inbox_is_for_one_thread(in_sync: sync.Client, tmp_path: Path) -> None:
     with ciphermq.Inbox(tmp_path / "inbox") as inbox:
-        with pytest.raises(UsageError, match="belongs to one thread"):
+        with pytest.raises(UsageError, match="Inbox"):
             in_sync.receiver(inbox=inbox).run(print, concurrency=2)
         with pytest.raises(UsageError):
             in_sync.receiver().run(print, concurrency=0)
@@ -258,12 +258,12 @@ def test_threads_share_a_receiver(in_sync: sync.Client) -> None:
     count = 2000
     sender = in_sync.sender("bob", batch_bytes=300)
     sender.send_many([b"%d" % number for number in range(count)])
-    shown: Counter[bytes] = Counter()
+    seen: Counter[bytes] = Counter()
     with in_sync.receiver(limit=count, timeout=20) as messages:
 
         def take() -> None:
             for message in messages:
-                shown[message.payload] += 1
+                seen[message.payload] += 1
 
         threads = [threading.Thread(target=take) for _ in range(5)]
         for thread in threads:
@@ -271,7 +271,7 @@ def test_threads_share_a_receiver(in_sync: sync.Client) -> None:
         for thread in threads:
             thread.join()
         (queue,) = in_sync.rows("queues", "bob")
-    assert shown == Counter(b"%d" % number for number in range(count))
+    assert seen == Counter(b"%d" % number for number in range(count))
     assert queue["messages_ready"] == 0
 
 
@@ -316,10 +316,10 @@ def test_a_handler_in_a_thread_can_end_the_program(in_sync: sync.Client) -> None
     assert queue["messages_ready"] == 1
 
 
-def test_what_a_handler_only_returns_is_not_done(in_sync: sync.Client) -> None:
+def test_a_returned_coroutine_is_not_acked(in_sync: sync.Client) -> None:
     in_sync.sender("bob").send(b"x")
     for concurrency in (1, 2):
-        with pytest.raises(UsageError, match="coroutine, whose body has not run"):
+        with pytest.raises(UsageError, match="coroutine"):
             in_sync.receiver(timeout=10).run(
                 lambda message: never_awaited(message), concurrency=concurrency
             )
@@ -327,9 +327,9 @@ def test_what_a_handler_only_returns_is_not_done(in_sync: sync.Client) -> None:
     assert queue["messages_ready"] == 1
 
 
-async def test_nor_a_generator_in_an_event_loop(bob: Client) -> None:
+async def test_a_returned_generator_is_refused(bob: Client) -> None:
     await bob.sender("bob").send(b"x")
-    with pytest.raises(UsageError, match="generator, whose body has not run"):
+    with pytest.raises(UsageError, match="generator"):
         await bob.receiver(timeout=10).run(lambda message: never_begun(message))
 
 
@@ -350,8 +350,8 @@ async def never_begun_either(message: Message) -> AsyncIterator[None]:
 @pytest.mark.parametrize(
     ("handler", "what"),
     [
-        (never_awaited, "must be a plain function"),
-        (partial(never_awaited), "must be a plain function"),
+        (never_awaited, "coroutine"),
+        (partial(never_awaited), "coroutine"),
         (never_begun, "yield"),
         (never_begun_either, "yield"),
     ],

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import ssl
 import stat
 from pathlib import Path
@@ -66,7 +67,7 @@ def test_what_is_secret_is_private(alice: Path) -> None:
 
 def test_a_key_that_others_may_read_is_not_used(alice: Path) -> None:
     (alice / "key.pem").chmod(0o644)
-    with pytest.raises(IdentityError, match=r"key\.pem can be read by other users \(mode 0644\)"):
+    with pytest.raises(IdentityError, match=r"key\.pem.*0644"):
         Identity.load(alice)
 
 
@@ -80,7 +81,7 @@ def test_a_passphrase_locks_every_private_key(deployment: Deployment) -> None:
     loaded.rotate_key(now_ms())
     assert len(Identity.load(path, "open sesame").keyring) == 2
     assert isinstance(loaded.ssl_context(), ssl.SSLContext)
-    with pytest.raises(PassphraseError, match="is wrong: try again"):
+    with pytest.raises(PassphraseError, match="wrong"):
         Identity.load(path, "open sesam")
     with pytest.raises(PassphraseError, match="CIPHERMQ_PASSPHRASE"):
         Identity.load(path)
@@ -137,47 +138,47 @@ def test_a_record_does_not_outlive_its_certificate(deployment: Deployment) -> No
     assert late.not_after_ms == late.not_before_ms + 1
 
 
-# --- what ends ------------------------------------------------------------------------------------
+# --- expiry ---------------------------------------------------------------------------------------
 
 
 def test_it_warns_for_thirty_days(deployment: Deployment) -> None:
     path = deployment.add("carol")
     loaded, soon = Identity.load(path), now_ms() + 340 * DAY_MS
-    assert loaded.warnings(soon)[0].startswith("the certificate of 'carol' expires in 2")
+    assert re.search(r"'carol'.* 2\d days", loaded.warnings(soon)[0])
     assert files.warnings(path, soon) == loaded.warnings(soon)
     later = now_ms() + CRL_LIFETIME * 1000 - 9 * DAY_MS
-    assert any("CRL 1 expires" in sentence for sentence in loaded.warnings(later))
+    assert any("ciphermq ca crl" in warning for warning in loaded.warnings(later))
 
 
-def test_a_certificate_out_of_its_time_is_told_before_connecting(tmp_path: Path) -> None:
+def test_a_certificate_outside_its_validity_fails_the_check(tmp_path: Path) -> None:
     deployment = make_deployment(tmp_path, suite=Suite.X25519)
     loaded = Identity.load(deployment.add("old"))
-    with pytest.raises(CertificateError, match=r"is valid from .*identity renew old"):
+    with pytest.raises(CertificateError, match="identity renew old"):
         loaded.check(now_ms() + 366 * DAY_MS)
     # One from the future there is not: no renewal would help.
-    with pytest.raises(ClockWrong, match="The clock is probably wrong: set it"):
+    with pytest.raises(ClockWrong):
         loaded.check(now_ms() - 2 * DAY_MS)
 
 
-def test_a_revoked_certificate_is_told_before_connecting(
-    deployment: Deployment, alice: Path
-) -> None:
+def test_a_revoked_certificate_fails_the_check(deployment: Deployment, alice: Path) -> None:
     deployment.revoke("alice")
     loaded = Identity.load(alice)
     loaded.check(now_ms())
     loaded.install_crl(deployment.authority.revocation_list().der)
-    with pytest.raises(CertificateError, match="is revoked"):
+    with pytest.raises(CertificateError, match="revoked"):
         loaded.check(now_ms())
 
 
-def test_a_stale_list_is_no_reason_not_to_connect(alice: Path) -> None:
+def test_a_stale_crl_is_no_reason_not_to_connect(alice: Path) -> None:
     Identity.load(alice).check(now_ms() + 40 * DAY_MS)
 
 
-# --- revocation lists -----------------------------------------------------------------------------
+# --- CRLs -----------------------------------------------------------------------------
 
 
-def test_a_newer_list_is_kept_and_an_older_one_refused(deployment: Deployment, alice: Path) -> None:
+def test_a_newer_crl_is_stored_and_an_older_one_refused(
+    deployment: Deployment, alice: Path
+) -> None:
     first = deployment.authority.revocation_list().der
     second = deployment.authority.issue_crl(now_ms=now_ms()).der
     loaded = Identity.load(alice)
@@ -186,25 +187,25 @@ def test_a_newer_list_is_kept_and_an_older_one_refused(deployment: Deployment, a
     assert not loaded.install_crl(second)
     assert loaded.verifier.crl_number == 2
     assert Identity.load(alice).crl_ders == (second,)
-    with pytest.raises(RevocationListStale, match="1 is older than 2"):
+    with pytest.raises(RevocationListStale, match=r"\b1\b.*\b2\b"):
         loaded.install_crl(first)
 
 
-def test_an_old_list_put_back_on_the_disk_is_noticed(deployment: Deployment, alice: Path) -> None:
+def test_an_old_crl_restored_on_disk_is_noticed(deployment: Deployment, alice: Path) -> None:
     old = (alice / "crl.pem").read_bytes()
     Identity.load(alice).install_crl(deployment.authority.issue_crl(now_ms=now_ms()).der)
     (alice / "crl.pem").write_bytes(old)
-    with pytest.raises(RevocationListStale, match="1 is older than 2"):
+    with pytest.raises(RevocationListStale, match=r"\b1\b.*\b2\b"):
         _ = Identity.load(alice).verifier
 
 
-def test_a_list_of_another_authority_is_not_kept(tmp_path: Path, alice: Path) -> None:
+def test_a_crl_of_another_ca_is_refused(tmp_path: Path, alice: Path) -> None:
     other = Authority.create(tmp_path / "other", passphrase=None, now_ms=now_ms())
-    with pytest.raises(RevocationListStale, match="not signed by our CA"):
+    with pytest.raises(RevocationListStale, match="signed"):
         Identity.load(alice).install_crl(other.revocation_list().der)
 
 
-def test_the_lists_of_two_authorities_live_side_by_side(tmp_path: Path, alice: Path) -> None:
+def test_the_crls_of_two_cas_are_stored_side_by_side(tmp_path: Path, alice: Path) -> None:
     other = Authority.create(tmp_path / "other", passphrase=None, now_ms=now_ms())
     with (alice / "ca.crt").open("ab") as file:
         file.write(other.certificate_pem)
@@ -241,32 +242,32 @@ def test_a_certificate_of_somebody_else(deployment: Deployment, alice: Path) -> 
     for name in ("cert.pem", "identity.toml"):
         kept = (alice / name).read_bytes()
         (alice / name).write_bytes((bob / name).read_bytes())
-        with pytest.raises(CertificateError, match="put the right one in place"):
+        with pytest.raises(CertificateError, match="'bob'"):
             Identity.load(alice)
         (alice / name).write_bytes(kept)
     (alice / "key.pem").write_bytes((bob / "key.pem").read_bytes())
-    with pytest.raises(CertificateError, match="not that of the certificate"):
+    with pytest.raises(CertificateError, match="private key"):
         Identity.load(alice)
 
 
 @pytest.mark.parametrize(
-    ("text", "sentence"),
+    ("text", "named"),
     [
         ("", "name"),
         ('name = "alice"', "url"),
-        ('name = "a b"\nurl = ""', "not a client id"),
-        ('name = "alice"\nurl = ""\nsuite = "RSA"', r"not one of MLKEM768_X25519, X25519, P256"),
+        ('name = "a b"\nurl = ""', "client id"),
+        ('name = "alice"\nurl = ""\nsuite = "RSA"', "MLKEM768_X25519, X25519, P256"),
         ('name = "alice"\nurl = ""\ncolour = "red"', "colour"),
-        ('name = "alice"\nurl = "cmq://\\u001b[2J"', r"url = 'cmq://\\x1b\[2J' has control"),
-        ('name = "alice"\nurl = ""\nserver_name = "\\u009b"', "server_name = .* has control"),
+        ('name = "alice"\nurl = "cmq://\\u001b[2J"', r"url = 'cmq://\\x1b\[2J'"),
+        ('name = "alice"\nurl = ""\nserver_name = "\\u009b"', r"server_name = '\\x9b'"),
         ("name = " + "[" * 10_000, "recursion"),
         ("name = ", "Invalid value"),
-        ("\udcff", "line 1 is not UTF-8"),
+        ("\udcff", "line 1.*UTF-8"),
     ],
 )
-def test_wrong_settings_are_named(alice: Path, text: str, sentence: str) -> None:
+def test_wrong_settings_are_named(alice: Path, text: str, named: str) -> None:
     (alice / "identity.toml").write_bytes(text.encode("utf-8", "surrogateescape"))
-    with pytest.raises(ConfigError, match=sentence):
+    with pytest.raises(ConfigError, match=named):
         Identity.load(alice)
 
 
@@ -313,7 +314,7 @@ def test_what_is_not_found_says_where_it_was_looked_for(deployment: Deployment, 
 
 
 def test_nobody_named_means_the_only_one(tmp_path: Path, deployment: Deployment, own: Path) -> None:
-    with pytest.raises(UsageError, match=r"admin, alice: choose one with --identity NAME"):
+    with pytest.raises(UsageError, match=r"admin, alice.*--identity"):
         files.find(None, deployment.home)
     with pytest.raises(IdentityNotFound, match="`ciphermq init`"):
         files.find(None, tmp_path)

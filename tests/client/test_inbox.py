@@ -1,4 +1,4 @@
-"""The Inbox: what is done once is not shown again, whatever ends when."""
+"""The Inbox: what is done once is not delivered again, whatever ends when."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def path(tmp_path: Path) -> Path:
 # --- remembering -------------------------------------------------------------------------------
 
 
-def test_what_is_acked_is_not_shown_again(path: Path) -> None:
+def test_an_acked_message_is_deduplicated(path: Path) -> None:
     with Inbox(path) as inbox:
         flusher = AckFlusher(inbox)
         first = arrival()
@@ -105,7 +105,7 @@ def test_what_is_acked_is_not_shown_again(path: Path) -> None:
         assert inbox.duplicates == 2
 
 
-def test_what_could_not_be_committed_is_told_when_it_can_be(
+def test_an_ack_whose_commit_failed_is_sent_after_the_next_commit(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     arrived = arrival()
@@ -125,7 +125,7 @@ def test_what_could_not_be_committed_is_told_when_it_can_be(
         assert admit(inbox, arrival()) == []
 
 
-def test_what_is_done_and_not_committed_is_made_up_for(path: Path) -> None:
+def test_uncommitted_acks_raise_the_credit(path: Path) -> None:
     """The broker delivers others for it, until it gets the acks and gives credit by itself."""
     done: list[int] = []
     with Inbox(path) as inbox:
@@ -147,10 +147,10 @@ def _disk_full(*_: object) -> None:
 
 
 @pytest.mark.parametrize("store_payloads", [False, True])
-def test_what_an_inbox_could_not_take_is_shown_when_it_can(
+def test_a_batch_that_the_inbox_could_not_admit_is_delivered_later(
     path: Path, monkeypatch: pytest.MonkeyPatch, store_payloads: bool
 ) -> None:
-    """Else it would be in nobody's hands, and the broker be told that it is still wanted."""
+    """Otherwise nobody would handle it, while the receiver kept renewing its ack timeout."""
     with Inbox(path, store_payloads=store_payloads) as inbox:
         buffer = ReceiveBuffer("bob", inbox, None)
         with monkeypatch.context() as patch:
@@ -159,23 +159,23 @@ def test_what_an_inbox_could_not_take_is_shown_when_it_can(
                 buffer.admit([arrival(1), arrival(2)])
             with pytest.raises(InboxError, match="full"):
                 buffer.next_batch()
-        shown = [buffer.next_batch(), buffer.next_batch(), buffer.next_batch()]
-        assert [batch and batch.payloads[0] for batch in shown] == [b"1.0", b"2.0", None]
+        seen = [buffer.next_batch(), buffer.next_batch(), buffer.next_batch()]
+        assert [batch and batch.payloads[0] for batch in seen] == [b"1.0", b"2.0", None]
 
 
-def test_what_is_delivered_twice_at_once_is_shown_once(path: Path) -> None:
+def test_concurrent_duplicates_reach_the_application_once(path: Path) -> None:
     with Inbox(path) as inbox:
         buffer = ReceiveBuffer("bob", inbox, None)
         first, twin, third = arrival(live=0b011), arrival(live=0b111), arrival()
         for each in (first, twin, third):
             buffer.admit([each])
-        shown = []
+        seen = []
         while (message := buffer.next_message()) is not None:
-            shown.append(message.payload)
+            seen.append(message.payload)
             buffer.hold(message)
             buffer.finish()
         buffer.flush_acks()
-        assert shown == [b"1.0", b"1.1", b"1.2"]
+        assert seen == [b"1.0", b"1.1", b"1.2"]
         assert delivered(first).acked == 0b011
         assert (delivered(twin).acked, delivered(twin).nacked) == (0b100, [(0b011, True, "")])
         assert (delivered(third).acked, delivered(third).nacked) == (0, [(0b111, True, "")])
@@ -186,7 +186,7 @@ def test_what_is_delivered_twice_at_once_is_shown_once(path: Path) -> None:
         buffer.close(None)
 
 
-def test_what_a_lost_connection_held_is_shown_when_it_comes_again(path: Path) -> None:
+def test_a_lost_connections_messages_are_delivered_again(path: Path) -> None:
     with Inbox(path) as inbox:
         flusher = AckFlusher(inbox)
         lost = Delivered()
@@ -198,7 +198,7 @@ def test_what_a_lost_connection_held_is_shown_when_it_comes_again(path: Path) ->
         assert delivered(again).nacked == []
 
 
-def test_twins_in_one_transaction_are_done_once(path: Path) -> None:
+def test_duplicates_in_one_transaction_are_done_once(path: Path) -> None:
     with Inbox(path) as inbox:
         twins = [*admit(inbox, arrival(live=0b011)), *admit(inbox, arrival(live=0b110))]
         with inbox.transaction(*twins):
@@ -206,7 +206,7 @@ def test_twins_in_one_transaction_are_done_once(path: Path) -> None:
         assert admit(inbox, arrival()) == []
 
 
-def test_what_is_done_whole_is_acked_and_not_shown(path: Path) -> None:
+def test_a_completed_batch_is_acked_and_not_delivered(path: Path) -> None:
     with Inbox(path) as inbox:
         (batch,) = admit(inbox, arrival())
         with inbox.transaction(batch):
@@ -239,8 +239,8 @@ def test_several_batches_can_be_done_together(path: Path) -> None:
         batches = admit(inbox, arrival(1), arrival(2), arrival(3))
         with inbox.transaction(batches[0], batches[1][2]):
             pass
-        shown = admit(inbox, arrival(1), arrival(2), arrival(3))
-        assert [batch.payloads for batch in shown] == [[b"2.0", b"2.1"], [b"3.0", b"3.1", b"3.2"]]
+        seen = admit(inbox, arrival(1), arrival(2), arrival(3))
+        assert [batch.payloads for batch in seen] == [[b"2.0", b"2.1"], [b"3.0", b"3.1", b"3.2"]]
 
 
 def test_apply_says_whether_there_was_anything_to_do(path: Path) -> None:
@@ -253,7 +253,7 @@ def test_apply_says_whether_there_was_anything_to_do(path: Path) -> None:
     assert done == ["one"]
 
 
-def test_of_two_who_have_the_same_batch_one_does_each_message(path: Path) -> None:
+def test_two_receivers_of_one_batch_do_each_message_once(path: Path) -> None:
     """Its ack timed out, say, and another receiver was given it."""
     one_arrival, other_arrival = arrival(), arrival()
     with Inbox(path) as here, Inbox(path) as there:
@@ -295,13 +295,13 @@ def test_another_batch_under_a_known_id_is_refused(path: Path) -> None:
             pass
         impostor = arrival(digest=b"e" * 32)
         good = arrival(2)
-        (shown,) = admit(inbox, impostor, good)
-        assert shown.payloads[0] == b"2.0"
+        (seen,) = admit(inbox, impostor, good)
+        assert seen.payloads[0] == b"2.0"
         assert delivered(impostor).nacked == [(0b111, False, "duplicate-conflict")]
         assert delivered(impostor).acked == 0
 
 
-def test_live_messages_only_are_shown_and_acked(path: Path) -> None:
+def test_only_live_messages_are_delivered_and_acked(path: Path) -> None:
     with Inbox(path) as inbox:
         part = arrival(live=0b110)
         (batch,) = admit(inbox, part)
@@ -348,12 +348,12 @@ def test_transactions_do_not_mix(path: Path) -> None:
     own.execute("CREATE TABLE t (x)")
     own.commit()
     own.execute("INSERT INTO t VALUES (1)")
-    with pytest.raises(UsageError, match="middle of another transaction"):
+    with pytest.raises(UsageError, match="another transaction"):
         inbox.apply(batch, lambda _: None)
     own.rollback()
-    with pytest.raises(UsageError, match="committed or rolled back inside"):
+    with pytest.raises(UsageError, match="rolled back"):
         inbox.apply(batch, lambda db: db.commit())
-    with pytest.raises(UsageError, match="committed or rolled back inside"):
+    with pytest.raises(UsageError, match="rolled back"):
         inbox.apply(batch, lambda db: (db.rollback(), db.execute("INSERT INTO t VALUES (2)")))
     assert own.execute("SELECT * FROM t").fetchall() == []
     own.close()
@@ -383,7 +383,7 @@ def test_an_inbox_is_of_the_process_that_opened_it(path: Path) -> None:
         os.waitpid(child, 0)
         os.close(writer)
         with os.fdopen(reader) as said:
-            assert "open it in each process, after the fork" in said.read()
+            assert "fork" in said.read()
         assert inbox.apply(batch, lambda _: None)
 
 
@@ -418,7 +418,7 @@ def test_a_newer_programs_inbox(path: Path) -> None:
     with sqlite3.connect(path) as db:
         db.execute("UPDATE ciphermq_inbox_schema SET version = 9")
     db.close()
-    with pytest.raises(InboxError, match="newer CipherMQ"):
+    with pytest.raises(InboxError, match="version 9"):
         Inbox(path)
 
 
@@ -463,7 +463,7 @@ def test_what_is_done_is_known_for_ever(path: Path, store_payloads: bool) -> Non
 
 
 @pytest.mark.parametrize("store_payloads", [False, True])
-def test_what_may_be_forgotten_is_not_taken(path: Path, store_payloads: bool) -> None:
+def test_a_batch_older_than_the_memory_is_refused(path: Path, store_payloads: bool) -> None:
     """However long ago it was done: it is known, or it is refused."""
     start = now = 1e9
     with Inbox(path, store_payloads=store_payloads, remember=30 * DAY, clock=lambda: now) as inbox:
@@ -519,7 +519,7 @@ def test_messages_that_nobody_signed_are_forgotten_by_when_they_came(path: Path)
 
 
 def test_a_memory_that_is_too_short(path: Path) -> None:
-    with pytest.raises(UsageError, match=r"at least a day \(86400 s\)"):
+    with pytest.raises(UsageError, match=r"86400.*3600"):
         Inbox(path, remember=3600)
 
 
@@ -617,7 +617,7 @@ def test_an_inbox_of_the_first_version_under_a_clock_that_was_set_back(path: Pat
 # --- payloads that are stored ---------------------------------------------------------------------
 
 
-def test_stored_batches_are_acked_at_once_and_shown_again_after_a_crash(path: Path) -> None:
+def test_stored_batches_are_acked_at_once_and_redelivered_after_a_crash(path: Path) -> None:
     inbox = Inbox(path, store_payloads=True)
     arrivals = [arrival(1), arrival(2)]
     one, _ = admit(inbox, *arrivals)
@@ -627,17 +627,17 @@ def test_stored_batches_are_acked_at_once_and_shown_again_after_a_crash(path: Pa
     inbox.close()
     with Inbox(path, store_payloads=True) as inbox:
         flusher = AckFlusher(inbox)
-        shown = [inbox.take("bob", flusher), inbox.take("bob", flusher)]
+        seen = [inbox.take("bob", flusher), inbox.take("bob", flusher)]
         assert inbox.take("bob", flusher) is None
         assert inbox.take("elsewhere", flusher) is None
-        assert [batch.payloads for batch in shown if batch] == [
+        assert [batch.payloads for batch in seen if batch] == [
             [b"1.0", b"1.2"],
             [b"2.0", b"2.1", b"2.2"],
         ]
-        assert shown[0] is not None
-        assert shown[0][0].sender == "alice"
-        assert shown[0][0].redelivered
-        for batch in shown:
+        assert seen[0] is not None
+        assert seen[0][0].sender == "alice"
+        assert seen[0][0].redelivered
+        for batch in seen:
             assert batch is not None
             batch.ack()
         flusher.flush()
@@ -682,7 +682,7 @@ def test_stored_messages_that_are_nacked_come_again_after_a_while(path: Path) ->
         assert inbox.next_due("bob") == pytest.approx(2.0)
 
 
-def test_each_stored_message_has_its_own_tries(path: Path) -> None:
+def test_each_stored_message_has_its_own_delivery_count(path: Path) -> None:
     """Were they the batch's, one failure of many messages would be the last of some."""
     now, count = [1e9], limits.MAX_TRIES + 5
     with Inbox(path, store_payloads=True, clock=lambda: now[0]) as inbox:
@@ -695,14 +695,14 @@ def test_each_stored_message_has_its_own_tries(path: Path) -> None:
         now[0] += 100
         # The count outlives the receiver.
         with Inbox(path, store_payloads=True, clock=lambda: now[0]) as inbox:
-            shown = inbox.take("bob", AckFlusher(inbox))
-            assert shown is not None
-            assert (len(shown), shown.redeliveries) == (count, tries)
-            shown.nack()
+            seen = inbox.take("bob", AckFlusher(inbox))
+            assert seen is not None
+            assert (len(seen), seen.redeliveries) == (count, tries)
+            seen.nack()
             assert len(list(inbox.rejected())) == (count if tries == limits.MAX_TRIES - 1 else 0)
 
 
-def test_a_stored_message_has_the_tries_that_its_queue_allows(path: Path) -> None:
+def test_a_stored_message_has_its_queues_delivery_attempts(path: Path) -> None:
     now = 1e9
     with Inbox(path, store_payloads=True, clock=lambda: now) as inbox:
         arrived = arrival(count=1)
@@ -715,7 +715,7 @@ def test_a_stored_message_has_the_tries_that_its_queue_allows(path: Path) -> Non
         again = inbox.take("bob", AckFlusher(inbox))
         assert again is not None
         again.nack()
-        assert [each.detail for each in inbox.rejected()] == ["given back 2 times"]
+        assert [each.detail for each in inbox.rejected()] == ["requeued 2 times"]
 
 
 def test_stored_messages_that_are_refused_are_kept_for_the_operator(path: Path) -> None:
@@ -735,12 +735,12 @@ def test_stored_messages_that_are_refused_are_kept_for_the_operator(path: Path) 
         found = [(each.payload, each.reason, each.detail) for each in inbox.rejected()]
         assert found == [
             (b"1.1", "unwanted", "no use for it"),
-            (b"1.2", "tries", f"given back {limits.MAX_TRIES} times"),
+            (b"1.2", "tries", f"requeued {limits.MAX_TRIES} times"),
         ]
         assert admit(inbox, arrival()) == []
 
 
-def test_stored_messages_that_a_receiver_gives_back_are_for_the_next(path: Path) -> None:
+def test_released_stored_messages_go_to_the_next_receiver(path: Path) -> None:
     with Inbox(path, store_payloads=True) as inbox:
         flusher = AckFlusher(inbox)
         (batch,) = inbox.admit([arrival()], flusher)
@@ -768,18 +768,18 @@ def test_stored_payloads_belong_to_one_process(path: Path) -> None:
     with Inbox(path, store_payloads=True):
         process = context.Process(target=_open_stored, args=(path, answer))
         process.start()
-        assert "another process has it open" in answer.get()
+        assert "another process" in answer.get()
         process.join()
     with Inbox(path, store_payloads=True):
         pass
 
 
-def test_who_is_refused_leaves_the_tables_to_the_process_that_has_them(path: Path) -> None:
+def test_a_refused_process_does_not_migrate_the_tables(path: Path) -> None:
     """A newer program that is started too early must not stop the one that runs."""
     with sqlite3.connect(path) as db:
         db.executescript(_FORMER_TABLES)
     lock = disk.claim(path.with_name(path.name + ".lock"))
-    with pytest.raises(InboxError, match="another process has it open"):
+    with pytest.raises(InboxError, match="another process"):
         Inbox(path, store_payloads=True)
     assert db.execute("SELECT count(*) FROM ciphermq_inbox").fetchall() == [(0,)]
     db.close()
@@ -819,7 +819,7 @@ class ExactlyOnce(RuleBasedStateMachine):
     @precondition(lambda self: self.waiting)
     @rule(data=st.data())
     def deliver(self, data: st.DataObject) -> None:
-        """Some of what the broker has, though others may have it in hand."""
+        """Some of what the broker has, though others may have it unacked."""
         number = data.draw(st.sampled_from(sorted(self.waiting)))
         live = self.waiting[number]
         came = arrival(number, 5 if live > 15 else live.bit_length(), live=live)

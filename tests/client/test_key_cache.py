@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from ciphermq.client.connection.key_cache import FetchCache
+from ciphermq.client.connection.fetch_cache import FetchCache
 
 
 async def test_what_was_asked_for_before_a_change_is_not_kept() -> None:

@@ -1,4 +1,5 @@
-"""What takes long ends nothing: messages that wait, receivers that are away, clocks that jump."""
+"""What takes long ends nothing: messages that wait, receivers that are offline, clocks that
+jump."""
 
 from __future__ import annotations
 
@@ -20,10 +21,11 @@ Join = Callable[..., Awaitable[Client]]
 DAY_MS = limits.DAY * 1000
 
 
-async def test_who_is_away_can_be_sent_to(
+async def test_an_offline_receiver_can_be_sent_to(
     monkeypatch: pytest.MonkeyPatch, alice: Client, bob: Client
 ) -> None:
-    """For as long as the receiver's certificate lasts, but for the days of the last renewal."""
+    """This holds as long as the receiver's certificate lasts, but for the days of the last
+    renewal."""
     record = await bob.register_key()
     last = min(limits.CERTIFICATE_LIFETIME, KEY_RECORD_LIFETIME) - limits.DAY
     alice.identity.verifier.use_crl = lambda *_, **__: None  # type: ignore[method-assign]
@@ -32,7 +34,7 @@ async def test_who_is_away_can_be_sent_to(
     assert verified.key_id == bob.identity.current_key.key_id
 
 
-async def test_a_sender_is_told_in_time_that_a_key_ends(
+async def test_a_sender_is_warned_before_a_key_expires(
     monkeypatch: pytest.MonkeyPatch, alice: Client, bob: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     bob.identity.keys.new_record(bob.identity.signer, "bob", now_ms(), now_ms() + 10 * DAY_MS)
@@ -40,8 +42,7 @@ async def test_a_sender_is_told_in_time_that_a_key_ends(
     monkeypatch.setattr(bob.identity, "key_record", lambda _: _newest(bob))
     await bob.register_key()
     await alice.sender("bob").send(b"x")
-    assert "the key of 'bob' expires in 9 days" in caplog.text
-    assert "renewed when 'bob' next connects" in caplog.text
+    assert any("'bob'" in line and "9 days" in line for line in caplog.messages)
 
 
 def _newest(client: Client) -> bytes:
@@ -78,11 +79,11 @@ async def test_a_clock_that_jumps_sends_nothing_to_the_dead_letters(
         assert [message.payload async for message in messages] == [b"x"]
 
 
-async def test_a_full_disk_costs_no_message_its_tries(
+async def test_a_full_disk_costs_no_delivery_attempts(
     monkeypatch: pytest.MonkeyPatch, alice: Client, bob: Client, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr("ciphermq.client.receiving.handling.REQUEUE_PAUSE_FIRST", 0.01)
-    monkeypatch.setattr("ciphermq.client.receiving.handling.REQUEUE_PAUSE_MOST", 0.01)
+    monkeypatch.setattr("ciphermq.client.receiving.handling.REQUEUE_PAUSE_INITIAL", 0.01)
+    monkeypatch.setattr("ciphermq.client.receiving.handling.REQUEUE_PAUSE_MAX", 0.01)
     own = sqlite3.connect(tmp_path / "app.db")
     own.execute("CREATE TABLE effects (x)")
     inbox, calls = Inbox(own), 0
@@ -118,7 +119,7 @@ async def test_a_clock_that_jumps_loses_nothing_from_an_outbox(
                 for module in ("sending.sealing", "connection.broker_connection"):
                     patch.setattr(f"ciphermq.client.{module}.now_ms", lambda: now_ms() + 3_600_000)
                 outbox.add(b"x", to="bob", ttl=600)
-                with pytest.raises(WaitTimeout, match="clock is 3600 s ahead of the broker's"):
+                with pytest.raises(WaitTimeout, match="3600 s ahead"):
                     await relay.drained(0.3)
                 assert outbox.promised == 1
             await relay.drained(10)

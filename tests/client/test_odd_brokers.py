@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 
@@ -93,7 +94,7 @@ async def odd_broker(
         odd.stop()
 
 
-async def test_one_that_never_answers(deployment: Deployment) -> None:
+async def test_a_broker_that_never_answers(deployment: Deployment) -> None:
     async with odd_broker(deployment) as (_, alice):
         waits: list[Awaitable[object]] = [
             alice.status(),
@@ -107,7 +108,7 @@ async def test_one_that_never_answers(deployment: Deployment) -> None:
         ]
         outcomes = await asyncio.wait_for(asyncio.gather(*waits, return_exceptions=True), 10)
         assert [type(outcome) for outcome in outcomes] == [WaitTimeout] * len(outcomes)
-        assert "did not answer STATUS within 0.3 s" in str(outcomes[0])
+        assert re.search(r"STATUS.* 0\.3 s", str(outcomes[0]))
 
 
 async def test_a_receiver_that_gets_no_answer_goes_on_trying(deployment: Deployment) -> None:
@@ -118,7 +119,7 @@ async def test_a_receiver_that_gets_no_answer_goes_on_trying(deployment: Deploym
         assert len(odd.links) > 1
 
 
-async def test_one_that_answers_what_was_not_asked(deployment: Deployment) -> None:
+async def test_a_broker_that_answers_unknown_requests(deployment: Deployment) -> None:
     def answer(link: FrameConnection, frame: Frame) -> None:
         if isinstance(frame, frames.Status):
             link.send(frames.Ok(request=frame.request + 5, result="nobody asked"))
@@ -131,7 +132,7 @@ async def test_one_that_answers_what_was_not_asked(deployment: Deployment) -> No
         assert await alice.status() == {"server": {}}
 
 
-async def test_one_that_invents_error_codes(deployment: Deployment) -> None:
+async def test_a_brokers_error_code_selects_the_class(deployment: Deployment) -> None:
     def answer(link: FrameConnection, frame: Frame) -> None:
         if isinstance(frame, frames.Purge):
             link.send(frames.Error(request=frame.request, code="access-refused", message="no"))
@@ -141,7 +142,7 @@ async def test_one_that_invents_error_codes(deployment: Deployment) -> None:
             await alice.purge("q")
 
 
-async def test_one_that_closes_with_a_reason(deployment: Deployment) -> None:
+async def test_a_broker_that_closes_with_a_reason(deployment: Deployment) -> None:
     def answer(link: FrameConnection, frame: Frame) -> None:
         if isinstance(frame, frames.Purge):
             link.close("enough of you", "access-refused")
@@ -151,7 +152,7 @@ async def test_one_that_closes_with_a_reason(deployment: Deployment) -> None:
             await alice.purge("q")
 
 
-async def test_one_that_ends_each_connection_is_not_stormed(deployment: Deployment) -> None:
+async def test_reconnects_back_off_if_each_connection_is_aborted(deployment: Deployment) -> None:
     odd = Odd(deployment)
     url = odd.start()
     alice = await connect(url, identity=deployment.load("alice"), close_timeout=0.1)
@@ -164,7 +165,7 @@ async def test_one_that_ends_each_connection_is_not_stormed(deployment: Deployme
     odd.stop()
 
 
-async def test_one_that_always_wants_another_connection_is_not_stormed(
+async def test_reconnects_back_off_if_each_connection_is_to_be_replaced(
     deployment: Deployment,
 ) -> None:
     def answer(link: FrameConnection, frame: Frame) -> None:
@@ -177,7 +178,7 @@ async def test_one_that_always_wants_another_connection_is_not_stormed(
         assert len(odd.links) < 20
 
 
-async def test_one_that_closes_before_it_is_used(deployment: Deployment) -> None:
+async def test_a_broker_that_closes_after_hello(deployment: Deployment) -> None:
     odd = Odd(deployment)
     url = odd.start()
     odd.answer = lambda link, frame: link.close("not today", "unavailable")
@@ -186,7 +187,7 @@ async def test_one_that_closes_before_it_is_used(deployment: Deployment) -> None
     odd.stop()
 
 
-async def test_one_that_returns_a_batch_twice(deployment: Deployment) -> None:
+async def test_a_broker_that_returns_a_batch_twice(deployment: Deployment) -> None:
     """The second answer is a fault: the client ends the connection, and sends the rest again."""
     alice_record = deployment.load("alice").key_record
     published = 0
@@ -209,7 +210,7 @@ async def test_one_that_returns_a_batch_twice(deployment: Deployment) -> None:
         assert len(odd.links) == 2
 
 
-async def test_one_that_ends_a_consumer(deployment: Deployment) -> None:
+async def test_a_broker_that_cancels_a_consumer(deployment: Deployment) -> None:
     def answer(link: FrameConnection, frame: Frame) -> None:
         if isinstance(frame, frames.KeyGet):
             link.send(frames.Error(request=frame.request, code="not-found"))
@@ -259,7 +260,7 @@ async def test_bytes_that_are_no_batch_go_to_the_dead_letters(deployment: Deploy
 
 
 @pytest.mark.parametrize("result", [1 << 40, [0] * 9, "text", None], ids=repr)
-async def test_one_that_answers_with_something_else_than_was_asked_for(
+async def test_a_broker_that_answers_with_the_wrong_type(
     deployment: Deployment, result: object
 ) -> None:
     def answer(link: FrameConnection, frame: Frame) -> None:
@@ -267,9 +268,9 @@ async def test_one_that_answers_with_something_else_than_was_asked_for(
             link.send(frames.Ok(request=frame.request, result=result))
 
     async with odd_broker(deployment, answer) as (odd, alice):
-        with pytest.raises(WaitTimeout, match="sent an answer to KEYGET that is a"):
+        with pytest.raises(WaitTimeout, match="KEYGET"):
             await alice.key_record("bob")
-        with pytest.raises(ConnectionLost, match="sent an answer to KEYGET that is a"):
+        with pytest.raises(ConnectionLost, match="KEYGET"):
             await alice.register_key()
         ends = [frame for frame in odd.heard if isinstance(frame, frames.Close) and frame.code]
         assert {frame.code for frame in ends} == {RemoteProtocolError.code}
@@ -305,9 +306,9 @@ def _nothing(link: FrameConnection) -> None:
 
 @pytest.mark.parametrize(
     ("then", "said"),
-    [(_more_than_its_credit, "more than its credit allows"), (_nothing, "delivered none")],
+    [(_more_than_its_credit, "credit"), (_nothing, "none")],
 )
-async def test_one_that_delivers_what_was_not_asked_for(
+async def test_a_broker_that_delivers_too_much_or_nothing(
     deployment: Deployment, then: Callable[[FrameConnection], None], said: str
 ) -> None:
     async with odd_broker(deployment, _consuming(then)) as (odd, alice):
@@ -319,7 +320,7 @@ async def test_one_that_delivers_what_was_not_asked_for(
         assert said in ends[0].reason
 
 
-async def test_one_that_gives_more_than_is_fetched(deployment: Deployment) -> None:
+async def test_a_broker_that_delivers_more_than_is_fetched(deployment: Deployment) -> None:
     def more(link: FrameConnection, frame: Frame) -> None:
         if isinstance(frame, frames.Fetch):
             for tag in range(1, 5):
@@ -333,5 +334,5 @@ async def test_one_that_gives_more_than_is_fetched(deployment: Deployment) -> No
         more(link, frame)
 
     async with odd_broker(deployment, both) as (_, alice):
-        with pytest.raises(ConnectionLost, match="more than the 2 messages that were requested"):
+        with pytest.raises(ConnectionLost, match=" 2 messages"):
             await alice.fetch("alice", 2)

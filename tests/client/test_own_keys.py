@@ -58,7 +58,7 @@ def test_a_record_is_of_the_current_key(keys: SealingKeys) -> None:
 
 
 def test_a_record_is_used_until_a_new_one_lasts_much_longer(keys: SealingKeys) -> None:
-    """So whoever goes away can be sent to for nearly as long as a record may last."""
+    """So whoever goes offline can be sent to for nearly as long as a record may last."""
     first = record(keys)
     assert record(keys, NOW_MS + RENEWAL_MS) == first
     assert record(reopened(keys), NOW_MS + RENEWAL_MS) == first
@@ -67,7 +67,7 @@ def test_a_record_is_used_until_a_new_one_lasts_much_longer(keys: SealingKeys) -
     assert second.key_id == first.key_id
 
 
-def test_a_record_that_ends_with_its_certificate_is_used_until_then(keys: SealingKeys) -> None:
+def test_a_record_that_expires_with_its_certificate_is_used_until_then(keys: SealingKeys) -> None:
     end_ms = NOW_MS + 40 * DAY_MS
     made = keys.record(BOB.signer, "bob", NOW_MS, end_ms)
     assert keys.record(BOB.signer, "bob", end_ms, end_ms) == made
@@ -174,25 +174,25 @@ def test_encrypted_keys_need_their_secret(tmp_path: Path) -> None:
             SealingKeys(keys.directory, wrong)
 
 
-def test_a_lost_key_is_told_at_the_start(keys: SealingKeys) -> None:
+def test_a_lost_key_is_reported_at_the_start(keys: SealingKeys) -> None:
     (keys.directory / f"{keys.current.key_id.hex()}.key").unlink()
-    with pytest.raises(IdentityError, match=r"is missing: restore it from a backup"):
+    with pytest.raises(IdentityError, match=keys.current.key_id.hex()):
         reopened(keys)
 
 
 @pytest.mark.parametrize(
-    ("text", "sentence"),
+    ("text", "named"),
     [
-        ("{}", "is damaged"),
-        ("", "is damaged"),
-        ('{"current": "../../etc/passwd"}', "is damaged"),
-        ('{"current": "00000000000000000000000000000000", "format": 2}', "upgrade this program"),
+        ("{}", "damaged"),
+        ("", "damaged"),
+        ('{"current": "../../etc/passwd"}', "damaged"),
+        ('{"current": "00000000000000000000000000000000", "format": 2}', "format 2"),
     ],
 )
-def test_a_damaged_state(keys: SealingKeys, text: str, sentence: str) -> None:
+def test_a_damaged_state(keys: SealingKeys, text: str, named: str) -> None:
     path = keys.directory / "keys.json"
     path.write_text(text)
-    with pytest.raises(IdentityError, match=sentence):
+    with pytest.raises(IdentityError, match=named):
         reopened(keys)
 
 
@@ -200,13 +200,13 @@ def test_a_damaged_record_is_not_registered(keys: SealingKeys) -> None:
     record(keys)
     path = keys.directory / "record.pem"
     path.write_text("hello")
-    with pytest.raises(IdentityError, match="remove it, and a new one is made"):
+    with pytest.raises(IdentityError, match=r"record\.pem"):
         record(keys)
     path.unlink()
     assert record(keys).version == NOW_MS + 1
 
 
-def test_a_record_that_is_none_any_more_is_made_anew(keys: SealingKeys) -> None:
+def test_an_unparsable_record_is_replaced(keys: SealingKeys) -> None:
     first = record(keys)
     from ciphermq.crypto.keystore.armour import armour
 

@@ -58,7 +58,7 @@ async def test_one_of_several_workers_gets_all_of_it(
 
 
 @pytest.mark.embedded_only("shortens the embedded engine's idle timeout")
-async def test_an_unfinished_one_goes_and_its_sender_hears_of_it(
+async def test_an_abandoned_payload_is_deleted_and_sent_again(
     broker: Broker,
     alice: Client,
     bob: Client,
@@ -79,16 +79,16 @@ async def test_an_unfinished_one_goes_and_its_sender_hears_of_it(
     payloads._idle_ms = 0
     broker.engine._dispatch.wake()
     await broker.until_payloads(0)
-    assert "its sender did not finish it" in caplog.text
+    assert "client=alice queue=alice/payload-" in caplog.text
     assert broker.engine.stats()["payloads_abandoned"] == 1
     payloads._idle_ms = 1_000_000
     await sender.send_file(tmp_path / "file")
-    assert "the broker has deleted an unfinished payload" in caplog.text
+    assert "unfinished" in caplog.text
     (message,) = await bob.fetch()
     assert message.payload == data
 
 
-async def test_bytes_that_are_given_up_leave_nothing(
+async def test_a_cancelled_upload_leaves_nothing(
     broker: Broker, alice: Client, bob: Client
 ) -> None:
     sending = asyncio.create_task(alice.sender("bob").send(bytes(40 * MIB)))
@@ -120,12 +120,12 @@ async def test_payloads_that_share_a_slow_line_wait_for_each_other(
 
 
 def another_number(read: Read) -> Read:
-    return lambda owner, tag, piece: read(owner, tag, 3 - piece)
+    return lambda owner, tag, chunk: read(owner, tag, 3 - chunk)
 
 
 def cut_short(read: Read) -> Read:
-    async def answer(owner: object, tag: int, piece: int) -> bytes:
-        return (await read(owner, tag, piece))[:-1]
+    async def answer(owner: object, tag: int, chunk: int) -> bytes:
+        return (await read(owner, tag, chunk))[:-1]
 
     return answer
 
@@ -134,7 +134,7 @@ def cut_short(read: Read) -> Read:
     ("lie", "reason"), [(another_number, "payload-incomplete"), (cut_short, "malformed-batch")]
 )
 @client_only
-async def test_a_broker_can_not_mix_up_pieces(
+async def test_a_broker_cannot_mix_up_chunks(
     broker: Broker,
     alice: Client,
     bob: Client,
@@ -159,10 +159,10 @@ async def test_a_broker_that_can_not_read_now_is_asked_again(
     await alice.sender("bob").send(data := os.urandom(2 * MIB))
     read, answers = broker.engine.read, [Unavailable("the broker is stopping")]
 
-    async def short_of_files(owner: object, tag: int, piece: int) -> bytes:
-        if piece == 2 and answers:
+    async def short_of_files(owner: object, tag: int, chunk: int) -> bytes:
+        if chunk == 2 and answers:
             raise answers.pop()
-        return bytes(await read(owner, tag, piece))
+        return bytes(await read(owner, tag, chunk))
 
     monkeypatch.setattr(broker.engine, "read", short_of_files)
     async with bob.receiver(limit=1) as messages:
@@ -175,14 +175,14 @@ async def test_what_a_broker_takes_back_meanwhile_is_fetched_again(
     """A server does so when it loses its connection to RabbitMQ."""
     read, reads = broker.engine.read, 0
 
-    async def take_back(owner: object, tag: int, piece: int) -> bytes:
+    async def take_back(owner: object, tag: int, chunk: int) -> bytes:
         nonlocal reads
         reads += 1
         if reads == 2:
             await broker.engine.nack(owner, tag, None, requeue=True, delay_ms=0, tried=False)
             await asyncio.sleep(0.1)  # it is delivered again
             raise PreconditionFailed("the delivery was taken back")
-        return await read(owner, tag, piece)
+        return await read(owner, tag, chunk)
 
     monkeypatch.setattr(broker.engine, "read", take_back)
     await alice.sender("bob").send(payload := os.urandom(3 * MIB))
@@ -190,13 +190,13 @@ async def test_what_a_broker_takes_back_meanwhile_is_fetched_again(
         assert [message.payload == payload async for message in messages] == [True]
 
 
-async def test_what_has_no_pieces_is_a_dead_letter(
+async def test_a_manifest_without_chunks_is_a_dead_letter(
     broker: Broker, alice: Client, bob: Client
 ) -> None:
     sender = alice.sender("bob")
     await sender.send(bytes(2 * MIB))
     await alice.delete_queue(*await broker.payloads())
-    # A piece that a broker delivers as a message looks like this one.
+    # A chunk that a broker delivers as a message looks like this one.
     await sender.send("part", headers={"ciphermq-piece": "0123456789abcdef.1"})
     await sender.send("no number", headers={"ciphermq-payload": "0"})
     await sender.send("whole")
@@ -251,22 +251,22 @@ async def test_a_sender_that_was_killed_at_its_end_sends_nothing_twice(
     assert [each.payload for each in await bob.fetch(messages=2)] == [second, third]
 
 
-async def test_a_refusal_comes_before_the_first_piece(
+async def test_a_refusal_comes_before_the_first_chunk(
     broker: Broker, alice: Client, bob: Client, tmp_path: Path
 ) -> None:
     (tmp_path / "file").write_bytes(bytes(2 * MIB))
     await bob.declare_exchange("closed")
-    told: list[int] = []
+    reported: list[int] = []
     for route, error in (
         ({"queue": "nowhere"}, Unroutable),
         ({"exchange": "closed", "routing_key": "x"}, AccessRefused),
     ):
         sender = alice.sender("bob", **route)
         with pytest.raises(error):
-            await sender.send_file(tmp_path / "file", progress=lambda sent, _: told.append(sent))
+            await sender.send_file(tmp_path / "file", progress=lambda sent, _: reported.append(sent))
         with pytest.raises(error):
             await sender.send(bytes(2 * MIB))
-    assert (told, await broker.payloads()) == ([], [])
+    assert (reported, await broker.payloads()) == ([], [])
     assert not any((alice.identity.path / "uploads").iterdir())
 
 
@@ -302,7 +302,7 @@ async def test_the_next_member_of_a_group_gets_all_of_it(
     await broker.until_payloads(0)
 
 
-async def test_an_expired_one_waits_in_the_dead_letters(
+async def test_an_expired_payload_waits_in_the_dead_letters(
     broker: Broker, alice: Client, bob: Client
 ) -> None:
     await bob.update_queue("bob", ttl_ms=1)
@@ -338,9 +338,9 @@ async def test_a_broker_has_a_limit(deployment: Deployment, engine: Engine) -> N
     ):
         await alice.register_key()
         sender = alice.sender("alice")
-        with pytest.raises(BatchTooLarge, match=r"takes 2097152 at most \(limits.max_payload"):
+        with pytest.raises(BatchTooLarge, match=r"2097152.*max_payload_mb"):
             await sender.send(bytes(2 * MIB + 1))
-        with pytest.raises(BatchTooLarge, match="larger than 2097152 bytes"):
+        with pytest.raises(BatchTooLarge, match="2097152"):
             await sender.send_file(io.BytesIO(bytes(4 * MIB)))
         await broker.until_payloads(0)
         await sender.send(bytes(2 * MIB))

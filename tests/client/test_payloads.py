@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import io
 import os
+import re
 from pathlib import Path
 
 import pytest
@@ -19,7 +20,7 @@ from support.engines import client_only
 pytestmark = pytest.mark.both_engines
 
 MIB = 1 << 20
-PIECE = PAYLOAD_CHUNK
+CHUNK = PAYLOAD_CHUNK
 
 
 async def until_larger(directory: Path, size: int) -> list[Path]:
@@ -45,7 +46,7 @@ async def test_send_takes_any_size(broker: Broker, alice: Client, bob: Client) -
 
 
 @pytest.mark.embedded_only("counts the journal's reads")
-async def test_a_few_pieces_are_delivered_from_memory(
+async def test_a_few_chunks_are_delivered_from_memory(
     broker: Broker, alice: Client, bob: Client
 ) -> None:
     payload = os.urandom(2 * MIB)
@@ -77,9 +78,9 @@ async def test_payloads_that_are_sent_together_keep_their_order(
     answers[1].cancel()  # the others still wait for the first one
     await sender.close()
     assert [answer.cancelled() for answer in answers] == [False, True, False, False, False]
-    shown = await bob.fetch(messages=4)
-    assert [message.payload[0] for message in shown] == [0, 2, 3, 4]
-    for message in shown:
+    seen = await bob.fetch(messages=4)
+    assert [message.payload[0] for message in seen] == [0, 2, 3, 4]
+    for message in seen:
         message.ack()
     await broker.until_payloads(0)
 
@@ -89,10 +90,10 @@ async def test_a_file_arrives_as_a_file(
 ) -> None:
     source, target = tmp_path / "scan.tiff", tmp_path / "received"
     source.write_bytes(data := os.urandom(4 * MIB))
-    told: list[tuple[int, int | None]] = []
-    sent = await alice.sender("bob").send_file(source, progress=lambda *so_far: told.append(so_far))
-    assert told[-1] == (4 * MIB, 4 * MIB)
-    assert len(told) == 4
+    reported: list[tuple[int, int | None]] = []
+    sent = await alice.sender("bob").send_file(source, progress=lambda *so_far: reported.append(so_far))
+    assert reported[-1] == (4 * MIB, 4 * MIB)
+    assert len(reported) == 4
     async with bob.receiver(max_payload=MIB, directory=target) as messages:
         message = await anext(messages)
         assert message.id == sent
@@ -100,7 +101,7 @@ async def test_a_file_arrives_as_a_file(
         assert message.file.parent == target
         assert message.file.read_bytes() == data
         assert message.file.stat().st_mode & 0o777 == 0o600
-        with pytest.raises(UsageError, match="4194304 bytes, more than the receiver's max_payload"):
+        with pytest.raises(UsageError, match=r"4194304.*max_payload"):
             _ = message.payload
         message.ack()
         await broker.until(lambda _: not message.file.exists())
@@ -109,7 +110,7 @@ async def test_a_file_arrives_as_a_file(
 
 
 @client_only
-async def test_what_others_have_done_does_not_stay(
+async def test_files_of_messages_settled_elsewhere_are_pruned(
     broker: Broker, alice: Client, bob: Client, tmp_path: Path
 ) -> None:
     await alice.sender("bob").send(bytes(2 * MIB))
@@ -134,9 +135,9 @@ async def test_what_fits_a_batch_is_an_ordinary_message(
     sender = alice.sender("bob")
     await sender.send_file(tmp_path / "note")
     await sender.send_file(io.BytesIO(b"stream"))
-    with pytest.raises(UsageError, match="can't be read"):
+    with pytest.raises(UsageError, match=re.escape(str(tmp_path / "none"))):
         await sender.send_file(tmp_path / "none")
-    with pytest.raises(UsageError, match="no regular file"):
+    with pytest.raises(UsageError, match=r"/dev/null.*regular"):
         await sender.send_file("/dev/null")
     await broker.holds("bob", 2, 0)
     assert [each.payload for each in await bob.fetch(messages=2)] == [b"small", b"stream"]
@@ -157,7 +158,7 @@ async def test_connections_may_break_at_any_time(
     (tmp_path / "file").write_bytes(data)
 
     def progress(sent: int, size: int | None) -> None:
-        if sent in (3 * PIECE, 8 * PIECE):
+        if sent in (3 * CHUNK, 8 * CHUNK):
             broker.cut()
 
     await alice.sender("bob").send_file(tmp_path / "file", progress=progress)
@@ -198,7 +199,7 @@ async def test_the_broker_may_restart_at_any_time(
         assert message.file.read_bytes() == data
 
 
-async def test_an_inbox_shows_it_once(
+async def test_an_inbox_deduplicates_a_large_payload(
     broker: Broker, alice: Client, bob: Client, tmp_path: Path
 ) -> None:
     data = os.urandom(2 * MIB)
@@ -217,7 +218,7 @@ async def test_an_inbox_shows_it_once(
                 assert message.payload == b"behind"
                 message.ack()
                 following = asyncio.ensure_future(anext(messages))
-                # The first one comes again, and is acked without being shown.
+                # The first one comes again, and is acked without being delivered.
                 await broker.until_payloads(0)
                 assert not following.done()
                 following.cancel()
@@ -262,7 +263,7 @@ async def test_what_a_broker_does_not_take_is_refused_at_once(
     connection = alice._context.connection.current
     assert connection is not None
     connection.hello.guarantees.pop("payloads")
-    with pytest.raises(BatchTooLarge, match="upgrade it, or send less"):
+    with pytest.raises(BatchTooLarge, match="upgrade"):
         await alice.sender("bob").send(bytes(2 * MIB))
-    with pytest.raises(BatchTooLarge, match="headers take"):
+    with pytest.raises(BatchTooLarge, match="headers"):
         await alice.sender("bob").send(bytes(2 * MIB), headers={"a": "b" * 17_000})

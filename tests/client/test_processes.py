@@ -67,7 +67,7 @@ with ciphermq.sync.connect(identity="alice") as alice, alice.sender("bob") as se
             try:
                 use()
             except UsageError as error:
-                assert "after the fork" in str(error)
+                assert "fork" in str(error)
             else:
                 os._exit(1)
         with ciphermq.sync.connect(identity="alice") as own:
@@ -93,7 +93,7 @@ async def main():
             try:
                 await sender.send("x")
             except UsageError as error:
-                assert "after the fork" in str(error)
+                assert "fork" in str(error)
                 sys.exit(7)
         assert status_of(child) == 7
         await sender.send("after")
@@ -231,11 +231,11 @@ for use in (client.status, lambda: sender.send("x"), receiver.next, make_a_sende
     try:
         asyncio.run(main())
     except UsageError as error:
-        assert "another event loop" in str(error)
-        print("told")
+        assert "event loop" in str(error)
+        print("refused")
 asyncio.run(client.close())
 """)
-        == "told\n" * 4
+        == "refused\n" * 4
     )
 
 

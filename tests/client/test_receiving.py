@@ -56,7 +56,7 @@ async def test_asking_for_the_next_acks_the_one_before(
     await broker.holds("bob", 0, 0)
 
 
-async def test_an_exception_nacks_the_one_in_hand_and_gives_the_rest_back(
+async def test_an_exception_nacks_the_current_message_and_requeues_the_rest(
     broker: Broker, bob: Client, five: list[bytes]
 ) -> None:
     with pytest.raises(ValueError, match="can't do 2"):
@@ -73,7 +73,7 @@ async def test_an_exception_nacks_the_one_in_hand_and_gives_the_rest_back(
     assert found == [(payload, True, 1) for payload in (b"3", b"4", b"2")]
 
 
-async def test_a_message_is_given_back_without_a_try_or_for_a_while(
+async def test_release_counts_no_attempt_and_may_have_a_delay(
     broker: Broker, bob: Client, alice: Client
 ) -> None:
     await bob.declare_queue("once", max_tries=1)
@@ -96,12 +96,12 @@ async def test_a_message_is_given_back_without_a_try_or_for_a_while(
             for each in again:
                 assert each is not None
                 each.release()
-        with pytest.raises(UsageError, match="delay of -1 s"):
+        with pytest.raises(UsageError, match="-1 s"):
             zero.release(-1)
     await broker.holds("once", 3, 0)
 
 
-async def test_a_nack_may_say_when_to_come_again(
+async def test_a_nack_may_have_a_delay(
     bob: Client, five: list[bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "NACK_BACKOFF_INITIAL", 3600)
@@ -118,7 +118,7 @@ async def test_a_nack_may_say_when_to_come_again(
             again.ack()
 
 
-async def test_leaving_early_nacks_the_one_in_hand(
+async def test_leaving_early_nacks_the_current_message(
     broker: Broker, bob: Client, five: list[bytes]
 ) -> None:
     async with bob.receiver() as messages:
@@ -129,7 +129,7 @@ async def test_leaving_early_nacks_the_one_in_hand(
 
 
 @client_only
-async def test_leaving_early_after_an_ack_leaves_nothing_in_hand(
+async def test_leaving_early_after_an_ack_leaves_nothing_unacked(
     broker: Broker, bob: Client, five: list[bytes]
 ) -> None:
     async with bob.receiver() as messages:
@@ -160,20 +160,20 @@ async def test_an_exception_that_is_caught_outside_of_the_loop_is_not_success(
     await broker.holds("bob", 0, 0)
 
 
-async def test_cancelling_gives_back_without_counting_a_try(broker: Broker, bob: Client) -> None:
+async def test_cancelling_requeues_without_counting_an_attempt(broker: Broker, bob: Client) -> None:
     await bob.declare_queue("work", max_tries=1)
     await bob.sender("bob", queue="work").send_many([b"0", b"1", b"2"])
-    shown = asyncio.Event()
+    started = asyncio.Event()
 
     async def work() -> None:
         async with bob.receiver("work") as messages:
             async for message in messages:
                 if message.payload == b"1":
-                    shown.set()
+                    started.set()
                     await asyncio.sleep(60)
 
     task = asyncio.create_task(work())
-    await shown.wait()
+    await started.wait()
     task.cancel()
     await asyncio.gather(task, return_exceptions=True)
     await broker.holds("work", 2, 0)
@@ -209,7 +209,7 @@ async def test_messages_can_be_settled_in_any_order(
             assert message.dead.detail == "one is not wanted"
 
 
-async def test_batches_are_shown_and_settled_whole(
+async def test_batches_are_delivered_and_settled_whole(
     broker: Broker, alice: Client, bob: Client, five: list[bytes]
 ) -> None:
     await alice.sender("bob").send_many([b"5", b"6"])
@@ -241,7 +241,7 @@ async def test_what_is_left_of_a_batch_is_settled_with_it(
     await broker.holds("dead.bob", 3, 0)
 
 
-async def test_a_limit_shows_no_more_and_gives_back_the_rest(
+async def test_a_limit_delivers_no_more_and_requeues_the_rest(
     broker: Broker, bob: Client, five: list[bytes]
 ) -> None:
     async with bob.receiver(limit=2, timeout=60) as messages:
@@ -252,7 +252,7 @@ async def test_a_limit_shows_no_more_and_gives_back_the_rest(
     await broker.holds("bob", 1, 0)
 
 
-async def test_while_nothing_comes_what_is_done_is_told(
+async def test_an_idle_receiver_flushes_its_acks(
     broker: Broker, bob: Client, five: list[bytes]
 ) -> None:
     async with bob.receiver(timeout=60) as messages:
@@ -274,7 +274,7 @@ async def test_the_client_ends_its_receivers(
         break
     await other.close()
     await broker.holds("bob", 4, 0)
-    with pytest.raises(UsageError, match="this receiver is closed"):
+    with pytest.raises(UsageError, match="closed"):
         await messages.next()
 
 
@@ -370,8 +370,8 @@ async def test_stopping_lets_handlers_finish_and_cancelling_does_not(
 
 
 @client_only
-async def test_nothing_comes_within_the_time_out(bob: Client) -> None:
-    with pytest.raises(WaitTimeout, match=r"no message came in queue 'bob' within 0\.1 s.*is up"):
+async def test_nothing_comes_within_the_timeout(bob: Client) -> None:
+    with pytest.raises(WaitTimeout, match=r"'bob'.* 0\.1 s.* up"):
         async with bob.receiver(timeout=0.1) as messages:
             await messages.next()
 
@@ -389,7 +389,7 @@ async def test_more_than_the_prefetch_comes_in_the_end(
     assert found == payloads
 
 
-async def test_messages_that_come_are_shown_at_once(alice: Client, bob: Client) -> None:
+async def test_new_messages_are_delivered_at_once(alice: Client, bob: Client) -> None:
     async with bob.receiver(limit=20, timeout=60) as messages:
         sender = alice.sender("bob")
         await sender.send(b"0")
@@ -526,7 +526,7 @@ async def test_a_missing_key_stops_the_receiver_and_leaves_the_queue(
     key_file = keys.directory / f"{former.hex()}.key"
     content = key_file.read_bytes()
     key_file.unlink()
-    with pytest.raises(KeyMissing, match="restore it from a backup"):
+    with pytest.raises(KeyMissing):
         async with bob.receiver(timeout=60) as messages:
             await messages.next()
     await broker.holds("bob", 5, 0)
@@ -584,7 +584,7 @@ async def test_what_was_sealed_to_a_former_key_is_still_opened(alice: Client, bo
 
 
 @client_only
-async def test_wrong_calls_are_told(bob: Client) -> None:
+async def test_invalid_arguments_are_refused(bob: Client) -> None:
     with pytest.raises(UsageError):
         bob.receiver(prefetch=0)
     with pytest.raises(UsageError):
@@ -595,7 +595,7 @@ async def test_wrong_calls_are_told(bob: Client) -> None:
 
 
 @client_only
-async def test_who_waits_does_not_wait_for_acks_that_nobody_tells(
+async def test_a_waiting_handler_flushes_the_acks_of_others(
     monkeypatch: pytest.MonkeyPatch, alice: Client, bob: Client, tmp_path: Path
 ) -> None:
     """One handler asks for more while another has the only message that credit allows."""

@@ -32,7 +32,7 @@ Join = Callable[..., Awaitable[Client]]
 
 async def test_the_first_failure_is_raised_at_once(deployment: Deployment, broker: Broker) -> None:
     await broker.stop()
-    with pytest.raises(ConnectFailed, match=r"nothing listens.*is the server running"):
+    with pytest.raises(ConnectFailed, match=str(broker.port)):
         async with connect(broker.url, identity=deployment.load("alice")):
             pass
     await broker.start()
@@ -80,19 +80,17 @@ async def test_a_broker_that_is_killed_in_the_handshake_is_waited_for(
         await asyncio.wait({opening})
 
 
-async def test_who_waits_for_a_broker_waits_no_longer_than_said(
-    deployment: Deployment, broker: Broker
-) -> None:
+async def test_the_wait_for_a_broker_has_a_limit(deployment: Deployment, broker: Broker) -> None:
     await broker.stop()
     with pytest.raises(ConnectFailed):
         await connect(broker.url, identity=deployment.load("alice"), wait=0.3)
     await broker.start()
 
 
-async def test_another_authoritys_broker_is_refused(broker: Broker, tmp_path: Path) -> None:
-    stranger = make_deployment(tmp_path / "other", ["alice"])
+async def test_another_cas_broker_is_refused(broker: Broker, tmp_path: Path) -> None:
+    outsider = make_deployment(tmp_path / "other", ["alice"])
     with pytest.raises(TlsFailed):  # however long one would wait
-        await connect(broker.url, identity=stranger.load("alice"), wait=math.inf)
+        await connect(broker.url, identity=outsider.load("alice"), wait=math.inf)
 
 
 async def test_a_client_can_be_awaited_and_closed_by_hand(
@@ -102,9 +100,9 @@ async def test_a_client_can_be_awaited_and_closed_by_hand(
     assert (client.name, client.url, client.connected) == ("alice", broker.url, True)
     await client.close()
     assert not client.connected
-    with pytest.raises(UsageError, match="this client is closed"):
+    with pytest.raises(UsageError, match="closed"):
         await client.peek("alice")
-    with pytest.raises(UsageError, match="this client is closed"):
+    with pytest.raises(UsageError, match="closed"):
         client.sender("alice")  # it would wait for a confirmation that nobody can give
 
 
@@ -174,7 +172,7 @@ async def test_an_answer_that_never_comes_is_named(broker: Broker, bob: Client, 
     async with LossyProxy(broker.port) as proxy:
         alice = await join("alice", proxy.url, request_timeout=0.2, close_timeout=0.1)
         proxy.answers = False
-        with pytest.raises(WaitTimeout, match=r"did not answer PURGE within 0\.2 s"):
+        with pytest.raises(WaitTimeout, match=r"PURGE.* 0\.2 s"):
             await alice.purge("alice")
 
 
@@ -227,7 +225,7 @@ async def test_a_broker_that_restarts_is_found_again(
 
 
 @pytest.mark.parametrize("seed", [1, 2])
-async def test_a_road_that_breaks_all_the_time_loses_and_repeats_nothing(
+async def test_constant_disconnects_lose_and_duplicate_nothing(
     broker: Broker, bob: Client, join: Join, tmp_path: Path, seed: int
 ) -> None:
     payloads = [b"%05d" % number * 40 for number in range(3000)]
@@ -288,7 +286,7 @@ async def test_a_connection_is_replaced_while_it_is_used(
         assert await sending == len(payloads)
         assert seen == payloads
         assert redelivered == 0
-        # How often depends on how much is under way when a connection is asked to be replaced.
+        # How often depends on how much is in flight when a connection is asked to be replaced.
         assert alice.connections > 1
         assert bob.connections > 1
         await broker.until(lambda broker: broker.server.listener.connections == 2)
@@ -336,7 +334,7 @@ async def test_an_interrupted_program_does_not_wait_for_confirmations(
         began = loop.time()
         await client.close(KeyboardInterrupt())
         assert loop.time() - began < 10
-        with pytest.raises(ConnectionLost, match="closed before the confirmation"):
+        with pytest.raises(ConnectionLost, match="closed"):
             await posted
 
 
@@ -367,7 +365,7 @@ async def test_a_program_that_cancels_all_tasks_there_are(
     await receiver.close()
 
 
-async def test_a_program_that_cancels_all_tasks_while_the_broker_is_away(
+async def test_a_program_that_cancels_all_tasks_while_the_broker_is_down(
     broker: Broker, alice: Client, bob: Client
 ) -> None:
     sender = alice.sender("bob")

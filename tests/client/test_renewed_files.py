@@ -1,4 +1,4 @@
-"""A client whose certificate, key, authorities or lists are replaced while it runs."""
+"""A client whose certificate, key, CAs or CRLs are replaced while it runs."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_a_renewed_certificate_signs_from_then_on(deployment: Deployment, alice:
     assert second.version > keyrecord.parse(first).record.version
 
 
-def test_a_new_key_too(deployment: Deployment, alice: Identity) -> None:
+def test_a_new_certificate_key_is_loaded(deployment: Deployment, alice: Identity) -> None:
     enrol.renew_with_new_key(
         alice.path, authority=deployment.authority, now_ms=now_ms(), passphrase=None
     )
@@ -75,15 +75,15 @@ def test_a_certificate_without_its_key_leaves_the_former(
         "alice", other.certificate.public_key(), now_ms=now_ms(), replace=True
     )
     (alice.path / files.CERTIFICATE).write_bytes(made.public_bytes(Encoding.PEM))
-    with pytest.raises(CertificateError, match="the private key is not that of the certificate"):
+    with pytest.raises(CertificateError, match="private key"):
         alice.refresh()
     (alice.path / files.CERTIFICATE).write_bytes(other.certificate.public_bytes(Encoding.PEM))
-    with pytest.raises(CertificateError, match=r"is not of 'alice'"):
+    with pytest.raises(CertificateError, match=r"cert\.pem.*'alice'"):
         alice.refresh()
     assert alice.signer is before
 
 
-def test_a_newer_list_on_the_disk_counts_and_an_older_does_not(
+def test_a_newer_crl_on_disk_is_used_and_an_older_one_refused(
     deployment: Deployment, alice: Identity
 ) -> None:
     old = (alice.path / files.REVOCATION_LIST).read_bytes()
@@ -94,12 +94,12 @@ def test_a_newer_list_on_the_disk_counts_and_an_older_does_not(
     assert alice.refresh()
     assert alice.verifier.crl_number == 2
     (alice.path / files.REVOCATION_LIST).write_bytes(old)
-    with pytest.raises(RevocationListStale, match="1 is older than 2"):
+    with pytest.raises(RevocationListStale, match=r"\b1\b.*\b2\b"):
         alice.refresh()
     assert alice.verifier.crl_number == 2
 
 
-def test_one_more_authority(tmp_path: Path, deployment: Deployment, alice: Identity) -> None:
+def test_an_added_ca_is_loaded(tmp_path: Path, deployment: Deployment, alice: Identity) -> None:
     alice.check(now_ms())
     other = make_deployment(tmp_path / "other")
     for name, kept in ((CERTIFICATE, files.AUTHORITY), (REVOCATION_LIST, files.REVOCATION_LIST)):
@@ -132,7 +132,7 @@ async def until_connected(client: Client, times: int) -> None:
             await asyncio.sleep(0.01)
 
 
-async def test_a_renewed_certificate_is_shown_at_the_next_connection(
+async def test_a_renewed_certificate_is_presented_at_the_next_connection(
     deployment: Deployment, broker: Broker, join
 ) -> None:
     alice = await join("alice")
@@ -147,7 +147,7 @@ async def test_a_renewed_certificate_is_shown_at_the_next_connection(
 @pytest.mark.parametrize(
     "zmq", [False, pytest.param(True, marks=pytest.mark.needs("zmq"))], ids=["tcp", "zmq"]
 )
-async def test_who_is_renewed_before_the_old_one_is_revoked_goes_on(
+async def test_a_client_renewed_before_its_revocation_goes_on(
     deployment: Deployment, zmq: bool
 ) -> None:
     """Nobody is restarted; but what the old one has signed is not believed any more."""
@@ -176,7 +176,7 @@ async def test_who_is_renewed_before_the_old_one_is_revoked_goes_on(
         assert broker.server.status()["server"]["clients_shut_out"] == 1
 
 
-async def test_who_is_revoked_tries_on_and_says_why(deployment: Deployment) -> None:
+async def test_a_revoked_client_retries_and_reports_why(deployment: Deployment) -> None:
     async with (
         running_broker(deployment, tls={"reload_seconds": 0.05}) as broker,
         connect(
@@ -185,7 +185,7 @@ async def test_who_is_revoked_tries_on_and_says_why(deployment: Deployment) -> N
     ):
         deployment.revoke("alice")
         async with asyncio.timeout(60):
-            while "has been revoked" not in alice._context.connection.describe() or alice.connected:
+            while "revoked" not in alice._context.connection.describe() or alice.connected:
                 await asyncio.sleep(0.01)
         # And comes back by herself once she has another.
         path = deployment.identity("alice")
@@ -195,10 +195,10 @@ async def test_who_is_revoked_tries_on_and_says_why(deployment: Deployment) -> N
         await until_connected(alice, 2)
 
 
-async def test_a_disk_that_fails_once_does_not_end_the_hourly_look(
+async def test_a_disk_that_fails_once_does_not_end_the_hourly_check(
     deployment: Deployment, broker: Broker, join, monkeypatch, caplog
 ) -> None:
-    monkeypatch.setattr("ciphermq.client.context.CLIENT_ROUND", 0.05)
+    monkeypatch.setattr("ciphermq.client.context.MAINTENANCE_INTERVAL", 0.05)
     alice = await join("alice")
     lock = deployment.identity("alice") / files.LOCK
     lock.unlink(missing_ok=True)
@@ -207,7 +207,7 @@ async def test_a_disk_that_fails_once_does_not_end_the_hourly_look(
     text = (deployment.ca_dir / REVOCATION_LIST).read_bytes()
     (deployment.identity("alice") / files.REVOCATION_LIST).write_bytes(text)
     async with asyncio.timeout(60):
-        while "hourly check with the broker failed" not in caplog.text:
+        while "hourly" not in caplog.text:
             await asyncio.sleep(0.01)
         assert alice.identity.verifier.crl_number == 1
         lock.rmdir()

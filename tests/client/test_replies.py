@@ -52,7 +52,7 @@ async def test_a_reply_comes_sealed_and_signed(broker: Broker, alice: Client, bo
     assert (reply.sender, reply.verified, reply.text) == ("bob", True, "hello")
     assert (reply.headers["of"], reply.content_type) == ("hello", "text/x")
     assert not reply.wants_reply
-    with pytest.raises(UsageError, match="is no request"):
+    with pytest.raises(UsageError, match="request"):
         reply.reply("again")
     (queue,) = reply_queues(broker)
     assert ids.reply_queue_owner(queue) == "alice"
@@ -92,7 +92,7 @@ async def test_only_the_client_that_was_asked_answers(
 
 @short_timeouts
 async def test_no_reply_in_time(broker: Broker, alice: Client, bob: Client) -> None:
-    with pytest.raises(WaitTimeout, match=r"no reply from 'bob' within 0\.5 s: the broker has the"):
+    with pytest.raises(WaitTimeout, match=r"'bob'.* 0\.5 s.*answered"):
         await alice.request("bob", "?", timeout=0.5)
     assert len(await bob.fetch()) == 1
 
@@ -117,18 +117,16 @@ async def test_an_inbox_that_stays_full_is_the_reason(
     small = QueueSpec(name="bob", owner="bob", inbox=True, max_messages=1)
     await broker.engine.declare_queue(small)
     await alice.sender("bob").send("fills it")
-    with pytest.raises(WaitTimeout, match=r"within 1 s: the broker refuses .* 'bob' is full"):
+    with pytest.raises(WaitTimeout, match=r"1 s.*'bob'.*full"):
         await alice.request("bob", "?", timeout=1)
 
 
 @short_timeouts
-async def test_a_broker_that_is_away_is_the_reason(
-    broker: Broker, alice: Client, bob: Client
-) -> None:
+async def test_a_lost_connection_is_the_reason(broker: Broker, alice: Client, bob: Client) -> None:
     async with answering(bob, echo):
         await alice.request("bob", "?", timeout=60)
     await broker.stop()
-    with pytest.raises(WaitTimeout, match=r"was not confirmed; there has been no connection"):
+    with pytest.raises(WaitTimeout, match="no connection"):
         await alice.request("bob", "?", timeout=0.5)
 
 
@@ -149,7 +147,7 @@ async def test_dead_letters_go_after_their_reply_queue(
 
 
 async def test_nobody_declares_the_reply_queue_of_another(bob: Client) -> None:
-    with pytest.raises(AccessRefused, match="only its client"):
+    with pytest.raises(AccessRefused, match="alice/replies-"):
         await bob.declare_queue(ids.reply_queue("alice", "0" * 24))
 
 

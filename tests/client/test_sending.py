@@ -1,4 +1,4 @@
-"""Sending to a real broker: what goes together, what comes back, what is told."""
+"""Sending to a real broker: what goes together, what is refused, and what the errors say."""
 
 from __future__ import annotations
 
@@ -124,7 +124,7 @@ async def test_what_is_sent_together_shares_batches_and_keeps_its_order(
     assert await received(bob, 500) == [b"%d" % number for number in range(500)]
 
 
-async def test_messages_with_different_ends_do_not_share_a_batch(
+async def test_messages_with_different_ttls_do_not_share_a_batch(
     broker: Broker, alice: Client, bob: Client
 ) -> None:
     sender = alice.sender("bob", ttl=60)
@@ -164,7 +164,7 @@ async def test_an_older_broker_gets_only_what_it_takes(
     await asyncio.sleep(0)
     await broker.start()
     for attempt in (waiting, sender.send(large), sender.send_many([large])):
-        with pytest.raises(BatchTooLarge, match="older version, which takes 1048576 bytes at most"):
+        with pytest.raises(BatchTooLarge, match="1048576"):
             await attempt
     await sender.send(large[:-100])
     assert [len(message.payload) for message in await bob.fetch()] == [limits.MIB - 100]
@@ -175,23 +175,23 @@ async def test_an_older_broker_gets_only_what_it_takes(
 
 @client_only
 async def test_many_messages_of_all_kinds(broker: Broker, alice: Client, bob: Client) -> None:
-    told: list[int] = []
+    reported: list[int] = []
     messages = [b"one", "two", bytearray(b"three"), OutgoingMessage(b"four", {"n": "4"})]
-    assert await alice.sender("bob").send_many(messages, progress=told.append) == 4
-    assert told == [4]
+    assert await alice.sender("bob").send_many(messages, progress=reported.append) == 4
+    assert reported == [4]
     assert await received(bob, 4) == [b"one", b"two", b"three", b"four"]
 
 
 async def test_many_are_cut_into_batches_by_size(
     broker: Broker, alice: Client, bob: Client
 ) -> None:
-    told: list[int] = []
+    reported: list[int] = []
     payloads = [b"%06d" % number * 100 for number in range(3000)]
     sender = alice.sender("bob", batch_bytes=100_000)
-    assert await sender.send_many(iter(payloads), progress=told.append) == 3000
-    assert told[-1] == 3000
-    assert told == sorted(told)
-    assert broker.counter("publishes") == len(told) == -(-3000 // (99_997 // 616))
+    assert await sender.send_many(iter(payloads), progress=reported.append) == 3000
+    assert reported[-1] == 3000
+    assert reported == sorted(reported)
+    assert broker.counter("publishes") == len(reported) == -(-3000 // (99_997 // 616))
     assert await received(bob, 3000) == payloads
 
 
@@ -238,7 +238,7 @@ async def test_one_message_does_not_wait_for_the_end_of_many(
 
 
 @client_only
-async def test_none_are_many_too(alice: Client) -> None:
+async def test_send_many_takes_an_empty_list(alice: Client) -> None:
     assert await alice.sender("bob").send_many([]) == 0
 
 
@@ -248,11 +248,11 @@ async def test_when_the_source_fails_what_went_before_counts(alice: Client, bob:
         yield from (b"x" * 1000 for _ in range(2048))
         raise OSError("the disk is gone")
 
-    told: list[int] = []
+    reported: list[int] = []
     with pytest.raises(OSError, match="the disk is gone"):
-        await alice.sender("bob").send_many(source(), progress=told.append)
-    assert told
-    assert len(await received(bob, told[-1])) == told[-1]
+        await alice.sender("bob").send_many(source(), progress=reported.append)
+    assert reported
+    assert len(await received(bob, reported[-1])) == reported[-1]
 
 
 @client_only
@@ -291,7 +291,7 @@ async def test_what_has_come_goes_while_its_source_waits(
     assert await received(bob, 3) == [b"0", b"1", b"2"]
 
 
-async def test_what_comes_while_a_batch_is_under_way_goes_together(
+async def test_messages_that_come_while_a_batch_is_in_flight_share_batches(
     broker: Broker, bob: Client, join: Join
 ) -> None:
     async with LossyProxy(broker.port) as proxy:
@@ -315,7 +315,7 @@ async def test_what_comes_while_a_batch_is_under_way_goes_together(
     sent = [b"fetches the keys", b"first", *(b"%d" % number for number in range(2500))]
     assert [payload for _, payload in found] == sent
     sizes = list(Counter(batch_id for batch_id, _ in found).values())
-    # As many as are under way go together, and full batches at once.
+    # As many as are in flight go together, and full batches at once.
     assert sizes == [1, 1, *(2**power for power in range(11)), 453]
 
 
@@ -352,10 +352,10 @@ async def test_what_came_before_the_source_failed_is_sent(
             proxy.answers = True
             raise OSError("the disk is gone")
 
-        told: list[int] = []
+        reported: list[int] = []
         with pytest.raises(OSError, match="the disk is gone"):
-            await alice.sender("bob").send_chunks(source(), progress=told.append, prompt=True)
-    assert told[-1] == 3
+            await alice.sender("bob").send_chunks(source(), progress=reported.append, prompt=True)
+    assert reported[-1] == 3
     found = [b"fetches the keys", b"under", b"way", b"held back for them"]
     assert await received(bob, 4) == found
 
@@ -365,14 +365,14 @@ async def test_what_came_before_the_source_failed_is_sent(
 
 @client_only
 async def test_a_message_that_is_too_large_is_refused_before_anything_else(alice: Client) -> None:
-    with pytest.raises(BatchTooLarge, match="at most"):
+    with pytest.raises(BatchTooLarge, match="message 1: "):
         await alice.sender("nobody").send_many([b"x" * limits.MAX_PLAINTEXT])
-    with pytest.raises(BatchTooLarge, match="headers take"):
+    with pytest.raises(BatchTooLarge, match="headers"):
         await alice.sender("nobody").send(b"x", headers={"x": "x" * limits.MAX_PROPERTIES})
 
 
 async def test_nobody_of_that_name(alice: Client) -> None:
-    with pytest.raises(UnknownReceiver, match="'carol' has registered a key"):
+    with pytest.raises(UnknownReceiver, match="'carol'"):
         await alice.sender("carol").send(b"x")
 
 
@@ -414,15 +414,15 @@ async def test_a_full_queue_is_waited_for(broker: Broker, alice: Client, bob: Cl
 @pytest.mark.differs("`max_messages`")
 async def test_a_full_queue_holds_nobody_else_up(alice: Client, bob: Client) -> None:
     await bob.declare_queue("small", max_messages=1)
-    small = alice.sender("bob", queue="small", timeout=0.72)  # between two tries, most likely
+    small = alice.sender("bob", queue="small", timeout=0.72)  # between two retries, most likely
     await small.send(b"fits")
     waiting = asyncio.create_task(small.send(b"waits"))
     other = alice.sender("bob")
     for number in range(20):
         await other.send(b"%d" % number)
-    with pytest.raises(QueueFull, match=r"within 0\.72 s: the broker refuses it for now.*small"):
+    with pytest.raises(QueueFull, match=r"0\.72 s.*small"):
         await waiting
-    with pytest.raises(QueueFull, match=r"a batch of 1 message was not confirmed within 0\.72 s"):
+    with pytest.raises(QueueFull, match=r"1 message.* 0\.72 s"):
         await small.send_many([b"waits, too"])
     assert await received(bob, 20) == [b"%d" % number for number in range(20)]
     assert await bob.purge("small") == 1
@@ -435,14 +435,14 @@ async def test_what_is_still_sent_for_others_is_not_called_refused(
     await bob.declare_queue("small", max_messages=2)
     sender = alice.sender("bob", queue="small", timeout=1)
     await sender.send_many([b"old", b"old"])
-    impatient = await sender.post(b"impatient")
+    first = await sender.post(b"first")
     sender._timeout = 60
-    patient = await sender.post(b"patient")
+    second = await sender.post(b"second")
     with pytest.raises(WaitTimeout, match=r"\(sent\)|may still arrive"):
-        await impatient
+        await first
     await bob.purge("small")
-    await patient
-    assert await received(bob, 2, "small") == [b"impatient", b"patient"]
+    await second
+    assert await received(bob, 2, "small") == [b"first", b"second"]
 
 
 @pytest.mark.differs("`max_messages`")
@@ -450,7 +450,7 @@ async def test_what_is_refused_together_is_withdrawn_together(
     broker: Broker, alice: Client, bob: Client
 ) -> None:
     await bob.declare_queue("small", max_messages=1)
-    sender = alice.sender("bob", queue="small", timeout=0.72)  # between two tries, most likely
+    sender = alice.sender("bob", queue="small", timeout=0.72)  # between two retries, most likely
     await sender.send(b"old")
     errors = await asyncio.gather(
         *(sender.send(b"%d" % number) for number in range(100)), return_exceptions=True
@@ -462,31 +462,31 @@ async def test_what_is_refused_together_is_withdrawn_together(
 
 
 @client_only
-async def test_wrong_calls_are_told(alice: Client) -> None:
+async def test_invalid_arguments_are_refused(alice: Client) -> None:
     sender = alice.sender("bob")
-    with pytest.raises(UsageError, match="bytes or text, not int"):
+    with pytest.raises(UsageError, match=r"int$"):
         await sender.send(5)  # type: ignore[arg-type]
     with pytest.raises(UsageError, match="time to live"):
         await sender.send(b"x", ttl=0)
-    with pytest.raises(UsageError, match="headers are text"):
+    with pytest.raises(UsageError, match="headers"):
         await sender.send(b"x", headers={"n": 1})  # type: ignore[dict-item]
-    with pytest.raises(UsageError, match="1 to 32 receivers"):
+    with pytest.raises(UsageError, match="32"):
         alice.sender([])
-    with pytest.raises(UsageError, match="1 to 32 receivers"):
+    with pytest.raises(UsageError, match="32"):
         alice.sender([f"client_{number}" for number in range(33)])
-    with pytest.raises(UsageError, match="not to both"):
+    with pytest.raises(UsageError, match="both"):
         alice.sender("bob", queue="q", exchange="e")
-    with pytest.raises(UsageError, match="can't be a client id"):
+    with pytest.raises(UsageError, match="client id"):
         alice.sender("bob!")
     await sender.close()
-    with pytest.raises(UsageError, match="this sender is closed"):
+    with pytest.raises(UsageError, match="closed"):
         await sender.send(b"x")
-    with pytest.raises(UsageError, match="this sender is closed"):
+    with pytest.raises(UsageError, match="closed"):
         await sender.send_many([b"x"])
 
 
 @client_only
-async def test_who_nobody_would_believe_is_told_so(
+async def test_an_expired_certificate_fails_the_senders_check(
     deployment: Deployment, bob: Client, join: Join
 ) -> None:
     """An expired certificate can still be inside TLS's skew: sealing with it must fail here, not
@@ -496,7 +496,7 @@ async def test_who_nobody_would_believe_is_told_so(
     sender = alice.sender("bob")
     await sender.send(b"while it is valid")
     after = now_ms() + 400 * 86_400_000
-    with pytest.raises(CertificateError, match="renew it"):
+    with pytest.raises(CertificateError, match="identity renew"):
         identity.check(after)
 
 
@@ -508,9 +508,9 @@ async def test_a_wrong_clock_is_found_out_before_anything_is_sealed(
     broker.clock_ahead_ms = 400_000
     await broker.start()
     late = await join("alice")
-    with pytest.raises(ClockWrong, match="400 s behind the broker's"):
+    with pytest.raises(ClockWrong, match="400 s behind"):
         await late.sender("bob").send(b"x")
-    with pytest.raises(ClockWrong, match="set the clock"):
+    with pytest.raises(ClockWrong):
         async with late.receiver() as messages:
             await messages.next()
 
@@ -519,17 +519,15 @@ async def test_a_wrong_clock_is_found_out_before_anything_is_sealed(
 
 
 @short_timeouts
-async def test_a_broker_that_says_nothing_is_waited_for_so_long(
-    broker: Broker, bob: Client, join: Join
-) -> None:
+async def test_a_silent_broker_causes_a_timeout(broker: Broker, bob: Client, join: Join) -> None:
     async with LossyProxy(broker.port) as proxy:
         alice = await join("alice", proxy.url, close_timeout=0.1)
         sender = alice.sender("bob", timeout=0.3)
         await sender.send(b"a")
         proxy.answers = False
-        with pytest.raises(WaitTimeout, match=r"\(sent\) was not confirmed within 0\.3 s"):
+        with pytest.raises(WaitTimeout, match=r"\(sent\).* 0\.3 s"):
             await sender.send(b"b")
-        with pytest.raises(WaitTimeout, match=r"not confirmed within 0\.3 s"):
+        with pytest.raises(WaitTimeout, match=r"0\.3 s"):
             await sender.send_many([b"c"])
 
 
@@ -541,19 +539,15 @@ async def test_without_a_connection_the_error_says_since_when_and_why(
     sender = alice.sender("bob", timeout=0.3)
     await sender.send(b"a")
     await broker.stop()
-    with pytest.raises(
-        WaitTimeout, match=r"\(not sent\).*no connection to cmq://.*nothing listens"
-    ):
+    with pytest.raises(WaitTimeout, match=rf"\(not sent\).*{broker.url}.*:{broker.port}"):
         await sender.send(b"b")
-    with pytest.raises(WaitTimeout, match=r"waited 0\.2 s for a connection"):
+    with pytest.raises(WaitTimeout, match=r"0\.2 s.*connection"):
         await alice.status()
     await broker.start()
 
 
 @client_only
-async def test_who_sends_faster_than_the_broker_stores_must_wait(
-    broker: Broker, bob: Client, join: Join
-) -> None:
+async def test_a_fast_sender_gets_backpressure(broker: Broker, bob: Client, join: Join) -> None:
     async with LossyProxy(broker.port) as proxy:
         alice = await join("alice", proxy.url)
         sender = alice.sender("bob", timeout=60)

@@ -1,4 +1,5 @@
-"""The synchronous face: the same names, and everything of the application's in its own thread."""
+"""The blocking client has the async one's names, and runs application code in the caller's
+thread."""
 
 from __future__ import annotations
 
@@ -94,9 +95,9 @@ def test_many_come_from_an_iterator_of_the_applications_thread(
             threads.add(threading.get_ident())
             yield b"%d" % number
 
-    told: list[int] = []
-    assert alice.sender("bob").send_many(source(), progress=told.append) == 5000
-    assert told[-1] == 5000
+    reported: list[int] = []
+    assert alice.sender("bob").send_many(source(), progress=reported.append) == 5000
+    assert reported[-1] == 5000
     assert threads == {threading.get_ident()}
     with bob.receiver(limit=5000, timeout=10) as messages:
         found = [payload for batch in messages.batches() for payload in batch.payloads]
@@ -110,10 +111,10 @@ def test_when_the_source_fails_what_went_before_counts(
         yield from (b"x" for _ in range(3000))
         raise OSError("the disk is gone")
 
-    told: list[int] = []
+    reported: list[int] = []
     with pytest.raises(OSError, match="the disk is gone"):
-        alice.sender("bob").send_many(source(), progress=told.append)
-    assert told[-1] >= 2048
+        alice.sender("bob").send_many(source(), progress=reported.append)
+    assert reported[-1] >= 2048
 
 
 def test_errors_are_the_same(alice: sync.Client, bob: sync.Client) -> None:
@@ -168,7 +169,7 @@ def test_a_handler_is_called_until_it_is_stopped(alice: sync.Client, bob: sync.C
     assert seen == ["0", "1", "2", "0"]
 
 
-def test_a_signal_can_stop_who_waits(bob: sync.Client) -> None:
+def test_a_signal_can_stop_a_waiting_receiver(bob: sync.Client) -> None:
     messages = bob.receiver()
     former = signal.signal(signal.SIGALRM, lambda *_: messages.stop())
     signal.setitimer(signal.ITIMER_REAL, 0.2)
@@ -178,7 +179,7 @@ def test_a_signal_can_stop_who_waits(bob: sync.Client) -> None:
         signal.signal(signal.SIGALRM, former)
 
 
-def test_an_interrupt_gives_the_message_in_hand_back(
+def test_an_interrupt_requeues_the_current_message(
     broker: Broker, alice: sync.Client, bob: sync.Client
 ) -> None:
     alice.sender("bob").send_many([b"0", b"1"])
@@ -238,7 +239,7 @@ def test_queues_and_exchanges(bob: sync.Client) -> None:
 
 
 @pytest.mark.parametrize(
-    ("face", "original"),
+    ("wrapper", "original"),
     [
         (sync.Client, connection.Client),
         (sync.Sender, sender.Sender),
@@ -247,10 +248,10 @@ def test_queues_and_exchanges(bob: sync.Client) -> None:
         (sync_v1_peers.V1Peers, v1_peers.V1Peers),
     ],
 )
-def test_every_name_is_there(face: type, original: type) -> None:
-    """But for what only serves to build faces, and counts of the loop's own."""
+def test_every_name_is_there(wrapper: type, original: type) -> None:
+    """Except what only serves to build wrappers, and the loop's own counters."""
     inner = {"source", "arrivals", "fetch_opened", "send_chunks", "ask", "connections"}
     inner |= {"bind_source", "skip_payloads"}
     names = {name for name, _ in inspect.getmembers(original) if not name.startswith("_")}
-    missing = names - inner - {name for name, _ in inspect.getmembers(face)}
+    missing = names - inner - {name for name, _ in inspect.getmembers(wrapper)}
     assert missing == set()

@@ -9,7 +9,7 @@ import pytest
 
 import ciphermq
 from ciphermq.client import Client, Outbox
-from ciphermq.client.sending.batching import due_ms, expiry_ms
+from ciphermq.client.sending.outgoing import due_ms, expiry_ms
 from ciphermq.errors import UsageError, WaitTimeout
 
 HOUR = timedelta(hours=1)

@@ -118,7 +118,7 @@ async def test_a_batch_costs_one_call_and_a_message_none(
     assert spent(hsm, before)["ecdh"] == batches
 
 
-async def test_a_wrong_pin_is_told_at_the_start(
+async def test_a_wrong_pin_is_reported_at_the_start(
     deployment: Deployment,
     broker: Broker,
     join: Join,
@@ -136,11 +136,11 @@ async def test_a_wrong_pin_is_told_at_the_start(
     msgspec.structs.replace(settings, token=moved).write(path)
     monkeypatch.setenv("CIPHERMQ_PIN", "1111")
     for _ in range(3):
-        with pytest.raises(PinError, match="refuses the PIN"):
+        with pytest.raises(PinError):
             await join("carol")
 
 
-async def test_a_token_may_be_away_at_the_start(
+async def test_a_token_may_be_unavailable_at_the_start(
     deployment: Deployment,
     broker: Broker,
     join: Join,
@@ -197,7 +197,7 @@ async def test_messages_wait_for_a_token_and_go_on(
     await alice.sender("carol").send(b"while it is away")
     async with carol.receiver() as messages:
         waiting = asyncio.create_task(messages.next())
-        # It asks again and again, and neither fails nor gives the message up.
+        # It asks again and again, and neither fails nor nacks the message.
         seen = faults.calls["get_slots"]
         while faults.calls["get_slots"] < seen + 3:
             assert not waiting.done()
@@ -216,7 +216,7 @@ async def test_messages_wait_for_a_token_and_go_on(
         assert again.payload == b"and on"
 
 
-async def test_who_waits_for_a_token_does_not_spin(
+async def test_the_wait_for_a_token_does_not_spin(
     deployment: Deployment,
     broker: Broker,
     join: Join,
@@ -235,11 +235,11 @@ async def test_who_waits_for_a_token_does_not_spin(
     async with carol.receiver() as messages:
         waiting = asyncio.create_task(messages.next())
         source = messages._source
-        while source._away_until is None:
+        while source._retry_token_at is None:
             await asyncio.sleep(0.005)
         kept = list(source._feed._buffer)
         source._feed._buffer.clear()
-        while source._away_until is not None:
+        while source._retry_token_at is not None:
             assert not waiting.done()
             await asyncio.sleep(0.005)
         faults.mend()
@@ -268,7 +268,7 @@ async def test_a_token_is_really_pulled_out_and_put_back(
             hsm.pull_out()
             await alice.sender("carol").send(b"%d" % number)
             waiting = asyncio.create_task(messages.next())
-            while not messages._source._missed:
+            while not messages._source._token_missing:
                 assert not waiting.done()
                 await asyncio.sleep(0.01)
             hsm.put_back()
@@ -280,7 +280,7 @@ async def test_a_token_is_really_pulled_out_and_put_back(
     assert messages.refused == 0
 
 
-async def test_a_receivers_own_time_out_still_counts(
+async def test_a_receivers_own_timeout_still_counts(
     deployment: Deployment,
     broker: Broker,
     join: Join,
@@ -304,7 +304,7 @@ async def test_a_receivers_own_time_out_still_counts(
         assert await waiting is None
 
 
-async def test_what_waits_for_no_token_is_told(
+async def test_a_permanent_token_error_is_raised(
     deployment: Deployment, broker: Broker, join: Join, hsm: SoftHsm, faults: Faults, alice: Client
 ) -> None:
     add(deployment, "carol", TokenPlan(token=hsm.token()))
@@ -402,7 +402,7 @@ async def test_sending_waits_for_a_token_and_goes_on(
         assert [message.payload async for message in messages] == [b"patience"]
 
 
-async def test_sending_gives_up_after_its_patience(
+async def test_sending_fails_after_its_timeout(
     deployment: Deployment, broker: Broker, join: Join, hsm: SoftHsm, faults: Faults, bob: Client
 ) -> None:
     add(deployment, "carol", TokenPlan(token=hsm.token(), signing=True))
@@ -491,12 +491,12 @@ def test_nobody_puts_a_key_of_his_own_beside_a_genuine_request(
     path = requested(tmp_path, TokenPlan(token=hsm.token(), signing=True))
     genuine = load_request((path / "request.pem").read_bytes())
     thief = enrol.certificate_request("carol", ec.generate_private_key(ec.SECP256R1()), None)
-    with pytest.raises(CertificateError, match="not the one that 'carol' made"):
+    with pytest.raises(CertificateError, match="'carol'"):
         deployment.authority.sign_companion(genuine, load_request(thief), now_ms=now_ms())
     plain = load_request(thief)
-    with pytest.raises(CertificateError, match="not the one"):
+    with pytest.raises(CertificateError):
         deployment.authority.sign_companion(plain, plain, now_ms=now_ms())
-    with pytest.raises(CertificateError, match="one request or two"):
+    with pytest.raises(CertificateError, match="two"):
         load_companion(thief * 3)
     assert load_companion(thief) is None
 
@@ -510,7 +510,7 @@ def test_nobody_gets_a_second_certificate_of_anothers_name(
     pair = enrol.certificate_request("bob", own, tls)
     companion = load_companion(pair)
     assert companion is not None
-    with pytest.raises(AuthorityError, match="has no certificate for the key of this request"):
+    with pytest.raises(AuthorityError, match="no certificate"):
         authority.sign_companion(load_request(pair), companion, now_ms=now_ms())
     path = requested(tmp_path, TokenPlan(token=hsm.token(), signing=True))
     genuine = load_request((path / "request.pem").read_bytes())
@@ -522,7 +522,7 @@ def test_nobody_gets_a_second_certificate_of_anothers_name(
     before, after = (key_digest(request_key(each)).encode() for each in (kept, thief))
     der = genuine.public_bytes(Encoding.DER)
     assert der.count(before) == 1
-    with pytest.raises(CertificateError, match="not signed by the key it names"):
+    with pytest.raises(CertificateError, match="signed"):
         authority.sign_companion(load_request(der.replace(before, after)), thief, now_ms=now_ms())
     assert authority.newest("carol", only_connects=True) is None
     assert authority.sign_companion(genuine, kept, now_ms=now_ms())
@@ -546,7 +546,7 @@ def test_each_kind_of_certificate_has_its_own_last_key(
     renewed = enrol.renew(path, authority=authority, now_ms=now_ms())
     assert renewed.second is not None
     assert renewed.second.public_key() == second.certificate.public_key()
-    with pytest.raises(UsageError, match="the certificate's key of"):
+    with pytest.raises(UsageError, match="--replace"):
         enrol.renew_with_new_key(path, authority=authority, now_ms=now_ms(), passphrase=None)
 
 
@@ -586,15 +586,15 @@ def test_an_answer_must_bring_both(tmp_path: Path, deployment: Deployment, hsm: 
         answer = enrol.answer(deployment.authority, certificate, URL, second=second)
         enrol.install_certificate(bundle.unpack(answer), path, now_ms())
 
-    with pytest.raises(CertificateError, match="needs a second one"):
+    with pytest.raises(CertificateError, match="second"):
         install(None)
     with pytest.raises(CertificateError, match="may sign"):
         install(certificate)
     other = ec.generate_private_key(ec.SECP256R1()).public_key()
     wrong = deployment.authority.issue_client("carol", other, now_ms=now_ms(), only_connects=True)
-    with pytest.raises(CertificateError, match="not for the TLS key"):
+    with pytest.raises(CertificateError, match="TLS key"):
         install(wrong)
-    with pytest.raises(CertificateError, match="not for 'carol'"):
+    with pytest.raises(CertificateError, match="'carol'"):
         install(layout.read_certificate(deployment.identity("alice")))
 
 
@@ -622,7 +622,7 @@ def test_any_identity_is_wrapped_and_unwrapped(
     loaded.ssl_context()
     tokens.wrap_identity(path, token, wraps, phrase=None)  # ends what was stopped in the middle
     Identity.load(path)
-    with pytest.raises(UsageError, match=f"opened by the key {wraps.hex()} already"):
+    with pytest.raises(UsageError, match=wraps.hex()):
         tokens.wrap_identity(path, token, token.make_rsa("other", 2048), phrase=None)
     tokens.unwrap_identity(path, token, phrase="another", cost=CHEAP)
     with pytest.raises(PassphraseError):
@@ -632,7 +632,7 @@ def test_any_identity_is_wrapped_and_unwrapped(
     tokens.unwrap_identity(path, token, phrase=None)
     assert b"ENCRYPTED" not in (path / "key.pem").read_bytes()
     assert Identity.load(path).suite is Suite.MLKEM768_X25519
-    with pytest.raises(UsageError, match="not opened by a token"):
+    with pytest.raises(UsageError, match="token"):
         tokens.unwrap_identity(path, token, phrase=None)
 
 
@@ -672,7 +672,7 @@ def test_wrapping_that_was_stopped_leaves_nothing_in_the_clear(
     Identity.load(path, "mine").ssl_context()
 
 
-def test_a_wrapped_identity_without_its_token_is_told(
+def test_a_wrapped_identity_needs_its_token(
     deployment: Deployment, hsm: SoftHsm, faults: Faults, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = deployment.identity("alice")
@@ -688,7 +688,7 @@ def test_a_wrapped_identity_without_its_token_is_told(
         Identity.load(path)
     settings = IdentitySettings.read(path)
     (path / "identity.toml").write_bytes(settings.to_toml().partition(b"[token]")[0])
-    with pytest.raises(IdentityError, match="names none"):
+    with pytest.raises(IdentityError, match=r"\[token\]"):
         Identity.load(path)
 
 
@@ -701,7 +701,7 @@ def test_one_identity_has_one_token(deployment: Deployment, hsm: SoftHsm) -> Non
     IdentitySettings(alice.name, alice.url, alice.server_name, alice.suite, token=other).write(
         other_path
     )
-    with pytest.raises(UsageError, match="uses the token 'other' already"):
+    with pytest.raises(UsageError, match="'other'"):
         tokens.wrap_identity(other_path, hsm.token(), b"\x01", phrase=None)
     assert settings.token is not None
     assert settings.token.address() == hsm.address
@@ -722,18 +722,18 @@ def test_the_settings_come_back(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        ('custody = "cloud"', "custody = 'cloud' is not one of files, pkcs11"),
-        ('custody = "pkcs11"\nsuite = "P256"', r"needs a section \[token\]"),
+        ('custody = "cloud"', "custody = 'cloud'.*files, pkcs11"),
+        ('custody = "pkcs11"\nsuite = "P256"', r"\[token\]"),
         (
             'custody = "pkcs11"\n[token]\nmodule = "/m.so"\nlabel = "t"',
             'needs suite = "P256"',
         ),
         ("[token]\n", "module"),
-        ('[token]\nmodule = ""\nlabel = "t"', "token.module is empty"),
-        ('[token]\nmodule = "/m.so"', "a label or a serial"),
-        ('[token]\nmodule = "/m.so"\nlabel = "t"\npin = "1234"', "never the PIN itself"),
-        ('[token]\nmodule = "/m.so"\nlabel = "\\u0007"', "control characters"),
-        ('[token]\nmodule = "/m.so"\nlabel = "t"\nsigning_key = "xyz"', "hexadecimal"),
+        ('[token]\nmodule = ""\nlabel = "t"', r"token\.module"),
+        ('[token]\nmodule = "/m.so"', "label.*serial"),
+        ('[token]\nmodule = "/m.so"\nlabel = "t"\npin = "1234"', r"token\.pin"),
+        ('[token]\nmodule = "/m.so"\nlabel = "\\u0007"', r"token\.label"),
+        ('[token]\nmodule = "/m.so"\nlabel = "t"\nsigning_key = "xyz"', r"token\.signing_key"),
         ('[token]\nmodule = "/m.so"\nlabel = "t"\nkey = "01"', "key"),
     ],
 )

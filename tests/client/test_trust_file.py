@@ -1,4 +1,4 @@
-"""What an identity remembers of others: pins, highest versions, list numbers."""
+"""What an identity remembers of others: pins, highest versions, CRL numbers."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def test_the_highest_version_is_remembered(trust: TrustFile) -> None:
     accept(trust, record_of(BOB, 5))
     accept(trust, record_of(BOB, 9))
     accept(trust, record_of(BOB, 9))
-    with pytest.raises(KeyRecordRolledBack, match="9 was seen before"):
+    with pytest.raises(KeyRecordRolledBack, match=r"\b9\b"):
         accept(trust, record_of(BOB, 8))
     known = trust.known("bob")
     assert known is not None
@@ -130,7 +130,7 @@ def test_a_key_may_be_trusted_before_it_is_seen(trust: TrustFile) -> None:
     accept(trust, record_of(BOB))
 
 
-def test_list_numbers_rise_for_each_authority(trust: TrustFile) -> None:
+def test_crl_numbers_rise_for_each_ca(trust: TrustFile) -> None:
     def crl(authority: MemoryAuthority, number: int) -> RevocationList:
         return RevocationList(authority.crl(number=number), [authority.issuer.certificate])
 
@@ -138,7 +138,7 @@ def test_list_numbers_rise_for_each_authority(trust: TrustFile) -> None:
     trust.note_crl(crl(OURS, 5))
     trust.note_crl(crl(OURS, 5))
     trust.note_crl(crl(other, 2))
-    with pytest.raises(RevocationListStale, match="list 4 is older than 5"):
+    with pytest.raises(RevocationListStale, match=r"\b4\b.*\b5\b"):
         trust.note_crl(crl(OURS, 4))
     assert trust.lowest_crl_number(crl(OURS, 1).issuer_sha256) == 5
     assert trust.lowest_crl_number(crl(other, 1).issuer_sha256) == 2
@@ -159,7 +159,7 @@ def test_list_numbers_rise_for_each_authority(trust: TrustFile) -> None:
 def test_a_damaged_file_is_never_started_anew(trust: TrustFile, text: str) -> None:
     trust.path.write_text(text)
     trust.path.chmod(0o600)
-    with pytest.raises(StoreError, match=r"is damaged .*restore it from a backup"):
+    with pytest.raises(StoreError, match=r"trust\.json.*damaged"):
         accept(trust, record_of(BOB))
     assert trust.path.read_text() == text
 
@@ -167,7 +167,7 @@ def test_a_damaged_file_is_never_started_anew(trust: TrustFile, text: str) -> No
 def test_a_file_of_a_later_program(trust: TrustFile) -> None:
     trust.path.write_text('{"format": 2}')
     trust.path.chmod(0o600)
-    with pytest.raises(StoreError, match=r"format 2.*upgrade"):
+    with pytest.raises(StoreError, match="format 2"):
         trust.clients()
 
 

@@ -44,7 +44,7 @@ def test_a_pool_from_start_to_warm_shutdown(
     assert held.get(timeout=SOON) == pool
     shop.check_clean_end("w", worker)
 
-    # The task in work is acked. The one that it called is done, or waits for the next worker.
+    # The task in flight is acked. The one that it called is done, or waits for the next worker.
     with app.connection_for_read() as connection:
         waiting = []
         while (message := connection.default_channel.basic_get("celery", no_ack=True)) is not None:

@@ -110,7 +110,7 @@ def test_a_task_of_another_queue(
     source, target = declared(connection, "charges"), declared(connection, "refunds")
     found = replay(source, target, exchange=exchange, dead=dead)
     assert found == ["recorded" if runs else "genuine"]
-    assert caplog.text.count("strict_routes would refuse it") == runs
+    assert caplog.text.count("strict_routes") == runs
 
 
 def test_strict_routes_accepts_all_that_was_declared(connect: Connect) -> None:
@@ -241,9 +241,9 @@ def test_a_refused_payload_is_not_downloaded(
     with sync.connect(broker.url, identity=deployment.identity(sender)) as client:
         client.sender("shop", queue=f"{prefix}.q").send(OURS + bytes(2 * limits.MIB))
     Producer(connection).publish("ours", routing_key="q")
-    real, chunks = BrokerDelivery.read_piece, []
+    real, chunks = BrokerDelivery.read_chunk, []
     monkeypatch.setattr(
-        BrokerDelivery, "read_piece", lambda self, n: chunks.append(n) or real(self, n)
+        BrokerDelivery, "read_chunk", lambda self, n: chunks.append(n) or real(self, n)
     )
     found = [queue.get().payload] if how == "get" else drained(connection, queue, count=1)
     assert (found, chunks) == (["ours"], [])

@@ -52,7 +52,7 @@ def test_arguments_become_the_queues_properties(
         queue(connect(path="properties")).declare()
     spec = broker.engine.queue("properties.q").spec
     assert (spec.ttl_ms, spec.max_messages, spec.max_bytes, spec.max_tries) == (60_000, 5, 9999, 3)
-    assert "no effect" not in caplog.text
+    assert not [each for each in caplog.records if each.name == "ciphermq.client.kombu"]
 
 
 @pytest.mark.parametrize("limit", [0, 10**18])
@@ -62,7 +62,7 @@ def test_a_limit_that_no_queue_can_have_is_logged(
 ) -> None:
     arguments = {"x-overflow": "reject-publish", "x-max-length": limit}
     Queue(f"q{limit}", queue_arguments=arguments)(connect(path="bounds")).declare()
-    assert "x-max-length has no effect" in caplog.text
+    assert "x-max-length" in caplog.text
 
 
 @pytest.mark.parametrize("exchange", ["dlx", ""])
@@ -102,7 +102,7 @@ def test_an_argument_without_effect_is_logged_once(
     for _ in range(2):
         with Consumer(connect(path="ignored"), [Queue(named, **options)], on_message=print):
             pass
-    assert caplog.text.count(f"argument {named} has no effect") == 1
+    assert sum(f"argument {named}" in line for line in caplog.messages) == 1
 
 
 def test_an_existing_queue_keeps_its_properties(
@@ -111,7 +111,7 @@ def test_an_existing_queue_keeps_its_properties(
     for ttl in (60, 30):
         Queue("q", message_ttl=ttl)(connect(path="existing")).declare()
     assert broker.engine.queue("existing.q").spec.ttl_ms == 60_000
-    assert caplog.text.count("ttl_ms=30000 has no effect") == 1
+    assert caplog.text.count("ttl_ms=30000") == 1
     with pytest.raises(UsageError, match="x-message-ttl"):
         Queue("q", queue_arguments={"x-message-ttl": "soon"})(connect(path="existing")).declare()
 

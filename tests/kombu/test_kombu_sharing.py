@@ -102,7 +102,7 @@ def test_more_consumers_than_the_broker_allows_a_connection(connect: Connect) ->
 def test_only_the_newest_result_queues_are_kept_alive(
     connect: Connect, broker: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ciphermq.kombu.keepalive._MOST", 2)
+    monkeypatch.setattr("ciphermq.kombu.keepalive._MAX_QUEUES", 2)
     connection = connect(path="kept")
     connection.connect()  # which makes the client's inbox
     before = set(broker.engine.queue_names())

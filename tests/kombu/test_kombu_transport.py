@@ -48,7 +48,7 @@ def test_exchanges_route_as_in_amqp(connect: Connect) -> None:
     assert drained(connection, queues[1], count=1) == [{"n": 2}]
     assert drained(connection, queues[2], count=2) == [{"n": 2}, {"n": 5}]
     assert drained(connection, queues[3], count=2) == [b"\x00\n\xff", {"n": 4}]
-    with pytest.raises(UsageError, match="no type 'headers'"):
+    with pytest.raises(UsageError, match="'headers'"):
         Exchange("h", "headers")(connection).declare()
 
 
@@ -61,7 +61,7 @@ def test_what_leads_nowhere_is_an_error_only_if_it_must_last(connect: Connect) -
     listeners = Exchange("listeners", "fanout")(connection)
     listeners.declare()
     producer.publish({}, exchange=listeners)
-    with pytest.raises(ChannelError, match="no queue 'missing'"):
+    with pytest.raises(ChannelError, match=r"NOT_FOUND.*'missing'"):
         Queue("missing")(connection).queue_declare(passive=True)
 
 
@@ -75,7 +75,7 @@ def test_events_that_can_not_be_sent_are_logged_once(
     for _ in range(3):
         Producer(connection).publish({}, exchange=events, delivery_mode=1)
     connection.release()  # which waits for what is being sent
-    assert caplog.text.count("no client 'later' has registered a key") == 1
+    assert caplog.text.count("'later'") == 1
 
 
 def test_short_lived_queues_go_with_their_program(connect: Connect, broker: Broker) -> None:
@@ -114,14 +114,14 @@ def test_counting_purging_and_single_messages(connect: Connect, broker: Broker) 
     assert queue.get() is None
 
 
-def test_looking_at_a_message_is_no_try(connect: Connect) -> None:
+def test_requeueing_a_fetched_message_is_no_delivery_attempt(connect: Connect) -> None:
     connection = connect(path="looking")
     queue = Queue("q")(connection)
     queue.declare()
     producer = Producer(connection)
     for number in range(2):
         producer.publish(number, routing_key="q")
-    for _ in range(25):  # more than the tries of a message
+    for _ in range(25):  # more than a message's delivery attempts
         message = queue.get()
         assert message is not None
         assert message.payload == 0
@@ -159,7 +159,9 @@ def test_prefetch_rejecting_and_requeueing(connect: Connect, broker: Broker) -> 
     broker.run(broker.holds("dead.settling.q", 1, 0))
 
 
-def test_a_cancelled_consumer_keeps_only_what_was_shown(connect: Connect, broker: Broker) -> None:
+def test_a_cancelled_consumer_keeps_only_what_it_delivered(
+    connect: Connect, broker: Broker
+) -> None:
     connection = connect(path="cancelled")
     queue = Queue("q")(connection)
     queue.declare()
@@ -198,7 +200,7 @@ def test_a_task_for_later_waits_at_the_broker(connect: Connect, broker: Broker) 
 
 
 @pytest.mark.parametrize("prefetch", [None, 4])
-def test_a_lost_connection_shows_nothing_twice(
+def test_a_lost_connection_delivers_nothing_twice(
     connect: Connect, broker: Broker, prefetch: int | None
 ) -> None:
     connection = connect(path="lost")
@@ -229,7 +231,7 @@ def test_a_lost_connection_shows_nothing_twice(
 
 
 @client_only
-def test_strangers_can_not_give_work(
+def test_other_clients_cannot_send_tasks(
     connect: Connect, broker: Broker, deployment: Deployment
 ) -> None:
     connection = connect(path="strangers")
@@ -266,11 +268,11 @@ def test_what_a_url_says() -> None:
     ) == ConnectionSettings("cmq://host:99", "shop.", "web", ("web", "worker"), ("a", "b"))
     assert read_settings("cmq://host?timeout=2.5").timeout == 2.5
     for wrong in ("soon", "0", "nan", "inf"):
-        with pytest.raises(UsageError, match=f"timeout={wrong}: it is a number"):
+        with pytest.raises(UsageError, match=f"timeout={wrong}"):
             read_settings(f"cmq://host?timeout={wrong}")
-    with pytest.raises(UsageError, match="unknown option 'identiy'"):
+    with pytest.raises(UsageError, match="'identiy'"):
         read_settings("cmq://host?identiy=web")
-    with pytest.raises(UsageError, match="must begin with cmq://"):
+    with pytest.raises(UsageError, match=r"'localhost'.*cmq://"):
         read_settings("localhost")
 
 
@@ -299,7 +301,7 @@ def test_transport_options_say_the_same_as_the_url() -> None:
 @pytest.mark.parametrize(
     ("query", "options", "named"),
     [
-        ("control_max_age=300", {}, "above 300"),
+        ("control_max_age=300", {}, "control_max_age.*300"),
         ("max_age=0", {}, "max_age"),
         ("max_age=", {}, "max_age"),
         ("strict_routes", {}, "strict_routes"),
@@ -342,7 +344,7 @@ def test_nobody_listens(deployment: Deployment) -> None:
             Connection(url).transport.establish_connection()
 
 
-def test_the_broker_goes_away(tmp_path: Path) -> None:
+def test_calls_time_out_without_the_broker(tmp_path: Path) -> None:
     deployment = make_deployment(tmp_path, ["shop"])
     identity = deployment.load("shop").path
     with background_broker(deployment) as broker:

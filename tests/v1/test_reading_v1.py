@@ -50,7 +50,7 @@ TEXTS = [f"order {number}: 21.5 €" for number in range(20)]
 
 @pytest.fixture
 async def broker(deployment: Deployment) -> AsyncIterator[Broker]:
-    """One for 1.x clients, too."""
+    """A broker that also serves 1.x clients."""
     sections: dict[str, dict[str, Any]] = {
         "one_x": {"enabled": True, "tls_1_2": True},
         "access": {"allow_all": True},
@@ -181,7 +181,7 @@ async def test_the_other_dialect_is_not_guessed(
 
 
 @pytest.mark.parametrize("store_payloads", [False, True])
-async def test_an_inbox_shows_each_once(
+async def test_an_inbox_deduplicates_1x_messages(
     deployment: Deployment, broker: Broker, join: Any, tmp_path: Path, store_payloads: bool
 ) -> None:
     bob = await prepare(deployment, broker, join)
@@ -249,7 +249,7 @@ async def test_what_is_sealed_here_a_1x_receiver_reads(
 async def test_a_broker_that_crashes_stores_each_once(
     deployment: Deployment, broker: Broker, join: Any
 ) -> None:
-    """The same bytes go again until they are confirmed, and keys are not asked for again."""
+    """A sender sends the same bytes until they are confirmed, and keys are not asked for again."""
     enable(deployment, "alice")
     key = V1Key.create(deployment.home / "elsewhere")
     await register(deployment, broker, "bob", key)
@@ -286,14 +286,12 @@ async def test_nothing_is_sealed_to_a_key_that_nobody_pinned(
     assert broker.counter("publishes") == 0
 
 
-async def test_a_dialect_must_be_said(
-    deployment: Deployment, broker: Broker, alice: Client
-) -> None:
+async def test_a_dialect_must_be_set(deployment: Deployment, broker: Broker, alice: Client) -> None:
     with pytest.raises(ConfigError, match=r"one_x\.dialect"):
         await alice.v1.send("bob", "for bob")
 
 
-async def test_a_key_is_given_out_to_1x_senders(
+async def test_a_registered_key_reaches_1x_senders(
     deployment: Deployment, broker: Broker, join: Any
 ) -> None:
     enable(deployment, "bob")
@@ -305,7 +303,7 @@ async def test_a_key_is_given_out_to_1x_senders(
         assert [each.headers["message_id"] async for each in messages] == list(sender.sent)
 
 
-async def test_none_is_given_out_where_it_is_not_enabled(broker: Broker, alice: Client) -> None:
+async def test_no_key_is_registered_unless_1x_is_enabled(broker: Broker, alice: Client) -> None:
     with pytest.raises(ConfigError, match="enable"):
         await alice.v1.register_key()
 
@@ -331,7 +329,7 @@ def test_the_blocking_client_exchanges_keys_and_messages(deployment: Deployment)
 # --- the key and the settings ---------------------------------------------------------------------
 
 
-def test_a_key_that_is_missing_is_said(deployment: Deployment) -> None:
+def test_a_missing_key_is_reported(deployment: Deployment) -> None:
     enable(deployment, "bob")
     (deployment.identity("bob") / "one_x" / "receiver_private.key").unlink()
     with pytest.raises(IdentityError, match="ciphermq keys make --out"):
@@ -347,11 +345,11 @@ def test_a_key_that_something_else_uses_is_refused(deployment: Deployment) -> No
     class Hybrid:
         public_key = bytes(1184) + key.public_key
 
-    with pytest.raises(IdentityError, match=r"only for 1\.x"):
+    with pytest.raises(IdentityError, match="sealed batches"):
         V1Reader.load(bob.path, bob.settings.one_x, [Hybrid()])  # type: ignore[list-item]
 
 
-def test_off_is_off(deployment: Deployment) -> None:
+def test_a_disabled_identity_has_no_reader(deployment: Deployment) -> None:
     assert deployment.load("bob").v1 is None
     enable(deployment, "bob", enabled="false")
     assert deployment.load("bob").v1 is None
@@ -371,7 +369,7 @@ def test_the_settings_are_kept_when_the_file_is_written(deployment: Deployment) 
     [
         ({"dialect": '"ciphermq-1.6"'}, "ciphermq-1.4, ciphermq-1.5"),
         ({"cipher": '"rot13"'}, "chacha20-poly1305, aes-256-gcm"),
-        ({"keys": '""'}, "no directory"),
+        ({"keys": '""'}, r"one_x\.keys"),
         ({"enabled": '"yes"'}, "enabled"),
         ({"colour": '"red"'}, "colour"),
     ],

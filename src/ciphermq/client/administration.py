@@ -117,7 +117,7 @@ class Administration:
             The broker may still carry out the request.
         """
         if kind not in {each.value for each in ExchangeType}:
-            raise UsageError(f"no kind {kind!r} of exchange: use {', '.join(ExchangeType)}")
+            raise UsageError(f"no exchange type {kind!r}: use {', '.join(ExchangeType)}")
         exchange = {"name": name, "type": ExchangeType(kind).value}
         await self._context.request(frames.Declare, again=True, exchange=exchange)
 

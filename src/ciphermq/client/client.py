@@ -257,7 +257,7 @@ class Client(Administration):
         """
         self._context.connection.affinity.check()
         if prefetch < 1 or (limit is not None and limit < 1):
-            raise UsageError("prefetch and limit are 1 or more")
+            raise UsageError("prefetch and limit must be at least 1")
         receiver = Receiver(
             self._context,
             self._unsealer,

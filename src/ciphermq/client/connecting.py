@@ -103,7 +103,7 @@ def connect(
         Abandons the attempt.
     """
     if send_window < 1:
-        raise UsageError("send_window is 1 or more")
+        raise UsageError("send_window must be at least 1")
 
     async def open_client() -> Client:
         who = await in_thread(_identity_of, identity, passphrase)
@@ -112,7 +112,7 @@ def connect(
 
         where = url or os.environ.get(URL_VARIABLE) or who.url
         if not where:
-            raise UsageError(f"{who.path} has no url of a broker: give one")
+            raise UsageError(f"{who.path} has no broker URL: give one")
         link = options or LinkOptions(
             connect_timeout=to_seconds(connect_timeout),
             handshake_timeout=to_seconds(connect_timeout),

@@ -16,7 +16,7 @@ from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_thread
-from ciphermq.client.connection import revocation_lists
+from ciphermq.client.connection import expired_crl
 from ciphermq.client.connection.audit_witness import AuditWitness
 from ciphermq.client.connection.broker_connection import BrokerConnection, open_connection
 from ciphermq.client.connection.crl_updates import CrlUpdates
@@ -40,14 +40,14 @@ from ciphermq.protocol.cmq2 import frames
 from ciphermq.protocol.cmq2.frames import Request
 from ciphermq.transport.options import LinkOptions
 
-CLIENT_ROUND: Final = 3600.0  # limit
-"""How often a connected client asks for a newer revocation list and checks whether it must renew
-its key record."""
+MAINTENANCE_INTERVAL: Final = 3600.0  # limit
+"""How often a connected client asks for a newer CRL and checks whether it must renew its key
+record."""
 
 
 T = TypeVar("T")
 
-_ROUNDS_A_DAY: Final = round(limits.DAY / CLIENT_ROUND)
+_ROUNDS_A_DAY: Final = round(limits.DAY / MAINTENANCE_INTERVAL)
 _REGISTRATIONS: Final = 8
 """Attempts to register a key record, as many as processes may begin with one identity at once."""
 
@@ -60,13 +60,13 @@ class ClientTimeouts:
     """Timeouts, in seconds."""
 
     connect: float = limits.CONNECT_TIMEOUT
-    """For each step of making a connection: TCP, TLS, HELLO."""
+    """The timeout of each step of connecting: TCP, TLS, HELLO."""
     request: float = limits.REQUEST_TIMEOUT
-    """For the answer to a request, with the wait for a connection."""
+    """The timeout of a request, including the wait for a connection."""
     send: float = limits.SEND_TIMEOUT
-    """For the confirmation of a message."""
+    """The timeout of a message's confirmation."""
     close: float = limits.CLOSE_TIMEOUT
-    """For pending work when something is closed."""
+    """The timeout of pending work when something is closed."""
 
 
 class ClientContext:
@@ -177,7 +177,7 @@ class ClientContext:
         except TlsFailed:
             # If our own files explain the failure, this error also says what to do.
             await in_thread(self.identity.check, now_ms())
-            if not await revocation_lists.replace(
+            if not await expired_crl.replace(
                 self.identity,
                 self.connection.url,
                 self._link,
@@ -315,7 +315,7 @@ class ClientContext:
     async def _check_hourly(self) -> None:
         """Fetch what a connection that lasts for weeks would otherwise miss."""
         for count in itertools.count(1):
-            await asyncio.sleep(CLIENT_ROUND)
+            await asyncio.sleep(MAINTENANCE_INTERVAL)
             try:
                 if count % _ROUNDS_A_DAY == 0:
                     await in_thread(self._warn)

@@ -1,8 +1,8 @@
 """Runs a clean-up once a program has dropped an object, and no `__del__` can use it any more.
 
-For a cycle, the garbage collector calls `weakref.finalize` before the `__del__` methods of the
-cycle's objects, and one of these may still send a last message. So the clean-up waits for the end
-of the collection.
+In a reference cycle, the garbage collector calls `weakref.finalize` before the `__del__` methods of
+the cycle's objects, and one of these may still send a last message. So the clean-up waits for the
+end of the collection.
 """
 
 from __future__ import annotations

@@ -97,7 +97,9 @@ class Requests:
         """See `Client.request`; `limit`: the seconds to wait."""
         ids.check_receiver(to)
         if not 0 < limit < float("inf"):
-            raise UsageError(f"a reply is waited for so many seconds, more than 0, not {limit}")
+            raise UsageError(
+                f"a request's timeout must be a number of seconds above 0, not {limit}"
+            )
         number = f"{self._token}.{next(self._numbers)}"
         loop = asyncio.get_running_loop()
         request = _Request(to, loop.create_future())
@@ -210,10 +212,10 @@ class Requests:
         request = self._open.get(message.headers.get(REPLY_HEADER, ""))
         counts = request is not None and await self._counts(message, request.to)
         if request is None or request.reply.done():
-            _log.info("a reply came for which nobody waits", sender=message.sender)
+            _log.info("a reply came for no pending request", sender=message.sender)
         elif not counts:
             _log.warning(
-                "a reply does not count: another client was asked",
+                "a reply was ignored: the request went to another client",
                 asked=request.to,
                 sender=message.sender,
             )
@@ -227,7 +229,7 @@ class Requests:
         try:
             return await self._speaks_for(message.sender or "", to)
         except CipherMQError as error:
-            _log.warning("the members of a group can't be had", group=to, reason=str(error))
+            _log.warning("a group's members are unavailable", group=to, reason=str(error))
             return False
 
     def _fail(self, error: Exception) -> None:

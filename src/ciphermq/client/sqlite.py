@@ -17,8 +17,8 @@ from ciphermq._common import disk, limits
 from ciphermq.errors import CipherMQError, UsageError
 
 _PAGE_SIZE: Final = 32 * limits.KIB
-"""Of a new file. Payloads of half a megabyte cost half as much as with SQLite's 4 KiB, and small
-rows cost the same."""
+"""The page size of a new file. Payloads of half a megabyte cost half as much as with SQLite's 4
+KiB, and small rows cost the same."""
 
 Values = Sequence[Any] | Mapping[str, Any]
 """The values of a statement's parameters, by position or by name."""

@@ -22,7 +22,7 @@ from ciphermq.kombu.routes import DeclaredRoutes, Destination, without_prefix
 from ciphermq.protocol.ids import DEAD_PREFIX, is_client_id
 
 _ANYBODY: Final = "*"
-_MOST_WARNINGS: Final = 100
+_MAX_WARNINGS: Final = 100
 """Undeclared routes that a connection logs. A topic exchange can have any number of keys."""
 
 _SENDER: Final = "sender-refused"
@@ -65,7 +65,7 @@ class MessageAdmission:
             "routes": ["queue:*", "exchange:*"],
             "max_size": settings.max_size,
         }
-        """For the client's `source`."""
+        """The options of `Client.source`."""
         if _ANYBODY in settings.senders:
             self._senders = None
         elif any("*" in name or "/" in name for name in settings.senders):
@@ -74,7 +74,7 @@ class MessageAdmission:
 
     @property
     def fetch_options(self) -> dict[str, Any]:
-        """For the client's `fetch`, which downloads a large payload before it returns."""
+        """The options of `Client.fetch`, which downloads a large payload before it returns."""
         if self._senders is None:
             return self.client_options
         return {**self.client_options, "senders": [*filter(is_client_id, self._senders)]}
@@ -123,7 +123,7 @@ class MessageAdmission:
 
     def _route_fits(self, message: Message, head: dict[str, Any]) -> bool:
         signed = (message.exchange, message.routing_key)
-        # 1. Who reads a dead-letter queue expects any route. The inbox has the empty one.
+        # 1. A dead-letter queue holds messages of any route. The inbox has the empty route.
         if message.queue.startswith(DEAD_PREFIX) or (
             signed == ("", "") and message.queue == self._client
         ):
@@ -155,7 +155,7 @@ class MessageAdmission:
 
     def _warn_of(self, route: Destination) -> None:
         warned = self._routes.warned
-        if (self._queue, route) not in warned and len(warned) < _MOST_WARNINGS:
+        if (self._queue, route) not in warned and len(warned) < _MAX_WARNINGS:
             warned.add((self._queue, route))
             _log.warning(
                 "a message came by a route that this program has not declared; "

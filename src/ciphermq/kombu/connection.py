@@ -21,7 +21,7 @@ from ciphermq.errors import UsageError
 from ciphermq.transport.address import SCHEME
 
 _CONTROL_MAX_AGE: Final = 2.0 * limits.CLOCK_SKEW
-"""Seconds for which a control command counts. A fresh command from a machine whose clock is behind
+"""The maximum age of a control command. A fresh command from a machine whose clock is behind
 looks as old as the allowed clock skew."""
 
 
@@ -31,9 +31,9 @@ class ConnectionSettings(msgspec.Struct, frozen=True):
     url: str | None = None
     """None: the identity's own broker."""
     prefix: str = ""
-    """Before the names of all queues and exchanges."""
+    """The prefix of all queue and exchange names."""
     identity: str | None = None
-    """As for `ciphermq.connect`."""
+    """The `identity` argument of `ciphermq.connect`."""
     to: tuple[str, ...] = ()
     """Who can read the messages; empty: this identity."""
     senders: tuple[str, ...] = ()
@@ -62,7 +62,7 @@ def read_settings(
     """
     parts = urlsplit(url)
     if parts.scheme != SCHEME:
-        raise UsageError(f"{url!r} is no broker's URL: it must begin with {SCHEME}://")
+        raise UsageError(f"{url!r} is not a broker URL: it must begin with {SCHEME}://")
     given = parse_qsl(parts.query, keep_blank_values=True)
     if unknown := {name for name, _ in given} - _READERS.keys():
         raise UsageError(
@@ -159,7 +159,7 @@ _READERS: Final[Mapping[str, Callable[[Any], object]]] = {
 }
 
 _MAY_BE_EMPTY: Final = frozenset({"identity", "to", "senders", "timeout", "dead_letters_from"})
-"""An empty value is the default. For a check, it would switch the check off."""
+"""Options whose empty value means the default. Elsewhere it would switch a check off."""
 
 _TRANSPORT_OPTIONS: Final = _READERS.keys() - {"identity", "to", "timeout"}
 """What a consumer accepts can also be set as a transport option."""

@@ -1,7 +1,7 @@
 """Receives from one queue in the client's thread, for an application in others.
 
 The broker redelivers unacked messages after a lost connection, while the application may still be
-at work on them. So a consumer remembers which messages the application has. A message that comes
+processing them. So a consumer remembers which messages the application has. A message that comes
 again takes the place of its former delivery, and one whose ack was lost is acked again. Neither is
 delivered to the application twice.
 """

@@ -14,7 +14,7 @@ from ciphermq._common import limits
 from ciphermq.client.client import Client
 from ciphermq.client.receiving.subscription import Subscription
 
-_MOST: Final = limits.MAX_CONSUMERS_PER_CONNECTION // 4
+_MAX_QUEUES: Final = limits.MAX_CONSUMERS_PER_CONNECTION // 4
 """Queues that a client keeps alive, the most recently declared ones. Celery declares one for each
 thread that calls a task, and doesn't say when the thread has ended."""
 
@@ -57,7 +57,9 @@ class KeepAlive:
         if failed is not None:
             await failed.consumer.close()
         # An exclusive queue lasts as long as its connection.
-        for name in [name for name, kept in self._kept.items() if not kept.exclusive][:-_MOST]:
+        for name in [name for name, kept in self._kept.items() if not kept.exclusive][
+            :-_MAX_QUEUES
+        ]:
             await self.drop(name)
 
     async def drop(self, queue: str) -> None:
@@ -66,7 +68,7 @@ class KeepAlive:
             await kept.consumer.close()
 
     async def release(self, holder: object) -> None:
-        """Keep nothing for `holder` any longer."""
+        """Release all queues of `holder`."""
         for kept in self._kept.values():
             kept.holders.discard(holder)
         for name, kept in list(self._kept.items()):

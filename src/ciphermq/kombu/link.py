@@ -69,7 +69,7 @@ class BrokerLink:
     def run(self, work: Coroutine[Any, Any, T]) -> T:
         """Do `work` in the client's thread, and return its result.
 
-        For a `WaitTimeout` it raises the error that Celery's applications know. Kombu doesn't
+        A `WaitTimeout` becomes the error that Celery applications know. Kombu doesn't
         publish again after it, since the message may be stored."""
         if self._closed:
             work.close()
@@ -84,7 +84,7 @@ class BrokerLink:
         self._loop.call(function, *args)
 
     def cancel(self, consumer: QueueConsumer) -> None:
-        """The reverse of `consume`."""
+        """Cancel a consumer that `consume` started."""
         if not self.usable:
             return
         with suppress(UsageError):  # another thread has just closed it

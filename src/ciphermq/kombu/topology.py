@@ -103,7 +103,7 @@ class KombuTopology:
             self.routes.dead_letters[queue] = named
         if not (short_lived and self._keep_alive.share(name, self)):
             if exclusive and await self._row("queues", name) is not None:
-                # What a killed program of the same name has left in it is for nobody.
+                # Drop the messages that a killed program has left in a queue of this name.
                 with suppress(NotFound, PreconditionFailed):
                     await self._client.delete_queue(name, if_unused=True)
             if name != self._client.name:  # the inbox is there already
@@ -163,7 +163,7 @@ class KombuTopology:
     # --- exchanges ----------------------------------------------------------------------------
 
     async def declare_exchange(self, exchange: str, kind: str) -> None:
-        """Make an exchange. Raises `UsageError` for a type that there is not."""
+        """Make an exchange. Raises `UsageError` for an unknown type."""
         if self.routes.exchanges.get(exchange) == kind:
             return
         if kind not in {each.value for each in ExchangeType}:
@@ -181,13 +181,13 @@ class KombuTopology:
             await self._client.delete_exchange(self._prefix + exchange, if_unused=if_unused)
 
     async def bind(self, exchange: str, queue: str, key: str) -> None:
-        """Have an exchange route to a queue."""
+        """Bind a queue to an exchange."""
         name = await self.find(queue) or self._prefix + queue
         await self._client.bind(self._prefix + exchange, name, key)
         self.routes.bindings[queue].add((exchange, key))
 
     async def unbind(self, exchange: str, queue: str, key: str) -> None:
-        """The reverse of `bind`."""
+        """Remove a binding, if it exists."""
         name = await self.find(queue) or self._prefix + queue
         with suppress(NotFound):
             await self._client.unbind(self._prefix + exchange, name, key)

@@ -1,7 +1,7 @@
 """Kombu's transport and channel: AMQP's operations on an application's queues at the broker.
 
-The client of CipherMQ has a thread of its own, which keeps the connection: it connects again after
-a loss, and Kombu notices only that nothing comes meanwhile. Messages wait in their consumers until
+The client of CipherMQ has a thread of its own, which keeps the connection: it reconnects by
+itself, and Kombu notices only that nothing comes meanwhile. Messages wait in their consumers until
 the application drains them. An event loop such as that of a Celery worker watches a `Wakeup`, so
 waiting costs nothing.
 """
@@ -44,8 +44,8 @@ from ciphermq.kombu.publishing import publish
 from ciphermq.kombu.topology import KombuTopology
 from ciphermq.transport import address
 
-_SHOWN_AT_ONCE: Final = 64
-"""Messages shown before the event loop gets to do other work."""
+_DELIVERIES_PER_ROUND: Final = 64
+"""Messages delivered before the event loop may do other work."""
 
 T = TypeVar("T")
 
@@ -61,21 +61,21 @@ class UnackedMessages(virtual.QoS):
         self._on_collect.cancel()
 
     def ack(self, delivery_tag: int) -> None:
-        """The message is done."""
+        """Ack a message."""
         self._settle(delivery_tag, Message.ack)
 
     def ack_until(self, delivery_tag: int) -> None:
-        """The message is done, and all that were shown before it."""
+        """Ack a message and all that were delivered before it."""
         for tag in [tag for tag in self._delivered if tag <= delivery_tag]:
             self.ack(tag)
 
     def reject(self, delivery_tag: int, requeue: bool = False) -> None:
-        """The message goes back to its queue, which counts as a try unless `basic_get` has fetched
-        it, or to the dead letters."""
+        """Requeue or dead-letter a message. A requeue counts as a delivery attempt, unless
+        `basic_get` fetched the message."""
         self._settle(delivery_tag, Message.nack if requeue else Message.reject)
 
     def restore_unacked(self) -> list[Any]:
-        """Return all messages to their queues."""
+        """Requeue all unacked messages."""
         for tag in list(self._delivered):
             self._settle(tag, Message.release)
         return []
@@ -164,7 +164,7 @@ class Channel(virtual.Channel):
         arguments: dict[str, Any] | None = None,
         **options: Any,
     ) -> None:
-        """Have an exchange route to a queue."""
+        """Bind a queue to an exchange."""
         if exchange:
             _warn_of(queue, arguments)
             self._do(self.connection.topology.bind(exchange, queue, routing_key or ""))
@@ -177,7 +177,7 @@ class Channel(virtual.Channel):
         arguments: dict[str, Any] | None = None,
         **options: Any,
     ) -> None:
-        """The reverse of `queue_bind`."""
+        """Remove a binding."""
         if exchange:
             self._do(self.connection.topology.unbind(exchange, queue, routing_key or ""))
 
@@ -214,7 +214,7 @@ class Channel(virtual.Channel):
         consumer_tag: str,
         **options: Any,
     ) -> None:
-        """Show the messages of a queue to `callback`."""
+        """Deliver the messages of a queue to `callback`."""
         _warn_of(queue, options.get("arguments"))
         link = self.connection.link
         source = link.run(link.consume(queue, self._prefetch))
@@ -227,7 +227,7 @@ class Channel(virtual.Channel):
         )
 
     def basic_cancel(self, consumer_tag: str) -> None:
-        """Show no more messages of a consumer. Its unacked ones can still be settled."""
+        """Cancel a consumer. Its unacked messages can still be settled."""
         if consumer_tag not in self._consumers:  # a green pool cancels after it has closed
             return
         self._consumers.remove(consumer_tag)
@@ -271,7 +271,7 @@ class Channel(virtual.Channel):
         return self.Message(raw, channel=self)
 
     def basic_ack(self, delivery_tag: int, multiple: bool = False) -> None:
-        """Ack a message, with `multiple` all that were shown before it, too."""
+        """Ack a message, with `multiple` all that were delivered before it, too."""
         if multiple:
             self.qos.ack_until(delivery_tag)
         else:
@@ -280,7 +280,7 @@ class Channel(virtual.Channel):
     def drain_events(
         self, timeout: float | None = None, callback: Callable[..., object] | None = None
     ) -> None:
-        """Show the next message, as `Transport.drain_events` does."""
+        """Deliver the next message, as `Transport.drain_events` does."""
         self.connection.drain_events(self.connection, timeout=timeout)
 
 
@@ -294,7 +294,7 @@ def _not_found(queue: str) -> ChannelError:
 
 
 class ChannelConsumer(NamedTuple):
-    """What a channel consumes, and what shows it."""
+    """A channel's consumer with its callback."""
 
     channel: Channel
     queue: str
@@ -304,9 +304,9 @@ class ChannelConsumer(NamedTuple):
     no_ack: bool
     result_queue: results.ResultQueue | None
 
-    def show_next(self) -> bool:
-        """Show a message, if one has come and the application may have more. Raises why none will
-        come."""
+    def deliver_next(self) -> bool:
+        """Deliver a message, if one has come and the application may have more. Raises why none
+        will come."""
         if self.source.failure is not None:
             raise self.source.failure
         transport = self.channel.connection
@@ -400,29 +400,29 @@ class Transport(virtual.Transport):
 
     # --- events -------------------------------------------------------------------------------
 
-    def _show_next(self) -> bool:
-        return any(consumer.show_next() for consumer in list(self.consumers))
+    def _deliver_next(self) -> bool:
+        return any(consumer.deliver_next() for consumer in list(self.consumers))
 
     def drain_events(self, connection: Transport, timeout: float | None = None) -> None:
-        """Show the next message. Raises `TimeoutError` if none comes in time."""
+        """Deliver the next message. Raises `TimeoutError` if none comes in time."""
         deadline = None if timeout is None else time.monotonic() + timeout
-        while not self._show_next():
+        while not self._deliver_next():
             left = None if deadline is None else max(0.0, deadline - time.monotonic())
             if not self.link.wakeup.wait(left):
                 raise TimeoutError("no message came in time")
 
     def register_with_event_loop(self, connection: Transport, loop: Any) -> None:
-        """Have Celery's event loop show messages as they come."""
+        """Have Celery's event loop deliver messages as they come."""
         loop.add_reader(self.link.wakeup.fileno(), self.on_readable, connection, loop)
 
     def unregister_from_event_loop(self, connection: Transport, loop: Any) -> None:
-        """The reverse."""
+        """Remove the connection from Celery's event loop."""
         loop.remove_reader(self.link.wakeup.fileno())
 
     def on_readable(self, connection: Transport, loop: Any) -> None:
-        """Show what has come, and the rest in the loop's next rounds."""
+        """Deliver some of the waiting messages, and the rest in the loop's next rounds."""
         self.link.wakeup.wait(0)
-        for _ in range(_SHOWN_AT_ONCE):
-            if not self._show_next():
+        for _ in range(_DELIVERIES_PER_ROUND):
+            if not self._deliver_next():
                 return
         self.link.wakeup.set()

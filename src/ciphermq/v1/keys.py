@@ -145,8 +145,8 @@ def seal(how: SessionSeal, public_key: bytes, session_key: bytes) -> bytes:
 
 
 def seal_as_1_5(public_key: bytes, session_key: bytes, ephemeral_private: bytes) -> bytes:
-    """As `seal` for 1.5, with a given ephemeral key, for test vectors. Not for other callers: a
-    repeated ephemeral key repeats key and nonce."""
+    """Seal a session key as 1.5 does, with a given ephemeral key, for test vectors. Not for other
+    callers: a repeated ephemeral key repeats key and nonce."""
     ephemeral = bindings.crypto_scalarmult_base(ephemeral_private)
     shared = bindings.crypto_scalarmult(ephemeral_private, public_key)
     return ephemeral + bindings.crypto_secretbox(session_key, _nonce(ephemeral, public_key), shared)
@@ -167,7 +167,7 @@ def read_public_key(text: str) -> bytes:
         bindings.crypto_scalarmult(bytes([1] * KEY_SIZE), data)
     except (ValueError, CryptoError) as error:
         raise KeyRecordMalformed(
-            f"this is no public key of CipherMQ 1.x ({KEY_SIZE} bytes of X25519 in base64): {error}"
+            f"not a public key of CipherMQ 1.x ({KEY_SIZE} bytes of X25519 in base64): {error}"
         ) from error
     return data
 
@@ -178,7 +178,7 @@ def load_public_key(path: Path) -> bytes:
 
 
 def write_public_key(public_key: bytes) -> str:
-    """The reverse of `read_public_key`."""
+    """Encode a public key in base64, as 1.x clients register it."""
     return base64.b64encode(public_key).decode()
 
 

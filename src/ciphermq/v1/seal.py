@@ -6,7 +6,7 @@ is at the end of the ciphertext or in a member of its own. Everything is in base
 
 Unlike a sealed batch, such a message does not prove its sender, and is not bound to its id,
 receiver, queue or time. Anyone who gets the receiver's key later can still decrypt it. So a
-receiver opens such messages only if its identity allows that, and shows them as unverified.
+receiver opens such messages only if its identity allows that, and delivers them as unverified.
 """
 
 from __future__ import annotations

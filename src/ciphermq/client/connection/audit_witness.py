@@ -1,4 +1,4 @@
-"""A client as a witness of its broker's audit trail: it keeps the heads that it is shown."""
+"""A client as a witness of its broker's audit trail: it keeps the heads that the broker sends."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ class AuditWitness:
         except (CipherMQError, OSError) as error:
             # A directory that is mounted read-only is the operator's choice; a damaged file is not.
             log = _log.warning if isinstance(error, AuditError) else _log.info
-            log("the head of the broker's audit trail is not kept", reason=str(error))
+            log("the head of the broker's audit trail could not be stored", reason=str(error))
             return
         if wrong:
             _log.warning("the broker's audit trail was changed", broker=url, reason=wrong)

@@ -131,7 +131,7 @@ class BrokerConnection:
         self.skew_ms = 0
         """How far the broker's clock was ahead of this machine's at the HELLOs."""
         self.clock: RemoteClock
-        """The broker's, once it has said HELLO."""
+        """The broker's clock, once HELLO has arrived."""
         self.replacing = False
         """The broker has asked for a replacement."""
         self.useful = False
@@ -157,9 +157,9 @@ class BrokerConnection:
 
     @property
     def hello(self) -> Hello:
-        """What the broker said of itself."""
+        """The broker's HELLO."""
         if self.transport is None or self.transport.hello is None:
-            raise ConnectionLost("the broker has not said HELLO")
+            raise ConnectionLost("the broker has not sent HELLO")
         return self.transport.hello
 
     def start(self, transport: FrameConnection) -> None:
@@ -171,9 +171,9 @@ class BrokerConnection:
             raise self._error
         transport.owed = self._owed
         now = now_ms()
-        said = self.hello.now_ms or now
-        self.skew_ms = said - now
-        self.clock = RemoteClock(said, f"the broker's ({self.peer})")
+        broker_ms = self.hello.now_ms or now
+        self.skew_ms = broker_ms - now
+        self.clock = RemoteClock(broker_ms, f"the broker's ({self.peer})")
 
     def _owed(self) -> bool:
         if self._requests or not self.settled:
@@ -277,7 +277,7 @@ class BrokerConnection:
 
     def _requeue(self, fetched: list[DeliverFrame]) -> None:
         for frame in fetched:
-            self.put_off(frame.tag, b"", delay_ms=None, tried=False)
+            self.requeue_later(frame.tag, b"", delay_ms=None, tried=False)
 
     # --- acks -----------------------------------------------------------------------------------
 
@@ -286,18 +286,18 @@ class BrokerConnection:
         if self.alive and self.transport is not None:
             self.transport.send(Credit(consumer=consumer, messages=messages))
 
-    def ack(self, tag: int, bitmap: bytes, *, patience: float = 0.0) -> None:
+    def ack(self, tag: int, bitmap: bytes, *, linger: float = 0.0) -> None:
         """Settle messages of a delivery. A late ack is no error: the messages are redelivered.
-        `patience`: how many seconds it may wait for another frame."""
+        The ack may wait `linger` seconds for another frame."""
         if self._error is None and self.transport is not None:
             self._acks_sent += 1
-            self.transport.send(AckFrame(self._acks_sent, tag, bitmap), linger=patience)
+            self.transport.send(AckFrame(self._acks_sent, tag, bitmap), linger=linger)
 
     def nack(self, tag: int, bitmap: bytes, *, requeue: bool, reason: str, detail: str) -> None:
         """Return messages of a delivery to the queue, or dead-letter them."""
         self._nack(tag=tag, bitmap=bitmap, requeue=requeue, reason=reason, detail=detail)
 
-    def put_off(self, tag: int, bitmap: bytes, *, delay_ms: int | None, tried: bool) -> None:
+    def requeue_later(self, tag: int, bitmap: bytes, *, delay_ms: int | None, tried: bool) -> None:
         """Return messages of a delivery to the queue; see `frames.Nack`."""
         self._nack(tag=tag, bitmap=bitmap, delay_ms=delay_ms, tried=tried)
 

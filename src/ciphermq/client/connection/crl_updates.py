@@ -50,7 +50,7 @@ class CrlUpdates:
         try:
             return await in_thread(self._identity.install_crl, der)
         except ReceiverFault as error:
-            _log.warning("the broker's revocation list was not accepted", error=str(error))
+            _log.warning("the broker's CRL was not accepted", error=str(error))
             return False
 
     async def compare(self, connection: BrokerConnection) -> None:
@@ -130,10 +130,8 @@ class CrlUpdates:
         try:
             if await in_thread(install):
                 _log.info(
-                    "installed a revocation list that came with a message",
+                    "installed a CRL that came with a message",
                     client=self._identity.name,
                 )
         except (CipherMQError, OSError) as error:
-            _log.info(
-                "a revocation list that came with a message was not accepted", error=str(error)
-            )
+            _log.info("a CRL that came with a message was not accepted", error=str(error))

@@ -9,7 +9,6 @@ old one, which is closed when all have come.
 from __future__ import annotations
 
 import asyncio
-import random
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from typing import Final, Protocol
 
@@ -17,6 +16,7 @@ from ciphermq._common import limits
 from ciphermq._common.clock import RemoteClock
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.affinity import Affinity
+from ciphermq.client.connection.backoff import Backoff
 from ciphermq.client.connection.broker_connection import BrokerConnection
 from ciphermq.errors import (
     CipherMQError,
@@ -35,7 +35,7 @@ RETIRE_POLL: Final = 0.05  # limit
 
 _log = get_logger("client")
 _user_log = get_logger("client.connection")
-"""For what a waiting user should see."""
+"""The log for what a waiting user should see."""
 
 _UNREACHABLE: Final = (ConnectFailed, ConnectionLost, Unavailable)
 
@@ -203,7 +203,7 @@ class ReconnectingConnection:
                 # Not at once: some programs cancel tasks until there are none.
                 self._loop.call_later(limits.RECONNECT_BACKOFF_INITIAL, self._start_reconnect_task)
         elif (error := task.exception()) is not None:
-            _log.error("the connection failed for good", url=self.url, exc_info=error)
+            _log.error("the connection failed and is not retried", url=self.url, exc_info=error)
             self._fail_waiting(error)
 
     async def _wait_for_loop_end(self) -> AsyncGenerator[None]:
@@ -232,7 +232,7 @@ class ReconnectingConnection:
                     event = (
                         "waiting for the broker"
                         if is_unreachable(error)
-                        else "no connection, trying again"
+                        else "no connection, retrying"
                     )
                     _user_log.warning(event, url=self.url, reason=reason)
                     logged = reason
@@ -302,34 +302,3 @@ class ReconnectingConnection:
         for waiting in self._waiting:
             if not waiting.done():
                 waiting.set_exception(error)
-
-
-class Backoff:
-    """Delays between attempts, in seconds. The caller does the waiting."""
-
-    def __init__(
-        self,
-        first: float = limits.RECONNECT_BACKOFF_INITIAL,
-        most: float = limits.RECONNECT_BACKOFF_MAX,
-        rng: random.Random | None = None,
-    ) -> None:
-        self._first = first
-        self._most = most
-        self._random = rng or random.Random()  # noqa: S311 - spreads load, guards no secret
-        self.attempts = 0
-        """Delays given since the last `reset`."""
-
-    def next(self) -> float:
-        """The next delay: between half and all of a ceiling that doubles up to the maximum.
-
-        It is random, so that the clients of a restarted broker don't all reconnect at the same
-        moment.
-        """
-        # Beyond 2**32 times the first delay the ceiling has long been reached.
-        ceiling = min(self._most, self._first * 2.0 ** min(self.attempts, 32))
-        self.attempts += 1
-        return ceiling * self._random.uniform(0.5, 1.0)
-
-    def reset(self) -> None:
-        """An attempt succeeded: start again with the first delay."""
-        self.attempts = 0

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Final, TypeVar
 
-from ciphermq.client.connection.reconnect import Backoff
+from ciphermq.client.connection.backoff import Backoff
 from ciphermq.errors import Unavailable
 
 T = TypeVar("T")

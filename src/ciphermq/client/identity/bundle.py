@@ -29,8 +29,8 @@ from ciphermq.errors import IdentityError, PassphraseError
 from ciphermq.protocol import ids
 
 MAX_IDENTITY_FILE: Final = 32 * limits.MIB
-"""An exported identity with keys, revocation list and trust file in base64. It is read before its
-content can be verified, so it must fit in memory several times."""
+"""An exported identity with keys, CRL and trust file in base64. It is read before its content can
+be verified, so it must fit in memory several times."""
 
 MAX_IDENTITY_PARTS: Final = 1024
 """Files in an exported identity: about a dozen, and one for each sealing key."""
@@ -132,7 +132,7 @@ def unpack(text: bytes, phrase: str | None = None) -> Bundle:
     label = label_of(text)
     if label not in {_PLAIN, _ENCRYPTED, _CERTIFICATE}:
         raise IdentityError(
-            "this is no identity: a file that `ciphermq identity export` or `ciphermq ca sign` "
+            "this is not an identity: a file that `ciphermq identity export` or `ciphermq ca sign` "
             "made was expected"
         )
     try:

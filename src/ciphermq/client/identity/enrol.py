@@ -52,8 +52,8 @@ if TYPE_CHECKING:
     from ciphermq.crypto.keystore.pkcs11.pin import Pin
 
 KEY_CURVE: Final = ec.SECP256R1()
-"""For clients and servers. P-384 takes eight times as long, and each batch is signed and verified;
-the CA signs rarely and has P-384."""
+"""The curve of clients and servers. P-384 takes eight times as long, and each batch is signed and
+verified; the CA signs rarely and has P-384."""
 
 
 def create(
@@ -201,7 +201,7 @@ def renew_elsewhere(name: str, *, authority: Authority, now_ms: int) -> RenewedC
     known = [item for item in authority.issued_to(name) if not item.only_connects]
     if not known:
         raise AuthorityError(
-            f"the authority never certified {name!r}: make it with `ciphermq identity add`, or on "
+            f"the CA never certified {name!r}: make it with `ciphermq identity add`, or on "
             "its own machine with `ciphermq identity request`"
         )
     key = _signable(known[-1].certificate.public_key(), name)
@@ -279,7 +279,7 @@ def import_identity(exported: Bundle, path: Path, now_ms: int) -> None:
             mode = disk.PUBLIC if part in bundle.PUBLIC_PARTS else disk.PRIVATE
             disk.write_file(target, data, mode=mode)
         if IdentitySettings.read(directory).name != exported.name:
-            raise IdentityError("the file's settings are of another identity than the file")
+            raise IdentityError("the settings in the file belong to another identity")
         certificate = files.read_certificate(directory)
         _check_certificate(certificate, exported.name, files.read_authorities(directory), now_ms)
 
@@ -316,10 +316,10 @@ def install_certificate(answered: Bundle, path: Path, now_ms: int) -> x509.Certi
             TrustFile(path / files.TRUST).note_crl(crl)
             files.write_crls(path, crl)
         if not settings.url:
-            told = IdentitySettings.parse(answered.files[files.SETTINGS], "the answer")
-            msgspec.structs.replace(settings, url=told.url, server_name=told.server_name).write(
-                path
-            )
+            offered = IdentitySettings.parse(answered.files[files.SETTINGS], "the answer")
+            msgspec.structs.replace(
+                settings, url=offered.url, server_name=offered.server_name
+            ).write(path)
         # After a crash between these two, key and certificate don't fit, and loading reports it;
         # importing the same file again repairs it.
         if new_key:
@@ -368,7 +368,7 @@ class _Made(NamedTuple):
     key: ec.EllipticCurvePrivateKey
     """The certificate's."""
     tls_key: ec.EllipticCurvePrivateKey | None
-    """For TLS alone, where `key` is on a token."""
+    """The key for TLS alone, if `key` is on a token."""
 
 
 def _write_keys(
@@ -441,7 +441,7 @@ def _check_certificate(
         pass  # there is no CRL yet: each use checks the revocation
     except UntrustedSender as error:
         raise CertificateError(
-            f"{error}. If {name!r} is to move to another authority, make a new identity"
+            f"{error}. If {name!r} is to move to another CA, make a new identity"
         ) from error
     return verifier
 
@@ -533,7 +533,7 @@ def _checked_companion(
         raise CertificateError(f"the certificate is not for {settings.name!r}")
     if not any(names.issued_by(second, names.load(der)) for der in authorities):
         raise CertificateError(
-            f"the certificate of {settings.name!r} for TLS is of another authority"
+            f"the certificate of {settings.name!r} for TLS was issued by another CA"
         )
     if not names.only_connects(second):
         raise CertificateError(

@@ -71,13 +71,13 @@ NEXT_KEY: Final = "next-key.pem"
 """The key of a request for another key, until its certificate comes."""
 PURPOSE: Final = "CipherMQ identity key"
 ANOTHER_KEY: Final = (
-    "it needs a new key, with `ciphermq identity renew {0} --new-key` where the authority is, or "
+    "it needs a new key, with `ciphermq identity renew {0} --new-key` on the CA's machine, or "
     "`ciphermq identity request {0} --new-key` on its own machine"
 )
 """The advice for a revoked certificate."""
 LOCK: Final = ".lock"
 _NEXT_CRL: Final = (
-    "the broker sends the next one, after `ciphermq ca crl` has made it where the authority is"
+    "the broker sends the next one, after `ciphermq ca crl` has made it on the CA's machine"
 )
 
 FILES: Final = "files"
@@ -188,7 +188,7 @@ class IdentitySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def to_toml(self) -> bytes:
         """The file's text."""
         values: dict[str, Any] = msgspec.to_builtins(self)
-        # For such strings JSON and TOML are the same.
+        # JSON and TOML quote these strings alike.
         sections = {name: values.pop(name) for name in ("token", "one_x")}
         if values["custody"] == FILES:
             del values["custody"]  # older versions do not know this key
@@ -238,7 +238,7 @@ def _check_token(settings: TokenSettings, where: str) -> None:
         size = limits.MAX_TOKEN_KEY_ID + 1
     if size > limits.MAX_TOKEN_KEY_ID:
         raise ConfigError(
-            f"{where}: token.signing_key = {settings.signing_key!r} is no key's id in hexadecimal"
+            f"{where}: token.signing_key = {settings.signing_key!r} is not a hexadecimal key id"
         )
 
 
@@ -251,7 +251,7 @@ def _check_v1(settings: V1IdentitySettings, where: str) -> None:
                 f"{where}: one_x.{key} = {value!r} is not one of {', '.join(allowed)}"
             )
     if not settings.keys or not settings.keys.isprintable():
-        raise ConfigError(f"{where}: one_x.keys = {settings.keys!r} is no directory's name")
+        raise ConfigError(f"{where}: one_x.keys = {settings.keys!r} is not a directory name")
 
 
 def read_certificate(directory: Path, name: str = CERTIFICATE) -> x509.Certificate:
@@ -262,8 +262,8 @@ def read_certificate(directory: Path, name: str = CERTIFICATE) -> x509.Certifica
     except FileNotFoundError:
         if (directory / REQUEST).exists():
             raise IdentityError(
-                f"{directory} has no certificate yet: have {directory / REQUEST} signed where the "
-                "authority is (`ciphermq ca sign`), and import the answer with `ciphermq identity "
+                f"{directory} has no certificate yet: have {directory / REQUEST} signed on the "
+                "CA's machine (`ciphermq ca sign`), and import the answer with `ciphermq identity "
                 "import`"
             ) from None
         raise IdentityError(f"{path} is missing: restore it from a backup") from None
@@ -279,11 +279,11 @@ def read_authorities(directory: Path) -> tuple[bytes, ...]:
     except OSError as error:
         raise IdentityError(f"{path} can't be read: {error.strerror}") from error
     if not found:
-        raise IdentityError(f"{path} holds no certificate: get it from the authority again")
+        raise IdentityError(f"{path} holds no certificate: get it from the CA again")
     return found
 
 
-def read_revocation_lists(directory: Path) -> tuple[bytes, ...]:
+def read_crls(directory: Path) -> tuple[bytes, ...]:
     """The CRLs in ``crl.pem``, DER; none when the file is missing."""
     path = directory / REVOCATION_LIST
     try:
@@ -296,7 +296,7 @@ def write_crls(directory: Path, new: RevocationList) -> None:
     """Put `new` into ``crl.pem`` in place of that CA's former CRL."""
     others = [
         der
-        for der in read_revocation_lists(directory)
+        for der in read_crls(directory)
         if x509.load_der_x509_crl(der).issuer != new.issuer.subject
     ]
     text = b"".join(pem.block("X509 CRL", der) for der in [*others, new.der])
@@ -310,7 +310,7 @@ def revocation(directory: Path) -> CertificateError | None:
     CRLs that none of its CAs signed are ignored.
     """
     verifier = ChainVerifier(read_authorities(directory))
-    for der in read_revocation_lists(directory):
+    for der in read_crls(directory):
         with suppress(RevocationListStale):
             verifier.use_crl(der)
     try:
@@ -331,17 +331,17 @@ def warnings(directory: Path, now_ms: int) -> list[str]:
     if (directory / TLS_CERTIFICATE).exists():
         own[f"the certificate of {name!r} for TLS"] = read_certificate(directory, TLS_CERTIFICATE)
     found = [
-        said and f"{said}: have its authority renew it (`ciphermq identity renew {name}`)"
+        warning and f"{warning}: have its CA renew it (`ciphermq identity renew {name}`)"
         for title, each in own.items()
-        for said in [dates.certificate_warning(each, title, now_ms)]
+        for warning in [dates.certificate_warning(each, title, now_ms)]
     ]
-    found += [dates.certificate_warning(one, "the authority", now_ms) for one in authorities]
+    found += [dates.certificate_warning(one, "the CA", now_ms) for one in authorities]
     try:
-        lists = [RevocationList(der, authorities) for der in read_revocation_lists(directory)]
+        lists = [RevocationList(der, authorities) for der in read_crls(directory)]
     except RevocationListStale as error:
         return [*filter(None, found), str(error)]
     if not lists:
-        found.append("there is no revocation list (crl.pem), so no certificate can be checked")
+        found.append("there is no CRL (crl.pem), so no certificate can be checked")
     found += [crl.warning(now_ms, _NEXT_CRL) for crl in lists]
     return [sentence for sentence in found if sentence]
 

@@ -183,7 +183,7 @@ class Identity:
     @property
     def crl_ders(self) -> tuple[bytes, ...]:
         """The CRLs on disk, one for each CA, in DER."""
-        return files.read_revocation_lists(self.path)
+        return files.read_crls(self.path)
 
     @cached_property
     def verifier(self) -> ChainVerifier:
@@ -477,7 +477,7 @@ class Identity:
     @property
     def _renewal(self) -> str:
         return (
-            f"renew it with `ciphermq identity renew {self.name}` where the authority is, or have "
+            f"renew it with `ciphermq identity renew {self.name}` on the CA's machine, or have "
             "it signed again with `ciphermq identity request`"
         )
 

@@ -59,7 +59,7 @@ def bundle_of(
     if issuer not in trusted and not any(_issued(issuer, one) for one in trusted):
         raise CertificateError(
             f"{issuer.subject.rfc4514_string()!r}, which issued the certificate of {name!r}, is "
-            "not of the authority that was given"
+            "not certified by the CA that was given"
         )
     if lists and b"-----BEGIN" not in lists:
         lists = pem.block("X509 CRL", lists)
@@ -102,11 +102,13 @@ def check_complete(answered: Bundle, path: Path) -> None:
     has_crl = (path / layout.REVOCATION_LIST).exists()
     if not answered.files[layout.REVOCATION_LIST] and not has_crl:
         raise IdentityError(
-            "the authority's revocation list is needed once, with --revocations: without one no "
+            "the CA's CRL is needed once, with --revocations: without one no "
             "certificate can be checked. Later ones come from the broker"
         )
-    told = IdentitySettings.parse(answered.files[layout.SETTINGS], "the command")
-    if not told.url and not ((path / layout.SETTINGS).exists() and IdentitySettings.read(path).url):
+    offered = IdentitySettings.parse(answered.files[layout.SETTINGS], "the command")
+    if not offered.url and not (
+        (path / layout.SETTINGS).exists() and IdentitySettings.read(path).url
+    ):
         raise IdentityError("the broker's URL is missing: use --url cmq://HOST:PORT")
 
 

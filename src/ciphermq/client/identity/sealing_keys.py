@@ -206,15 +206,15 @@ class SealingKeys:
         self, record: bytes, signer: Signer, client: str, now_ms: int, not_after_ms: int
     ) -> bool:
         try:
-            said = keyrecord.parse(record).record
+            claims = keyrecord.parse(record).record
         except KeyRecordMalformed:
             return False
         return (
-            said.client == client
-            and said.key_id == self._current.key_id
-            and said.certificate_sha256 == signer.certificate_sha256
-            and said.not_before_ms <= now_ms <= said.not_after_ms
-            and not_after_ms - said.not_after_ms <= _RENEWAL_MS
+            claims.client == client
+            and claims.key_id == self._current.key_id
+            and claims.certificate_sha256 == signer.certificate_sha256
+            and claims.not_before_ms <= now_ms <= claims.not_after_ms
+            and not_after_ms - claims.not_after_ms <= _RENEWAL_MS
         )
 
     def _load(self) -> None:

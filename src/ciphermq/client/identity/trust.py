@@ -155,8 +155,8 @@ class TrustFile:
             highest = content.revocation_lists.get(issuer, 0)
             if crl.number < highest:
                 raise RevocationListStale(
-                    f"revocation list {crl.number} is older than {highest}, which was seen "
-                    "before: get the newest crl.pem from the authority"
+                    f"CRL {crl.number} is older than {highest}, which was seen "
+                    "before: get the newest crl.pem from the CA"
                 )
             content.revocation_lists[issuer] = crl.number
 

@@ -24,7 +24,7 @@ def describe(path: Path, now_ms: int) -> dict[str, Any]:
     settings = IdentitySettings.read(path)
     state = sealing_keys.read_state(path / files.SEALING)
     record = sealing_keys.read_record(path / files.SEALING)
-    said = keyrecord.parse(record).record if record is not None else None
+    claims = keyrecord.parse(record).record if record is not None else None
     about: dict[str, Any] = {
         "name": settings.name,
         "directory": str(path),
@@ -39,8 +39,8 @@ def describe(path: Path, now_ms: int) -> dict[str, Any]:
         "not_after": None,
         "certificate_key_sha256": None,
         "sealing_keys": [state.current, *sorted(state.ends_ms.keys() - {state.current})],
-        "key_record_version": said.version if said else None,
-        "key_record_not_after": spell(dates.from_ms(said.not_after_ms)) if said else None,
+        "key_record_version": claims.version if claims else None,
+        "key_record_not_after": spell(dates.from_ms(claims.not_after_ms)) if claims else None,
         "warnings": [],
     }
     if not (path / files.CERTIFICATE).exists() and (path / files.REQUEST).exists():
@@ -54,7 +54,10 @@ def describe(path: Path, now_ms: int) -> dict[str, Any]:
     about["not_before"] = spell(certificate.not_valid_before_utc)
     about["not_after"] = spell(certificate.not_valid_after_utc)
     about["warnings"] = files.warnings(path, now_ms)
-    if said is not None and (ending := _record_warning(said, settings.name, now_ms)) is not None:
+    if (
+        claims is not None
+        and (ending := _record_warning(claims, settings.name, now_ms)) is not None
+    ):
         about["warnings"].append(ending)
     if about["warnings"]:
         about["status"] = "see warnings"
@@ -70,9 +73,9 @@ def _record_warning(record: KeyRecord, name: str, now_ms: int) -> str | None:
     """A warning that the key record of `name` expires: clients can't seal for it then. A client
     that receives renews its record by itself."""
     notice_ms = dates.crl_notice_ms(record.not_before_ms, record.not_after_ms)
-    said = dates.ending(f"the key record of {name!r}", record.not_after_ms, notice_ms, now_ms)
-    return said and (
-        f"{said}: no client can send to it then. Receive with it, or run `ciphermq keys renew "
+    warning = dates.ending(f"the key record of {name!r}", record.not_after_ms, notice_ms, now_ms)
+    return warning and (
+        f"{warning}: no client can send to it then. Receive with it, or run `ciphermq keys renew "
         f"--identity {name}`"
     )
 

@@ -204,7 +204,7 @@ class _explained:  # noqa: N801 - used like a function
         if isinstance(error, OSError):
             raise StoreError(
                 f"a payload can't be written to {self._directory}: {error.strerror}; the message "
-                "stays in its queue. Make room, or give the receiver another directory"
+                "stays in its queue. Free some space, or give the receiver another directory"
             ) from error
 
 

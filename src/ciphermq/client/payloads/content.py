@@ -116,7 +116,7 @@ class FileContent:
         if not stat.S_ISREG(os.fstat(self._fd).st_mode):
             os.close(self._fd)
             raise UsageError(
-                f"{path} is no regular file: open it, and give the file object instead"
+                f"{path} is not a regular file: open it, and give the file object instead"
             )
         self._reading = threading.Lock()
         self.reopen()

@@ -35,7 +35,7 @@ class PayloadManifest(NamedTuple):
     size: int
     """Bytes of the whole."""
     sha256: str
-    """Of the whole, in hexadecimal."""
+    """The hash of the whole payload, in hexadecimal."""
 
     def message(
         self, headers: Mapping[str, str], content_type: str | None, sent_ms: int

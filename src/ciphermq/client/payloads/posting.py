@@ -25,13 +25,13 @@ first megabytes keep sender and broker busy; the rest is for payloads of differe
 class PayloadPoster:
     """The payloads that one `Sender` sends from memory."""
 
-    def __init__(self, payloads: PayloadSender, announce: PublishStream) -> None:
-        """`announce`: the stream of the manifests."""
+    def __init__(self, payloads: PayloadSender, manifest_stream: PublishStream) -> None:
+        """`manifest_stream`: the stream of the manifests."""
         self._payloads = payloads
-        self._announce = announce
+        self._manifest_stream = manifest_stream
         self._under_way: dict[asyncio.Task[str], int] = {}
         """The payloads that are being sent, in order, with their sizes."""
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
         self._ended = asyncio.Event()
 
     async def wait_for_capacity(self, size: int) -> None:
@@ -39,7 +39,7 @@ class PayloadPoster:
 
         This has no timeout: those before have one for each chunk, and may take hours.
         """
-        async with self._turn:
+        async with self._lock:
             while self._under_way:
                 if sum(self._under_way.values()) + size <= PAYLOADS_AT_ONCE:
                     break
@@ -53,7 +53,7 @@ class PayloadPoster:
                 BytesContent(message.payload),
                 message,
                 ttl,
-                self._announce,
+                self._manifest_stream,
                 None,
                 due_ms,
                 after=list(self._under_way),

@@ -144,12 +144,12 @@ class ArrivalQueue:
             # Then it must come once more, to be fetched for the new delivery.
             _log.info("a payload will be continued", reason=str(error))
             self._arrived.popleft()
-            delivery.put_off(delivery.live, delay=None, tried=False)
+            delivery.requeue_later(delivery.live, delay=None, tried=False)
         except Unavailable as error:
             # The broker is stopping, or short of resources.
             _log.info("a payload will be continued", reason=str(error))
             self._arrived.popleft()
-            delivery.put_off(delivery.live, delay=_PAUSE, tried=False)
+            delivery.requeue_later(delivery.live, delay=_PAUSE, tried=False)
         except (BatchError, NotFound) as error:
             self._arrived.popleft()
             self._refuse(arrival, error)
@@ -192,11 +192,11 @@ class ArrivalQueue:
     ) -> UnsealedBatch | None:
         properties = arrival.messages.properties(0)
         if CHUNK_HEADER in properties.headers:
-            raise PayloadIncomplete("the broker delivered a piece of a payload as a message")
+            raise PayloadIncomplete("the broker delivered a chunk of a payload as a message")
         manifest = manifest_in(properties)
         sender = arrival.origin.sender
         if manifest is None or sender is None:
-            raise PayloadIncomplete("the message announces no payload")
+            raise PayloadIncomplete("the message has no manifest")
         parts = await self._parts(sender, manifest)
         while True:
             await self._read_chunks(delivery, arrival.origin.queue, sender, manifest, parts)
@@ -244,7 +244,7 @@ class ArrivalQueue:
         try:
             while parts.chunks < manifest.chunks:
                 while len(reading) < most and following <= manifest.chunks:
-                    reading.append(loop.create_task(delivery.read_piece(following)))
+                    reading.append(loop.create_task(delivery.read_chunk(following)))
                     following += 1
                 number = following - len(reading)
                 if not reading or (self._source is not None and self._source.stopping):
@@ -301,7 +301,7 @@ class ArrivalQueue:
             or len(chunk) != end - (number - 1) * manifest.chunk_size
         ):
             raise PayloadIncomplete(
-                f"piece {number} of {manifest.chunks} is not what its message announces: it is "
+                f"chunk {number} of {manifest.chunks} does not match its manifest: it is "
                 f"from {opened.signer.client_id!r}, has {len(chunk)} bytes and the mark {mark!r}"
             )
         return chunk
@@ -339,9 +339,9 @@ class FileDelivery:
         else:
             in_background(self._parts.remove)
 
-    def put_off(self, bits: Bitmap, *, delay: float | None, tried: bool) -> None:
+    def requeue_later(self, bits: Bitmap, *, delay: float | None, tried: bool) -> None:
         """The file stays: the message comes again."""
-        self._delivery.put_off(bits, delay=delay, tried=tried)
+        self._delivery.requeue_later(bits, delay=delay, tried=tried)
         self._parts.close()
 
     def release(self, bits: Bitmap) -> None:

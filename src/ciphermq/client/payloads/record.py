@@ -21,8 +21,8 @@ from ciphermq.client.payloads.content import FileContent, FileState
 from ciphermq.protocol import payload as naming
 
 PAYLOAD_CHUNK: Final = limits.MIB  # limit
-"""Bytes of a piece, which is the only message of a batch. Half of it would take a tenth more of the
-processors' time, since each piece is sealed and signed."""
+"""Bytes of a chunk, which is the only message of a batch. Half that size would take a tenth more
+CPU time, since each chunk is sealed and signed."""
 
 UPLOAD_RECORD: Final = 30 * limits.DAY  # limit
 """How long a sender remembers a file that it has not finished. The broker has deleted it before."""
@@ -31,7 +31,7 @@ UPLOAD_RECORD: Final = 30 * limits.DAY  # limit
 _DIRECTORY: Final = "uploads"
 _SAVED_EVERY: Final = 1.0
 """Seconds between two notes on how far the file was read."""
-_MOST: Final = 64 * limits.KIB
+_MAX_RECORD: Final = 64 * limits.KIB
 
 
 class _Saved(msgspec.Struct):
@@ -48,7 +48,7 @@ class _Saved(msgspec.Struct):
     sha256: str = ""
     """… and had this hash."""
     batch_id: str = ""
-    """Of the announcing batch, once that may have been sent."""
+    """The id of the manifest's batch, once that may have been sent."""
 
 
 class UploadRecord:
@@ -63,7 +63,7 @@ class UploadRecord:
         self.payload = naming.new_id()
         self.piece_size = PAYLOAD_CHUNK
         self.batch_id = b""
-        """Of the announcing batch, once that may have been sent."""
+        """The id of the manifest's batch, once that may have been sent."""
         self.begun = False
         """Whether the broker has a queue for the chunks."""
 
@@ -73,7 +73,7 @@ class UploadRecord:
         del offset, digest
         return True
 
-    def announce(self, batch_id: bytes) -> None:
+    def note_manifest(self, batch_id: bytes) -> None:
         """The manifest is about to be sent, in a batch with this id."""
         self.batch_id = batch_id
 
@@ -109,9 +109,9 @@ class FileRecord(UploadRecord):
             self._write()
         return True
 
-    def announce(self, batch_id: bytes) -> None:
+    def note_manifest(self, batch_id: bytes) -> None:
         """See `UploadRecord`."""
-        super().announce(batch_id)
+        super().note_manifest(batch_id)
         self._saved.batch_id = batch_id.hex()
         self._write()
 
@@ -152,13 +152,13 @@ def open_record(
         return FileRecord(descriptor, path, old, resumed=True), None
     fresh = _Saved(str(content.path), content.state, to, f"{naming.new_id():016x}", PAYLOAD_CHUNK)
     record = FileRecord(descriptor, path, fresh, resumed=False)
-    record.announce(b"")
+    record.note_manifest(b"")
     return record, None if old is None or old.batch_id else int(old.payload, 16)
 
 
 def _read(descriptor: int) -> _Saved | None:
     try:
-        saved = msgspec.json.decode(os.pread(descriptor, _MOST, 0), type=_Saved)
+        saved = msgspec.json.decode(os.pread(descriptor, _MAX_RECORD, 0), type=_Saved)
         int(saved.payload, 16)
         bytes.fromhex(saved.batch_id)
     except ValueError:  # it is new, or was only half written

@@ -24,9 +24,10 @@ from ciphermq.client.payloads.content import Content, FileContent
 from ciphermq.client.payloads.headers import CHUNK_HEADER, PayloadManifest, chunk_mark
 from ciphermq.client.payloads.record import PAYLOAD_CHUNK, UploadRecord, open_record
 from ciphermq.client.payloads.shared_timeout import SharedTimeout
-from ciphermq.client.sending.batching import expiry_ms
-from ciphermq.client.sending.publisher import InFlightBatch, OrderedPublisher, PublishStream
+from ciphermq.client.sending.outgoing import expiry_ms
+from ciphermq.client.sending.publisher import OrderedPublisher, PublishStream
 from ciphermq.client.sending.sealing import Route, Sealer
+from ciphermq.client.sending.window import InFlightBatch
 from ciphermq.errors import (
     BatchTooLarge,
     CipherMQError,
@@ -89,7 +90,7 @@ class PayloadSender:
         content: FileContent,
         message: OutgoingMessage,
         ttl: Seconds | None,
-        announce: PublishStream,
+        manifest_stream: PublishStream,
         progress: ByteProgress | None,
         due_ms: int = 0,
     ) -> str | None:
@@ -111,7 +112,9 @@ class PayloadSender:
                 await self._discard(useless)
             done = False
             try:
-                sent = await self._send(content, message, ttl, announce, progress, record, due_ms)
+                sent = await self._send(
+                    content, message, ttl, manifest_stream, progress, record, due_ms
+                )
                 done = True
                 return sent
             except _Changed:
@@ -133,7 +136,7 @@ class PayloadSender:
         content: Content,
         message: OutgoingMessage,
         ttl: Seconds | None,
-        announce: PublishStream,
+        manifest_stream: PublishStream,
         progress: ByteProgress | None,
         due_ms: int = 0,
         after: Collection[asyncio.Task[str]] = (),
@@ -142,14 +145,16 @@ class PayloadSender:
         sent when the tasks in `after` have ended."""
         await self._check_all(content, message, ttl)
         record = UploadRecord()
-        return await self._send(content, message, ttl, announce, progress, record, due_ms, after)
+        return await self._send(
+            content, message, ttl, manifest_stream, progress, record, due_ms, after
+        )
 
     async def _send(
         self,
         content: Content,
         message: OutgoingMessage,
         ttl: Seconds | None,
-        announce: PublishStream,
+        manifest_stream: PublishStream,
         progress: ByteProgress | None,
         record: UploadRecord,
         due_ms: int,
@@ -169,8 +174,8 @@ class PayloadSender:
                 raise _Changed
             if after:
                 await asyncio.wait(after)
-            return await self._announce(
-                manifest.message(*_properties(message)), record, ttl, announce, due_ms
+            return await self._send_manifest(
+                manifest.message(*_properties(message)), record, ttl, manifest_stream, due_ms
             )
         except BaseException as error:
             refused = isinstance(error, Refused)
@@ -272,7 +277,7 @@ class PayloadSender:
         )
         return sealed.data
 
-    async def _announce(
+    async def _send_manifest(
         self,
         message: OutgoingMessage,
         record: UploadRecord,
@@ -282,10 +287,10 @@ class PayloadSender:
     ) -> str:
         now = now_ms()
         if not record.batch_id:
-            record.announce(naming.batch_id(record.payload, 0, now))
+            record.note_manifest(naming.batch_id(record.payload, 0, now))
         keys = await self._sealer.keys(self._route.to, self._shared_timeout.seconds)
         answer: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        async with stream.turn():
+        async with stream.reserve():
             sealed = await self._sealer.seal(
                 Body.of([message], MANIFEST_LAYOUT),
                 self._route,
@@ -354,7 +359,7 @@ class _Upload:
                 self._check()
         except TimeoutError:
             reason = (
-                f"no piece of the payload was confirmed within {self._shared_timeout.seconds:g} s"
+                f"no chunk of the payload was confirmed within {self._shared_timeout.seconds:g} s"
             )
             raise self._publisher.timeout_error(reason, self._stream) from None
         finally:
@@ -378,7 +383,7 @@ class _Upload:
             try:
                 number += 1
                 last = (number, self._hash.hexdigest()) if not following else (0, "")
-                async with self._stream.turn():
+                async with self._stream.reserve():
                     self._check()
                     sealed = await seal(chunk, chunk_mark(payload, number, *last), payload, number)
                     self._publish(number, sealed, len(chunk))

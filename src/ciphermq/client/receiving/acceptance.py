@@ -143,8 +143,8 @@ def _route(entry: object) -> _AcceptedRoute:
         case (str(name), str(key)) if name or key:
             return _AcceptedRoute(name, key)
     raise UsageError(
-        f"{entry!r} is no route: write one QUEUE, queue:QUEUE, exchange:NAME or exchange:NAME:KEY "
-        "in each entry. An inbox is the queue with its client's name"
+        f"{entry!r} is not a route: write one QUEUE, queue:QUEUE, exchange:NAME or "
+        "exchange:NAME:KEY in each entry. An inbox is the queue with its client's name"
     )
 
 

@@ -42,7 +42,7 @@ class DeliveryHolder(Protocol):
     def nack(self, bits: Bitmap, *, requeue: bool, reason: str, detail: str) -> None:
         """Redeliver these later (`requeue`), or dead-letter them with the reason."""
 
-    def put_off(self, bits: Bitmap, *, delay: float | None, tried: bool) -> None:
+    def requeue_later(self, bits: Bitmap, *, delay: float | None, tried: bool) -> None:
         """Redeliver these after `delay` seconds; None: after the usual time. Not `tried`: no
         delivery attempt is counted."""
 
@@ -114,7 +114,7 @@ class BatchAcks:
                 self.delivery.nack(bits, requeue=requeue, reason=reason, detail=detail)
                 self._flusher.note(self)
 
-    def put_off(self, bits: Bitmap, *, delay: float | None, tried: bool) -> None:
+    def requeue_later(self, bits: Bitmap, *, delay: float | None, tried: bool) -> None:
         """The application wants these again after `delay` seconds; None: after the usual time."""
         if delay is not None and not 0 <= delay <= limits.MAX_REQUEUE_DELAY:
             raise UsageError(
@@ -129,7 +129,7 @@ class BatchAcks:
             bits &= self.open
             if bits:
                 self.open ^= bits
-                self.delivery.put_off(bits, delay=delay, tried=tried)
+                self.delivery.requeue_later(bits, delay=delay, tried=tried)
                 self._flusher.note(self)
 
     def forget(self, bits: Bitmap) -> None:
@@ -198,7 +198,7 @@ class AckFlusher:
         if self.memory is not None:
             self._by_batch[_batch_of(settling.origin)].append(settling)
 
-    def in_hand(self, origin: DeliveryInfo) -> Bitmap:
+    def unacked(self, origin: DeliveryInfo) -> Bitmap:
         """Unsettled messages of that batch from another delivery, which the Inbox does not know as
         done. Deliveries whose connection has ended don't count."""
         bits = 0

@@ -17,8 +17,8 @@ from typing import Final
 from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
 from ciphermq._common.telemetry import get_logger
+from ciphermq.client.connection.backoff import Backoff
 from ciphermq.client.connection.broker_connection import BrokerConnection
-from ciphermq.client.connection.reconnect import Backoff
 from ciphermq.client.context import ClientContext
 from ciphermq.client.receiving.credit import FIRST_CREDIT, CreditWindow
 from ciphermq.client.receiving.deliveries import (
@@ -57,7 +57,7 @@ class QueueSubscription:
         it."""
         self.queue = queue
         self.name = name or f"receiver-{secrets.token_hex(6)}"
-        """The same on all connections; unique for each receiver."""
+        """The consumer's name: unique to the receiver, and constant across connections."""
         self._instance = secrets.token_hex(8)
         """Tells the broker that this receiver has survived its last connection."""
         self.arrived = asyncio.Event()

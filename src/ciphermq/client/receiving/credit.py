@@ -16,7 +16,7 @@ FIRST_CREDIT: Final = 64  # limit
 """Messages that a receiver asks for before it knows their size: at most 64 MiB."""
 
 
-_KEPT: float = 7 / 8
+_SMOOTHING: float = 7 / 8
 """Weight of the old average in the new one: a few batches are enough to adapt."""
 _LARGE: Final = limits.SEND_BATCH // 2
 """Bytes beside which a frame with credit costs little. A prefetch is only four full batches, so a
@@ -35,7 +35,7 @@ class CreditWindow:
         self._average = 0.0
         self.promised = 0
         """Given to the broker and not used yet. Below zero when the last batch had more."""
-        self.in_hand = 0
+        self.unacked = 0
         """Messages that were delivered and are not settled."""
 
     def successor(self) -> CreditWindow:
@@ -65,13 +65,15 @@ class CreditWindow:
                 f"the broker delivered {messages} messages more than its credit allows"
             )
         self.promised -= messages
-        self.in_hand += messages
+        self.unacked += messages
         each = size / max(1, messages)
-        self._average = self._average * _KEPT + each * (1 - _KEPT) if self._average else each
+        self._average = (
+            self._average * _SMOOTHING + each * (1 - _SMOOTHING) if self._average else each
+        )
 
     def settled(self, messages: int) -> int:
         """`messages` were settled. Returns the credit to give now, mostly none."""
-        self.in_hand -= messages
+        self.unacked -= messages
         return self.top_up()
 
     def top_up(self) -> int:
@@ -79,7 +81,7 @@ class CreditWindow:
         an eighth of it and a large batch."""
         target = self._target()
         # A batch may exceed the credit. That debt counts too: the broker deducts it first.
-        missing = target - self.promised - self.in_hand
+        missing = target - self.promised - self.unacked
         parts = 8 if missing * self._average >= _LARGE else 2
         if missing <= 0 or missing * parts < min(target, self._step):
             return 0

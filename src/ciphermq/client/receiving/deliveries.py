@@ -26,7 +26,8 @@ _NOTHING: Final = b"\0"
 """A bitmap without any message: it says only that the delivery is still wanted."""
 
 _REMEMBERED: Final = 1024
-"""For so many batches at least, acks are remembered: more than arrive while an ack is in flight."""
+"""Acks are remembered for at least this many batches: more than arrive while an ack is in
+flight."""
 
 
 def renewal_of(ack_timeout: float) -> float:
@@ -114,7 +115,7 @@ class ConsumerDeliveries:
             return False
         del self.held[former.tag]
         # The broker counts the old delivery as unacked until it is settled.
-        self.connection.put_off(former.tag, b"", delay_ms=None, tried=False)
+        self.connection.requeue_later(former.tag, b"", delay_ms=None, tried=False)
         former.frame = delivery.frame
         self.held[former.tag] = former
         if self._credit is not None:
@@ -196,16 +197,16 @@ class BrokerDelivery:
         """Whether its connection has ended, so that the messages are redelivered."""
         return not self._consumer.connection.alive
 
-    async def read_piece(self, number: int) -> bytes:
+    async def read_chunk(self, number: int) -> bytes:
         """A chunk of the payload whose manifest this delivery is, sealed.
 
         Raises `NotFound`, `PreconditionFailed` when the broker has taken the delivery back,
         `ConnectionLost`, `WaitTimeout`.
         """
-        piece: bytes = await self._consumer.connection.request(
+        chunk: bytes = await self._consumer.connection.request(
             ReadPiece, tag=self.tag, piece=number
         )
-        return piece
+        return chunk
 
     def with_chunk(self, sealed: bytes) -> BrokerDelivery:
         """This delivery with a chunk of its payload in place of its batch, for opening it."""
@@ -219,7 +220,7 @@ class BrokerDelivery:
             consumer = self._consumer
             # With other unacked deliveries, more acks or credit will follow.
             linger = limits.ACK_LINGER if len(consumer.held) > 1 else 0.0
-            consumer.connection.ack(self.tag, self._encoded(bits), patience=linger)
+            consumer.connection.ack(self.tag, self._encoded(bits), linger=linger)
             consumer.acked(self.batch, bits)
             consumer.settled(self, bits.bit_count())
 
@@ -233,12 +234,12 @@ class BrokerDelivery:
             )
             self._consumer.settled(self, bits.bit_count())
 
-    def put_off(self, bits: Bitmap, *, delay: float | None, tried: bool) -> None:
+    def requeue_later(self, bits: Bitmap, *, delay: float | None, tried: bool) -> None:
         """Return these to the queue. A broker without delays handles it as a plain nack."""
         bits &= self.live
         if bits:
             self.live ^= bits
-            self._consumer.connection.put_off(
+            self._consumer.connection.requeue_later(
                 self.tag,
                 self._encoded(bits),
                 delay_ms=None if delay is None else int(delay * 1000),

@@ -52,7 +52,7 @@ async def fetch(
                 await waiting.fetch()
     except BaseException:  # cancelled, too, while a token or the broker was asked
         for delivery in list(consumer.held.values()):
-            delivery.put_off(delivery.live, delay=None, tried=False)
+            delivery.requeue_later(delivery.live, delay=None, tried=False)
         raise
     return arrivals
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from ciphermq._common.telemetry import get_logger
-from ciphermq.client.connection.key_cache import FetchCache
+from ciphermq.client.connection.fetch_cache import FetchCache
 from ciphermq.client.connection.records import group_record
 from ciphermq.client.context import ClientContext
 from ciphermq.client.receiving.acceptance import Acceptance, describe_route, named_queues
@@ -17,7 +17,7 @@ _MEMBERS_CACHED: Final = 10.0
 """Seconds for which a group's members are not fetched again: a removed member's messages are
 accepted for so long after an honest broker has the new record."""
 
-_MOST_WARNINGS: Final = 1000
+_MAX_WARNINGS: Final = 1000
 """Routes that one client warns of. Senders choose routes, and must not fill its memory."""
 
 _log = get_logger("client")
@@ -69,7 +69,7 @@ class SenderGate:
         except CipherMQError as error:
             if group not in self._unavailable:
                 _log.warning(
-                    "messages are requeued until the record of a group of senders can be had",
+                    "messages are requeued until the record of a group of senders is available",
                     group=group,
                     reason=str(error),
                 )
@@ -85,7 +85,7 @@ class SenderGate:
         if not named or queue in named or queue.removeprefix(ids.DEAD_PREFIX) in named:
             return
         route = describe_route(header)
-        if (queue, route) in self._warned or len(self._warned) >= _MOST_WARNINGS:
+        if (queue, route) in self._warned or len(self._warned) >= _MAX_WARNINGS:
             return
         self._warned.add((queue, route))
         _log.warning(

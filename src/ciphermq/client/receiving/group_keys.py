@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 from ciphermq._common import limits
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_thread
-from ciphermq.client.connection.key_cache import FetchCache
+from ciphermq.client.connection.fetch_cache import FetchCache
 from ciphermq.client.connection.records import group_record
 from ciphermq.client.context import ClientContext
 from ciphermq.crypto import fips
@@ -80,7 +80,7 @@ class GroupKeys:
         self._context = context
         self._keyrings: dict[str, Keyring] = {}
         self._newest = FetchCache(self._fetch, GROUP_RECORD_FRESH, limits.MAX_GROUPS)
-        self._told: set[str] = set()
+        self._logged: set[str] = set()
         """Groups for which it was logged that a key is missing."""
 
     def addressee(self, receivers: Sequence[ReceiverRef]) -> Addressee | None:
@@ -93,7 +93,7 @@ class GroupKeys:
         for ref in groups:
             keyring = self._keyrings.get(ref.client)
             if keyring is not None and ref.key_id in keyring:
-                self._told.discard(ref.client)
+                self._logged.discard(ref.client)
                 return Addressee(ref.client, keyring)
         return None
 
@@ -128,8 +128,8 @@ class GroupKeys:
         )
 
     def _tell(self, group: str, queue: str) -> None:
-        if group not in self._told:
-            self._told.add(group)
+        if group not in self._logged:
+            self._logged.add(group)
             _log.warning(
                 "messages for a group wait for another member, or for the group's next record",
                 group=group,
@@ -157,7 +157,7 @@ class GroupKeys:
         except CipherMQError as error:
             if isinstance(error, ReceiverFault) and not isinstance(error, KeyMissing):
                 raise
-            _log.warning("the keys of a group can't be had", group=group, reason=str(error))
+            _log.warning("a group's keys are unavailable", group=group, reason=str(error))
             return _Membership(True, answered=not isinstance(error, TransportError | Refused))
         self._keyrings[group] = keyring
         return _Membership(True, record.not_before_ms if len(usable) == len(keys) else 0)

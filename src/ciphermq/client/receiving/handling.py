@@ -16,15 +16,15 @@ from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Final
 
 from ciphermq._common.telemetry import get_logger
-from ciphermq.client.connection.reconnect import Backoff
+from ciphermq.client.connection.backoff import Backoff
 from ciphermq.client.receiving.messages import Message
 from ciphermq.client.receiving.subscription import Subscription
 from ciphermq.errors import AlreadyDone, ReceiverFault, Requeue, UsageError
 
-REQUEUE_PAUSE_FIRST: Final = 1.0  # limit
+REQUEUE_PAUSE_INITIAL: Final = 1.0  # limit
 """How long a receiver pauses after a handler raised `Requeue`. Each further one doubles it."""
 
-REQUEUE_PAUSE_MOST: Final = 30.0  # limit
+REQUEUE_PAUSE_MAX: Final = 30.0  # limit
 """The longest such pause, so that work goes on soon after a database is back."""
 
 
@@ -65,7 +65,7 @@ class Handling:
     def __init__(self, source: Subscription) -> None:
         """`source`: what the messages come from."""
         self._source = source
-        self._backoff = Backoff(REQUEUE_PAUSE_FIRST, REQUEUE_PAUSE_MOST)
+        self._backoff = Backoff(REQUEUE_PAUSE_INITIAL, REQUEUE_PAUSE_MAX)
         self._until = 0.0
 
     def succeeded(self, message: Message, result: object) -> None:

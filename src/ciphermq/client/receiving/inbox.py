@@ -187,7 +187,7 @@ class Inbox:
                 batch = inbox_store.queue_of(origin), origin.sender, origin.batch_id
                 known = self._rows.done(origin) | taken.get(batch, 0)
                 fresh.append(each.bits & ~known)
-                # The same message may be there twice, from two deliveries.
+                # Two deliveries may have brought the same message.
                 taken[batch] = known | fresh[-1]
                 if isinstance(each, Batch):
                     each.narrow(fresh[-1])
@@ -324,7 +324,7 @@ class Inbox:
             else:
                 # Delivered twice at the same time, by a broker that redelivered too early or is
                 # hostile. When it comes again, it will be known.
-                twin = fresh & teller.in_hand(arrival.origin)
+                twin = fresh & teller.unacked(arrival.origin)
                 if twin:
                     arrival.delivery.nack(twin, requeue=True, reason="", detail="")
                 rest = arrival._replace(live=arrival.live & ~twin)

@@ -182,7 +182,7 @@ class Message:
         """
         answer = self._settling.answer
         if self.sender is None or not self.wants_reply or answer is None:
-            raise UsageError(f"{self!r} is no request: its sender waits for no reply")
+            raise UsageError(f"{self!r} is not a request: its sender waits for no reply")
         return answer(self.sender, self.headers[REQUEST_HEADER], payload, headers, content_type)
 
     # --- settling ---------------------------------------------------------------------------
@@ -231,7 +231,7 @@ class Message:
         Raises:
             UsageError: `delay` is out of bounds.
         """
-        self._settling.put_off(1 << self.index, delay=to_seconds(delay), tried=True)
+        self._settling.requeue_later(1 << self.index, delay=to_seconds(delay), tried=True)
 
     def release(self, delay: Seconds = 0) -> None:
         """Requeue the message without counting a delivery attempt.
@@ -242,7 +242,7 @@ class Message:
         Raises:
             UsageError: `delay` is out of bounds.
         """
-        self._settling.put_off(1 << self.index, delay=to_seconds(delay), tried=False)
+        self._settling.requeue_later(1 << self.index, delay=to_seconds(delay), tried=False)
 
     def reject(self, reason: str = "rejected", detail: str = "") -> None:
         """Make the message a dead letter.
@@ -363,7 +363,7 @@ class Batch(Sequence[Message]):
         Raises:
             UsageError: `delay` is out of bounds.
         """
-        self._settling.put_off(self.bits, delay=to_seconds(delay), tried=True)
+        self._settling.requeue_later(self.bits, delay=to_seconds(delay), tried=True)
 
     def release(self, delay: Seconds = 0) -> None:
         """Requeue all unsettled messages without counting a delivery attempt.
@@ -374,7 +374,7 @@ class Batch(Sequence[Message]):
         Raises:
             UsageError: `delay` is out of bounds.
         """
-        self._settling.put_off(self.bits, delay=to_seconds(delay), tried=False)
+        self._settling.requeue_later(self.bits, delay=to_seconds(delay), tried=False)
 
     def reject(self, reason: str = "rejected", detail: str = "") -> None:
         """Make all unsettled messages dead letters.

@@ -240,7 +240,7 @@ class PendingMessages:
         most = limits.MAX_TRIES if origin.max_tries is None else origin.max_tries
         for level, those in bitmap.by_level(levels, bits).items():
             if level >= most:
-                self.reject(seq, origin, those, "tries", f"given back {level} times")
+                self.reject(seq, origin, those, "tries", f"requeued {level} times")
                 continue
             backoff = min(limits.NACK_BACKOFF_INITIAL * 2.0 ** (level - 1), limits.NACK_BACKOFF_MAX)
             after = backoff if delay is None else delay
@@ -311,7 +311,7 @@ class PendingDelivery:
         else:
             self._kept.reject(self._seq, self._origin, bits, reason, detail)
 
-    def put_off(self, bits: Bitmap, *, delay: float | None, tried: bool) -> None:
+    def requeue_later(self, bits: Bitmap, *, delay: float | None, tried: bool) -> None:
         """Deliver these again later, with or without counting a delivery attempt."""
         if tried:
             self._kept.again(self._seq, self._origin, bits, delay)

@@ -200,7 +200,7 @@ class Receiver:
             Cancels the running handlers and releases their messages.
         """
         if concurrency < 1:
-            raise UsageError(f"concurrency is 1 or more, not {concurrency}")
+            raise UsageError(f"concurrency must be at least 1, not {concurrency}")
         check_handler(handler, awaited=True)
         async with self:
             handling = Handling(self._source)

@@ -165,5 +165,5 @@ class SiblingSubscription(QueueSubscription):
         for consumer in self._all_consumers():
             for delivery in list(consumer.held.values()):
                 if delivery.reader is self and not delivery.lost:
-                    delivery.put_off(delivery.live, delay=0, tried=False)
+                    delivery.requeue_later(delivery.live, delay=0, tried=False)
         self._siblings.orphans += self._consumers

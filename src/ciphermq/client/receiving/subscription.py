@@ -55,9 +55,9 @@ class Subscription:
         self._loop = asyncio.get_running_loop()
         self._renewed = self._loop.time()
         self._started = False
-        self._away_until: float | None = None
+        self._retry_token_at: float | None = None
         """When to try the missing token again; None: nothing waits for it."""
-        self._missed = False
+        self._token_missing = False
         """Whether a missing token was logged, and its return was not."""
         self._waiting = False
 
@@ -118,20 +118,22 @@ class Subscription:
             raise self._feed.failure
         taken: list[BrokerDelivery] = []
         arrivals: list[UnsealedBatch] = []
-        if self._away_until is not None and self._loop.time() < self._away_until:
+        if self._retry_token_at is not None and self._loop.time() < self._retry_token_at:
             return arrivals
         # Also when the batch that waited for the token was lost with its connection: otherwise
         # `wait` would return at once, again and again.
-        self._away_until = None
+        self._retry_token_at = None
         try:
             while len(arrivals) < most and size > 0 and (delivery := self._feed.take()) is not None:
                 taken.append(delivery)
                 size -= len(delivery.frame.sealed)
                 answers = self._unsealer.token_answers
                 arrival = await self._unsealer.open(delivery, self.queue, self._acceptance)
-                if self._missed and self._unsealer.token_answers > answers:
-                    self._missed = False
-                    _token_log.info("the token is back: receiving goes on", queue=self.queue)
+                if self._token_missing and self._unsealer.token_answers > answers:
+                    self._token_missing = False
+                    _token_log.info(
+                        "the token is available again: receiving resumes", queue=self.queue
+                    )
                 if arrival is not None:
                     arrivals.append(arrival)
         except TokenAway as away:
@@ -148,10 +150,10 @@ class Subscription:
         return arrivals
 
     def _wait_for_token(self, error: TokenAway) -> None:
-        if not self._missed:
-            self._missed = True
+        if not self._token_missing:
+            self._token_missing = True
             _token_log.warning("messages wait for a token", queue=self.queue, reason=str(error))
-        self._away_until = self._loop.time() + limits.TOKEN_POLL
+        self._retry_token_at = self._loop.time() + limits.TOKEN_POLL
 
     async def wait(self, due: float | None, left: float | None, of: float | None) -> None:
         """Wait until something has come since `take`, at most `due` seconds.
@@ -160,7 +162,7 @@ class Subscription:
         """
         if self.stopping:  # set by another thread, before `take` cleared the event
             return
-        look = None if self._away_until is None else self._away_until - self._loop.time()
+        look = None if self._retry_token_at is None else self._retry_token_at - self._loop.time()
         waits = [each for each in (due, left, look) if each is not None]
         limit = max(0.0, min(waits)) if waits else None
         self._waiting = True

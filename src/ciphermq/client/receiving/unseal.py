@@ -289,4 +289,6 @@ def _first_group(delivery: BrokerDelivery) -> str:
 def _requeue(delivery: BrokerDelivery, postponed: Postponed) -> None:
     """Requeue a batch that waits for a group's record or key, with a longer delay each time."""
     pause = GROUP_RECORD_FRESH * 2.0 ** min(delivery.frame.redeliveries, 10)
-    delivery.put_off(delivery.live, delay=min(pause, GROUP_KEY_PAUSE), tried=postponed.counted)
+    delivery.requeue_later(
+        delivery.live, delay=min(pause, GROUP_KEY_PAUSE), tried=postponed.counted
+    )

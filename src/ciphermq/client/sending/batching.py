@@ -4,28 +4,15 @@
 arrive while others are unconfirmed go together, as soon as they are as many as those. A full batch
 goes whenever the window has capacity, and so does one with a message that takes half of it. So a
 few messages have the least delay, many cost the least work, and there is nothing to configure.
-`BatchSplitter` splits many messages by their sizes alone.
 """
 
 from __future__ import annotations
 
-import sys
-from bisect import bisect_right
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
-from datetime import datetime
-from itertools import accumulate, islice
-from typing import Any, Final, Generic, TypeVar, cast
-
-import msgspec
+from typing import Any, Final, Generic, TypeVar
 
 from ciphermq._common import limits
-from ciphermq._common.clock import now_ms
-from ciphermq._common.quantities import Seconds, to_seconds
-from ciphermq.client import tracing
-from ciphermq.errors import BatchTooLarge, UsageError
-from ciphermq.protocol.body import HEAD_SIZE, MESSAGE_OVERHEAD, Body, encoded_size
-from ciphermq.protocol.message import NO_HEADERS, OutgoingMessage, Payload
+from ciphermq.protocol.body import HEAD_SIZE
 
 EXPIRY_GRAIN: Final = 1.0  # limit
 """Messages whose times to live end within this time share a batch, and expire with the first of
@@ -36,85 +23,8 @@ DUE_GRAIN: Final = 0.1  # limit
 them."""
 
 
-CHUNK: Final = limits.MAX_BATCH_MESSAGES
-"""Messages handled in one step."""
-
 _GRAIN_MS: Final = int(EXPIRY_GRAIN * 1000)
 _DUE_GRAIN_MS: Final = int(DUE_GRAIN * 1000)
-_SURELY_FITS: Final = limits.MAX_PLAINTEXT // 2
-
-
-# --- one message --------------------------------------------------------------------------------
-
-
-def as_bytes(payload: Payload) -> bytes:
-    """The bytes to send: text as UTF-8, a mutable buffer as a copy."""
-    if isinstance(payload, bytes):
-        return payload
-    if isinstance(payload, str):
-        return payload.encode()
-    if isinstance(payload, bytearray | memoryview):
-        return bytes(payload)
-    raise UsageError(f"a payload is bytes or text, not {type(payload).__name__}")
-
-
-def outgoing_message(
-    payload: Payload, headers: Mapping[str, str] | None = None, content_type: str | None = None
-) -> OutgoingMessage:
-    """A message that the application sends now."""
-    if tracing.API in sys.modules:  # the application uses OpenTelemetry
-        headers = tracing.traced(headers)
-    return OutgoingMessage(
-        payload if type(payload) is bytes else as_bytes(payload),
-        dict(headers) if headers else NO_HEADERS,
-        content_type,
-        now_ms(),
-    )
-
-
-def expiry_ms(sent_ms: int, ttl: Seconds | None) -> int:
-    """When a message that lives `ttl` seconds expires; 0: never."""
-    if ttl is None:
-        return 0
-    ttl = to_seconds(ttl)
-    try:
-        valid = 0 < ttl < float("inf")
-    except TypeError:
-        valid = False
-    if not valid:
-        raise UsageError(f"a time to live is a number of seconds above 0, not {ttl!r}")
-    return sent_ms + max(1, round(ttl * 1000))
-
-
-def due_ms(sent_ms: int, delay: Seconds | None, at: datetime | None, expires_ms: int = 0) -> int:
-    """When a message sent at `sent_ms` is due that waits for `delay` seconds or until `at`.
-
-    0 if it may be delivered at once, as when `at` is in the past. A time without a time zone is
-    local time. Raises `UsageError` for a delay that makes no sense, and for a message that would
-    expire before it is due.
-    """
-    if delay is None and at is None:
-        return 0
-    if delay is not None and at is not None:
-        raise UsageError("a message has a delay or a time at which it is delivered, not both")
-    wait_ms = (
-        max(0, _timestamp(at) - sent_ms) if at is not None else _milliseconds(to_seconds(delay))
-    )
-    if wait_ms > _MOST_MS:
-        raise UsageError(
-            f"a message can be delayed by {limits.MAX_DELAY // limits.DAY} days, not by "
-            f"{wait_ms / 1000 / limits.DAY:.0f}"
-        )
-    due = sent_ms + wait_ms
-    if 0 < expires_ms <= due and wait_ms:
-        raise UsageError(
-            f"the message would expire before it is delivered: it lives for "
-            f"{(expires_ms - sent_ms) / 1000:g} s and is delayed by {wait_ms / 1000:g} s"
-        )
-    return due if wait_ms else 0
-
-
-# --- single messages ----------------------------------------------------------------------------
 
 
 class BatchItem:
@@ -248,129 +158,3 @@ class Batcher(Generic[T]):
         self.size -= group.size - HEAD_SIZE
         self.count -= group.count
         return group
-
-
-# --- many messages ------------------------------------------------------------------------------
-
-
-class BatchSplitter:
-    """Splits many messages into the plaintexts of batches."""
-
-    def __init__(
-        self, batch_bytes: int = limits.SEND_BATCH, most: int = limits.MAX_PLAINTEXT
-    ) -> None:
-        """`batch_bytes`: the greatest size of a body, except for a single larger message, which may
-        need `most`."""
-        self._batch_bytes = batch_bytes
-        self._most = most
-        self._waiting: list[bytes | OutgoingMessage] = []
-        self._sizes: list[int] = []
-        """The bytes of each in a plaintext, without the `MESSAGE_OVERHEAD`."""
-        self._size = 0
-        """The sum of both."""
-        self._plain = True
-        """Whether all that wait are known to be payloads without headers or content type."""
-        self._done = 0
-        self._span_headers = tracing.current_span_headers()
-
-    @property
-    def waiting(self) -> int:
-        """Messages that no body has yet."""
-        return len(self._waiting)
-
-    def feed(self, messages: list[Payload | OutgoingMessage]) -> Iterator[Body]:
-        """The bodies that these messages complete. `BatchTooLarge` names the message."""
-        added, sizes, plain = self._measured(messages)
-        self._plain = plain and (self._plain or not self._waiting)
-        self._waiting += added
-        self._sizes += sizes
-        self._size += sum(sizes) + MESSAGE_OVERHEAD * len(sizes)
-        while len(self._waiting) >= CHUNK or self._size > self._batch_bytes:
-            yield self._cut()
-
-    def rest(self) -> Iterator[Body]:
-        """The last bodies, full or not."""
-        while self._waiting:
-            yield self._cut()
-
-    def _cut(self) -> Body:
-        ends = list(accumulate(self._sizes[:CHUNK], initial=HEAD_SIZE))
-        fits = bisect_right(
-            range(len(ends)), self._batch_bytes, key=lambda n: ends[n] + MESSAGE_OVERHEAD * n
-        )
-        count = max(1, fits - 1)
-        messages = self._waiting[:count]
-        del self._waiting[:count], self._sizes[:count]
-        self._size -= ends[count] - HEAD_SIZE + MESSAGE_OVERHEAD * count
-        self._done += count
-        return _body(messages, plain=self._plain)
-
-    def _measured(
-        self, messages: list[Payload | OutgoingMessage]
-    ) -> tuple[list[bytes | OutgoingMessage], list[int], bool]:
-        """The messages as they are kept, the size of each, and whether all are payloads only."""
-        if self._span_headers:
-            messages = [self._with_span(message) for message in messages]
-        if set(map(type, messages)) == {bytes}:
-            payloads = cast("list[bytes | OutgoingMessage]", messages)
-            sizes = list(map(len, cast("list[bytes]", messages)))
-            if max(sizes) < _SURELY_FITS:
-                return payloads, sizes, True
-        kept = [each if isinstance(each, OutgoingMessage) else as_bytes(each) for each in messages]
-        sizes = []
-        for index, message in enumerate(kept):
-            try:
-                sizes.append(encoded_size(_whole(message), self._most) - MESSAGE_OVERHEAD)
-            except BatchTooLarge as error:
-                number = self._done + len(self._waiting) + index + 1
-                raise BatchTooLarge(f"message {number}: {error}") from error
-        return kept, sizes, False
-
-    def _with_span(self, message: Payload | OutgoingMessage) -> OutgoingMessage:
-        if not isinstance(message, OutgoingMessage):
-            message = OutgoingMessage(as_bytes(message))
-        if tracing.PARENT_HEADER in message.headers:
-            return message
-        return msgspec.structs.replace(message, headers={**message.headers, **self._span_headers})
-
-
-def bodies(
-    messages: Iterable[Payload | OutgoingMessage],
-    batch_bytes: int = limits.SEND_BATCH,
-    most: int = limits.MAX_PLAINTEXT,
-) -> Iterator[Body]:
-    """All of `messages`, as the plaintexts of batches; see `BatchSplitter`."""
-    splitter = BatchSplitter(batch_bytes, most)
-    iterator = iter(messages)
-    while chunk := list(islice(iterator, CHUNK)):
-        yield from splitter.feed(chunk)
-    yield from splitter.rest()
-
-
-def _body(messages: list[bytes | OutgoingMessage], *, plain: bool) -> Body:
-    now = now_ms()
-    if plain or set(map(type, messages)) == {bytes}:
-        return Body.of_payloads(cast("list[bytes]", messages), now)
-    return Body.of([_whole(message, now) for message in messages])
-
-
-def _whole(message: bytes | OutgoingMessage, sent_ms: int = 0) -> OutgoingMessage:
-    return OutgoingMessage(message, sent_ms=sent_ms) if isinstance(message, bytes) else message
-
-
-_MOST_MS: Final = limits.MAX_DELAY * 1000
-
-
-def _timestamp(at: object) -> int:
-    if not isinstance(at, datetime):
-        raise UsageError(f"the time of a delivery is a datetime, not {at!r}")
-    try:
-        return round(at.timestamp() * 1000)
-    except (ValueError, OverflowError, OSError) as error:
-        raise UsageError(f"no message can be delivered at {at}: {error}") from error
-
-
-def _milliseconds(delay: object) -> int:
-    if isinstance(delay, int | float) and 0 <= delay < float("inf"):
-        return round(delay * 1000)
-    raise UsageError(f"a delay is a number of seconds from 0 on, not {delay!r}")

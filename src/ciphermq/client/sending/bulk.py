@@ -19,9 +19,11 @@ from itertools import islice
 
 from ciphermq._common.clock import now_ms
 from ciphermq._common.quantities import Seconds
-from ciphermq.client.sending.batching import CHUNK, BatchSplitter, due_ms, expiry_ms
-from ciphermq.client.sending.publisher import InFlightBatch, OrderedPublisher, PublishStream
+from ciphermq.client.sending.outgoing import due_ms, expiry_ms
+from ciphermq.client.sending.publisher import OrderedPublisher, PublishStream
 from ciphermq.client.sending.sealing import Route, Sealer
+from ciphermq.client.sending.splitting import CHUNK, BatchSplitter
+from ciphermq.client.sending.window import InFlightBatch
 from ciphermq.protocol.body import Body
 from ciphermq.protocol.message import OutgoingMessage, Payload
 
@@ -100,7 +102,7 @@ class BulkSend:
 
     async def _send(self, body: Body) -> None:
         """Seal and send one batch, once the window has capacity."""
-        async with self._stream.turn():
+        async with self._stream.reserve():
             if self._error is not None:
                 return
             keys = await self._sealer.keys(self._route.to, self._timeout)

@@ -18,13 +18,13 @@ from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.protocol.body import Body
 
 MAX_FORWARDED_CRL: Final = 8 * limits.KIB
-"""A revocation list that a client sends inside a batch: some 150 revoked certificates. In base64 it
-leaves a third of `MAX_PROPERTIES` for the first message's own headers."""
+"""A CRL that a client sends inside a batch: some 150 revoked certificates. In base64 it leaves a
+third of `MAX_PROPERTIES` for the first message's own headers."""
 
 
 _AGAIN_MS: Final = limits.DAY * 1000
 
-_MOST_RECEIVERS: Final = 50_000
+_MAX_RECEIVERS: Final = 50_000
 """Receivers whose batches are counted. A forgotten one only gets the CRL again."""
 
 
@@ -33,9 +33,9 @@ def is_forwarded(crl: RevocationList) -> bool:
     return bool(crl.serials) and len(crl.der) <= MAX_FORWARDED_CRL
 
 
-def announced_numbers(identity: Identity) -> dict[str, int]:
+def crl_numbers_to_send(identity: Identity) -> dict[str, int]:
     """The CRL numbers that this identity's batches carry, by CA. Receivers of releases that don't
-    know the header show it to their application, so the CA or the identity must switch it on."""
+    know the header pass it to their application, so the CA or the identity must switch it on."""
     chosen = identity.settings.crl_number_in_batches
     return {
         crl.issuer_id: crl.number
@@ -87,7 +87,7 @@ class CrlForwarding:
         key = receiver, crl.issuer_id
         state = self._forwarded.get(key)
         if state is None or state.number != crl.number:
-            if len(self._forwarded) >= _MOST_RECEIVERS:
+            if len(self._forwarded) >= _MAX_RECEIVERS:
                 self._forwarded.clear()
             state = self._forwarded[key] = _Forwarded(crl.number)
         return state

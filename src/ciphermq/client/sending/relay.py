@@ -25,7 +25,7 @@ from ciphermq._common import disk
 from ciphermq._common.quantities import Seconds, to_seconds
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import Threads
-from ciphermq.client.sending.outbox import (
+from ciphermq.client.sending.outbox_tables import (
     BatchToStore,
     ExpiredMessages,
     FailedBatch,
@@ -33,8 +33,9 @@ from ciphermq.client.sending.outbox import (
     SealedRow,
     WaitingMessages,
 )
-from ciphermq.client.sending.publisher import InFlightBatch, OrderedPublisher, PublishStream
+from ciphermq.client.sending.publisher import OrderedPublisher, PublishStream
 from ciphermq.client.sending.sealing import Route, Sealer
+from ciphermq.client.sending.window import InFlightBatch
 from ciphermq.errors import (
     AfterRefusal,
     BadRequest,
@@ -171,7 +172,7 @@ class Relay:
             Ends only the wait. The relay goes on.
         """
         if self._task is None:
-            raise UsageError("the relay has not begun: use it as `async with`")
+            raise UsageError("the relay has not started: use it as `async with`")
         limit = to_seconds(limit)
         empty: asyncio.Future[None] = self._loop.create_future()
         # The next round, because the current one may have looked before the last message was added.
@@ -231,7 +232,7 @@ class Relay:
     @property
     def _rows(self) -> OutboxTables:
         if self._store is None:
-            raise UsageError("the relay has not begun: use it as `async with`")
+            raise UsageError("the relay has not started: use it as `async with`")
         return self._store
 
     async def _in_thread(self, call: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
@@ -463,7 +464,9 @@ class Relay:
         else:
             self._paused.pop(route, None)
         _log.warning(
-            "the outbox keeps messages back" if pause else "the outbox put messages aside",
+            "the outbox holds messages and retries them"
+            if pause
+            else "the outbox moved messages to `failed`",
             receivers=list(self._routes[route].to) if route in self._routes else [],
             code=error.code,
             reason=str(error),

@@ -18,7 +18,7 @@ from ciphermq._common.threads import in_thread
 from ciphermq.client.connection.key_cache import KeyCache
 from ciphermq.client.context import ClientContext
 from ciphermq.client.identity.identity import Identity
-from ciphermq.client.sending.crl_forwarding import CrlForwarding, announced_numbers, is_forwarded
+from ciphermq.client.sending.crl_forwarding import CrlForwarding, crl_numbers_to_send, is_forwarded
 from ciphermq.crypto.sealing.seal import BatchSealer, ReceiverKey
 from ciphermq.errors import BatchExpired, TokenAway, UsageError
 from ciphermq.protocol import ids
@@ -40,7 +40,7 @@ class Route:
         self.exchange = exchange
         self.routing_key = routing_key
         self.prepared: _PreparedRoute | None = None
-        """For the `Sealer`."""
+        """What the `Sealer` has cached for this route."""
         for client in self.to:
             ids.check_receiver(client)
         if not 0 < len(self.to) <= limits.MAX_RECEIVERS:
@@ -92,7 +92,7 @@ class _PreparedRoute:
         self._keys = keys
         self.signer = identity.signer
         self.forwarded_crls = tuple(filter(is_forwarded, self._lists))
-        self.crl_numbers = announced_numbers(identity)
+        self.crl_numbers = crl_numbers_to_send(identity)
         self.sealer = BatchSealer(
             sender=identity.name,
             signer=self.signer,
@@ -147,7 +147,7 @@ class Sealer:
         if (broker_clock := self._context.connection.broker_clock) is not None:
             broker_clock.check(now)
         if 0 < expires_ms <= now:
-            raise BatchExpired("the time to live of these messages ended before they were sent")
+            raise BatchExpired("the time to live of these messages expired before they were sent")
         if prepared.forwarded_crls:
             body = self._crl_forwarding.add_to(body, route.to, prepared.forwarded_crls, now)
         if prepared.crl_numbers:

@@ -15,22 +15,17 @@ from ciphermq._common import limits
 from ciphermq._common.quantities import Seconds, to_seconds
 from ciphermq._common.threads import in_thread
 from ciphermq.client.affinity import Affinity
-from ciphermq.client.connection.reconnect import Backoff
+from ciphermq.client.connection.backoff import Backoff
 from ciphermq.client.payloads.content import FileContent, StreamContent
 from ciphermq.client.payloads.posting import PayloadPoster
 from ciphermq.client.payloads.reader import Readable, SourceReader
 from ciphermq.client.payloads.sending import ByteProgress, PayloadSender
-from ciphermq.client.sending.batching import (
-    Batcher,
-    BatchGroup,
-    BatchItem,
-    due_ms,
-    expiry_ms,
-    outgoing_message,
-)
+from ciphermq.client.sending.batching import Batcher, BatchGroup, BatchItem
 from ciphermq.client.sending.bulk import BulkSend, Chunk, Messages, Progress, chunks_of
-from ciphermq.client.sending.publisher import InFlightBatch, OrderedPublisher, PublishStream
+from ciphermq.client.sending.outgoing import due_ms, expiry_ms, outgoing_message
+from ciphermq.client.sending.publisher import OrderedPublisher, PublishStream
 from ciphermq.client.sending.sealing import Route, Sealer
+from ciphermq.client.sending.window import InFlightBatch
 from ciphermq.crypto.sealing.seal import ReceiverKey
 from ciphermq.errors import BatchTooLarge, CipherMQError, Refused, Unavailable, UsageError
 from ciphermq.protocol import ids
@@ -41,7 +36,7 @@ SEND_BUFFER: Final = 16 * limits.MIB  # limit
 """Bytes that wait in a sender. Above it `send` waits."""
 
 SEND_BUFFER_MESSAGES: Final = 65_536  # limit
-"""The same in messages. Each takes about half a kilobyte beside its own bytes."""
+"""The messages that may wait in a sender. Each takes about half a kilobyte beside its own bytes."""
 
 
 _SURELY_LARGE: Final = limits.MAX_PLAINTEXT - HEAD_SIZE - MESSAGE_OVERHEAD
@@ -266,7 +261,7 @@ class Sender:
         collected."""
         while self._batcher.count:
             self._wake.clear()
-            async with self._stream.turn():
+            async with self._stream.reserve():
                 sent = await self._send_batch()
             if not sent:
                 await self._wake.wait()
@@ -320,7 +315,7 @@ class Sender:
 
     def _timeout_error(self, reason: str, *, uncertain: bool = False) -> CipherMQError:
         if self._key_refusal is not None and not uncertain:
-            return Unavailable(f"{reason}: no key of a receiver can be had: {self._key_refusal}")
+            return Unavailable(f"{reason}: a receiver's key is unavailable: {self._key_refusal}")
         return self._publisher.timeout_error(reason, self._stream, uncertain=uncertain)
 
     def _batch_done(
@@ -591,7 +586,7 @@ class Sender:
                     self._check_open()
         except TimeoutError:
             raise self._timeout_error(
-                f"no room for another message within {self._timeout:g} s, while "
+                f"no capacity for another message within {self._timeout:g} s, while "
                 f"{self._batcher.count} wait"
             ) from None
 

@@ -154,7 +154,7 @@ class Client(BlockingAdministration):
                 invalid.
         """
         if prefetch < 1 or (limit is not None and limit < 1):
-            raise UsageError("prefetch and limit are 1 or more")
+            raise UsageError("prefetch and limit must be at least 1")
         source = self._loop.run(
             called(
                 self._client.source,

@@ -271,7 +271,7 @@ class Receiver:
             their own finish first.
         """
         if concurrency < 1:
-            raise UsageError(f"concurrency is 1 or more, not {concurrency}")
+            raise UsageError(f"concurrency must be at least 1, not {concurrency}")
         check_handler(handler, awaited=False)
         if concurrency > 1 and self._buffer.remembers:
             raise UsageError(
@@ -456,11 +456,11 @@ class ThreadDelivery:
 
         self._call(nack)
 
-    def put_off(self, bits: Bitmap, *, delay: float | None, tried: bool) -> None:
-        def put_off() -> None:
-            self._delivery.put_off(bits, delay=delay, tried=tried)
+    def requeue_later(self, bits: Bitmap, *, delay: float | None, tried: bool) -> None:
+        def requeue_later() -> None:
+            self._delivery.requeue_later(bits, delay=delay, tried=tried)
 
-        self._call(put_off)
+        self._call(requeue_later)
 
     def release(self, bits: Bitmap) -> None:
         self._call(self._delivery.release, bits)

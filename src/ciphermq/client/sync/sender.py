@@ -15,8 +15,8 @@ from ciphermq.client.payloads.reader import Readable
 from ciphermq.client.payloads.sending import ByteProgress
 from ciphermq.client.sending import relay as relaying
 from ciphermq.client.sending import sender as sending
-from ciphermq.client.sending.batching import CHUNK
 from ciphermq.client.sending.bulk import Chunk, Progress
+from ciphermq.client.sending.splitting import CHUNK
 from ciphermq.client.sync.loop import Loop, result_of, wait_for_result
 from ciphermq.errors import Refused
 from ciphermq.protocol.message import OutgoingMessage, Payload

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from ciphermq._common import limits
 from ciphermq._common.threads import in_thread
-from ciphermq.client.connection.key_cache import FetchCache
+from ciphermq.client.connection.fetch_cache import FetchCache
 from ciphermq.client.identity.trust import TrustFile
 from ciphermq.errors import (
     KeyNotPinned,

@@ -16,9 +16,9 @@ from typing import Final
 
 from ciphermq._common import limits
 from ciphermq._common.threads import in_thread
-from ciphermq.client.connection.reconnect import Backoff
+from ciphermq.client.connection.backoff import Backoff
 from ciphermq.client.context import ClientContext
-from ciphermq.client.sending.batching import outgoing_message
+from ciphermq.client.sending.outgoing import outgoing_message
 from ciphermq.client.sending.publisher import OrderedPublisher, PublishStream
 from ciphermq.client.v1_peers import V1PeersFactory
 from ciphermq.errors import (
@@ -86,7 +86,7 @@ class V1PeerExchange:
         message_id = f"{self._context.name}-{secrets.token_hex(16)}-{to}"
         limit = self._context.timeouts.send
         try:
-            async with asyncio.timeout(limit), self._stream.turn():
+            async with asyncio.timeout(limit), self._stream.reserve():
                 sealed = seal_message(
                     message.payload,
                     message_id=message_id,

@@ -1,4 +1,4 @@
-"""A client that comes back after its revocation list has ended."""
+"""A client that comes back after its CRL has expired."""
 
 from __future__ import annotations
 
@@ -20,46 +20,46 @@ from support.odd_certificates import DAY_MS
 
 @pytest.fixture
 def deployment(deployment: Deployment) -> Deployment:
-    """Alice's list has ended; the broker will have the next one."""
+    """Alice's CRL has expired; the broker will have the next one."""
     deployment.issue_short_list(now_ms() - 60 * DAY_MS)
     enrol.install_crl(deployment.identity("alice"), deployment.authority.revocation_list())
     deployment.revoke("bob")
     return deployment
 
 
-def list_of(path: Path) -> int:
-    """The number of the list that is in the identity's directory."""
-    (der,) = files.read_revocation_lists(path)
+def crl_number_of(path: Path) -> int:
+    """The number of the CRL that is in the identity's directory."""
+    (der,) = files.read_crls(path)
     crl = x509.load_der_x509_crl(der)
     return crl.extensions.get_extension_for_class(x509.CRLNumber).value.crl_number
 
 
-async def test_it_gets_the_new_list_and_judges_the_broker_by_that(
+async def test_the_client_fetches_the_new_crl_and_checks_the_broker_by_it(
     deployment: Deployment, broker: Broker
 ) -> None:
     path = deployment.identity("alice")
-    assert list_of(path) == 2
+    assert crl_number_of(path) == 2
     async with connect(broker.url, identity=deployment.load("alice")) as alice:
         await alice.register_key()
-    assert list_of(path) == 3
+    assert crl_number_of(path) == 3
 
 
 async def test_a_broker_whose_certificate_was_revoked_meanwhile_gains_nothing(
     deployment: Deployment,
 ) -> None:
-    """It may show the list that revokes it, or the ended one: nothing else is asked."""
+    """It may send the CRL that revokes it, or the expired one: nothing else is asked."""
     async with running_broker(deployment) as stolen:
         server = next(item for item in deployment.authority.issued() if not item.is_client)
         serial = server.certificate.serial_number
         newest = deployment.authority.issue_crl(now_ms=now_ms(), revoke=[serial])
-        # It keeps the ended list: then the client has nothing new, and stays away.
-        (ended,) = files.read_revocation_lists(deployment.identity("alice"))
+        # It keeps the expired CRL: then the client has nothing new, and refuses the broker.
+        (ended,) = files.read_crls(deployment.identity("alice"))
         verifier = stolen.server.context.keys._verifier()
         old = RevocationList(ended, verifier.authorities)
         verifier._crls, verifier.revocation_lists = {old.issuer: old}, (old,)
-        with pytest.raises(TlsFailed, match="CRL has expired"):
+        with pytest.raises(TlsFailed, match="expired"):
             await connect(stolen.url, identity=deployment.load("alice"))
-        # Shown the newest, the client believes that, and stays away all the more.
+        # Given the newest, the client believes that, and refuses the broker all the more.
         verifier.use(newest)
         with pytest.raises(TlsFailed, match="revoked"):
             await connect(stolen.url, identity=deployment.load("alice"))
@@ -67,7 +67,7 @@ async def test_a_broker_whose_certificate_was_revoked_meanwhile_gains_nothing(
         assert not stolen.server.context.sessions
 
 
-async def test_an_older_list_is_refused(deployment: Deployment) -> None:
+async def test_an_older_crl_is_refused(deployment: Deployment) -> None:
     alice = deployment.load("alice")
     alice.check(now_ms())
     old = (deployment.server_dir / REVOCATION_LIST).read_bytes()
@@ -75,6 +75,6 @@ async def test_an_older_list_is_refused(deployment: Deployment) -> None:
     enrol.install_crl(alice.path, deployment.authority.revocation_list())
     (deployment.server_dir / REVOCATION_LIST).write_bytes(old)
     async with running_broker(deployment) as broker:
-        with pytest.raises(TlsFailed, match="CRL has expired"):
+        with pytest.raises(TlsFailed, match="expired"):
             await connect(broker.url, identity=deployment.load("alice"))
-    assert list_of(alice.path) == 4
+    assert crl_number_of(alice.path) == 4

@@ -48,10 +48,10 @@ async def replace(
             der = await _fetch(identity, url, options)
         installed = await in_thread(identity.install_crl, der)
     except (CipherMQError, OSError) as error:
-        _log.warning("the expired revocation list could not be replaced", error=str(error))
+        _log.warning("the expired CRL could not be replaced", error=str(error))
         return False
     if installed:
-        _log.info("installed the broker's revocation list: the old one had expired", url=url)
+        _log.info("installed the broker's CRL: the old one had expired", url=url)
     return installed
 
 
@@ -90,7 +90,7 @@ def _heard(answer: asyncio.Future[bytes], frame: Frame) -> None:
         if isinstance(result, bytes):
             answer.set_result(result)
         else:
-            answer.set_exception(ReceiverFault("the broker's answer is no revocation list"))
+            answer.set_exception(ReceiverFault("the broker's answer is no CRL"))
     elif isinstance(frame, Error) and frame.request == _REQUEST:
         answer.set_exception(refusal(frame.code, frame.message))
 

@@ -26,14 +26,14 @@ HOSTILE = "x\n12:00:00 forged\x1b[2J\x9b\u202e"
 @pytest.fixture
 def nacks(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, str]]:
     """Reason and detail of each NACK that the broker gets."""
-    nack, told = ConsumerHandler.nack, []
+    nack, reported = ConsumerHandler.nack, []
 
     def noting(self: ConsumerHandler, frame: Nack) -> Any:
-        told.append((frame.reason, frame.detail))
+        reported.append((frame.reason, frame.detail))
         return nack(self, frame)
 
     monkeypatch.setattr(ConsumerHandler, "nack", noting)
-    return told
+    return reported
 
 
 @pytest.fixture

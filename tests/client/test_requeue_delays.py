@@ -1,4 +1,5 @@
-"""Messages that an Inbox keeps and the application gives back, with a delay or without a try."""
+"""Messages that an Inbox keeps and the application requeues, with a delay or without counting an
+attempt."""
 
 from __future__ import annotations
 
@@ -20,11 +21,11 @@ class Broker:
 
     def ack(self, bits: Bitmap) -> None: ...
     def nack(self, bits: Bitmap, *, requeue: bool, reason: str, detail: str) -> None: ...
-    def put_off(self, bits: Bitmap, *, delay: float | None, tried: bool) -> None: ...
+    def requeue_later(self, bits: Bitmap, *, delay: float | None, tried: bool) -> None: ...
     def release(self, bits: Bitmap) -> None: ...
 
 
-def test_kept_messages_wait_as_long_as_is_said(tmp_path: Path) -> None:
+def test_stored_messages_wait_for_their_requeue_delay(tmp_path: Path) -> None:
     now = [1000.0]
     messages = body.decode(Body.of_payloads([b"0", b"1", b"2"], 0).data)
     origin = DeliveryInfo("bob", "alice", ids.new_batch_id(1_000_000), 3, bytes(32))

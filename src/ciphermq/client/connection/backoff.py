@@ -1,0 +1,38 @@
+"""Exponential back-off with jitter."""
+
+from __future__ import annotations
+
+import random
+
+from ciphermq._common import limits
+
+
+class Backoff:
+    """Delays between attempts, in seconds. The caller does the waiting."""
+
+    def __init__(
+        self,
+        first: float = limits.RECONNECT_BACKOFF_INITIAL,
+        most: float = limits.RECONNECT_BACKOFF_MAX,
+        rng: random.Random | None = None,
+    ) -> None:
+        self._first = first
+        self._most = most
+        self._random = rng or random.Random()  # noqa: S311 - spreads load, guards no secret
+        self.attempts = 0
+        """Delays given since the last `reset`."""
+
+    def next(self) -> float:
+        """The next delay: between half and all of a ceiling that doubles up to the maximum.
+
+        It is random, so that the clients of a restarted broker don't all reconnect at the same
+        moment.
+        """
+        # Beyond 2**32 times the first delay the ceiling has long been reached.
+        ceiling = min(self._most, self._first * 2.0 ** min(self.attempts, 32))
+        self.attempts += 1
+        return ceiling * self._random.uniform(0.5, 1.0)
+
+    def reset(self) -> None:
+        """An attempt succeeded: start again with the first delay."""
+        self.attempts = 0

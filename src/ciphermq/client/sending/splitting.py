@@ -1,0 +1,129 @@
+"""Splits many messages into batches, by their sizes alone."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator
+from itertools import accumulate, islice
+from typing import Final, cast
+
+import msgspec
+
+from ciphermq._common import limits
+from ciphermq._common.clock import now_ms
+from ciphermq.client import tracing
+from ciphermq.client.sending.outgoing import (
+    _SURELY_FITS,
+    as_bytes,
+)
+from ciphermq.errors import BatchTooLarge
+from ciphermq.protocol.body import HEAD_SIZE, MESSAGE_OVERHEAD, Body, encoded_size
+from ciphermq.protocol.message import OutgoingMessage, Payload
+
+CHUNK: Final = limits.MAX_BATCH_MESSAGES
+"""Messages handled in one step."""
+
+
+class BatchSplitter:
+    """Splits many messages into the plaintexts of batches."""
+
+    def __init__(
+        self, batch_bytes: int = limits.SEND_BATCH, most: int = limits.MAX_PLAINTEXT
+    ) -> None:
+        """`batch_bytes`: the greatest size of a body, except for a single larger message, which may
+        need `most`."""
+        self._batch_bytes = batch_bytes
+        self._most = most
+        self._waiting: list[bytes | OutgoingMessage] = []
+        self._sizes: list[int] = []
+        """The bytes of each in a plaintext, without the `MESSAGE_OVERHEAD`."""
+        self._size = 0
+        """The sum of both."""
+        self._plain = True
+        """Whether all that wait are known to be payloads without headers or content type."""
+        self._done = 0
+        self._span_headers = tracing.current_span_headers()
+
+    @property
+    def waiting(self) -> int:
+        """Messages that no body has yet."""
+        return len(self._waiting)
+
+    def feed(self, messages: list[Payload | OutgoingMessage]) -> Iterator[Body]:
+        """The bodies that these messages complete. `BatchTooLarge` names the message."""
+        added, sizes, plain = self._measured(messages)
+        self._plain = plain and (self._plain or not self._waiting)
+        self._waiting += added
+        self._sizes += sizes
+        self._size += sum(sizes) + MESSAGE_OVERHEAD * len(sizes)
+        while len(self._waiting) >= CHUNK or self._size > self._batch_bytes:
+            yield self._cut()
+
+    def rest(self) -> Iterator[Body]:
+        """The last bodies, full or not."""
+        while self._waiting:
+            yield self._cut()
+
+    def _cut(self) -> Body:
+        ends = list(accumulate(self._sizes[:CHUNK], initial=HEAD_SIZE))
+        fits = bisect_right(
+            range(len(ends)), self._batch_bytes, key=lambda n: ends[n] + MESSAGE_OVERHEAD * n
+        )
+        count = max(1, fits - 1)
+        messages = self._waiting[:count]
+        del self._waiting[:count], self._sizes[:count]
+        self._size -= ends[count] - HEAD_SIZE + MESSAGE_OVERHEAD * count
+        self._done += count
+        return _body(messages, plain=self._plain)
+
+    def _measured(
+        self, messages: list[Payload | OutgoingMessage]
+    ) -> tuple[list[bytes | OutgoingMessage], list[int], bool]:
+        """The messages as they are kept, the size of each, and whether all are payloads only."""
+        if self._span_headers:
+            messages = [self._with_span(message) for message in messages]
+        if set(map(type, messages)) == {bytes}:
+            payloads = cast("list[bytes | OutgoingMessage]", messages)
+            sizes = list(map(len, cast("list[bytes]", messages)))
+            if max(sizes) < _SURELY_FITS:
+                return payloads, sizes, True
+        kept = [each if isinstance(each, OutgoingMessage) else as_bytes(each) for each in messages]
+        sizes = []
+        for index, message in enumerate(kept):
+            try:
+                sizes.append(encoded_size(_whole(message), self._most) - MESSAGE_OVERHEAD)
+            except BatchTooLarge as error:
+                number = self._done + len(self._waiting) + index + 1
+                raise BatchTooLarge(f"message {number}: {error}") from error
+        return kept, sizes, False
+
+    def _with_span(self, message: Payload | OutgoingMessage) -> OutgoingMessage:
+        if not isinstance(message, OutgoingMessage):
+            message = OutgoingMessage(as_bytes(message))
+        if tracing.PARENT_HEADER in message.headers:
+            return message
+        return msgspec.structs.replace(message, headers={**message.headers, **self._span_headers})
+
+
+def bodies(
+    messages: Iterable[Payload | OutgoingMessage],
+    batch_bytes: int = limits.SEND_BATCH,
+    most: int = limits.MAX_PLAINTEXT,
+) -> Iterator[Body]:
+    """All of `messages`, as the plaintexts of batches; see `BatchSplitter`."""
+    splitter = BatchSplitter(batch_bytes, most)
+    iterator = iter(messages)
+    while chunk := list(islice(iterator, CHUNK)):
+        yield from splitter.feed(chunk)
+    yield from splitter.rest()
+
+
+def _body(messages: list[bytes | OutgoingMessage], *, plain: bool) -> Body:
+    now = now_ms()
+    if plain or set(map(type, messages)) == {bytes}:
+        return Body.of_payloads(cast("list[bytes]", messages), now)
+    return Body.of([_whole(message, now) for message in messages])
+
+
+def _whole(message: bytes | OutgoingMessage, sent_ms: int = 0) -> OutgoingMessage:
+    return OutgoingMessage(message, sent_ms=sent_ms) if isinstance(message, bytes) else message
