@@ -263,7 +263,9 @@ async def test_a_refusal_comes_before_the_first_chunk(
     ):
         sender = alice.sender("bob", **route)
         with pytest.raises(error):
-            await sender.send_file(tmp_path / "file", progress=lambda sent, _: reported.append(sent))
+            await sender.send_file(
+                tmp_path / "file", progress=lambda sent, _: reported.append(sent)
+            )
         with pytest.raises(error):
             await sender.send(bytes(2 * MIB))
     assert (reported, await broker.payloads()) == ([], [])

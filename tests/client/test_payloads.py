@@ -91,7 +91,9 @@ async def test_a_file_arrives_as_a_file(
     source, target = tmp_path / "scan.tiff", tmp_path / "received"
     source.write_bytes(data := os.urandom(4 * MIB))
     reported: list[tuple[int, int | None]] = []
-    sent = await alice.sender("bob").send_file(source, progress=lambda *so_far: reported.append(so_far))
+    sent = await alice.sender("bob").send_file(
+        source, progress=lambda *so_far: reported.append(so_far)
+    )
     assert reported[-1] == (4 * MIB, 4 * MIB)
     assert len(reported) == 4
     async with bob.receiver(max_payload=MIB, directory=target) as messages:
