@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+from ciphermq._common import limits
 from support.broker import Broker, running_broker
 from support.clients import alice, bob, deployment, join, template
 from support.deployment import Deployment
@@ -38,3 +39,9 @@ __all__ = [
 async def broker(deployment: Deployment, engine: Engine) -> AsyncIterator[Broker]:
     async with running_broker(deployment, on=engine) as broker:
         yield broker
+
+
+@pytest.fixture
+def short_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Redeliver a nacked message soon, for tests whose order doesn't depend on the delay."""
+    monkeypatch.setattr(limits, "NACK_BACKOFF_INITIAL", 0.05)

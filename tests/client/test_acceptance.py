@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from ciphermq import sync
 from ciphermq._common import limits
 from ciphermq.client import Client, Message, groups
 from ciphermq.client.receiving.acceptance import Acceptance
@@ -17,7 +16,7 @@ from ciphermq.protocol.grouprecord import GroupMember
 from ciphermq.protocol.message import REPLY_HEADER, REQUEST_HEADER
 from ciphermq.server.consuming import ConsumerHandler
 from ciphermq.server.key_directory import KeyDirectory
-from support.background import background_broker
+from ciphermq.testing import TemporaryBroker
 from support.broker import Broker
 from support.deployment import Deployment
 
@@ -247,13 +246,12 @@ def test_a_mistake_is_refused_before_anything_is_received(options: dict[str, Any
         Acceptance.of(**{"routes": None, "senders": None, "max_size": None} | options)
 
 
-def test_without_async(deployment: Deployment) -> None:
+def test_without_async() -> None:
     with (
-        background_broker(deployment) as broker,
-        sync.connect(broker.url, identity=deployment.load("bob")) as bob,
-        sync.connect(broker.url, identity=deployment.load("alice")) as alice,
+        TemporaryBroker() as broker,
+        broker.connect_sync("bob") as bob,
+        broker.connect_sync("alice") as alice,
     ):
-        bob.register_key()
         for client, text in ((alice, "a"), (bob, "too long"), (bob, "b"), (alice, "c")):
             client.sender("bob").send(text)
         with bob.receiver(senders="bob", routes="bob", max_size=1, limit=1, timeout=20) as messages:

@@ -108,6 +108,7 @@ async def test_a_delay_outlives_the_broker(alice: Client, bob: Client, broker: B
     assert found["later" * 300_000] >= 2
 
 
+@client_only
 async def test_many_and_without_async(
     alice: Client, bob: Client, broker: Broker, deployment: Deployment
 ) -> None:
@@ -161,6 +162,7 @@ async def test_the_broker_checks_times_itself(
 # --- the Outbox -----------------------------------------------------------------------------------
 
 
+@client_only
 async def test_an_outbox_keeps_the_delay(
     broker: Broker, alice: Client, bob: Client, tmp_path: Path
 ) -> None:

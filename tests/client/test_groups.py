@@ -265,6 +265,7 @@ async def test_through_an_exchange_to_the_members_own_queues(
         assert await some(client, 1, queue) == ["read all about it"]
 
 
+@client_only
 async def test_inbox_and_outbox(
     alice: Client, bob: Client, shop: Client, tmp_path_factory: pytest.TempPathFactory
 ) -> None:

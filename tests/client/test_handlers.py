@@ -275,6 +275,7 @@ def test_threads_share_a_receiver(in_sync: sync.Client) -> None:
     assert queue["messages_ready"] == 0
 
 
+@pytest.mark.usefixtures("short_backoff")
 def test_a_thread_that_fails_in_its_loop_leaves_its_message_to_the_others(
     in_sync: sync.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -292,6 +293,7 @@ def test_a_thread_that_fails_in_its_loop_leaves_its_message_to_the_others(
         assert [message.payload for message in messages] == [b"1", b"0"]
 
 
+@pytest.mark.usefixtures("short_backoff")
 async def test_a_handler_whose_own_task_was_cancelled_has_failed(bob: Client) -> None:
     """It is no reason to stop: a consumer that ends in silence is missed too late."""
     await bob.sender("bob").send(b"x")

@@ -33,9 +33,9 @@ from support.deployment import Deployment, make_deployment, now_ms
 DAY_MS = limits.DAY * 1000
 
 
-@pytest.fixture
-def deployment(tmp_path: Path) -> Deployment:
-    return make_deployment(tmp_path, ["alice"], suite=Suite.X25519)
+@pytest.fixture(scope="module")
+def template(tmp_path_factory: pytest.TempPathFactory) -> Deployment:
+    return make_deployment(tmp_path_factory.mktemp("template"), ["alice"], suite=Suite.X25519)
 
 
 @pytest.fixture

@@ -85,6 +85,7 @@ async def test_payloads_that_are_sent_together_keep_their_order(
     await broker.until_payloads(0)
 
 
+@client_only
 async def test_a_file_arrives_as_a_file(
     broker: Broker, alice: Client, bob: Client, tmp_path: Path
 ) -> None:

@@ -9,29 +9,27 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from support.background import background_broker
-from support.broker import Broker
-from support.deployment import Deployment
+from ciphermq.testing import TemporaryBroker
 
 Run = Callable[..., str]
 
 
-@pytest.fixture
-def broker(deployment: Deployment) -> Iterator[Broker]:
-    with background_broker(deployment) as broker:
+@pytest.fixture(scope="module")
+def broker() -> Iterator[TemporaryBroker]:
+    with TemporaryBroker() as broker:
+        broker.identity("bob")
         yield broker
 
 
 @pytest.fixture
-def run(deployment: Deployment, broker: Broker) -> Run:
+def run(broker: TemporaryBroker) -> Run:
     """Run a program that ends with status 0; what it printed."""
 
     def run(program: str, *, first: str = "") -> str:
-        settings = {"CIPHERMQ_HOME": str(deployment.home), "CIPHERMQ_URL": broker.url}
         ended = subprocess.run(
             # From 3.12 on Python warns of every fork beside a thread.
             [sys.executable, "-W", "ignore::DeprecationWarning", "-c", first + _PREPARED + program],
-            env=os.environ | settings,
+            env=os.environ | broker.environment("alice"),
             capture_output=True,
             text=True,
             timeout=60,
@@ -49,6 +47,7 @@ from ciphermq.errors import UsageError
 
 with ciphermq.sync.connect(identity="bob") as bob:
     bob.register_key()
+    bob.purge("bob")
 
 def status_of(child):
     return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])

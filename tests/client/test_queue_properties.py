@@ -15,7 +15,7 @@ from ciphermq.protocol.cmq2.machine import Cmq2Machine
 from ciphermq.server.settings import load_server_settings
 from ciphermq.testing.processes import free_port
 from support.broker import running_broker
-from support.deployment import make_deployment
+from support.deployment import Deployment
 from support.released import environment
 
 COUNT = 200
@@ -29,8 +29,7 @@ with ciphermq.sync.connect(sys.argv[1], identity=sys.argv[2]) as bob:
 """
 
 
-async def test_a_queue_is_updated_and_described(tmp_path: Path) -> None:
-    deployment = make_deployment(tmp_path, ["bob"])
+async def test_a_queue_is_updated_and_described(deployment: Deployment) -> None:
     assert load_server_settings(deployment.config).access.foreign_dead_letters == "refuse"
     async with (
         running_broker(deployment) as broker,
@@ -52,9 +51,9 @@ async def test_a_queue_is_updated_and_described(tmp_path: Path) -> None:
 
 
 async def test_dead_letters_with_a_reason_each_cross_the_wire_once(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, latest_release: Path
+    deployment: Deployment, monkeypatch: pytest.MonkeyPatch, latest_release: Path
 ) -> None:
-    deployment, send, sent = make_deployment(tmp_path, ["bob"]), Cmq2Machine.send, []
+    send, sent = Cmq2Machine.send, []
 
     def counting(machine: Cmq2Machine, frame: object) -> list[bytes]:
         sent.append(sum(map(len, pieces := send(machine, frame))))
@@ -90,9 +89,9 @@ async def test_dead_letters_with_a_reason_each_cross_the_wire_once(
 
 
 async def test_a_released_broker_shows_queues_and_updates_none(
-    tmp_path: Path, latest_release: Path
+    deployment: Deployment, latest_release: Path
 ) -> None:
-    deployment, port = make_deployment(tmp_path, ["bob"]), free_port()
+    port = free_port()
     lines = deployment.config.read_text().splitlines()
     deployment.config.write_text("\n".join(each for each in lines if "foreign_dead" not in each))
     addresses = {

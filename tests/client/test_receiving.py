@@ -140,6 +140,8 @@ async def test_leaving_early_after_an_ack_leaves_nothing_unacked(
     await broker.holds("bob", 3, 0)
 
 
+@pytest.mark.usefixtures("short_backoff")
+@client_only
 async def test_an_exception_that_is_caught_outside_of_the_loop_is_not_success(
     broker: Broker, bob: Client, five: list[bytes]
 ) -> None:
@@ -227,6 +229,7 @@ async def test_batches_are_delivered_and_settled_whole(
     await broker.holds("bob", 0, 0)
 
 
+@pytest.mark.usefixtures("short_backoff")
 async def test_what_is_left_of_a_batch_is_settled_with_it(
     broker: Broker, bob: Client, five: list[bytes]
 ) -> None:
@@ -252,6 +255,7 @@ async def test_a_limit_delivers_no_more_and_requeues_the_rest(
     await broker.holds("bob", 1, 0)
 
 
+@client_only
 async def test_an_idle_receiver_flushes_its_acks(
     broker: Broker, bob: Client, five: list[bytes]
 ) -> None:
@@ -281,6 +285,7 @@ async def test_the_client_ends_its_receivers(
 # --- by a handler -------------------------------------------------------------------------------
 
 
+@client_only
 async def test_a_handler_gets_each_message_until_it_is_stopped(
     broker: Broker, bob: Client, five: list[bytes]
 ) -> None:
@@ -298,6 +303,7 @@ async def test_a_handler_gets_each_message_until_it_is_stopped(
     await broker.holds("bob", 0, 0)
 
 
+@pytest.mark.usefixtures("short_backoff")
 async def test_a_handler_that_fails_gets_the_message_again(
     broker: Broker, bob: Client, five: list[bytes]
 ) -> None:
@@ -339,6 +345,7 @@ async def test_several_handlers_work_at_once(
     await broker.holds("bob", 0, 0)
 
 
+@client_only
 async def test_stopping_lets_handlers_finish_and_cancelling_does_not(
     broker: Broker, bob: Client, five: list[bytes]
 ) -> None:
@@ -516,6 +523,7 @@ async def test_a_batch_for_somebody_else_blocks_nobody(
     assert "detail" not in row["dead"]
 
 
+@client_only
 async def test_a_missing_key_stops_the_receiver_and_leaves_the_queue(
     broker: Broker, alice: Client, bob: Client, five: list[bytes]
 ) -> None:
@@ -536,6 +544,7 @@ async def test_a_missing_key_stops_the_receiver_and_leaves_the_queue(
         assert [message.payload async for message in messages] == five
 
 
+@client_only
 async def test_an_invented_key_blames_the_batch_and_not_the_receiver(
     broker: Broker, alice: Client, bob: Client, deployment: Deployment
 ) -> None:
@@ -642,6 +651,7 @@ def _disk_full(*_: object) -> None:
     raise InboxError("database or disk is full")
 
 
+@client_only
 async def test_the_broker_delivers_while_an_inbox_has_not_committed(
     monkeypatch: pytest.MonkeyPatch, alice: Client, bob: Client, tmp_path: Path
 ) -> None:

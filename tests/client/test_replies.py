@@ -8,13 +8,12 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from ciphermq import sync
 from ciphermq.client import Client, Message
 from ciphermq.errors import AccessRefused, UnknownReceiver, UsageError, WaitTimeout
 from ciphermq.protocol import ids
 from ciphermq.protocol.message import REPLY_HEADER, REQUEST_HEADER
 from ciphermq.protocol.topology import QueueSpec
-from support.background import background_broker
+from ciphermq.testing import TemporaryBroker
 from support.broker import Broker
 from support.deployment import Deployment
 from support.engines import client_only, short_timeouts
@@ -199,13 +198,12 @@ async def test_reply_queues_of_the_dead_are_deleted(
 
 
 @short_timeouts
-def test_without_async(deployment: Deployment) -> None:
+def test_without_async() -> None:
     with (
-        background_broker(deployment) as broker,
-        sync.connect(broker.url, identity=deployment.load("bob")) as bob,
-        sync.connect(broker.url, identity=deployment.load("alice")) as alice,
+        TemporaryBroker() as broker,
+        broker.connect_sync("bob") as bob,
+        broker.connect_sync("alice") as alice,
     ):
-        bob.register_key()
         with pytest.raises(WaitTimeout):
             alice.request("bob", "?", timeout=0.5)
         (message,) = bob.fetch()

@@ -107,6 +107,7 @@ async def test_messages_go_by_queue_and_by_exchange(alice: Client, bob: Client) 
 # --- what shares a batch ------------------------------------------------------------------------
 
 
+@client_only
 async def test_alone_a_message_goes_at_once(broker: Broker, alice: Client, bob: Client) -> None:
     sender = alice.sender("bob")
     for number in range(5):
@@ -262,6 +263,7 @@ async def test_the_one_that_is_too_large_is_named(alice: Client, bob: Client) ->
         await alice.sender("bob").send_many(payloads)
 
 
+@client_only
 async def test_the_first_failure_ends_it(alice: Client, bob: Client) -> None:
     taken = 0
 
@@ -279,6 +281,7 @@ async def test_the_first_failure_ends_it(alice: Client, bob: Client) -> None:
 # --- many, as somebody writes them ----------------------------------------------------------------
 
 
+@client_only
 async def test_what_has_come_goes_while_its_source_waits(
     broker: Broker, alice: Client, bob: Client
 ) -> None:
@@ -291,6 +294,7 @@ async def test_what_has_come_goes_while_its_source_waits(
     assert await received(bob, 3) == [b"0", b"1", b"2"]
 
 
+@client_only
 async def test_messages_that_come_while_a_batch_is_in_flight_share_batches(
     broker: Broker, bob: Client, join: Join
 ) -> None:
@@ -336,6 +340,7 @@ async def test_a_refusal_is_raised_while_the_source_waits(alice: Client, bob: Cl
     assert closed
 
 
+@client_only
 async def test_what_came_before_the_source_failed_is_sent(
     broker: Broker, bob: Client, join: Join
 ) -> None:
@@ -595,6 +600,7 @@ async def test_a_cancelled_send_is_withdrawn_while_it_is_not_sealed(
         assert await received(bob, 2) == [b"first", b"third"]
 
 
+@client_only
 async def test_flush_and_close_wait_for_what_was_posted(alice: Client, bob: Client) -> None:
     async with alice.sender("bob") as sender:
         futures = [await sender.post(b"%d" % number) for number in range(100)]

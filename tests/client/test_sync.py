@@ -153,6 +153,7 @@ def test_the_inbox_is_used_in_the_applications_thread(
     own.close()
 
 
+@pytest.mark.usefixtures("short_backoff")
 def test_a_handler_is_called_until_it_is_stopped(alice: sync.Client, bob: sync.Client) -> None:
     alice.sender("bob").send_many([b"0", b"1", b"2"])
     messages = bob.receiver()

@@ -165,6 +165,7 @@ async def test_a_token_may_be_unavailable_at_the_start(
         message.ack()
 
 
+@pytest.mark.usefixtures("short_backoff")
 async def test_a_redelivery_costs_no_call(
     deployment: Deployment, broker: Broker, join: Join, hsm: SoftHsm, alice: Client
 ) -> None:

@@ -15,10 +15,9 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from opentelemetry.trace import Tracer
 from opentelemetry.trace.propagation import tracecontext
 
-from ciphermq import Client, Message, Outbox, sync
+from ciphermq import Client, Message, Outbox
 from ciphermq.protocol.message import OutgoingMessage
-from support.background import background_broker
-from support.deployment import Deployment
+from ciphermq.testing import TemporaryBroker
 
 
 @pytest.fixture
@@ -101,19 +100,16 @@ async def test_a_loop_can_take_the_trace_up(
     assert links(exporter) == {"order": None, "one": "order"}
 
 
-def test_without_async(
-    deployment: Deployment, tracer: Tracer, exporter: InMemorySpanExporter
-) -> None:
+def test_without_async(tracer: Tracer, exporter: InMemorySpanExporter) -> None:
     def work(message: Message) -> None:
         with tracer.start_as_current_span(message.text):
             pass
 
     with (
-        background_broker(deployment) as broker,
-        sync.connect(broker.url, identity=deployment.load("alice")) as alice,
-        sync.connect(broker.url, identity=deployment.load("bob")) as bob,
+        TemporaryBroker() as broker,
+        broker.connect_sync("alice") as alice,
+        broker.connect_sync("bob") as bob,
     ):
-        bob.register_key()
         with tracer.start_as_current_span("order"):
             alice.sender("bob").send("one")
             alice.sender("bob").send_many([b"two"])

@@ -11,6 +11,7 @@ import pytest
 from ciphermq._common import limits
 from ciphermq.client import Client
 from ciphermq.client.connection import retry
+from ciphermq.client.connection.backoff import Backoff
 from ciphermq.client.connection.broker_connection import BrokerConnection
 from ciphermq.client.connection.retry import while_unavailable
 from ciphermq.errors import NotFound, Unavailable
@@ -33,7 +34,10 @@ def refuse(patch: pytest.MonkeyPatch, kind: type[frames.Request], times: float) 
     return refused
 
 
-async def test_each_request_that_may_be_repeated_is(alice: Client, bob: Client) -> None:
+async def test_each_request_that_is_safe_to_repeat_is_retried(
+    alice: Client, bob: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(retry, "Backoff", lambda *_: Backoff(0.001))
     await bob.register_key()
     await alice.declare_exchange("news", "topic")
     calls: list[tuple[type[frames.Request], Call]] = [

@@ -6,7 +6,6 @@ import gc
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -15,10 +14,9 @@ from celery import Celery
 from kombu.exceptions import OperationalError
 
 from ciphermq._common import limits
+from ciphermq.testing import TemporaryBroker
 from kombu import Connection, Consumer, Producer, Queue
-from support.background import background_broker
 from support.broker import Broker
-from support.deployment import make_deployment
 from support.kombu_connections import SOON, Connect, drained, wait_until
 
 
@@ -78,10 +76,9 @@ def test_the_last_dropped_connection_closes_the_client(connect: Connect, broker:
     wait_until(lambda: not thread.is_alive() and not broker.server.context.sessions)
 
 
-def test_a_new_connection_fails_while_the_broker_is_unavailable(tmp_path: Path) -> None:
-    deployment = make_deployment(tmp_path, ["shop"])
-    with background_broker(deployment) as broker:
-        connection = Connection(f"{broker.url}?identity={deployment.identity('shop')}")
+def test_a_new_connection_fails_while_the_broker_is_unavailable() -> None:
+    with TemporaryBroker() as broker:
+        connection = Connection(f"{broker.url}?identity={broker.identity('shop')}")
         client = connection.connect().link.client
     with connection:
         wait_until(lambda: not client.connected)

@@ -74,12 +74,12 @@ class Broker:
 
     @property
     def url(self) -> str:
-        """For clients."""
+        """The URL for clients."""
         return f"cmq://{address.format_address(self.settings.server.address)}"
 
     @property
     def zmq_url(self) -> str:
-        """For clients that come over ZeroMQ."""
+        """The URL for clients that use ZeroMQ."""
         return f"zmq+tls://{address.format_address(self.settings.server.zmq_address)}"
 
     @property
@@ -115,11 +115,11 @@ class Broker:
         self.catalog = SqliteCatalog(storage.catalog_path, key)
 
     async def stop(self) -> None:
-        """End in order. Idempotent."""
+        """Stop gracefully. Idempotent."""
         await self.server.stop()
 
     async def crash(self) -> None:
-        """End without a word to anybody."""
+        """Abort every connection, then stop."""
         self.cut()
         await self.server.stop()
 
@@ -133,7 +133,7 @@ class Broker:
         await self.start()
 
     def queue(self, name: str) -> tuple[int, int]:
-        """Messages that are ready in a queue, and that are in somebody's hands."""
+        """The numbers of a queue's ready and unacked messages."""
         info = self.engine.queue(name)
         return (info.messages_ready, info.messages_unacked) if info is not None else (-1, -1)
 
@@ -170,14 +170,14 @@ class Broker:
 
     @property
     def consumers(self) -> int:
-        """How many there are, of all queues."""
+        """The number of consumers, of all queues."""
         return int(self.engine.stats()["consumers"])
 
     async def until(self, condition: Callable[[Broker], bool], seconds: float = TIMEOUT) -> None:
         """Wait until `condition` holds of it; fails the test when it doesn't in time."""
         deadline = asyncio.get_running_loop().time() + seconds
         while not condition(self):
-            assert asyncio.get_running_loop().time() < deadline, "it never came to that"
+            assert asyncio.get_running_loop().time() < deadline, "the condition never held"
             await asyncio.sleep(0.01)
 
     def cut(self) -> None:

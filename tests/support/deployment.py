@@ -11,6 +11,7 @@ from __future__ import annotations
 import shutil
 import time
 from collections.abc import Iterable, Sequence
+from functools import cached_property
 from pathlib import Path
 
 from msgspec import structs
@@ -30,22 +31,26 @@ def now_ms() -> int:
 
 
 class Deployment:
-    """What `make_deployment` made. Its authority is open and can issue and revoke."""
+    """What `make_deployment` made."""
 
-    def __init__(self, made: real.Deployment, authority: Authority, suite: Suite | None) -> None:
+    def __init__(self, made: real.Deployment, suite: Suite | None) -> None:
         self.made = made
         self.home = made.home
         self.ca_dir = made.ca
         self.server_dir = made.server
         self.config = made.config
-        self.authority = authority
         self.suite = suite
+
+    @cached_property
+    def authority(self) -> Authority:
+        """The CA, which can issue and revoke. Most tests never open it."""
+        return self.made.open_authority(None)
 
     def copy(self, home: Path) -> Deployment:
         """A copy in the directory `home`. That costs less than a new deployment."""
         made = real.Deployment(home)
         shutil.copytree(self.home, made.home)
-        return Deployment(made, made.open_authority(None), self.suite)
+        return Deployment(made, self.suite)
 
     def identity(self, name: str) -> Path:
         """The identity's directory; "admin" is the administrator's."""
@@ -64,7 +69,7 @@ class Deployment:
         lifetime: int = limits.CERTIFICATE_LIFETIME,
     ) -> Path:
         """One more client. `at_ms`: when its certificate is issued; `lifetime`: seconds from then
-        (-60: it ended a minute ago)."""
+        (-60: it expired a minute ago)."""
         url, server_name = self.made.broker()
         enrol.create(
             self.identity(name),
@@ -81,12 +86,12 @@ class Deployment:
         return self.identity(name)
 
     def issue_short_list(self, at_ms: int) -> None:
-        """A revocation list that counts for 30 days from `at_ms`, as all did in 2.0."""
+        """Issue a CRL that is valid for 30 days from `at_ms`."""
         self.authority.choose(structs.replace(self.authority.policy, list_days=30))
         self.authority.issue_crl(now_ms=at_ms)
 
     def revoke(self, *names: str) -> None:
-        """Put these clients' certificates on a new revocation list, and give it to the server."""
+        """Put these clients' certificates on a new CRL, and give it to the server."""
         serials = [
             item.certificate.serial_number for item in self.authority.issued() if item.name in names
         ]
@@ -120,7 +125,7 @@ def make_deployment(
     # 128 MiB a test would fill the disk of whoever runs them all.
     text = made.config.read_text()
     made.config.write_text(text.replace("# reserve_mb = 128.0", "reserve_mb = 1.0"))
-    deployment = Deployment(made, made.open_authority(None), suite)
+    deployment = Deployment(made, suite)
     for name in clients:
         deployment.add(name, at_ms=at_ms)
     return deployment
