@@ -13,6 +13,7 @@ from support.deployment import Deployment
 from support.engines import (
     Engine,
     blue,
+    cluster_cleanup,
     cluster_database,
     engine,
     pytest_generate_tests,
@@ -24,6 +25,7 @@ __all__ = [
     "alice",
     "blue",
     "bob",
+    "cluster_cleanup",
     "cluster_database",
     "deployment",
     "engine",

@@ -19,6 +19,7 @@ from support.deployment import Deployment, make_deployment
 from support.engines import (
     Engine,
     blue,
+    cluster_cleanup,
     cluster_database,
     engine,
     pytest_generate_tests,
@@ -29,6 +30,7 @@ from support.kombu_connections import Connect
 
 __all__ = [
     "blue",
+    "cluster_cleanup",
     "cluster_database",
     "engine",
     "pytest_generate_tests",

@@ -18,6 +18,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import ExitStack
 from functools import partial
 
 import pytest
@@ -28,6 +30,7 @@ from support.rabbitmq import blue, rabbitmq, rabbitmq_shared
 
 __all__ = [
     "blue",
+    "cluster_cleanup",
     "cluster_database",
     "engine",
     "pytest_generate_tests",
@@ -42,6 +45,18 @@ short_timeouts = pytest.mark.embedded_only("a busy machine's RabbitMQ would miss
 
 _CLUSTER_TIMEOUT = 400
 """A test may first wait for the node's start, or for a test that has the node for itself."""
+
+_DELETE_ROWS = """
+DO $$
+DECLARE name text;
+BEGIN
+    FOR name IN SELECT tablename FROM pg_tables
+        WHERE schemaname = 'public' AND tablename <> 'ciphermq_schema'
+    LOOP
+        EXECUTE format('DELETE FROM %I', name);
+    END LOOP;
+END $$"""
+"""Deleting a test's few rows costs less than dropping the tables and creating them again."""
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
@@ -64,9 +79,19 @@ def cluster_database() -> Iterator[Postgres]:
         yield postgres
 
 
+@pytest.fixture(scope="session")
+def cluster_cleanup() -> Iterator[Callable[[Callable[[], None]], None]]:
+    """Runs a clean-up while the next test begins. Its error is raised at the end of the run."""
+    started: list[Future[None]] = []
+    with ThreadPoolExecutor(1) as pool:
+        yield lambda work: started.append(pool.submit(work))
+    for each in started:
+        each.result()
+
+
 @pytest.fixture
 def engine(request: pytest.FixtureRequest) -> Iterator[Engine]:
-    """What makes this test's brokers. A cluster has an empty virtual host and an empty schema."""
+    """What makes this test's brokers. A cluster has an empty virtual host and empty tables."""
     if getattr(request, "param", "embedded") == "embedded":
         yield Broker
         return
@@ -77,11 +102,11 @@ def engine(request: pytest.FixtureRequest) -> Iterator[Engine]:
     monkeypatch.setattr("ciphermq.cluster.engine.browser._IDLE_TIMEOUT", TIMEOUT)
     monkeypatch.setattr("ciphermq.cluster.engine.browser._POLLS", 1000)
     postgres = request.getfixturevalue("cluster_database")
-    with request.getfixturevalue("blue").vhost() as vhost:
+    in_background = request.getfixturevalue("cluster_cleanup")
+    with ExitStack() as stack:
+        vhost = stack.enter_context(request.getfixturevalue("blue").vhost())
         yield partial(ClusterBroker, vhost, postgres)
-        _empty(postgres)
-
-
-def _empty(postgres: Postgres) -> None:
+        # RabbitMQ takes as long to delete a virtual host as most tests take to run.
+        in_background(stack.pop_all().close)
     with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
-        runner.run(postgres.execute("DROP SCHEMA public CASCADE; CREATE SCHEMA public"))
+        runner.run(postgres.execute(_DELETE_ROWS))
