@@ -25,7 +25,7 @@ from itertools import chain
 from typing import Final, NamedTuple
 
 from ciphermq._common import limits
-from ciphermq.client.connection.reconnect import Backoff
+from ciphermq.client.connection.backoff import Backoff
 from ciphermq.errors import (
     AfterRefusal,
     BatchTooLarge,
