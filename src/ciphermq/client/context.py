@@ -86,7 +86,7 @@ class ClientContext:
         self.on_start: Callable[[], Awaitable[None]] | None = None
         """What to do once the client is connected. `close` waits for it."""
         self.consumers: set[Callable[[float], Awaitable[None]]] = set()
-        """Each stops a running consumer within so many seconds; `close` calls those left."""
+        """Each stops a running consumer within the given seconds; `close` calls those left."""
         self._starting: asyncio.Task[None] | None = None
         self._process = os.getpid()
         self._registered: BrokerConnection | None = None

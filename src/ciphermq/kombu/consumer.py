@@ -133,7 +133,7 @@ class QueueConsumer:
         return len(self._held)
 
     def grant(self, credit: int) -> None:
-        """Let the broker deliver so many more messages."""
+        """Let the broker deliver `credit` more messages."""
         if credit > self.credit:
             self.credit = credit
             self._source.set_prefetch(self.unacked + credit)

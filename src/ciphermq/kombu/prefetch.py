@@ -50,7 +50,7 @@ class ChannelPrefetch:
         self._requeue: asyncio.TimerHandle | None = None
 
     def set_limit(self, limit: int) -> None:
-        """Allow so many unacked messages; 0: the client's default."""
+        """Allow `limit` unacked messages; 0: the client's default."""
         self._limit = limit
         self.update()
 

@@ -108,7 +108,7 @@ class KeyCache:
         """Whether `client` is `name`, or a member in the record of the group `name`.
 
         Raises as `keys` does when the record that was sealed to doesn't have it, and the newest one
-        can't be had.
+        is unavailable.
         """
         if client == name:
             return True

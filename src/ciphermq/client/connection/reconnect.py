@@ -144,7 +144,7 @@ class ReconnectingConnection:
 
     async def start(self, wait: float) -> None:
         """Make the first connection, or raise why it failed. With `wait`, an unreachable broker is
-        retried for so many seconds, and the last failure is raised."""
+        retried for that many seconds, and the last failure is raised."""
         deadline = self._loop.time() + wait
         while True:
             try:

@@ -29,7 +29,7 @@ _COMPLETE: Final = ".payload"
 _UNFINISHED: Final = ".payload.part"
 _PRUNED_EVERY: Final = 3600.0
 _OURS: Final = re.compile(r"[A-Za-z0-9._-]{1,64}-[0-9a-f]{16}(-[0-9a-f]{8})?\.payload(\.part)?")
-"""The directory may be the user's, with other files that end in so many digits."""
+"""The directory may be the user's, with other files that end in as many digits."""
 
 
 class Assembly(Protocol):

@@ -18,8 +18,8 @@ from ciphermq.client.sending.publisher import PublishStream
 from ciphermq.protocol.message import OutgoingMessage
 
 PAYLOADS_AT_ONCE: Final = 16 * limits.MIB  # limit
-"""A sender sends so many bytes of payloads from memory at the same time, or one larger payload. The
-first megabytes keep sender and broker busy; the rest is for payloads of different sizes."""
+"""A sender sends this many bytes of payloads from memory at the same time, or one larger payload.
+The first megabytes keep sender and broker busy; the rest is for payloads of different sizes."""
 
 
 class PayloadPoster:

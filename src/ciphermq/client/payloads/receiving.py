@@ -1,8 +1,8 @@
 """Fetches large payloads before the application sees their messages.
 
-Arrivals go through `ArrivalQueue` in order. A message that has its content itself passes at once.
-For a manifest, the chunks are read from the broker, several at a time. Each is
-verified like any batch, and must have the message's sender, its payload's id and the next number.
+Arrivals go through `ArrivalQueue` in order. A message that has its content itself passes at once. A
+manifest's chunks are read from the broker, several at a time. Each is verified like any batch, and
+must have the message's sender, its payload's id and the next number.
 
 When the connection ends, the message is redelivered, and fetching goes on where it was. A payload
 that is not what its manifest says makes the message a dead letter.

@@ -44,7 +44,7 @@ class _Saved(msgspec.Struct):
     """The payload's id, in hexadecimal."""
     piece_size: int
     read: int = 0
-    """So many bytes of the file were read…"""
+    """This many bytes of the file were read…"""
     sha256: str = ""
     """… and had this hash."""
     batch_id: str = ""

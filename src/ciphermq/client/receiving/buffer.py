@@ -77,7 +77,7 @@ class ReceiveBuffer:
 
     @property
     def wanted(self) -> tuple[int, int]:
-        """How many batches to open at a time, and no more once they have so many bytes."""
+        """How many batches to open at a time, and the bytes at which to stop."""
         if self._inbox is None:
             return _OPENED_TOGETHER, _SMALL
         # An Inbox without payloads can tell two deliveries of one batch apart only after the

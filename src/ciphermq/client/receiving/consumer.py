@@ -35,7 +35,8 @@ from ciphermq.errors import (
 )
 
 _QUIET_REFUSALS: Final = 4
-"""A broker that restarts refuses a consumer for a moment. After so many times the log says why."""
+"""A broker that restarts refuses a consumer for a moment. After this many refusals the log says
+why."""
 
 _log = get_logger("client")
 _token_log = get_logger("client.token")
@@ -123,7 +124,7 @@ class QueueSubscription:
                 consumer.renew()
 
     def set_prefetch(self, prefetch: int) -> None:
-        """Allow so many unacked messages from now on."""
+        """Allow `prefetch` unacked messages from now on."""
         self._prefetch = prefetch
         if self._consumers and not self._consumers[-1].retired:
             self._consumers[-1].set_prefetch(prefetch)

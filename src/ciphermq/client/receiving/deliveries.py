@@ -157,7 +157,7 @@ class ConsumerDeliveries:
                 break  # a broker that sends its timeout knows that later ones only wait
 
     def set_prefetch(self, prefetch: int) -> None:
-        """Allow so many unacked messages."""
+        """Allow `prefetch` unacked messages."""
         if self._credit is not None:
             self._give(self._credit.change(prefetch))
 

@@ -34,7 +34,7 @@ class SenderGate:
         self._warned: set[tuple[str, str]] = set()
 
     async def admits(self, header: Header, queue: str, acceptance: Acceptance) -> bool:
-        """Whether the batch from `queue` is accepted. False: a group's record can't be had, so
+        """Whether the batch from `queue` is accepted. False: a group's record is unavailable, so
         the batch must be requeued.
 
         Raises:

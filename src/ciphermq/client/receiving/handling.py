@@ -2,7 +2,7 @@
 
 A handler raises `Requeue` when it can't work now, whatever the message, for example because a
 database is down. The message is then requeued without counting a delivery attempt, and all handlers
-pause, longer each time until one succeeds. The same happens when SQLite reports a full disk or a
+pause, longer each time until one succeeds. This also happens when SQLite reports a full disk or a
 locked file: otherwise each message would use up its delivery attempts on that.
 """
 

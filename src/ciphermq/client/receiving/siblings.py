@@ -97,7 +97,7 @@ class SiblingSubscription(QueueSubscription):
                 other.set_prefetch(prefetch)
 
     def set_prefetch(self, prefetch: int) -> None:
-        """Allow so many unacked messages, beside those that withdrawn siblings have."""
+        """Allow `prefetch` unacked messages, beside those that withdrawn siblings have."""
         super().set_prefetch(prefetch + self._lent)
 
     def _redistribute(self) -> None:

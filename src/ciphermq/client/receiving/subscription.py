@@ -204,7 +204,7 @@ class Subscription:
         self._feed.set_prefetch(prefetch)
 
     def allow_for(self, done: int) -> None:
-        """So many messages are done, and only wait for an Inbox's commit: let the broker deliver
+        """`done` messages are done, and only wait for an Inbox's commit: let the broker deliver
         others meanwhile. Otherwise they would use up the prefetch, and the receiver would wait."""
         self._feed.set_prefetch(self._prefetch + done)
 

@@ -1,9 +1,9 @@
 """Opens delivered batches, and decides what happens when that fails.
 
 A faulty batch is dead-lettered with the reason, and the next one is opened. A fault of this machine
-(its clock, its CRL, a missing key) would dead-letter everything, so it is raised, and
-the queue stays as it is. A token that is unavailable comes back by itself: `Subscription` waits for
-it. A batch is requeued while a group's record or key that it needs can't be had.
+(its clock, its CRL, a missing key) would dead-letter everything, so it is raised, and the queue
+stays as it is. A token that is unavailable comes back by itself: `Subscription` waits for it. A
+batch is requeued while a group's record or key that it needs is unavailable.
 
 The broker gets only the code of a refusal. Its text may quote what is sealed, and is logged here.
 """

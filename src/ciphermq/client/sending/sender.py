@@ -42,7 +42,7 @@ SEND_BUFFER_MESSAGES: Final = 65_536  # limit
 _SURELY_LARGE: Final = limits.MAX_PLAINTEXT - HEAD_SIZE - MESSAGE_OVERHEAD
 """A larger payload doesn't fit a batch, even without headers."""
 _TOGETHER: Final = 0.05
-"""Messages of a batch whose timeouts end within so many seconds fail together. Then the batch is
+"""Messages of a batch whose timeouts end within this many seconds fail together. Then the batch is
 withdrawn, and each error can say that its message was not stored."""
 
 

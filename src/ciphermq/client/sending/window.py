@@ -145,9 +145,9 @@ class PublishWindow:
         delays: bool = True,
         max_plaintext: int = limits.MAX_PLAINTEXT,
     ) -> None:
-        """Start on a new connection, whose server allows so many unconfirmed batches: numbers start
-        at 1. `delays`: whether it can delay batches. `max_plaintext`: of the largest one that it
-        takes."""
+        """Start on a new connection, whose server allows the given number of unconfirmed batches:
+        numbers start at 1. `delays`: whether it can delay batches. `max_plaintext`: the size of the
+        largest batch that it takes."""
         if self._sent:
             raise UsageError("the old connection's batches are neither answered nor lost")
         self._limit = max(1, min(self._max_unconfirmed, max_unconfirmed))

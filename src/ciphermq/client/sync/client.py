@@ -39,8 +39,8 @@ class Client(BlockingAdministration):
     A client is also closed when the program has dropped it and all its senders, receivers and
     messages. Requests of a closed client raise `UsageError`. While the broker can't serve a
     request, it answers `Unavailable`: requests that are safe to repeat are retried and raise that
-    when their timeout ends, and the others raise it at once. For a name that doesn't exist, a
-    client that would not be allowed to see it gets `AccessRefused` instead of `NotFound`.
+    when their timeout ends, and the others raise it at once. A client that would not be allowed to
+    see a name gets `AccessRefused` instead of `NotFound`, even if the name doesn't exist.
     """
 
     def __init__(self, loop: Loop, client: connection.Client) -> None:

@@ -72,7 +72,7 @@ class Groups:
         Args:
             name: The group's name, which begins with this client's id and a slash.
             members: The other members. This client is always one.
-            days: How long each record is valid, 1 to 365 whole days. For so long a hostile broker
+            days: How long each record is valid, 1 to 365 whole days. Meanwhile a hostile broker
                 can hide a member's removal from a sender, and others can send while this client is
                 offline.
 
