@@ -21,7 +21,6 @@ from support.v1_server import confirmed_acks, receiving, threaded_server, write_
 from support.v1_server import until as eventually
 
 pytestmark = pytest.mark.crash
-long = pytest.mark.skipif(os.environ.get("LONG_TESTS") != "1", reason="LONG_TESTS=1 runs it")
 
 BINDING = Binding(QUEUE, EXCHANGE, KEY)
 MOMENT = r"\[\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\]"
@@ -124,7 +123,7 @@ def test_every_generations_files_run_unchanged(
 
 @pytest.mark.parametrize(
     "protocol",
-    ["PROTOCOL_TLSv1_2", pytest.param("PROTOCOL_TLS_CLIENT", marks=long)],
+    [pytest.param("PROTOCOL_TLSv1_2", marks=pytest.mark.long), "PROTOCOL_TLS_CLIENT"],
 )
 def test_server_and_receiver_are_killed(deployment: ClassicDeployment, protocol: str) -> None:
     tls = deployment.values("1.5", "sender")["tls"] | {"protocol": protocol}

@@ -7,7 +7,6 @@ the clients runs at the same time, over TLS 1.2 and 1.3.
 from __future__ import annotations
 
 import asyncio
-import os
 import ssl
 from collections.abc import Callable, Iterator
 from contextlib import AsyncExitStack
@@ -36,11 +35,10 @@ from support.v1_server import (
     write_config,
 )
 
-pytestmark = [pytest.mark.crash, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.long, pytest.mark.crash, pytest.mark.timeout(500)]
 
 PRIVATE = bytes(range(32))
 CLIENTS = list(product(("1.4.0", "1.4", "1.5"), (TLS_1_2, TLS_1_3)))
-KILLS = 2
 
 
 class Server:
@@ -107,7 +105,7 @@ class Pair:
         wanted = len(self.texts) + count
         await until(lambda: len(self.receiver.received) >= wanted)
 
-    async def check_received(self) -> None:
+    async def check_received(self, kills: int) -> None:
         sender, receiver = self.sender, self.receiver
         await until(lambda: len(receiver.received) >= len(self.texts))
         # Replies come in order, so this one follows those to all earlier acks.
@@ -116,7 +114,7 @@ class Pair:
         assert sender.failed == sender.replies == []
         assert dict(receiver.received) == sender.sent
         assert sorted(text for _, text in receiver.received) == sorted(self.texts)
-        assert receiver.connections > KILLS
+        assert receiver.connections > kills
 
     async def check_leftovers(self) -> None:
         """Only redelivered messages may be left in the queue, because 1.x acks no duplicate."""
@@ -130,7 +128,9 @@ class Pair:
         assert fresh.duplicates == []
 
 
-async def send_through_kills(server: Server, pairs: list[Pair], between_kills: int) -> None:
+async def send_through_kills(
+    server: Server, pairs: list[Pair], *, kills: int, between_kills: int
+) -> None:
     """Kill the server while all pairs are sending, and check that every message arrives once."""
     await server.start()
     done = False
@@ -139,24 +139,25 @@ async def send_through_kills(server: Server, pairs: list[Pair], between_kills: i
             await stack.enter_async_context(receiving(pair.receiver))
         sending = asyncio.gather(*(pair.sender.run(pair.source(lambda: done)) for pair in pairs))
         stack.callback(sending.cancel)
-        for kill in range(KILLS + 1):
+        for kill in range(kills + 1):
             await asyncio.gather(*(pair.receives_more(between_kills) for pair in pairs))
-            if kill < KILLS:
+            if kill < kills:
                 server.process.kill()
                 assert not sending.done(), sending.exception()
                 await server.start()
         done = True
         await sending
-        await asyncio.gather(*(pair.check_received() for pair in pairs))
+        await asyncio.gather(*(pair.check_received(kills) for pair in pairs))
     await asyncio.gather(*(pair.check_leftovers() for pair in pairs))
 
 
+@pytest.mark.sample
 async def test_no_version_loses_or_duplicates_a_message(server: Server) -> None:
     pairs = [Pair(server, number, *client) for number, client in enumerate(CLIENTS)]
-    await send_through_kills(server, pairs, between_kills=3)
+    await send_through_kills(server, pairs, kills=2 * len(pairs), between_kills=3)
 
 
-@pytest.mark.skipif(os.environ.get("LONG_TESTS") != "1", reason="LONG_TESTS=1 runs it")
+@pytest.mark.slow
 @pytest.mark.parametrize("tls", [TLS_1_2, TLS_1_3], ids=["TLS 1.2", "TLS 1.3"])
 async def test_ten_thousand(server: Server, tls: ssl.TLSVersion) -> None:
-    await send_through_kills(server, [Pair(server, 0, "1.5", tls)], between_kills=3400)
+    await send_through_kills(server, [Pair(server, 0, "1.5", tls)], kills=2, between_kills=3400)

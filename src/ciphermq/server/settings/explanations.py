@@ -163,6 +163,7 @@ def _reason(fault: ErrorDetails) -> str:
 
 
 def no_section(name: str) -> str:
+    """Return the message for an unknown section, with a hint."""
     return f"there is no section [{name}]{_sections_with(name) or suggestion(name, sections())}"
 
 
