@@ -103,7 +103,7 @@ def test_a_folder_keeps_what_is_newer_or_of_others(tmp_path: Path) -> None:
     export_records(company.deployment.load("billing"), company.keys)
     assert (company.keys / "crl.pem").read_bytes() == newest
     other = make_deployment(tmp_path / "two", clients=["billing", "dora"])
-    with pytest.raises(UsageError, match="another authority"):
+    with pytest.raises(UsageError, match="another CA"):
         export_records(other.load("billing"), company.keys)
     export_records(other.load("dora"), company.keys)
     assert (company.keys / "crl.pem").read_bytes().count(b"BEGIN X509 CRL") == 2

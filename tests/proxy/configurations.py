@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any, get_args
 
+from hypothesis import settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
@@ -88,6 +89,9 @@ _several = st.lists(st.builds(Destination, hosts, ports), min_size=2, max_size=4
     tuple
 )
 _levels = st.one_of(st.none(), st.integers(0, 5))
+
+few = settings(max_examples=settings().max_examples // 3)
+"""Drawing one configuration takes as long as a hundred simpler examples."""
 
 
 @st.composite

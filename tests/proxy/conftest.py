@@ -1,6 +1,18 @@
-"""The nodes that the proxy's tests put behind it."""
+"""Proxies that tests share, and the nodes that they put behind them."""
 
+from collections.abc import Iterator
+from contextlib import ExitStack
+
+import pytest
+
+from support.proxy import Proxies
 from support.rabbitmq import blue, green, rabbitmq, rabbitmq_alone, rabbitmq_shared
 from support.released import released
 
 __all__ = ["blue", "green", "rabbitmq", "rabbitmq_alone", "rabbitmq_shared", "released"]
+
+
+@pytest.fixture(scope="session")
+def proxy_pool() -> Iterator[Proxies]:
+    with ExitStack() as stack:
+        yield Proxies(stack)

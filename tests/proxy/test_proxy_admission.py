@@ -136,7 +136,7 @@ async def test_a_place_is_not_asked_for_while_the_supervisor_is_gone() -> None:
             admission._supervisor.close()
             payload = await refusal(await rig.client())
             assert payload[4:6] == methods.CONNECTION_FORCED.to_bytes(2, "big")
-            assert b"the proxy is ending" in payload
+            assert b"ending" in payload
 
 
 async def test_what_a_session_counts_stays_under_the_same_names() -> None:

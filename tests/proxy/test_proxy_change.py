@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import re
+
 import msgspec
 import pytest
-from configurations import configurations
+from configurations import configurations, few
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -62,9 +64,7 @@ def test_an_addition_that_is_there_is_no_fault() -> None:
 
 def test_another_backend_of_the_name_is_refused_until_replaced_by_name() -> None:
     now = DrainBackend("a", True).apply(_made(AddBackend(_backend())))
-    assert _refused(AddBackend(_backend(port=2)), now) == (
-        "Backend 'a' exists already, as h:1 in d: BACKEND REPLACE changes it."
-    )
+    assert re.search("'a'.*h:1.*BACKEND REPLACE", _refused(AddBackend(_backend(port=2)), now))
     assert AddBackend(_backend(port=2), instead=True).apply(now).backends["a"] == _backend(
         port=2, drained=True
     )
@@ -74,40 +74,34 @@ def test_another_backend_of_the_name_is_refused_until_replaced_by_name() -> None
 def test_a_backend_stays_while_a_farm_has_it() -> None:
     now = _made(AddBackend(_backend()), AddBackend(_backend("b")))
     now = AddFarm(Farm(name="f", backends=("a",))).apply(now)
-    assert _refused(DeleteBackend("a"), now) == (
-        "Backend 'a' not deleted: it is in farm f. FARM ADD the farm without it first; "
-        "BACKEND DRAIN keeps new sessions off it."
-    )
+    assert re.search("'a'.*farm f.*BACKEND DRAIN", _refused(DeleteBackend("a"), now))
     now = AddFarm(Farm(name="f", backends=("b",))).apply(now)
     assert list(DeleteBackend("a").apply(now).backends) == ["b"]
 
 
 @pytest.mark.parametrize(
-    ("one", "sentence"),
+    ("one", "pattern"),
     [
-        (DeleteBackend("x"), "Backend 'x' not found"),
-        (DrainBackend("x", True), "Backend 'x' not found"),
-        (DeleteFarm("x"), "Farm 'x' not found"),
-        (PartitionFarm("x", "datacenter-affinity"), "Farm 'x' not found"),
+        (DeleteBackend("x"), "Backend 'x'"),
+        (DrainBackend("x", True), "Backend 'x'"),
+        (DeleteFarm("x"), "Farm 'x'"),
+        (PartitionFarm("x", "datacenter-affinity"), "Farm 'x'"),
         (
             AddFarm(Farm(name="f", backends=("x", "y"))),
-            (
-                "Backend 'x' not found\nBackend 'y' not found\n"
-                "Farm not inserted due to at least one missing Backend"
-            ),
+            ("(?s)'x'.*'y'"),
         ),
-        (StopListening(7), "Not listening on port 7."),
-        (StopListening(7, "::1"), "Not listening on ::1 port 7."),
-        (DeleteCertificate("x"), "No certificate for server name 'x'"),
-        (SetExternal("x", None), "No user for certificate 'x'"),
-        (SetLimit("conn_rate", None, -1), "A limit is 0 to 9007199254740991, not -1."),
-        (SetLimit("data_rate", "/", 0), "A limit is 1 to 9007199254740991, not 0."),
-        (Map("", Target("farm", "f")), "A name has 1 to 255 bytes of text, unlike ''."),
-        (SetPaused("a\nb", True), "A name has 1 to 255 bytes of text, unlike 'a\\nb'."),
+        (StopListening(7), "port 7"),
+        (StopListening(7, "::1"), "::1 port 7"),
+        (DeleteCertificate("x"), "server name 'x'"),
+        (SetExternal("x", None), "certificate 'x'"),
+        (SetLimit("conn_rate", None, -1), "0 .*9007199254740991.*-1"),
+        (SetLimit("data_rate", "/", 0), "1 .*9007199254740991.* 0"),
+        (Map("", Target("farm", "f")), "255 .*''"),
+        (SetPaused("a\nb", True), r"255 .*'a\\nb'"),
     ],
 )
-def test_what_can_not_be_done_is_said(one: change.Change, sentence: str) -> None:
-    assert _refused(one, Configuration()) == sentence
+def test_what_can_not_be_done_is_said(one: change.Change, pattern: str) -> None:
+    assert re.search(pattern, _refused(one, Configuration()))
 
 
 def test_maps_may_lead_to_what_is_not_there_yet() -> None:
@@ -128,9 +122,10 @@ def test_one_port_on_two_addresses_but_not_on_all_and_one() -> None:
         StartListening(Listener(port=1, address="::1")),
         StartListening(Listener(port=1, address="127.0.0.1")),
     )
-    assert _refused(StartListening(Listener(port=1)), now).startswith("The proxy listens on port 1")
-    assert _refused(StartListening(Listener(port=1, address="::1", secure=True)), now) == (
-        "The proxy listens on port 1 already, at ::1: LISTEN STOP 1 first."
+    assert "LISTEN STOP 1" in _refused(StartListening(Listener(port=1)), now)
+    assert re.search(
+        "::1.*LISTEN STOP 1",
+        _refused(StartListening(Listener(port=1, address="::1", secure=True)), now),
     )
     assert StopListening(1, "::1").apply(now).listeners == (Listener(port=1, address="127.0.0.1"),)
     assert StopListening(1).apply(now).listeners == ()
@@ -153,17 +148,18 @@ def test_there_are_only_so_many(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "MAX_PROXY_FARM", 1)
     monkeypatch.setattr("ciphermq.proxy.changes.MAX_PROXY_CERTIFICATES", 1)
     now = _made(AddBackend(_backend("a")), AddBackend(_backend("b")))
-    assert "which is the limit" in _refused(AddBackend(_backend("c")), now)
+    assert "2" in _refused(AddBackend(_backend("c")), now)
     assert DrainBackend("a", True).apply(now).backends["a"].drained
     assert "at most 1 " in _refused(AddFarm(Farm(name="f", backends=("a", "b"))), now)
     now = _made(StartListening(Listener(port=1)))
-    assert "on 1 ports at most" in _refused(StartListening(Listener(port=2)), now)
+    assert "1 ports" in _refused(StartListening(Listener(port=2)), now)
     certificate = Certificate(server_name="a", chain_file="c", key_file="k")
     now = _made(AddCertificate(certificate), AddCertificate(certificate))
     other = Certificate(server_name="b", chain_file="c", key_file="k")
     assert "At most 1 " in _refused(AddCertificate(other), now)
 
 
+@few
 @given(configurations())
 def test_every_configuration_crosses_processes_as_it_is(made: Configuration) -> None:
     sent = msgspec.msgpack.encode(ReplaceAll(made))

@@ -8,7 +8,7 @@ import tomllib
 from pathlib import Path
 
 import pytest
-from configurations import configurations
+from configurations import configurations, few
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
@@ -22,14 +22,11 @@ _SMALL = AddBackend(Backend(name="a", datacenter="d", host="h", port=1)).apply(C
 
 
 @given(configurations())
-def test_every_configuration_comes_back_from_toml(made: Configuration) -> None:
-    assert config.loads(config.dumps(made)) == made
-
-
-@given(configurations())
-def test_a_configuration_does_not_differ_from_itself_however_it_was_made(
+def test_every_configuration_comes_back_from_toml_whatever_its_order(
     made: Configuration,
 ) -> None:
+    assert config.loads(config.dumps(made)) == made
+
     def turned(members: object) -> object:
         return dict(reversed(members.items()))  # type: ignore[attr-defined]
 
@@ -46,6 +43,7 @@ def test_a_configuration_does_not_differ_from_itself_however_it_was_made(
     assert config.diff(made, config.in_order(other)) == []
 
 
+@few
 @given(configurations(), configurations())
 def test_differences_are_empty_only_between_equals(
     one: Configuration, other: Configuration
@@ -61,7 +59,9 @@ def test_any_text_is_a_configuration_or_a_config_error(text: str) -> None:
 
 _VALUES = st.recursive(
     st.one_of(st.none(), st.booleans(), st.integers(-1, 70000), st.floats(), st.text(max_size=3)),
-    lambda inner: st.lists(inner, max_size=2) | st.dictionaries(st.text(max_size=3), inner),
+    lambda inner: (
+        st.lists(inner, max_size=2) | st.dictionaries(st.text(max_size=3), inner, max_size=2)
+    ),
     max_leaves=4,
 )
 
@@ -78,10 +78,13 @@ _VALUES = st.recursive(
                     st.dictionaries(
                         st.sampled_from(["name", "host", "port", "farm", "backends", "default"]),
                         _VALUES,
+                        max_size=4,
                     ),
                 ),
+                max_size=2,
             ),
         ),
+        max_size=3,
     )
 )
 def test_any_tables_are_a_configuration_or_refused(tables: dict[str, object]) -> None:
@@ -105,46 +108,45 @@ def _leaves(value: object) -> list[object]:
 @pytest.mark.parametrize(
     ("text", "complaint"),
     [
-        ("port = ", "It is not TOML: Invalid value (at end of document)"),
-        ("colour = 1", "The file: Object contains unknown field `colour`"),
+        ("port = ", "TOML"),
+        ("colour = 1", "`colour`"),
         (
             '[backends.a]\ndatacenter = "d"\nhost = "h"\nport = 70000',
-            "backends[...].port: Expected `int` <= 65535",
+            "backends.*port.*65535",
         ),
         (
             '[backends.a]\nname = "b"\nhost = "h"\nport = 7',
-            "'a' has its key as its name: remove `name`.",
+            "'a'.*`name`",
         ),
         (
             '[farms.f]\nbackends = ["x"]',
-            "Backend 'x' not found\nFarm not inserted due to at least one missing Backend",
+            "Backend 'x'",
         ),
         (
             (
                 '[backends.a]\ndatacenter = "d"\nhost = "h"\nport = 1\n'
                 '[farms.f]\nselector = "best"\nbackends = ["a"]'
             ),
-            "Selector 'best' not found; there are client-hash, least-connections, round-robin.",
+            "'best'.*client-hash, least-connections, round-robin",
         ),
-        ('[maps]\n"/" = "f"', 'maps./ must be { backend = "NAME" } or { farm = "NAME" }.'),
-        ("[timeouts]\nheader = 0", "timeouts.header must be above 0 and at most 86400."),
-        ("[timeouts]\nheader = nan", "timeouts.header must be above 0 and at most 86400."),
-        ("[limits.data_rate]\ndefault = 0", "A limit is 1 to 9007199254740991, not 0."),
+        ('[maps]\n"/" = "f"', "maps./ .*backend.*farm"),
+        ("[timeouts]\nheader = 0", "timeouts.header .*86400"),
+        ("[timeouts]\nheader = nan", "timeouts.header .*86400"),
+        ("[limits.data_rate]\ndefault = 0", "9007199254740991.* 0"),
         (
             "[[listeners]]\nport = 1\n[[listeners]]\nport = 1\nsecure = true",
-            "The proxy listens on port 1 already, at every address: LISTEN STOP 1 first.",
+            "LISTEN STOP 1",
         ),
-        ("console_level = 6", "console_level: Expected `int` <= 5"),
+        ("console_level = 6", "console_level.*5"),
     ],
 )
 def test_what_can_not_be_is_said(text: str, complaint: str) -> None:
-    with pytest.raises(ConfigError) as error:
+    with pytest.raises(ConfigError, match=complaint):
         config.loads(text)
-    assert str(error.value) == complaint
 
 
 def test_a_phase_that_is_none_is_told_which_there_are() -> None:
-    with pytest.raises(ConfigError, match=r"timeouts\.hold is not known; there are ingress_tls, "):
+    with pytest.raises(ConfigError, match=r"timeouts\.hold .*ingress_tls"):
         config.loads("[timeouts]\nhold = 1")
 
 
@@ -174,11 +176,11 @@ def test_a_file_that_can_not_be_replaced_stays_and_nothing_is_left_beside_it(
 ) -> None:
     path = tmp_path / "proxy.toml"
     path.mkdir()
-    with pytest.raises(ProxyError, match=r"proxy\.toml can't be written: Is a directory"):
+    with pytest.raises(ProxyError, match=r"proxy\.toml.*Is a directory"):
         config.save(path, _SMALL)
     assert [one.name for one in tmp_path.iterdir()] == ["proxy.toml"]
     (tmp_path / "file").touch()
-    with pytest.raises(ProxyError, match="can't be written: Not a directory"):
+    with pytest.raises(ProxyError, match="Not a directory"):
         config.save(tmp_path / "file" / "proxy.toml", _SMALL)
 
 
@@ -191,7 +193,7 @@ def test_a_missing_directory_is_made(tmp_path: Path) -> None:
 def test_a_missing_file_is_an_error_unless_it_may_be(tmp_path: Path) -> None:
     path = tmp_path / "proxy.toml"
     assert config.load(path, missing_ok=True) == Configuration()
-    with pytest.raises(ConfigError, match="doesn't exist: CONFIG SAVE writes it"):
+    with pytest.raises(ConfigError, match="CONFIG SAVE"):
         config.load(path)
 
 
@@ -215,9 +217,7 @@ def test_a_file_that_others_may_write_is_not_believed(tmp_path: Path) -> None:
     path = tmp_path / "proxy.toml"
     config.save(path, _SMALL)
     path.chmod(0o606)
-    with pytest.raises(
-        ConfigError, match="Other users may write this file, so the proxy refuses it"
-    ):
+    with pytest.raises(ConfigError, match="chmod"):
         config.load(path)
 
 

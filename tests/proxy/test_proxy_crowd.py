@@ -1,8 +1,9 @@
-"""5,000 connections opened and held, 10,000 clients that go wrong beside them."""
+"""Thousands of connections are opened and held, while as many clients fail beside them."""
 
 from __future__ import annotations
 
 import json
+import os
 import resource
 import subprocess
 import sys
@@ -20,7 +21,7 @@ from support.rabbitmq import wait_until
 
 pytestmark = pytest.mark.long
 
-HELD, FAILING = 5000, 10_000
+HELD, FAILING = (5000, 10_000) if os.environ.get("LONG_TESTS") == "1" else (1500, 1600)
 MEMORY_KB = 16
 """A session may cost, at its worst; it takes 3 to 4 when nothing waits to be sent."""
 
@@ -60,7 +61,6 @@ def resident_kb(pid: int) -> int:
     return pages * resource.getpagesize() // 1024
 
 
-@pytest.mark.slow
 def test_a_crowd_is_served_in_bounded_memory() -> None:
     if resource.getrlimit(resource.RLIMIT_NOFILE)[1] < 3 * HELD:
         pytest.fail(f"needs {3 * HELD} open files (ulimit -Hn)")

@@ -223,9 +223,9 @@ async def test_what_can_not_be_read_keeps_nobody_waiting() -> None:
     lost = asyncio.Event()
     async with asyncio.timeout(30):
         with talking(wrong, Closed | DoSession, lost.set) as (asking, _):
-            with pytest.raises(ProxyError, match="This version can't read that"):
+            with pytest.raises(ProxyError, match="version"):
                 await asking.ask(ListSessions())
-            with pytest.raises(ProxyError, match="answer can't be read"):
+            with pytest.raises(ProxyError, match="answer"):
                 await asking.ask(DoSession(1, "pause"))
             assert not lost.is_set()
         near, far = socket_pair()

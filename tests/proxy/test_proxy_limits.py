@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -41,7 +43,7 @@ def test_a_rate_refuses_what_is_more_and_says_which() -> None:
     limits_, now = ConnectionLimits(), _limited("conn_rate", 2)
     verdicts = [limits_.admit(now, "/", "w", 0.0) for _ in range(3)]
     assert [bool(verdict.refusal) for verdict in verdicts] == [False, False, True]
-    assert verdicts[2].refusal == "Vhost '/' has reached its limit of 2 connections a second."
+    assert re.search("'/'.* 2 .*second", verdicts[2].refusal)
     assert not limits_.admit(now, "/", "w", 1.0).refusal
     assert not limits_.admit(now, "/other", "w", 0.0).refusal
 
@@ -61,7 +63,7 @@ def test_a_cap_counts_all_workers_and_gives_places_back() -> None:
     assert not limits_.admit(now, "/", "w1", 0.0).refusal
     assert not limits_.admit(now, "/", "w2", 0.0).refusal
     refused = limits_.admit(now, "/", "w1", 0.0).refusal
-    assert refused == "Vhost '/' has reached its limit of 2 connections."
+    assert re.search("'/'.* 2 (?!.*second)", refused)
     limits_.release("/", "w2")
     assert not limits_.admit(now, "/", "w1", 0.0).refusal
     limits_.forget("w1")

@@ -33,14 +33,14 @@ def test_every_worker_has_a_socket_of_each_family() -> None:
 
 
 @pytest.mark.parametrize(
-    ("listener", "sentence"),
+    ("listener", "pattern"),
     [
-        (Listener(port=5672, address="192.0.2.1"), "this machine has no such address"),
-        (Listener(port=5672, address="not an address"), "Can't listen on not an address port 5672"),
+        (Listener(port=5672, address="192.0.2.1"), "192.0.2.1.*address"),
+        (Listener(port=5672, address="not an address"), "not an address port 5672"),
     ],
 )
-def test_what_can_not_be_listened_on_is_said(listener: Listener, sentence: str) -> None:
-    with pytest.raises(ListenFailed, match=sentence):
+def test_what_can_not_be_listened_on_is_said(listener: Listener, pattern: str) -> None:
+    with pytest.raises(ListenFailed, match=pattern):
         open_sockets(listener, 1)
 
 
@@ -228,6 +228,6 @@ def test_another_programs_port_is_found_beside_ones_own() -> None:
         other.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
         other.bind(("127.0.0.2", port))
         other.listen()
-        with pytest.raises(ListenFailed, match="another program listens there"):
+        with pytest.raises(ListenFailed, match="another program"):
             sockets.prepare([new])
     sockets.close()

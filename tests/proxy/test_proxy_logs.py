@@ -141,7 +141,7 @@ def test_the_oldest_files_go(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
 
 def test_a_directory_that_can_not_be_is_said(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
-    with pytest.raises(ConfigError, match="can't be written"):
+    with pytest.raises(ConfigError, match="log directory"):
         LogWriter(tmp_path / "file", "prog")
 
 

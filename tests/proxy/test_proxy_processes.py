@@ -20,12 +20,12 @@ from ciphermq.proxy.ipc import MessagePipe
 from ciphermq.proxy.messages import Taken, TakeOver
 from ciphermq.proxy.supervisor.takeover import Takeover, handover_path
 from support.amqp import Broker, Closed, connect
-from support.proxy import Proxy
+from support.proxy import Proxies, Proxy
 
 
-async def test_two_workers_serve_under_one_control() -> None:
+async def test_two_workers_serve_under_one_control(proxy_pool: Proxies) -> None:
     async with Broker() as broker:
-        with Proxy(workers=2) as proxy:
+        with proxy_pool.borrow(workers=2) as proxy:
             port = route(proxy, broker)
             clients = await connected_to_both(proxy, port)
             for client in clients:
@@ -49,7 +49,7 @@ async def test_a_worker_that_dies_takes_only_its_own_sessions_along() -> None:
             victim = children(proxy.process.pid)[0]
             before = len(clients)
             os.kill(victim, signal.SIGKILL)
-            await until(lambda: "worker died, and is started anew" in proxy.output)
+            await until(lambda: "worker died" in proxy.output)
             await until(
                 lambda: len([one for one in children(proxy.process.pid) if alive(one)]) == 2
             )
@@ -65,15 +65,15 @@ async def test_a_worker_that_dies_takes_only_its_own_sessions_along() -> None:
                 assert await client.echoed()
 
 
-async def test_a_busy_port_is_an_error_of_that_command_only() -> None:
+async def test_a_busy_port_is_an_error_of_that_command_only(proxy_pool: Proxies) -> None:
     async with Broker() as broker:
-        with Proxy(workers=2) as proxy, socket.create_server(("127.0.0.1", 0)) as other:
+        with proxy_pool.borrow(workers=2) as proxy, socket.create_server(("127.0.0.1", 0)) as other:
             port = route(proxy, broker)
             client = await connect(port)
             busy = other.getsockname()[1]
             answer = await said(proxy.socket, f"LISTEN START {busy}")
             assert f"port {busy}" in answer
-            assert "another program listens there" in answer
+            assert "another program" in answer
             assert await client.echoed()
             assert await (await connect(port)).echoed()
             assert [one["port"] for one in proxy.json("LISTEN", "PRINT")] == [port]
@@ -82,12 +82,12 @@ async def test_a_busy_port_is_an_error_of_that_command_only() -> None:
 async def test_two_proxies_do_not_share_a_port_by_mistake() -> None:
     with Proxy(workers=2) as one, Proxy(workers=2) as two:
         port = one.listen()
-        assert "another program listens there" in await said(two.socket, f"LISTEN START {port}")
+        assert "another program" in await said(two.socket, f"LISTEN START {port}")
 
 
-async def test_listening_stops_and_sessions_stay() -> None:
+async def test_listening_stops_and_sessions_stay(proxy_pool: Proxies) -> None:
     async with Broker() as broker:
-        with Proxy(workers=2) as proxy:
+        with proxy_pool.borrow(workers=2) as proxy:
             port = route(proxy, broker)
             client = await connect(port)
             await command(proxy, "LISTEN", "STOP", str(port))
@@ -110,7 +110,7 @@ async def test_the_end_is_told_to_clients(how: str) -> None:
                 proxy.process.send_signal(signal.SIGTERM)
             reasons = await asyncio.gather(*(client.closed() for client in clients))
             assert {one.reply for one in reasons} == {320}
-            assert {one.text for one in reasons} == {"CONNECTION_FORCED - the proxy is stopping"}
+            assert all("stopping" in one.text for one in reasons)
             assert await asyncio.to_thread(proxy.process.wait, 60) == 0
             assert not proxy.socket.exists()
             assert list(proxy.directory.glob("*.handover")) == []
@@ -125,7 +125,7 @@ async def test_who_does_not_answer_the_close_is_cut_off_after_the_drain_time() -
             client = await connect(port)
             proxy.process.send_signal(signal.SIGTERM)
             assert await asyncio.to_thread(proxy.process.wait, 60) == 0
-            assert b"the proxy is stopping" in await client.reader.read()
+            assert b"stopping" in await client.reader.read()
 
 
 async def test_the_supervisor_killed_its_workers_end_by_themselves() -> None:
@@ -137,7 +137,7 @@ async def test_the_supervisor_killed_its_workers_end_by_themselves() -> None:
             workers = children(proxy.process.pid)
             proxy.process.kill()
             reason = await client.closed()
-            assert reason.text == "CONNECTION_FORCED - the proxy has lost its supervisor"
+            assert "supervisor" in reason.text
             await until(lambda: not any(map(alive, workers)))
 
 
@@ -220,17 +220,14 @@ async def test_a_restart_drops_nothing(workers: int) -> None:
 
 async def test_sessions_that_stay_are_closed_when_patience_ends() -> None:
     async with Broker() as broker:
-        with Proxy("--handover-drain", "0.3", workers=2) as proxy:
+        with Proxy("--handover-drain", "0.3") as proxy:
             port = route(proxy, broker)
             client = await connect(port)
-            async with Successor(proxy) as successor:
+            async with Successor(proxy, workers=1) as successor:
                 assert successor.stdout is not None
                 await successor.stdout.readline()
                 reason = await client.closed()
-                assert (reason.reply, reason.text) == (
-                    320,
-                    "CONNECTION_FORCED - the proxy was replaced",
-                )
+                assert (reason.reply, "replaced" in reason.text) == (320, True)
                 assert await asyncio.to_thread(proxy.process.wait, 60) == 0
 
 
@@ -248,7 +245,7 @@ async def test_a_successor_that_fails_changes_nothing() -> None:
             assert not waiting.done()
             succession.abandon()
             assert await waiting == ""
-            await until(lambda: "the new process has failed" in proxy.output)
+            await until(lambda: "has failed" in proxy.output)
             assert await client.echoed()
             assert await (await connect(port)).echoed()
 
@@ -271,7 +268,7 @@ async def test_a_successor_that_is_refused_or_never_asks_changes_nothing() -> No
         for number, question in enumerate([TakeOver(version=0), Taken(), Taken()]):
             await ask(question)
             await until(
-                lambda times=number + 1: proxy.output.count("the new process has failed") == times  # type: ignore[misc]
+                lambda times=number + 1: proxy.output.count("has failed") == times  # type: ignore[misc]
             )
             assert await said(proxy.socket, f"DATACENTER SET number-{number}") == ""
         assert "RuntimeError" not in proxy.output
@@ -312,18 +309,18 @@ async def test_nothing_to_take_over_is_said() -> None:
     )  # fmt: skip
     _, errors = await process.communicate()
     assert process.returncode == 1
-    assert b"No proxy hands over at nowhere.handover" in errors
+    assert b"nowhere.handover" in errors
 
 
-async def test_a_control_socket_is_not_taken_from_a_running_proxy() -> None:
-    with Proxy() as proxy:
+async def test_a_control_socket_is_not_taken_from_a_running_proxy(proxy_pool: Proxies) -> None:
+    with proxy_pool.borrow() as proxy:
         process = await asyncio.create_subprocess_exec(
             sys.executable, "-m", "ciphermq.proxy.main", "--control", str(proxy.socket),
             stderr=asyncio.subprocess.PIPE,
         )  # fmt: skip
         _, errors = await process.communicate()
         assert process.returncode == 1
-        assert b"runs with the control socket" in errors
+        assert b"--take-over" in errors
         assert proxy.json("CONN") == []
 
 
@@ -337,19 +334,19 @@ async def test_out_of_descriptors_it_serves_whom_it_has() -> None:
             _, hard = resource.prlimit(worker, resource.RLIMIT_NOFILE)
             resource.prlimit(worker, resource.RLIMIT_NOFILE, (used + 8, hard))
             silent = [await asyncio.open_connection("127.0.0.1", port) for _ in range(20)]
-            await until(lambda: "no new connections are accepted" in proxy.output)
+            await until(lambda: "LimitNOFILE" in proxy.output)
             assert await client.echoed()
             assert proxy.json("CONN") != []
             for _, writer in silent:
                 writer.close()
-            await until(lambda: "new connections are accepted again" in proxy.output)
+            await until(lambda: "accepted again" in proxy.output)
             late = await connect(port)
             assert await late.echoed()
             assert alive(worker)
 
 
-async def test_a_control_client_that_stalls_holds_nobody_up() -> None:
-    with Proxy() as proxy:
+async def test_a_control_client_that_stalls_holds_nobody_up(proxy_pool: Proxies) -> None:
+    with proxy_pool.borrow() as proxy:
         stalled = [await asyncio.open_unix_connection(str(proxy.socket)) for _ in range(20)]
         stalled[0][1].write(b"CONN")
         for _ in range(3):

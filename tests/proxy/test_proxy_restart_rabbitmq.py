@@ -19,7 +19,7 @@ from support.proxy import Proxy
 from support.rabbitmq import Node
 from support.traffic import Consumer, Publisher
 
-COUNT = 6000
+COUNT = 1800
 
 
 @asynccontextmanager

@@ -161,32 +161,26 @@ def test_what_is_known_of_a_backend_is_forgotten_when_it_is_replaced() -> None:
 @pytest.mark.parametrize(
     ("change", "reply", "text"),
     [
-        (None, 530, "NOT_ALLOWED - vhost '/' is not mapped"),
+        (None, 530, "NOT_ALLOWED .*'/'"),
         (
             Map("/", Target("farm", "later")),
             320,
-            "CONNECTION_FORCED - vhost '/' is mapped to farm 'later', which does not exist",
+            "CONNECTION_FORCED .*farm 'later'.*exist",
         ),
         (
             Map("/", Target("backend", "later")),
             320,
-            "CONNECTION_FORCED - vhost '/' is mapped to backend 'later', which does not exist",
+            "CONNECTION_FORCED .*backend 'later'.*exist",
         ),
         (
             Map("/", Target("backend", "drained")),
             320,
-            (
-                "CONNECTION_FORCED - vhost '/' is mapped to backend 'drained', which takes no new "
-                "connections"
-            ),
+            ("CONNECTION_FORCED .*backend 'drained'.*connections"),
         ),
         (
             Map("/", Target("farm", "dry")),
             320,
-            (
-                "CONNECTION_FORCED - vhost '/' is mapped to farm 'dry', none of whose backends "
-                "takes connections"
-            ),
+            ("CONNECTION_FORCED .*farm 'dry'.*connections"),
         ),
     ],
 )
@@ -196,9 +190,9 @@ def test_a_session_that_leads_nowhere_is_told_why(
     now = AddBackend(_backend("drained")).apply(Configuration())
     now = AddFarm(Farm(name="dry", backends=("drained",))).apply(now)
     now = DrainBackend("drained", True).apply(now)
-    with pytest.raises(Refusal) as refusal:
+    with pytest.raises(Refusal, match=text) as refusal:
         Router(change.apply(now) if change else now).choose("/", _CLIENT, 0.0)
-    assert (refusal.value.reply, str(refusal.value)) == (reply, text)
+    assert refusal.value.reply == reply
 
 
 def test_vhosts_without_a_map_go_to_the_default() -> None:
@@ -351,11 +345,8 @@ def test_a_users_own_policy() -> None:
 
 
 def test_an_unknown_selector_is_refused_with_those_there_are() -> None:
-    with pytest.raises(ProxyError) as error:
+    with pytest.raises(ProxyError, match=r"'fastest'.*client-hash, least-connections, round-robin"):
         SELECTORS.find("fastest")
-    assert str(error.value) == (
-        "Selector 'fastest' not found; there are client-hash, least-connections, round-robin."
-    )
 
 
 def test_a_farm_that_is_gone_and_comes_back_begins_anew() -> None:

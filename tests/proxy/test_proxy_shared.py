@@ -16,7 +16,7 @@ from ciphermq.proxy.admission.shared import SharedRouter
 from ciphermq.proxy.changes import AddBackend, AddFarm, Map
 from ciphermq.proxy.model import Backend, Configuration, Farm, Target
 from support.amqp import Broker, Client, Closed, connect
-from support.proxy import Proxy
+from support.proxy import Proxies, Proxy
 
 
 def configuration(selector: str) -> Configuration:
@@ -131,7 +131,7 @@ async def test_a_limit_holds_over_all_workers_and_forgets_a_dead_one() -> None:
             entered = await asyncio.gather(*(enter() for _ in range(12)))
             assert len([client for client in entered if client is not None]) == 3
             os.kill(children(proxy.process.pid)[0], signal.SIGKILL)
-            await until(lambda: "worker died, and is started anew" in proxy.output)
+            await until(lambda: "worker died" in proxy.output)
             await until(lambda: sum(map(alive, children(proxy.process.pid))) == 2)
             await until(lambda: 0 < len(proxy.json("CONN")) < most)
             left = len(proxy.json("CONN"))
@@ -139,9 +139,9 @@ async def test_a_limit_holds_over_all_workers_and_forgets_a_dead_one() -> None:
             assert len([client for client in entered if client is not None]) == most - left
 
 
-async def test_two_workers_count_their_sessions_together() -> None:
+async def test_two_workers_count_their_sessions_together(proxy_pool: Proxies) -> None:
     async with Broker() as one, Broker() as two:
-        with Proxy(workers=2) as proxy:
+        with proxy_pool.borrow(workers=2) as proxy:
             port = route(proxy, one, two)
             names = [f"broker-{broker.port}" for broker in (one, two)]
             await command(proxy, "FARM", "ADD", "even", "least-connections", *names)

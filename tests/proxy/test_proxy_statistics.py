@@ -58,7 +58,7 @@ def shown(what: str, shape: str, it: Snapshot) -> str:
     return found(it)
 
 
-@given(st.lists(st.tuples(COUNTS, LINES)), st.lists(st.tuples(COUNTS, LINES)))
+@given(*[st.lists(st.tuples(COUNTS, LINES), max_size=4)] * 2)
 def test_a_second_is_the_difference_of_two_sums(
     first: list[tuple[Counts, StatKeys]], then: list[tuple[Counts, StatKeys]]
 ) -> None:

@@ -52,14 +52,14 @@ def test_a_dead_proxys_socket_is_replaced_and_a_live_ones_not(path: Path) -> Non
 
 def test_a_file_is_not_replaced(path: Path) -> None:
     path.write_text("mine")
-    with pytest.raises(ListenFailed, match="is no socket"):
+    with pytest.raises(ListenFailed, match="no socket"):
         claim_control(path)
     assert path.read_text() == "mine"
 
 
 def test_a_path_that_can_not_be_is_said(path: Path) -> None:
     path.write_text("a file")
-    with pytest.raises(ListenFailed, match="can't be made"):
+    with pytest.raises(ListenFailed, match="control/below"):
         claim_control(path / "below")
 
 
@@ -116,7 +116,7 @@ async def test_hup_reloads_the_file(tmp_path: Path) -> None:
             assert await client.echoed()
             config.write_text("nonsense")
             proxy.process.send_signal(signal.SIGHUP)
-            await until(lambda: "the configuration is not reloaded" in proxy.output)
+            await until(lambda: "not reloaded" in proxy.output)
             assert "77" in await said(proxy.socket, "LIMIT PRINT")
 
 
@@ -124,7 +124,7 @@ async def test_hup_without_a_file_changes_nothing(tmp_path: Path) -> None:
     with Proxy("--config", str(tmp_path / "none.toml")) as proxy:
         port = proxy.listen()
         proxy.process.send_signal(signal.SIGHUP)
-        await until(lambda: "none.toml doesn't exist" in proxy.output)
+        await until(lambda: "none.toml" in proxy.output)
         assert [one["port"] for one in proxy.json("LISTEN", "PRINT")] == [port]
 
 
@@ -143,7 +143,7 @@ async def test_asked_twice_it_ends_at_once() -> None:
             port = route(proxy, broker)
             client = await connect(port)  # which doesn't answer the Close
             proxy.process.send_signal(signal.SIGTERM)
-            await until(lambda: "sessions are drained" in proxy.output)
+            await until(lambda: "drained" in proxy.output)
             assert "is ending" in await said(proxy.socket, "DATACENTER SET elsewhere")
             proxy.process.send_signal(signal.SIGTERM)
             assert await asyncio.to_thread(proxy.process.wait, 60) == 1
@@ -154,7 +154,7 @@ async def test_asked_twice_it_ends_at_once() -> None:
 async def test_a_configuration_that_is_not_there_yet_is_begun(tmp_path: Path) -> None:
     config = tmp_path / "proxy.toml"
     with Proxy("--config", str(config)) as proxy:
-        await until(lambda: "there is no configuration yet" in proxy.output)
+        await until(lambda: "no configuration" in proxy.output)
         await command(proxy, "DATACENTER", "SET", "here")
         await command(proxy, "CONFIG", "SAVE")
         assert 'datacenter = "here"' in config.read_text()

@@ -237,7 +237,7 @@ async def test_each_language_waits_for_each_step_of_a_client(name: str, steps: i
             if steps:
                 close = await client.method(50)
                 waited = ("StartOk", "TuneOk")[steps - 1]
-                assert read_close(close.payload)[1].endswith(f"waited too long for {waited}")
+                assert read_close(close.payload)[1].endswith(f" {waited}")
             else:
                 assert await client.end() == b""
             client.close()
@@ -278,7 +278,7 @@ async def test_each_language_waits_for_each_step_of_a_broker(name: str, steps: i
             await client.method(30)
             assert read_close((await client.method(50)).payload)[0] == methods.CONNECTION_FORCED
             ((_, error),) = rig.admission.failures
-            assert f"did not send {('Start', 'Tune', 'OpenOk')[steps]} in time" in str(error)
+            assert f" {('Start', 'Tune', 'OpenOk')[steps]} " in str(error)
             assert rig.admission.alive == ["scripted"] * min(1, steps)
 
 

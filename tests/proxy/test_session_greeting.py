@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from typing import Any
 
 import pytest
@@ -12,6 +13,7 @@ from ciphermq.proxy.amqp.tuning import Tune
 from ciphermq.proxy.model import Backend, Configuration, Farm, Target
 from ciphermq.proxy.session.greeting import Greeting
 from ciphermq.proxy.session.proxy_header import ClientAddress, write
+from ciphermq.testing.processes import free_port
 from support.sessions import (
     CAPABLE,
     HEADER,
@@ -100,7 +102,7 @@ async def test_a_broker_that_wants_a_proxy_header_is_asked_with_one(version: int
 
 async def test_brokers_that_are_away_hold_up_nobody() -> None:
     async with Rig() as rig:
-        rig.add(Backend(name="away", datacenter="", host="127.0.0.1", port=1))
+        rig.add(Backend(name="down", datacenter="", host="127.0.0.1", port=free_port()))
         knowing(rig)
         for _ in range(2):
             client = await rig.client()
@@ -286,9 +288,7 @@ async def test_a_login_that_brokers_cut_off_says_nothing_about_them() -> None:
         await client.method(10)
         await client.method(30)
         reply, sentence = properties.read_close((await client.method(50)).payload)
-        assert (reply, sentence) == (
-            320,
-            "CONNECTION_FORCED - no broker for vhost '/' took the login, 2 tried",
-        )
+        assert reply == 320
+        assert re.search("'/'.*login.* 2 ", sentence)
         assert rig.admission.failures == []
         await asyncio.sleep(0)

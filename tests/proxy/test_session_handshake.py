@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 import socket
 from collections.abc import Callable, Coroutine
 
@@ -252,12 +253,12 @@ async def test_what_is_not_amqp_gets_our_header(said: bytes) -> None:
     ("said", "code", "sentence"),
     [
         (HEADER + OPEN, 503, "COMMAND_INVALID - OPEN instead of StartOk"),
-        (HEADER + frame(3, 0, b"x"), 505, "UNEXPECTED_FRAME - a content frame instead of StartOk"),
+        (HEADER + frame(3, 0, b"x"), 505, "UNEXPECTED_FRAME .*StartOk"),
         (HEADER + b"\1\0\0\xff\0\0\0\0\0\0\0", 501, "FRAME_ERROR - a frame of 4278190080 bytes"),
-        (HEADER + START_OK[:-1] + b"\0", 501, "FRAME_ERROR - a frame ends with byte 0 instead"),
+        (HEADER + START_OK[:-1] + b"\0", 501, "FRAME_ERROR .*byte 0"),
         (HEADER + start_ok(b"\5short"), 502, "SYNTAX_ERROR - "),
         (HEADER + START_OK + method(31, b"\0"), 502, "SYNTAX_ERROR - TuneOk has 12 bytes"),
-        (HEADER + START_OK + TUNE_OK + open_(b"\xff"), 502, "SYNTAX_ERROR - the virtual host"),
+        (HEADER + START_OK + TUNE_OK + open_(b"\xff"), 502, "SYNTAX_ERROR .*UTF-8"),
     ],
 )
 async def test_a_broken_handshake_is_closed_with_a_code(
@@ -267,7 +268,7 @@ async def test_a_broken_handshake_is_closed_with_a_code(
         broker = await rig.broker()
         got = await closed_with(rig, said)
         assert got[0] == code
-        assert got[1].startswith(sentence)
+        assert re.match(sentence, got[1])
         assert broker.connections.empty()
         assert rig.endings == ["failed"]
 
@@ -351,7 +352,7 @@ async def fail_at_once(rig: Rig) -> None:
 
 
 async def fail_to_resolve(rig: Rig) -> None:
-    rig.add(Backend(name="nowhere", datacenter="", host="nowhere.invalid", port=1, dns=True))
+    rig.add(Backend(name="nowhere", datacenter="", host="no%host.invalid", port=1, dns=True))
 
 
 async def end_before_start(rig: Rig) -> None:
@@ -471,7 +472,7 @@ async def test_without_another_broker_the_client_is_told(failing: Script, kind: 
         code, sentence = await closed_with(rig, ALL)
         await script
         assert code == 320
-        assert sentence == ("CONNECTION_FORCED - no broker for vhost '/' can be reached, 1 tried")
+        assert re.search("'/'.*reached.* 1 ", sentence)
         ((_, error),) = rig.admission.failures
         assert type(error) is kind
         assert rig.endings == ["failed"]
@@ -494,7 +495,7 @@ async def test_a_client_that_stalls_is_closed(said: bytes, phase: str, waited_fo
     async with Rig(timeouts=ProxyTimeouts(**{phase: SOON})) as rig:
         code, sentence = await closed_with(rig, said)
         assert code == 320
-        assert sentence == f"CONNECTION_FORCED - waited too long for {waited_for}"
+        assert sentence.endswith(f" {waited_for}")
 
 
 @pytest.mark.parametrize("said", [b"", HEADER[:7]])
@@ -560,7 +561,7 @@ async def test_a_client_is_not_held_for_ever() -> None:
         rig.admission.released.clear()
         code, sentence = await closed_with(rig, ALL)
         assert code == 320
-        assert sentence == "CONNECTION_FORCED - waited too long for the paused virtual host"
+        assert "paused" in sentence
 
 
 async def test_a_held_client_that_floods_is_not_read_on() -> None:

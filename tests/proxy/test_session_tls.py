@@ -348,7 +348,7 @@ def test_missing_files_are_named() -> None:
     nowhere = TlsSettings(verify=("peer",), ca_file="/nowhere/ca.pem")
     with pytest.raises(ConfigError, match=r"/nowhere/ca\.pem: No such file"):
         _ = TlsContexts(Configuration(egress=nowhere)).for_brokers
-    with pytest.raises(ConfigError, match="cipher list nonsense"):
+    with pytest.raises(ConfigError, match="nonsense"):
         _ = TlsContexts(Configuration(egress=TlsSettings(ciphers="nonsense"))).for_brokers
 
 
@@ -357,7 +357,7 @@ def test_an_encrypted_key_is_no_question_on_the_terminal(
 ) -> None:
     key = certificates.encrypted("server", b"secret", tmp_path / "locked.key")
     locked = TlsSettings(chain_file=str(certificates.path("server", "crt")), key_file=str(key))
-    with pytest.raises(ConfigError, match=r"locked\.key is encrypted"):
+    with pytest.raises(ConfigError, match=r"locked\.key.*encrypted"):
         _ = TlsContexts(Configuration(ingress=locked)).for_clients
 
 

@@ -3,16 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import json
 import os
 import secrets
+import signal
 import sys
 from asyncio.subprocess import PIPE, Process
+from collections.abc import Sequence
+from contextlib import redirect_stderr, redirect_stdout
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
-import aiormq
+import pika
 
+from ciphermq.proxy.migration import main, mover
 from ciphermq.proxy.migration.arguments import SOURCE_VARIABLE, TARGET_VARIABLE
 from ciphermq.proxy.migration.main import DONE
 from support.proxy import Proxy
@@ -70,32 +76,56 @@ class Site:
 
     # --- the command ----------------------------------------------------------------------------
 
-    async def start(
-        self, *words: str, socket: Path | None = None, code: Path | None = None
-    ) -> Process:
-        """`code` is where the command finds `ciphermq`, if not where the tests do."""
+    def _arguments(self, words: Sequence[str]) -> list[str]:
         blue, green = self.blue.node, self.green.node
-        program = [str(CTL)] if code is None else [sys.executable, "-m", "ciphermq.proxy.ctl"]
-        passwords = {SOURCE_VARIABLE: blue.password, TARGET_VARIABLE: green.password}
-        return await asyncio.create_subprocess_exec(
-            *(*program, str(socket or self.proxy.socket), "vhost", "move", self.vhost),
-            *("--state", str(self.state)),
+        return [
+            *(self.vhost, "--state", str(self.state)),
             *("--source", f"http://{blue.user}@127.0.0.1:{blue.management}"),
             *("--target", f"http://{green.user}@127.0.0.1:{green.management}"),
             *words,
-            env=os.environ | passwords | ({} if code is None else {"PYTHONPATH": str(code)}),
+        ]
+
+    @property
+    def _passwords(self) -> dict[str, str]:
+        return {SOURCE_VARIABLE: self.blue.node.password, TARGET_VARIABLE: self.green.node.password}
+
+    async def start(self, *words: str, code: Path | None = None) -> Process:
+        """Start the command as a process. `code` is another release's `src`."""
+        program = [str(CTL)] if code is None else [sys.executable, "-m", "ciphermq.proxy.ctl"]
+        return await asyncio.create_subprocess_exec(
+            *(*program, str(self.proxy.socket), "vhost", "move", *self._arguments(words)),
+            env=os.environ | self._passwords | ({} if code is None else {"PYTHONPATH": str(code)}),
             stdout=PIPE,
             stderr=PIPE,
             start_new_session=True,
         )
 
-    async def move(self, *words: str, expect: int = DONE, socket: Path | None = None) -> str:
-        """Run it to its end; what it printed, first its result and then its progress."""
-        process = await self.start(*words, socket=socket)
+    async def move_as_process(self, *words: str, expect: int = DONE) -> str:
+        """Like `move`, for tests whose own work would hold up the event loop."""
+        process = await self.start(*words)
         out, err = await process.communicate()
-        text = out.decode() + err.decode()
-        assert process.returncode == expect, text
-        for password in (self.blue.node.password, self.green.node.password):
+        return self._checked(out.decode() + err.decode(), process.returncode, expect)
+
+    async def move(self, *words: str, expect: int = DONE, socket: Path | None = None) -> str:
+        """Run the command in this process. Return its result, followed by its progress lines."""
+        handlers = {each: signal.getsignal(each) for each in (signal.SIGTERM, signal.SIGHUP)}
+        with (
+            mock.patch.dict(os.environ, self._passwords),
+            mock.patch.object(mover, "_YOUNG", 0.0),  # no node is killed during these moves
+            redirect_stdout(io.StringIO()) as out,
+            redirect_stderr(io.StringIO()) as err,
+        ):
+            try:
+                code = await main.run(socket or self.proxy.socket, self._arguments(words))
+            finally:
+                for number, handler in handlers.items():
+                    asyncio.get_running_loop().remove_signal_handler(number)
+                    signal.signal(number, handler)
+        return self._checked(out.getvalue() + err.getvalue(), code, expect)
+
+    def _checked(self, text: str, code: int | None, expect: int) -> str:
+        assert code == expect, text
+        for password in self._passwords.values():
             assert password not in text
         return text
 
@@ -117,14 +147,13 @@ class Site:
 
     async def fill(self, queue: str, count: int) -> None:
         """Numbered messages, persistent and confirmed, in a queue of the blue node."""
-        connection = await aiormq.connect(self.blue.node.url(self.vhost))
-        channel = await connection.channel(publisher_confirms=True)
-        properties = aiormq.spec.Basic.Properties(delivery_mode=2)
-        for start in range(0, count, 1000):
-            await asyncio.gather(
-                *(
-                    channel.basic_publish(b"%d" % number, routing_key=queue, properties=properties)
-                    for number in range(start, min(start + 1000, count))
-                )
-            )
-        await connection.close()
+        await asyncio.to_thread(self._fill, queue, count)
+
+    def _fill(self, queue: str, count: int) -> None:
+        properties = pika.BasicProperties(delivery_mode=2)
+        with pika.BlockingConnection(pika.URLParameters(self.blue.node.url(self.vhost))) as link:
+            channel = link.channel()
+            for number in range(count):
+                if number == count - 1:  # a queue stores in order, so one confirm covers all
+                    channel.confirm_delivery()
+                channel.basic_publish("", queue, b"%d" % number, properties)

@@ -10,7 +10,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
@@ -49,6 +49,7 @@ class Proxy:
         self.directory = Path(tempfile.mkdtemp(prefix="ciphermq-proxy-"))
         self.socket = self.directory / "control"
         self._output = self.directory / "output"
+        self._output_from = 0
         command = [sys.executable, "-m", "ciphermq.proxy.main", "--control", str(self.socket)]
         command += ["--workers", str(workers), "--verbosity", str(verbosity), *flags]
         with self._output.open("wb") as output:
@@ -85,7 +86,7 @@ class Proxy:
     @property
     def output(self) -> str:
         """What it has printed and logged."""
-        return self._output.read_text(errors="replace")
+        return self._output.read_bytes()[self._output_from :].decode(errors="replace")
 
     def __call__(self, *words: str, flags: str = STATUS) -> str:
         """Say a command; its answer. What fails, fails the test."""
@@ -110,6 +111,21 @@ class Proxy:
             if each["vhost"] == vhost and (not states or each["state"] in states)
         ]
 
+    def reset(self) -> None:
+        """Drop its configuration, its sessions and its output so far, for the next test."""
+        self.socket.with_name("control.toml").write_text("")
+        self("CONFIG", "RELOAD")
+
+        def is_idle() -> bool:
+            sessions = self.json("CONN")
+            for each in sessions:
+                with suppress(AssertionError):  # it has ended meanwhile
+                    self("SESSION", str(each["id"]), "FORCE_DISCONNECT")
+            return not sessions
+
+        wait_until(is_idle)
+        self._output_from = self._output.stat().st_size
+
     # --- what tests want of it ------------------------------------------------------------------
 
     def listen(self) -> int:
@@ -133,6 +149,29 @@ class Proxy:
             more = ["TLS"] if tls else []
             self("BACKEND", "ADD", f"{name}-{node.name}", "dc", "127.0.0.1", str(port), *more)
         self("FARM", "ADD", name, "round-robin", *(f"{name}-{node.name}" for node in nodes))
+
+
+class Proxies:
+    """Running proxies that tests use one after another, because starting one takes a second.
+
+    A test that needs flags, signals, session numbers or fresh counters starts its own `Proxy`.
+    """
+
+    def __init__(self, stack: ExitStack) -> None:
+        self._stack = stack
+        self._idle: dict[int, Proxy] = {}
+
+    @contextmanager
+    def borrow(self, workers: int = 1) -> Iterator[Proxy]:
+        """Yield a proxy without a configuration. It is not reused after a failed test."""
+        proxy = self._idle.pop(workers, None) or self._stack.enter_context(Proxy(workers=workers))
+        try:
+            yield proxy
+        except BaseException:
+            print(proxy.output[-5000:])
+            raise
+        proxy.reset()
+        self._idle[workers] = proxy
 
 
 @contextmanager

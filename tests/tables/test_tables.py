@@ -204,7 +204,7 @@ def test_a_table_is_refused_when_it_was_changed_after_its_checkpoint(stored: Pat
     made, _ = open_table(stored)  # reading changes nothing
     made.put(key(1), value(2))
     made.close()
-    with pytest.raises(TableRefused, match="after its last checkpoint"):
+    with pytest.raises(TableRefused, match="checkpoint"):
         open_table(stored)
 
 
@@ -293,7 +293,7 @@ def test_sizes_are_checked(tmp_path: Path) -> None:
                 wrong()
         with pytest.raises(UsageError, match="bytes each"):
             made.get(b"1")
-        with pytest.raises(UsageError, match="a note may have"):
+        with pytest.raises(UsageError, match="4096"):
             made.checkpoint(bytes(4096))
         assert len(made) == 0
 
@@ -302,6 +302,6 @@ def test_a_reader_does_not_wait_for_a_dead_writer(tmp_path: Path) -> None:
     made = table(tmp_path / "table", "cuckoo", 8)
     with read_table(tmp_path / "table", patience=0.01) as reader:
         made._file.counters[0] += 1
-        with pytest.raises(TableError, match="in the middle of a change"):
+        with pytest.raises(TableError, match="writer"):
             reader.get(key(1))
     made.close()

@@ -207,7 +207,7 @@ def _check_same_ca(identity: Identity, path: Path) -> None:
     except UntrustedSender as error:
         if type(error) is UntrustedSender:  # the others say that it has expired, or is revoked
             raise UsageError(
-                f"{path} is of another client called {identity.name!r}, whom another authority has "
+                f"{path} belongs to a client called {identity.name!r} that another CA has "
                 "certified: use another folder, or remove that file"
             ) from error
     except CipherMQError:

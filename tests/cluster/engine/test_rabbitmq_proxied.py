@@ -49,7 +49,7 @@ async def test_its_virtual_host_moves_while_clients_work(
         _, consumer = await consume(engine, credit=1_000_000)
         consumer.on_delivery = lambda each: engine.ack(consumer, each.tag, None)
 
-        moving, sent = asyncio.ensure_future(site.move("--to", "green")), []
+        moving, sent = asyncio.ensure_future(site.move_as_process("--to", "green")), []
         while not moving.done():
             await publish_at_last(engine, each := batch())
             sent.append(each.header.batch_id)

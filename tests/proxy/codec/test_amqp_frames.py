@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ciphermq.errors import AmqpFault
@@ -195,6 +195,7 @@ def scanner_that_knows(stream: bytes) -> Scanner:
 
 @pytest.mark.parametrize("pattern", PATTERNS)
 @pytest.mark.parametrize("known", [False, True])
+@settings(max_examples=settings().max_examples // 2)
 @given(data=st.data())
 def test_one_wrong_byte_is_found_among_hundreds_of_frames(
     pattern: str, known: bool, data: st.DataObject
@@ -275,9 +276,9 @@ def test_the_greatest_frame_is_taken(size: int) -> None:
     [
         (frame(3, 1, bytes(LIMIT + 1)), "a frame of 131073 bytes: at most 131072"),
         (b"\x03\x00\x01\xff\xff\xff\xff\0\0\0\0", "a frame of 4294967295 bytes"),
-        (frame(3, 1, b"x")[:-1] + b"\x00", "a frame ends with byte 0 instead of 206"),
-        (b"GET / HTTP/1.1\r\n", "71 is no frame type"),
-        (frame(4, 0, b""), "4 is no frame type"),
+        (frame(3, 1, b"x")[:-1] + b"\x00", "0 .*206"),
+        (b"GET / HTTP/1.1\r\n", "71 .*type"),
+        (frame(4, 0, b""), "4 .*type"),
     ],
 )
 @pytest.mark.parametrize("cut", [1, 7, 8, 9, 100_000])

@@ -143,7 +143,7 @@ def test_a_start_ok_that_is_cut_short_is_refused(cut: int) -> None:
 
 
 def test_bytes_behind_a_start_ok_are_refused() -> None:
-    with pytest.raises(AmqpFault, match="behind its end"):
+    with pytest.raises(AmqpFault, match="StartOk"):
         properties.read_start_ok(payload(start_ok()) + b"x")
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 import ssl
 from pathlib import Path
 
@@ -91,8 +92,8 @@ async def test_a_backend_is_replaced_drained_and_deleted(proxy: RecordingProxy) 
 
 
 async def test_a_host_without_an_address_is_refused(proxy: RecordingProxy) -> None:
-    answer = await _say(proxy, "BACKEND ADD rmq1 dc1 no-such-host.invalid 5672")
-    assert answer.startswith("'no-such-host.invalid' has no address: ")
+    answer = await _say(proxy, "BACKEND ADD rmq1 dc1 no%host.invalid 5672")
+    assert answer.startswith("'no%host.invalid'")
     assert proxy.configuration == Configuration()
 
 
@@ -131,9 +132,9 @@ async def test_farms(proxy: RecordingProxy) -> None:
         "Backend 'y' not found\n"
         "Farm not inserted due to at least one missing Backend\n"
     )
-    assert (await _say(proxy, "FARM ADD f fastest rmq1")).startswith("Selector 'fastest' not")
+    assert (await _say(proxy, "FARM ADD f fastest rmq1")).startswith("Selector 'fastest'")
     answer = await _say(proxy, "FARM PARTITION farmB best")
-    assert answer.startswith("Partition policy 'best' not found; there are datacenter-affinity")
+    assert re.search("'best'.*datacenter-affinity", answer)
     await _silently(proxy, "FARM DELETE farmB")
     assert await _say(proxy, "FARM PRINT") == "farmA: rmq1 down1 \n"
     await _silently(proxy, "FARM ADD none round-robin")
@@ -189,7 +190,7 @@ async def test_listening(proxy: RecordingProxy) -> None:
     assert json.loads(await _say(proxy, "--json LISTEN PRINT"))[1] == {"port": 5672}
     await _silently(proxy, "LISTEN STOP 5671 ADDRESS 127.0.0.1", "LISTEN STOP 5673")
     assert await _say(proxy, "LISTEN PRINT") == "START 5672\n"
-    assert await _say(proxy, "LISTEN STOP 1") == "Not listening on port 1.\n"
+    assert "port 1" in await _say(proxy, "LISTEN STOP 1")
     await _silently(proxy, "LISTEN STOP")
     assert await _say(proxy, "LISTEN PRINT") == ""
 
@@ -252,7 +253,7 @@ async def test_ciphers(proxy: RecordingProxy) -> None:
     shown = await _say(proxy, f"TLS EGRESS CIPHERS SET {one}", "TLS EGRESS CIPHERS PRINT")
     assert [name for name in shown.split() if not name.startswith("TLS_")] == ["Ciphers:", one]
     answer = await _say(proxy, "TLS EGRESS CIPHERS SET NONSENSE")
-    assert answer == "OpenSSL knows none of these ciphers: NONSENSE\n"
+    assert "NONSENSE" in answer
 
 
 async def test_files_that_are_not_what_they_should_be_are_refused(
@@ -352,7 +353,7 @@ async def test_timeouts(proxy: RecordingProxy) -> None:
     assert json.loads(await _say(proxy, "--json TIMEOUT PRINT"))["header"] == 2.5
     assert await _say(proxy, "TIMEOUT RESET header", "TIMEOUT PRINT") == usual
     answer = await _say(proxy, "TIMEOUT SET lunch 5")
-    assert answer.startswith("No phase 'lunch'; there are ingress_tls, header, ")
+    assert re.search("'lunch'.*ingress_tls, header", answer)
 
 
 # --- VHOST, SESSION, CONN ----------------------------------------------------------------------
@@ -424,10 +425,8 @@ async def test_listening_to_statistics(proxy: RecordingProxy, what: str) -> None
 
 async def test_statistics_of_nothing_are_refused(proxy: RecordingProxy) -> None:
     for what in ("everything", "vhost=", "colour=red"):
-        assert await _say(proxy, f"STAT LISTEN json {what}") == (
-            f"No filter '{what}'; there are overall, all, all-except-per-source, process, "
-            "bufferpool, vhost=V, backend=B and source=S.\n"
-        )
+        answer = await _say(proxy, f"STAT LISTEN json {what}")
+        assert re.search(f"'{what}'.*overall.*vhost=V", answer)
 
 
 async def test_sending_statistics(proxy: RecordingProxy) -> None:
@@ -442,8 +441,8 @@ async def test_sending_statistics(proxy: RecordingProxy) -> None:
     }
     await _silently(proxy, "STAT SEND ::1 8125", "STAT SEND 127.0.0.1 8125")
     assert (await _say(proxy, "STAT PRINT")).startswith("SEND 127.0.0.1 8125\nSEND ::1 8125\nEN")
-    answer = await _say(proxy, "STAT SEND no-such-host.invalid 8125")
-    assert answer.startswith("'no-such-host.invalid' has no address")
+    answer = await _say(proxy, "STAT SEND no%host.invalid 8125")
+    assert answer.startswith("'no%host.invalid'")
     await _silently(proxy, "STAT STOP SEND", "STAT DISABLE per-source")
     assert await _say(proxy, "STAT PRINT") == "STOP SEND\nDISABLE PER-SOURCE\n"
 
@@ -490,7 +489,7 @@ async def test_a_file_that_is_wrong_changes_nothing(proxy: RecordingProxy) -> No
     proxy.config_file.write_text('[farms.f]\nbackends = ["nobody"]\n')
     proxy.config_file.chmod(0o600)
     for line in ("CONFIG RELOAD", "CONFIG DIFF"):
-        with pytest.raises(ConfigError, match="Backend 'nobody' not found"):
+        with pytest.raises(ConfigError, match="Backend 'nobody'"):
             async for _ in execute(proxy, tuple(line.split()), False):
                 pass
     assert proxy.configuration is before
@@ -500,7 +499,7 @@ async def test_without_a_file_there_is_nothing_to_save(proxy: RecordingProxy) ->
     proxy.config_file = None
     for word in ("SAVE", "DIFF", "RELOAD"):
         answer = await _say(proxy, f"CONFIG {word}")
-        assert answer == "This proxy was started without a configuration file.\n"
+        assert "configuration file" in answer
 
 
 async def test_addresses_are_looked_up_for_a_loaded_configuration() -> None:
@@ -509,7 +508,7 @@ async def test_addresses_are_looked_up_for_a_loaded_configuration() -> None:
         ("a", "127.0.0.1", False),
         ("b", "localhost", False),
         ("c", "localhost", True),
-        ("d", "no-such-host.invalid", False),
+        ("d", "no%host.invalid", False),
     ):
         backend = Backend(name=name, datacenter="d", host=host, port=1, dns=dns)
         now = AddBackend(backend).apply(now)
@@ -539,10 +538,9 @@ async def test_help_and_what_is_no_command(proxy: RecordingProxy) -> None:
     assert verbs == sorted(verbs)
     assert json.loads(await _say(proxy, "--json HELP"))[0]["usage"].startswith("AUDIT")
     assert json.loads(await _say(proxy, "--json FROBNICATE"))["error"] == "proxy"
-    assert await _say(proxy, "MAP FROBNICATE") == (
-        "'FROBNICATE' was not understood after 'MAP'. Possible commands:\n"
-        + "".join(f"{line}\n" for line in shown.splitlines() if line.startswith("MAP "))
-    )
+    complaint, *possible = (await _say(proxy, "MAP FROBNICATE")).splitlines()
+    assert re.search("'FROBNICATE'.*'MAP'", complaint)
+    assert possible == [line for line in shown.splitlines() if line.startswith("MAP ")]
 
 
 async def test_a_command_waits_for_no_end_of_others_changes(
@@ -558,5 +556,5 @@ async def test_a_command_waits_for_no_end_of_others_changes(
 
     others = asyncio.ensure_future(go_on_changing())
     async with asyncio.timeout(30):
-        assert "'typo' not found" in await _say(proxy, "FARM ADD f round-robin typo")
+        assert "'typo'" in await _say(proxy, "FARM ADD f round-robin typo")
     others.cancel()

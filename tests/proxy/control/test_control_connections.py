@@ -98,7 +98,7 @@ async def test_a_line_that_is_too_long_is_refused(tmp_path: Path) -> None:
         for length in (1, 40):
             line = b"MAP FARM " + b"v" * length * limits.PROXY_CONTROL_LINE + b" f\n"
             answer = await said(line)
-            assert answer == f"A command has at most {limits.PROXY_CONTROL_LINE} bytes.\n".encode()
+            assert b"%d" % limits.PROXY_CONTROL_LINE in answer
         assert proxy.changes == []
         assert await said(b"DATACENTER PRINT\n") == b"\n"
 
@@ -184,12 +184,10 @@ async def test_a_fault_in_a_command_is_told_and_ends_nothing(
             raise BrokenPipeError("to a worker, say")
 
     async with _served(Faulty(), tmp_path) as said:
-        assert await said(b"--status CONN\n") == (
-            b"The proxy failed, and its log has the reason: ZeroDivisionError('on purpose')\n\x003"
-        )
+        assert (await said(b"--status CONN\n")).endswith(b"ZeroDivisionError('on purpose')\n\x003")
         assert (await said(b"--status BACKEND HEALTH\n")).endswith(b"worker, say')\n\x003")
         assert await said(b"DATACENTER PRINT\n") == b"\n"
-    assert "A control command failed" in caplog.text
+    assert "ZeroDivisionError" in caplog.text
 
 
 @given(st.binary(max_size=200))

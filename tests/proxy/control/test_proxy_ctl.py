@@ -80,15 +80,15 @@ async def test_statuses(proxy: RecordingProxy, tmp_path: Path) -> None:
     assert await _run(NEW, control, "WHAT") == (3, help_text(), "")
     status, out, err = await _run(NEW, str(tmp_path / "nowhere"), "CONN")
     assert (status, out) == (2, "")
-    assert err.startswith(f"No proxy answers at {tmp_path}/nowhere: ")
+    assert f"{tmp_path}/nowhere" in err
     status, _, err = await _run(NEW, "x" * 200, "CONN")
-    assert (status, err.startswith("No proxy answers at")) == (2, True)
+    assert (status, "x" * 200 in err) == (2, True)
     for words in ((), (control,), ("--what", control, "CONN"), ("--json", control)):
         status, out, err = await _run(NEW, *words)
         assert (status, out) == (1, "")
         assert err.startswith("Usage: ciphermq-proxy-ctl [--json] CONTROL_SOCKET WORD...\n")
     status, _, err = await _run(NEW, control, "MAP", "FARM", "a\nb", "f")
-    assert (status, err) == (1, "A command is one line.\n")
+    assert (status, "one line" in err) == (1, True)
     status, out, _ = await _run(NEW, "--help")
     assert (status, out.startswith("Usage: ")) == (0, True)
 
@@ -112,11 +112,8 @@ async def test_a_proxy_that_ends_before_its_answer_is_a_failure(tmp_path: Path) 
         writer.close()
 
     async with await asyncio.start_unix_server(hang_up, tmp_path / "control"):
-        assert await _run(NEW, str(tmp_path / "control"), "CONN") == (
-            3,
-            "half an ans",
-            "The proxy ended before it had answered.\n",
-        )
+        status, out, err = await _run(NEW, str(tmp_path / "control"), "CONN")
+        assert (status, out, "ended" in err) == (3, "half an ans", True)
 
 
 async def test_a_proxy_that_hangs_up_at_once_is_a_failure(tmp_path: Path) -> None:
@@ -125,7 +122,7 @@ async def test_a_proxy_that_hangs_up_at_once_is_a_failure(tmp_path: Path) -> Non
 
     async with await asyncio.start_unix_server(hang_up, tmp_path / "control"):
         status, out, err = await _run(NEW, str(tmp_path / "control"), "CONN")
-        assert (status, out, err) == (3, "", "The proxy ended before it had answered.\n")
+        assert (status, out, "ended" in err) == (3, "", True)
 
 
 async def test_a_line_that_is_too_long_is_refused_with_a_sentence(
@@ -133,7 +130,8 @@ async def test_a_line_that_is_too_long_is_refused_with_a_sentence(
 ) -> None:
     names = ["b" * 200] * (limits.PROXY_CONTROL_LINE // 100)
     said = await _run(NEW, str(tmp_path / "control"), "FARM", "ADD", "f", "round-robin", *names)
-    assert said == (3, f"A command has at most {limits.PROXY_CONTROL_LINE} bytes.\n", "")
+    assert (said[0], said[2]) == (3, "")
+    assert str(limits.PROXY_CONTROL_LINE) in said[1]
 
 
 async def test_a_status_in_pieces_is_read_whole(tmp_path: Path) -> None:

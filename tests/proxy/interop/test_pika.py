@@ -142,6 +142,7 @@ def test_a_refused_login_has_the_same_code_and_text(
     assert "(403) 'ACCESS_REFUSED - Login was refused" in str(proxied[1])
 
 
+@pytest.mark.parametrize("endpoints", ["tls"], indirect=True)
 def test_heartbeats_keep_an_idle_connection(endpoints: Endpoints) -> None:
     with connected(endpoints.proxied, heartbeat=1) as connection:
         assert connection._impl.params.heartbeat == 1

@@ -27,7 +27,7 @@ def test_wrong_words_are_told(words: list[str], capsys: pytest.CaptureFixture[st
 
 def test_a_password_is_never_in_the_url(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(SOURCE_VARIABLE, "from the environment")
-    with pytest.raises(UsageError, match="password must not be in the URL") as caught:
+    with pytest.raises(UsageError, match=r"password.*URL") as caught:
         login("http://me:hush@h:1", None, None, SOURCE_VARIABLE)
     assert "hush" not in str(caught.value)
 
@@ -48,14 +48,14 @@ def test_passwords_come_from_files_and_from_the_environment(
     monkeypatch.delenv(SOURCE_VARIABLE)
     with pytest.raises(UsageError, match=f"--source-password-file FILE or set {SOURCE_VARIABLE}"):
         login("http://me@h:1", None, None, SOURCE_VARIABLE)
-    with pytest.raises(UsageError, match="the password can't be read"):
+    with pytest.raises(UsageError, match=r"password.*read"):
         login("http://me@h:1", None, tmp_path / "missing", SOURCE_VARIABLE)
 
 
 @pytest.mark.parametrize("url", ["h:15672", "ftp://me@h", "http://", "http://h:15672"])
 def test_an_url_that_is_none_is_told(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(SOURCE_VARIABLE, "pw")
-    with pytest.raises(UsageError, match=r"http\[s\]://USER@HOST:PORT|the user is missing"):
+    with pytest.raises(UsageError, match="USER@"):
         login(url, None, None, SOURCE_VARIABLE)
 
 

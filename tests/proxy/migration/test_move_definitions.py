@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 import pytest
@@ -74,13 +75,13 @@ def test_bindings_differ_by_key_and_by_arguments() -> None:
 @pytest.mark.parametrize(
     ("ours", "theirs", "text"),
     [
-        (queue("q"), queue("q") | {"durable": False}, "durable is True at the source and False"),
+        (queue("q"), queue("q") | {"durable": False}, "durable .*True.*False"),
         (
             queue("q", **{"x-queue-type": "quorum"}),
             queue("q"),
-            "argument x-queue-type is quorum at the source and not set",
+            "x-queue-type .*quorum",
         ),
-        (queue("q"), queue("q", **{"x-expires": 5}), "argument x-expires is not set"),
+        (queue("q"), queue("q", **{"x-expires": 5}), "x-expires .*5"),
     ],
 )
 def test_a_queue_that_is_otherwise_is_a_conflict(
@@ -89,15 +90,14 @@ def test_a_queue_that_is_otherwise_is_a_conflict(
     difference = compare(Definitions.of({"queues": [ours]}), Definitions.of({"queues": [theirs]}))
     (conflict,) = difference.conflicts
     assert conflict.startswith("queue 'q': ")
-    assert text in conflict
+    assert re.search(text, conflict)
 
 
 def test_an_exchange_of_another_type_is_a_conflict() -> None:
     ours, theirs = {"exchanges": [exchange("e")]}, {"exchanges": [exchange("e", "direct")]}
     difference = compare(Definitions.of(ours), Definitions.of(theirs))
-    assert difference.conflicts == [
-        "exchange 'e': type is topic at the source and direct at the target"
-    ]
+    (conflict,) = difference.conflicts
+    assert re.search("exchange 'e'.*topic.*direct", conflict)
 
 
 def test_classic_is_the_type_of_a_queue_that_names_none() -> None:

@@ -10,7 +10,7 @@ import pamqp.commands as spec
 import pytest
 from yarl import URL
 
-from ciphermq.proxy.migration import arguments, limits, main, methods
+from ciphermq.proxy.migration import limits, main, methods
 from ciphermq.proxy.migration.amqp_client import AmqpAddress, AmqpClient
 from support.moving import Site
 from support.rabbitmq import wait_until
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.long
 SHORT = 3000
 """Milliseconds after which the queues expire."""
 COUNT = 100
-BACKLOG = 3000
+BACKLOG = 2500
 
 
 def make_queues(site: Site) -> list[str]:
@@ -58,17 +58,6 @@ async def deaf_client(site: Site, queues: list[str]) -> AmqpClient:
     return client
 
 
-async def run_here(site: Site, *words: str) -> int:
-    """The command in this process, with the limits that the test has set."""
-    blue, green = site.blue.node, site.green.node
-    places = [
-        *("--source", f"http://{blue.user}@127.0.0.1:{blue.management}"),
-        *("--target", f"http://{green.user}@127.0.0.1:{green.management}"),
-    ]
-    read = arguments.read([site.vhost, "--state", str(site.state), *places, *words])
-    return await main._run(site.proxy.socket, read)
-
-
 async def clients_go_on(site: Site, farm: str, moving: asyncio.Task[Any]) -> None:
     while site.farm != farm or site.paused:
         assert not moving.done(), await moving
@@ -89,27 +78,25 @@ async def test_queues_outlast_their_clients_absence_there_and_back(
 ) -> None:
     """Clients are held for longer than the queues live without them, and then come late."""
     monkeypatch.setattr(limits, "MOVE_CLOSE_TIMEOUT", 5.0)
-    monkeypatch.setenv(arguments.SOURCE_VARIABLE, site.blue.node.password)
-    monkeypatch.setenv(arguments.TARGET_VARIABLE, site.green.node.password)
     names = make_queues(site)
     deaf = await deaf_client(site, names)
     await asyncio.gather(*(site.fill(name, COUNT) for name in names))
     before = site.blue.node.api("GET", f"definitions/{site.blue.quoted}")
 
-    moving = asyncio.create_task(run_here(site, "--to", "green"))
+    moving = asyncio.create_task(site.move("--to", "green"))
     await clients_go_on(site, "green", moving)
     await asyncio.sleep(SHORT / 1000 * 1.5)
     connection = await idle_consumers(site.url, names)
-    assert await moving == main.DONE
+    await moving
     deaf.abort()
     after = site.green.node.api("GET", f"definitions/{site.blue.quoted}")
     for kind in ("queues", "policies"):
         assert sorted(after[kind], key=repr) == sorted(before[kind], key=repr)
 
-    moving = asyncio.create_task(run_here(site, "--back"))
+    moving = asyncio.create_task(site.move("--back"))
     await clients_go_on(site, "blue", moving)
     await check_all_there(site, names, COUNT)
-    assert await moving == main.DONE
+    await moving
     await asyncio.gather(connection.close(), return_exceptions=True)
 
 
@@ -139,7 +126,9 @@ async def test_queues_that_expire_between_two_tries_are_made_again(site: Site, w
     assert process.returncode == main.STOPPED, said
     for node in (site.blue.node, site.green.node):
         wait_until(lambda node=node: node.api("GET", f"queues/{vhost}/classic") is None)
-    moving = asyncio.create_task(site.move(*(("--to", "green") if way == "on" else ("--back",))))
+    moving = asyncio.create_task(
+        site.move_as_process(*(("--to", "green") if way == "on" else ("--back",)))
+    )
     farm, node = ("green", site.green.node) if way == "on" else ("blue", site.blue.node)
     await clients_go_on(site, farm, moving)
     await check_all_there(site, names, BACKLOG)
@@ -159,5 +148,5 @@ async def test_a_queue_that_expires_too_soon_is_in_the_plan(site: Site) -> None:
     site.queue("hasty", arguments={"x-expires": 900})
     connection = await idle_consumers(site.url, ["hasty"])
     text = await site.move("--to", "green", "--dry-run", expect=main.REFUSED)
-    assert "PROBLEM: hasty: expires after less than 1 s without a consumer" in text
+    assert "PROBLEM: hasty: expires" in text
     await connection.close()

@@ -17,7 +17,7 @@ from support.traffic import Consumer
 
 pytestmark = [pytest.mark.long, pytest.mark.crash]
 
-BACKLOG = 8000
+BACKLOG = 3 * limits.MOVE_PREFETCH
 
 
 @pytest.mark.parametrize(
@@ -46,7 +46,7 @@ async def test_a_node_that_is_killed_amid_messages(
         await asyncio.to_thread(rabbitmq_alone.start, killed)
         if process.returncode != DONE:
             assert process.returncode == STOPPED, said
-            assert b"its clients are held" in said
+            assert b"held" in said
             assert site.paused
         if site.record()["step"] != "done":
             await site.move("--to", "green")
@@ -82,7 +82,7 @@ async def test_back_from_a_target_that_is_gone_for_good(
         try:
             if site.record()["step"] == "draining":
                 text = await site.move("--back", expect=STOPPED)
-                assert "--back --leave-behind does without what it had" in text
+                assert "--back --leave-behind" in text
                 assert site.paused
                 await site.move("--back", "--leave-behind")
                 assert (site.farm, site.paused) == ("blue", False)

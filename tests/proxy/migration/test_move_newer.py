@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -42,7 +43,7 @@ async def test_mirrored_queues_become_quorum_queues_and_back(site: Site) -> None
         await site.fill(name, 5)
     before = blue.api("GET", f"definitions/{vhost}")
     text = await site.move("--to", "newer", "--mirrored-to-quorum")
-    assert "policy 'mirror': made without ha-mode, which the target refuses" in text
+    assert re.search("policy 'mirror'.*ha-mode", text)
     types = {each["name"]: each["type"] for each in newer.api("GET", f"queues/{vhost}")}
     assert types == {"many": "quorum", "lazy": "classic"}
     (policy,) = newer.api("GET", f"policies/{vhost}")
@@ -60,8 +61,8 @@ async def test_a_message_over_the_new_limit_is_in_the_plan(site: Site) -> None:
     await channel.basic_publish(bytes(17 << 20), routing_key="heavy")
     await connection.close()
     text = await site.move("--to", "newer", expect=REFUSED)
-    assert "queue 'heavy' has larger messages" in text
-    assert "takes messages of up to 16,777,216 bytes (max_message_size)" in text
+    assert re.search("queue 'heavy'.*larger", text)
+    assert re.search("16,777,216.*max_message_size", text)
     assert (site.farm, site.paused) == ("blue", False)
 
 

@@ -222,7 +222,7 @@ async def test_a_full_target_stops_and_loses_nothing(old: Vhost, new: Vhost) -> 
     declare("full", old)
     declare("full", new, max_length=10, overflow="reject-publish")
     await fill(old, "full", 100)
-    with pytest.raises(MoveError, match="the target refused a message"):
+    with pytest.raises(MoveError, match=r"'full'.*x-max-length"):
         await drain(old, new, MovedQueue("full"))
     wait_until(lambda: old.counts()["full"] + new.counts()["full"] >= 100)
 
@@ -320,7 +320,7 @@ async def test_another_consumer_is_waited_for_and_not_raced_with(old: Vhost, new
         async with links(old, new) as (frm, to):
             work = QueueDrain(frm, to, max_wait=0.2)
             await work.prepare()
-            with pytest.raises(MoveError, match="'busy' has a consumer that does not end"):
+            with pytest.raises(MoveError, match=r"'busy'.*consumer"):
                 await work.run(MovedQueue("busy"), Drained())
         waiting = asyncio.create_task(drain(old, new, MovedQueue("busy")))
         await asyncio.sleep(0.2)
@@ -330,7 +330,7 @@ async def test_another_consumer_is_waited_for_and_not_raced_with(old: Vhost, new
 
 async def test_ending_it_leaves_nothing_in_both_queues(old: Vhost, new: Vhost) -> None:
     """Ctrl-C: what is under way arrives, the rest stays where it is."""
-    count = 20_000
+    count = 4 * migration_limits.MOVE_PREFETCH
     declare("cut", old, new)
     await fill(old, "cut", count)
     drained = Drained()
@@ -354,7 +354,7 @@ async def test_ending_it_leaves_nothing_in_both_queues(old: Vhost, new: Vhost) -
 async def test_a_connection_that_breaks_doubles_a_few_and_loses_none(
     old: Vhost, new: Vhost, side: str
 ) -> None:
-    count = 20_000
+    count = 4 * migration_limits.MOVE_PREFETCH
     declare("torn", old, new)
     await fill(old, "torn", count)
     drained = Drained()

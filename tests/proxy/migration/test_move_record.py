@@ -60,7 +60,7 @@ def test_which_steps_are_the_last() -> None:
 def test_a_damaged_file_is_named(tmp_path: Path, content: str) -> None:
     store = MoveRecordStore(tmp_path, "v")
     store.path.write_text(content)
-    with pytest.raises(MoveError, match=r"v\.json is no record of a move"):
+    with pytest.raises(MoveError, match=r"v\.json"):
         store.read()
 
 

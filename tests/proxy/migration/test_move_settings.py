@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import signal
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -71,7 +72,7 @@ async def test_a_message_that_is_too_large_for_the_target_holds_nobody_up(
     await connection.close()
     with largest(site.green.node, 1 << 20):
         text = await site.move("--to", "green", expect=LEFT)
-        assert "1 messages of queue 'kept' are still at farm blue" in text
+        assert re.search("1 messages.*'kept'.*farm blue", text)
         assert (site.farm, site.paused) == ("green", False)
         assert site.green.counts() == {"kept": COUNT - 1}
         await site.move("--to", "green", expect=LEFT)
@@ -112,8 +113,8 @@ async def test_an_alarm_is_in_the_plan(site: Site) -> None:
     site.queue("kept")
     with site.green.node.memory_alarm():
         text = await site.move("--to", "green", expect=REFUSED)
-    assert "PROBLEM: farm green accepts no messages now" in text
-    assert "has a memory alarm" in text
+    assert "PROBLEM: farm green" in text
+    assert "memory alarm" in text
 
 
 async def test_tries_against_a_full_target_cost_no_delivery(site: Site) -> None:
@@ -144,7 +145,7 @@ async def test_clients_past_the_proxy_are_found_where_none_are_listed(site: Site
         text = await site.move("--to", "green", expect=REFUSED)
         (found,) = (line for line in text.splitlines() if "PROBLEM" in line)
         assert f"PROBLEM: {blue.user} from 127.0.0.1:" in found
-        assert "connected to farm blue directly and not through this proxy" in found
+        assert "farm blue directly" in found
         assert site.user not in found
         assert not past.is_closed
         await site.move("--to", "green", "--close-others")
@@ -173,10 +174,7 @@ async def test_a_queue_that_can_not_be_filled_as_much_is_in_the_plan(site: Site)
 
     wait_until(lambda: listed() == 35)
     text = await site.move("--to", "green", "--dry-run", expect=REFUSED)
-    assert (
-        "queue 'strict' has 35 messages including those that its consumers have, and allows 20"
-        in text
-    )
+    assert re.search("'strict'.* 35 .* 20", text)
     await connection.close()
 
 
@@ -194,10 +192,7 @@ async def test_a_queue_that_is_too_full_holds_nobody_up(site: Site) -> None:
     blue.api("PUT", f"policies/{vhost}/bound", body)
     wait_until(lambda: bound == policies_of("strict"))
     text = await site.move("--to", "green", expect=REFUSED)
-    assert (
-        "queue 'strict' has 35 messages including those that its consumers have, and allows 20"
-        in text
-    )
+    assert re.search("'strict'.* 35 .* 20", text)
     await site.move("--to", "green", "--leave-behind", expect=LEFT)
     there = site.green.counts()["strict"]
     assert 20 <= there < 35

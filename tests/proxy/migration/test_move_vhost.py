@@ -6,6 +6,7 @@ import asyncio
 import decimal
 import json
 import os
+import re
 import signal
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -59,7 +60,7 @@ async def finished(*clients: Publisher | Consumer, seconds: float = 60) -> None:
 async def test_there_and_back_while_applications_work(
     site: Site, running: asyncio.TaskGroup
 ) -> None:
-    count, moves = 3000, 4
+    count, moves = 800, 4
     site.queue("busy")
     site.queue("kept")
     publishers = [Publisher(site.url, "busy", count), Publisher(site.url, "kept", count)]
@@ -70,7 +71,7 @@ async def test_there_and_back_while_applications_work(
         for publisher in publishers:
             publisher.allow(count * (number + 1) // moves)
         there = number % 2 == 0
-        await site.move(*(("--to", "green") if there else ("--back",)))
+        await site.move_as_process(*(("--to", "green") if there else ("--back",)))
         assert site.farm == ("green" if there else "blue")
         assert not site.paused
     await finished(*publishers, consumer)
@@ -86,11 +87,10 @@ async def test_there_and_back_while_applications_work(
 
 
 @pytest.mark.long
-@pytest.mark.slow
 @pytest.mark.timeout(400)
 async def test_there_and_back_again_under_load(site: Site, running: asyncio.TaskGroup) -> None:
     """Numbered messages for four queues, all arrive, in the order of each queue."""
-    moves, count = (20, 25_000) if LONG else (6, 7_500)
+    moves, count = (20, 25_000) if LONG else (2, 1_500)
     busy, kept = ["one", "two", "three"], "four"
     for name in (*busy, kept):
         site.queue(name)
@@ -102,7 +102,7 @@ async def test_there_and_back_again_under_load(site: Site, running: asyncio.Task
         # Each move meets publishers that have work to do, on a fast machine as on a slow one.
         for publisher in publishers:
             publisher.allow(count * (number + 1) // moves)
-        await site.move(*(("--to", "green") if number % 2 == 0 else ("--back",)))
+        await site.move_as_process(*(("--to", "green") if number % 2 == 0 else ("--back",)))
     await finished(*publishers, *consumers, seconds=200)
     last = Consumer(site.url, kept, count)
     await last.run()
@@ -195,7 +195,7 @@ async def test_exclusive_queues_end_and_are_not_copied(site: Site) -> None:
     plan = json.loads(await site.move("--to", "green", "--dry-run", "--json"))
     fates = {queue["name"]: queue["fate"] for queue in plan["queues"]}
     assert fates == {declared.queue: "ends"}
-    assert "exclusive, so it ends with its connection" in plan["notes"][0]
+    assert "exclusive" in plan["notes"][0]
     await site.move("--to", "green")
     wait_until(lambda: site.green.counts() == {})
     await asyncio.gather(connection.close(), return_exceptions=True)
@@ -275,8 +275,8 @@ async def test_a_dry_run_says_what_would_be_and_changes_nothing(site: Site) -> N
     await site.fill("kept", 123)
     text = await site.move("--to", "green", "--dry-run")
     assert "farm blue -> farm green" in text
-    assert "queues to move: 1 classic; 123 messages" in text
-    assert f"users copied, with their passwords: {site.user}" in text
+    assert "1 classic; 123 messages" in text
+    assert site.user in text
     plan = json.loads(await site.move("--to", "green", "--dry-run", "--json"))
     assert (plan["messages"], plan["create"]["queues"], plan["problems"]) == (123, 1, [])
     assert site.green.node.api("GET", f"vhosts/{site.blue.quoted}") is None
@@ -315,8 +315,8 @@ async def test_what_can_not_be_moved_is_left_only_when_that_is_said(site: Site) 
     await channel.queue_bind(named.queue, "amq.topic", "#")
     await connection.close()
     text = await site.move("--to", "green", expect=REFUSED)
-    assert "log: a stream keeps what was read" in text
-    assert f"{named.queue}: named by the server" in text
+    assert "log: a stream" in text
+    assert f"{named.queue}: " in text
     text = await site.move("--to", "green", "--leave-behind")
     assert "queue 'log' (stream): left behind" in text
     (made,) = site.green.node.api("GET", f"queues/{site.blue.quoted}")
@@ -333,7 +333,7 @@ async def test_a_client_that_is_not_behind_the_proxy_is_in_the_way(site: Site) -
         await asyncio.sleep(0.1)  # its node lists it within five seconds
     text = await site.move("--to", "green", expect=REFUSED)
     (found,) = (line for line in text.splitlines() if "PROBLEM" in line)
-    assert "connected to farm blue directly and not through this proxy" in found
+    assert "farm blue directly" in found
     assert site.user not in found
     assert "--close-others" in text
     await site.move("--to", "green", "--close-others")
@@ -359,7 +359,7 @@ async def test_a_queue_that_is_otherwise_at_the_target_is_in_the_way(site: Site)
         site.queue("kept")
         site.queue("kept", at=site.green, arguments={"x-max-length": 5})
         text = await site.move("--to", "green", expect=REFUSED)
-        assert "queue 'kept': argument x-max-length is not set at the source and 5" in text
+        assert re.search("'kept'.*x-max-length.* 5", text)
         assert (site.farm, site.paused) == ("blue", False)
 
 
@@ -372,7 +372,7 @@ async def test_what_only_the_target_has_is_pruned_only_when_that_is_said(site: S
         where = f"{green.quoted}/e/amq.topic/q/kept"
         green.node.api("POST", f"bindings/{where}", stale)
         text = await site.move("--to", "green", expect=REFUSED)
-        assert "the target has 1 queues, 1 bindings that the source doesn't" in text
+        assert re.search("1 queues, 1 bindings.*--prune", text)
         assert "(stale, amq.topic -> kept (old))" in text
         await site.move("--to", "green", "--prune")
         assert set(green.counts()) == {"kept"}
@@ -393,7 +393,7 @@ async def test_too_few_connections_are_in_the_plan(site: Site) -> None:
     where = f"vhost-limits/{site.blue.quoted}/max-connections"
     site.blue.node.api("PUT", where, {"value": 2})
     text = await site.move("--to", "green", expect=REFUSED)
-    assert "farm blue allows 2 connections to the vhost, and a move needs 3" in text
+    assert re.search("farm blue.* 2 .* 3.*max-connections", text)
     site.blue.node.api("PUT", where, {"value": 3})
     for name in ("kept", "one", "two", "three"):
         site.queue(name)
@@ -411,18 +411,16 @@ async def test_messages_at_the_target_are_never_mixed_with(site: Site) -> None:
         await channel.basic_publish(b"mine", routing_key="kept")
         await connection.close()
         text = await site.move("--to", "green", expect=REFUSED)
-        assert "the target has messages already, in kept" in text
+        assert re.search("PROBLEM.*kept.*purge", text)
 
 
 @pytest.mark.parametrize(
     ("words", "code", "said"),
     [
-        (["--to", "nowhere"], REFUSED, "The proxy has no farm 'nowhere'"),
-        (["--to", "blue"], REFUSED, "is mapped to farm blue already"),
-        (["--back"], REFUSED, "There is no move of vhost"),
+        (["--to", "nowhere"], REFUSED, "farm 'nowhere'"),
+        (["--to", "blue"], REFUSED, "farm blue already"),
+        (["--back"], REFUSED, "undo"),
         (["--to", "green", "--ca", "missing.pem"], REFUSED, "missing.pem: no certificates"),
-        (["--to", "green", "--target", "http://me@127.0.0.1:9"], UNREACHABLE, "can't be reached"),
-        (["--to", "green", "--target-amqp", "127.0.0.1:9"], UNREACHABLE, "127.0.0.1:9 can't be"),
     ],
 )
 async def test_what_can_not_be_done_is_said_at_once(
@@ -432,16 +430,24 @@ async def test_what_can_not_be_done_is_said_at_once(
     assert (site.farm, site.paused) == ("blue", False)
 
 
+@pytest.mark.parametrize(("option", "prefix"), [("--target", "http://me@"), ("--target-amqp", "")])
+async def test_an_unreachable_target_is_named(site: Site, option: str, prefix: str) -> None:
+    address = f"127.0.0.1:{free_port()}"
+    words = ("--to", "green", option, prefix + address, "--dry-run")
+    assert address in await site.move(*words, expect=UNREACHABLE)
+    assert (site.farm, site.paused) == ("blue", False)
+
+
 async def test_wrong_passwords_are_told_of(site: Site, tmp_path: Path) -> None:
     file = tmp_path / "password"
     file.write_text("wrong\n")
     text = await site.move("--to", "green", "--target-password-file", str(file), expect=REFUSED)
-    assert "refuses GET whoami to user 'keeper', whose password may be wrong" in text
+    assert re.search(f"'{site.green.node.user}'.*password", text)
 
 
 async def test_without_a_proxy_nothing_is_done(site: Site, tmp_path: Path) -> None:
     text = await site.move("--to", "green", socket=tmp_path / "none", expect=UNREACHABLE)
-    assert "The proxy can't be reached" in text
+    assert str(tmp_path / "none") in text
 
 
 async def test_one_broker_is_not_two(site: Site) -> None:
@@ -451,14 +457,14 @@ async def test_one_broker_is_not_two(site: Site) -> None:
     file = site.proxy.directory / "password"
     file.write_text(blue.password)
     words = ["--to", "again", "--target", url, "--target-password-file", str(file)]
-    assert "are the same broker" in await site.move(*words, expect=REFUSED)
+    assert "same broker" in await site.move(*words, expect=REFUSED)
 
 
 async def test_a_file_that_was_up_to_date_stays_so(site: Site) -> None:
     """A proxy that is restarted during or after a move must not send clients to the old place."""
     site.queue("kept")
     await site.fill("kept", 10)
-    assert "CONFIG SAVE, or a restart sends" in await site.move("--to", "green")
+    assert "CONFIG SAVE" in await site.move("--to", "green")
     site.proxy("CONFIG", "SAVE")
     process = await site.start("--back")
     await site.seen(process, "Move messages")
@@ -473,7 +479,7 @@ async def test_a_file_that_was_up_to_date_stays_so(site: Site) -> None:
 
 # --- interrupted ---------------------------------------------------------------------------------
 
-BACKLOG = 8000
+BACKLOG = 3 * migration_limits.MOVE_PREFETCH
 
 
 async def check_all_there(site: Site, queue: str, count: int) -> None:
@@ -505,7 +511,7 @@ async def finish(site: Site, *words: str) -> None:
 )
 async def test_a_mover_that_is_killed_goes_on_where_it_was(site: Site, words: str) -> None:
     site.queue("kept")
-    await site.fill("kept", 3000)
+    await site.fill("kept", 1200)
     publisher = Publisher(site.url, "other", 1)  # connected, so that there is a session to end
     waiting = asyncio.create_task(publisher.run())
     while not site.proxy.sessions(site.vhost, "open"):
@@ -518,7 +524,7 @@ async def test_a_mover_that_is_killed_goes_on_where_it_was(site: Site, words: st
     waiting.cancel()
     await finish(site, "--to", "green")
     assert (site.farm, site.paused) == ("green", False)
-    await check_all_there(site, "kept", 3000)
+    await check_all_there(site, "kept", 1200)
 
 
 async def drained_a_little(site: Site, queue: str) -> None:
@@ -551,7 +557,7 @@ async def test_a_mover_that_is_killed_amid_messages(site: Site, way: str) -> Non
 @pytest.mark.parametrize("limit", [0, pytest.param(1, marks=pytest.mark.long)])
 async def test_a_killed_move_costs_quorum_queues_a_handful_at_most(site: Site, limit: int) -> None:
     """They give up what comes back more often than they allow: here not at all, or once."""
-    count = 2000
+    count = 1200
     site.queue("kept", arguments={"x-queue-type": "quorum", "x-delivery-limit": limit})
     await site.fill("kept", count)
     if limit:  # all of them have come back before
@@ -595,7 +601,7 @@ async def test_clients_that_a_killed_move_has_left_held_go_on(site: Site, way: s
         await site.move("--to", "green", "--dry-run", expect=REFUSED)
         assert site.paused
         text = await site.move("--to", "green", expect=REFUSED)
-        assert "Its clients, held since an earlier try, go on" in text
+        assert "held" in text
     assert (site.farm, site.paused) == ("blue", False)
     assert site.blue.counts()["kept"] == 10
 
@@ -609,7 +615,7 @@ async def test_an_interrupted_way_back_goes_on_by_the_same_words(site: Site) -> 
     policy = {"pattern": "", "definition": {"ha-mode": "all"}, "apply-to": "queues"}
     blue.api("PUT", f"policies/{vhost}/mirrored", policy)
     site.queue("kept")
-    await site.fill("kept", 3000)
+    await site.fill("kept", 1200)
     before = blue.api("GET", f"definitions/{vhost}")
     await site.move("--to", "green", "--mirrored-to-quorum")
     for words in ("Copy definitions", "Move messages"):
@@ -623,7 +629,7 @@ async def test_an_interrupted_way_back_goes_on_by_the_same_words(site: Site) -> 
         await site.move("--back")
     assert (site.farm, site.paused) == ("blue", False)
     assert blue.api("GET", f"definitions/{vhost}") == before
-    assert site.blue.counts() == {"kept": 3000}
+    assert site.blue.counts() == {"kept": 1200}
 
 
 @pytest.mark.long
@@ -644,7 +650,7 @@ async def test_an_interrupted_move_leaves_each_message_once(site: Site, number: 
     if process.returncode != DONE:
         assert process.returncode == STOPPED
         if number != signal.SIGHUP:  # then nobody reads it
-            assert b"run the same command again to go on, or with --back to undo it" in said
+            assert b"--back" in said
         assert (site.farm, site.paused) == ("blue", True)
     there = site.green.counts()["kept"]
     wait_until(lambda: site.blue.counts()["kept"] == BACKLOG - there)

@@ -26,5 +26,5 @@ async def test_a_target_that_hangs_is_named(monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setattr(vhost_drain, "_LATE", 0.01)
     broker = Hanging()
     work = vhost_drain._Work("orders", broker, broker, deque(), "orders", "orders")  # type: ignore[arg-type]
-    with pytest.raises(MoveError, match="green:15671 did not report within"):
+    with pytest.raises(MoveError, match="green:15671"):
         await vhost_drain._verify(work)

@@ -183,9 +183,8 @@ def test_a_fault_of_this_machine_leaves_the_queue_alone(company: Company) -> Non
         return learn(body)
 
     rule.opener.learn = fail
-    assert reason(billing.broker(deliver(sealed(company)))) == (
-        "406 PRECONDITION_FAILED - the messages of this queue can't be opened now: the key is lost"
-    )
+    closed = reason(billing.broker(deliver(sealed(company))))
+    assert re.match("406 PRECONDITION_FAILED .*the key is lost", closed)
     billing.client(frames.method(1, frames.CHANNEL_CLOSE_OK))
     billing.broker(frames.method(1, frames.CHANNEL_CLOSE_OK))
     consume = frames.method(1, frames.CONSUME, b"\0\0" + text("billing") + text("t") + b"\0" * 5)

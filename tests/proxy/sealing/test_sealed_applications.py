@@ -63,12 +63,12 @@ def test_what_has_no_rule_is_not_sent(shop, vhost: Vhost) -> None:
     with shop.channel("shop", vhost.name) as channel:
         channel.queue_declare("plain")
         channel.basic_publish("", "plain", b"in the clear")
-        with pytest.raises(ChannelClosedByBroker, match="no rule says who") as refused:
+        with pytest.raises(ChannelClosedByBroker, match="SEAL PUBLISH") as refused:
             channel.confirm_delivery()
             channel.basic_publish("", "other", b"secret")
         assert refused.value.reply_code == 403
         channel = channel.connection.channel()
-        with pytest.raises(ChannelClosedByBroker, match="'nobody' has no key record") as refused:
+        with pytest.raises(ChannelClosedByBroker, match="'nobody'") as refused:
             channel.confirm_delivery()
             channel.basic_publish("", "billing.1", b"secret")
         assert refused.value.reply_code == 406
@@ -116,7 +116,7 @@ def test_no_rule_hides_another_and_none_is_no_permission(shop, vhost: Vhost) -> 
         proxy("SEAL", "DELETE", "PUBLISH", f"{rule} {name}")
     with shop.channel("shop", name) as channel:
         channel.confirm_delivery()
-        with pytest.raises(ChannelClosedByBroker, match="no rule says who"):
+        with pytest.raises(ChannelClosedByBroker, match="SEAL PUBLISH"):
             channel.basic_publish("", "one", b"secret")
     proxy("SEAL", "STOP", name)
     with shop.channel("shop", name) as channel:

@@ -41,11 +41,19 @@ LEFT: Final = 5
 def main(socket: str, words: Sequence[str]) -> int:
     """Run ``vhost move`` with these arguments against the proxy at `socket`; return the exit
     code."""
+    try:
+        with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+            return runner.run(run(Path(socket), words))
+    except KeyboardInterrupt:
+        error = MoveRefused("Interrupted; nothing was changed")
+        return _failed(error, REFUSED, as_json="--json" in words)
+
+
+async def run(socket: Path, words: Sequence[str]) -> int:
+    """Do what `main` does, in the running event loop."""
     as_json = "--json" in words
     try:
-        args = arguments.read(words)
-        with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-            return runner.run(_run(Path(socket), args))
+        return await _run(socket, arguments.read(words))
     except UsageError as error:
         return _failed(error, WRONG_USAGE, as_json=as_json)
     except TransportError as error:
@@ -54,8 +62,6 @@ def main(socket: str, words: Sequence[str]) -> int:
         return _failed(error, STOPPED, as_json=as_json)
     except CipherMQError as error:
         return _failed(error, REFUSED, as_json=as_json)
-    except KeyboardInterrupt:
-        return _failed(MoveRefused("Interrupted; nothing was changed"), REFUSED, as_json=as_json)
 
 
 def _failed(error: CipherMQError, code: int, *, as_json: bool) -> int:
