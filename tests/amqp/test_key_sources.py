@@ -55,7 +55,7 @@ def test_records_from_a_web_server(company: Company, web: str) -> None:
         amqp.AmqpSealer("orders", shop, "nobody", keys=web).renew()
 
 
-def test_a_web_server_that_is_away(company: Company) -> None:
+def test_a_web_server_that_is_unavailable(company: Company) -> None:
     gone = f"http://127.0.0.1:{free_port()}"
     with pytest.raises(ConnectFailed):
         amqp.AmqpSealer("o", company.deployment.identity("shop"), "billing", keys=gone).renew()

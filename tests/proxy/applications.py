@@ -1,8 +1,8 @@
 """Applications that keep books: what was confirmed to them, what they saw, what they settled.
 
 They are pika's and aio-pika's users of the plain kind: confirms, acknowledgements, and connecting
-anew when a connection ends. Every attempt to publish has a body of its own, so that a repetition by
-the broker is told from one by the publisher.
+anew when a connection ends. Every attempt to publish has a body of its own, so that a duplicate
+from the broker differs from one from the publisher.
 """
 
 from __future__ import annotations
@@ -196,13 +196,13 @@ class Consuming:
 
 
 class Newcomers:
-    """Clients that come for a moment, one after another, and may never be turned away."""
+    """Clients that come for a moment, one after another, and may never be refused."""
 
     def __init__(self, url: str, queue: str, books: Books) -> None:
         self.url, self.queue, self.books = url, queue, books
         self.stop = threading.Event()
         self.served = 0
-        self.turned_away: list[str] = []
+        self.refused: list[str] = []
 
     async def aio_pika(self) -> None:
         """Connect, publish one message, and go."""
@@ -218,7 +218,7 @@ class Newcomers:
                     message = Message(body.encode(), delivery_mode=DeliveryMode.PERSISTENT)
                     await channel.default_exchange.publish(message, self.queue)
             except Exception as error:  # noqa: BLE001
-                self.turned_away.append(repr(error))
+                self.refused.append(repr(error))
             else:
                 self.books.confirmed.add(body)
                 self.served += 1
@@ -264,7 +264,7 @@ class Applications:
         assert self.books.faults == []
 
     async def close(self) -> None:
-        """Everybody goes home."""
+        """Stop all applications."""
         for one in (self.newcomers, *self.publishing, *self.consuming):
             one.stop.set()
         await asyncio.gather(*self._working, *self._reading)

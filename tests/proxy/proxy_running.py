@@ -1,4 +1,4 @@
-"""What tests of a running proxy share: brokers in the test's own loop, and patience."""
+"""What tests of a running proxy share: commands, waits and a look at its processes."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from pathlib import Path
 from support.amqp import Broker, Client, connect
 from support.proxy import Proxy
 
-PATIENCE = 60.0
+TIMEOUT = 60.0
 
 
 async def until(holds: Callable[[], object]) -> None:
     """Return as soon as `holds()` is true, and let the loop go on meanwhile."""
-    async with asyncio.timeout(PATIENCE):
+    async with asyncio.timeout(TIMEOUT):
         while not holds():
             await asyncio.sleep(0.02)
 

@@ -43,7 +43,7 @@ def test_credit_is_not_saved_up() -> None:
     assert pace.delay_after(3000, 3600.0) == pytest.approx(2.0)
 
 
-def test_a_slow_rate_is_read_in_small_pieces() -> None:
+def test_a_slow_rate_is_read_in_small_chunks() -> None:
     assert TokenBucket(100_000, 0.0).read_size == 5000
     assert TokenBucket(10, 0.0).read_size == 512
 

@@ -22,7 +22,7 @@ class Guests:
         self.left: list[Guest] = []
         self.left += [Guest(self, answers=True) for _ in range(answering)]
         self.left += [Guest(self, answers=False) for _ in range(stubborn)]
-        self.told: list[tuple[int, str]] = []
+        self.closes: list[tuple[int, str]] = []
 
     async def drain(self, grace: float = 0, spread: float = 0, close: float = 0) -> int:
         drain = Drain(grace, spread, close, "the reason")
@@ -36,7 +36,7 @@ class Guest:
         self.forced = False
 
     def disconnect_graceful(self, reply: int = 320, text: str = "") -> None:
-        self._guests.told.append((reply, text))
+        self._guests.closes.append((reply, text))
         if self._answers:
             asyncio.get_running_loop().call_soon(self.leave)
 
@@ -54,7 +54,7 @@ async def test_everybody_is_told_and_who_does_not_go_is_cut_off() -> None:
     guests = Guests(answering=3, stubborn=2)
     assert await guests.drain(close=0.05) == 2
     assert guests.left == []
-    assert guests.told == [(320, "CONNECTION_FORCED - the reason")] * 5
+    assert guests.closes == [(320, "CONNECTION_FORCED - the reason")] * 5
 
 
 async def test_who_goes_in_time_is_told_nothing() -> None:
@@ -62,7 +62,7 @@ async def test_who_goes_in_time_is_told_nothing() -> None:
     for guest in list(guests.left):
         asyncio.get_running_loop().call_later(0.01, guest.leave)
     assert await guests.drain(grace=60) == 0
-    assert guests.told == []
+    assert guests.closes == []
 
 
 async def test_closes_are_spread(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -70,13 +70,13 @@ async def test_closes_are_spread(monkeypatch: pytest.MonkeyPatch) -> None:
     pauses, within = [], draining._within
 
     async def record(emptied: asyncio.Event, seconds: float) -> bool:
-        pauses.append((len(guests.told), seconds))
+        pauses.append((len(guests.closes), seconds))
         return await within(emptied, seconds)
 
     monkeypatch.setattr(draining, "_within", record)
     assert await guests.drain(spread=5 * PROXY_DRAIN_STEP, close=60) == 0
     step = pytest.approx(PROXY_DRAIN_STEP)
-    assert pauses[1:6] == [(told, step) for told in (2, 4, 6, 8, 10)]
+    assert pauses[1:6] == [(closes, step) for closes in (2, 4, 6, 8, 10)]
 
 
 async def test_nobody_there_is_done_at_once() -> None:

@@ -8,7 +8,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from ciphermq.proxy.health import PROXY_COOLDOWN_FIRST, PROXY_COOLDOWN_MAX, PROXY_PROBE, Health
 
-FIRST, LONGEST, TRIAL = PROXY_COOLDOWN_FIRST, PROXY_COOLDOWN_MAX, PROXY_PROBE
+FIRST, LONGEST, PROBE = PROXY_COOLDOWN_FIRST, PROXY_COOLDOWN_MAX, PROXY_PROBE
 
 
 class HealthAgainstModel(RuleBasedStateMachine):
@@ -37,7 +37,7 @@ class HealthAgainstModel(RuleBasedStateMachine):
     @rule()
     def is_tried(self) -> None:
         self.health.begin_probe("a", self.now)
-        self.story.append((self.now, "trial"))
+        self.story.append((self.now, "probe"))
 
     @rule()
     def becomes_another(self) -> None:
@@ -46,26 +46,26 @@ class HealthAgainstModel(RuleBasedStateMachine):
 
     @invariant()
     def agrees(self) -> None:
-        rests: list[float] = []  # when each rest ended, since the last success
-        trial_ends = 0.0
+        cooldowns: list[float] = []  # when each rest ended, since the last success
+        probe_ends = 0.0
         for at, what in self.story:
             if what == "connected":
-                rests, trial_ends = [], 0.0
-            elif what == "failed" and (not rests or at >= rests[-1]):
-                rests.append(at + min(LONGEST, FIRST * 2 ** len(rests)))
-                trial_ends = 0.0
-            elif what == "trial" and rests and at >= rests[-1]:
-                trial_ends = at + TRIAL
-        if not rests:
+                cooldowns, probe_ends = [], 0.0
+            elif what == "failed" and (not cooldowns or at >= cooldowns[-1]):
+                cooldowns.append(at + min(LONGEST, FIRST * 2 ** len(cooldowns)))
+                probe_ends = 0.0
+            elif what == "probe" and cooldowns and at >= cooldowns[-1]:
+                probe_ends = at + PROBE
+        if not cooldowns:
             expected = "healthy"
-        elif self.now < rests[-1]:
+        elif self.now < cooldowns[-1]:
             expected = "resting"
         else:
-            expected = "on trial" if self.now < trial_ends else "due"
+            expected = "on trial" if self.now < probe_ends else "due"
         standing = self.health.status("a", self.now)
         assert self.health.state("a", self.now) == standing.state == expected
-        assert standing.failures == len(rests)
-        assert standing.rest == max(0.0, rests[-1] - self.now if rests else 0.0)
+        assert standing.failures == len(cooldowns)
+        assert standing.rest == max(0.0, cooldowns[-1] - self.now if cooldowns else 0.0)
         assert self.health.state("another", self.now) == "healthy"
 
 
@@ -74,12 +74,12 @@ TestHealth.settings = settings(max_examples=60, stateful_step_count=30, deadline
 
 
 def test_a_rest_doubles_up_to_a_minute() -> None:
-    health, now, rests = Health(), 0.0, []
+    health, now, cooldowns = Health(), 0.0, []
     for _ in range(9):
         health.failed("a", now)
-        rests.append(health.status("a", now).rest)
-        now += rests[-1]
-    assert rests == [1, 2, 4, 8, 16, 32, 60, 60, 60]
+        cooldowns.append(health.status("a", now).rest)
+        now += cooldowns[-1]
+    assert cooldowns == [1, 2, 4, 8, 16, 32, 60, 60, 60]
 
 
 def test_a_thousand_failures_do_not_overflow() -> None:

@@ -53,7 +53,7 @@ async def test_a_script_of_every_command_is_answered_as_by_amqpprox(
     """Set-up as people have it in scripts: nothing is said but what PRINT shows."""
     plain, secure = free_port(), free_port()
     chain, key = certificates.directory / "server.crt", certificates.directory / "server.key"
-    authority = certificates.directory / "ca" / "ca.crt"
+    ca_file = certificates.directory / "ca" / "ca.crt"
     script = f"""
         DATACENTER SET dc1
         DATACENTER PRINT
@@ -90,10 +90,10 @@ async def test_a_script_of_every_command_is_answered_as_by_amqpprox(
         TLS INGRESS KEY_FILE {key}
         TLS INGRESS RSA_KEY_FILE {key}
         TLS INGRESS CERT_CHAIN_FILE {chain}
-        TLS INGRESS CA_CERT_FILE {authority}
+        TLS INGRESS CA_CERT_FILE {ca_file}
         TLS INGRESS VERIFY_MODE NONE
         TLS INGRESS CIPHERS SET ECDHE-ECDSA-AES128-GCM-SHA256
-        TLS EGRESS CA_CERT_FILE {authority}
+        TLS EGRESS CA_CERT_FILE {ca_file}
         TLS EGRESS VERIFY_MODE PEER FAIL_IF_NO_PEER_CERT CLIENT_ONCE
         LISTEN START {plain}
         LISTEN START_SECURE {secure}

@@ -107,7 +107,7 @@ def test_a_changed_rate_holds_at_once() -> None:
     assert not limits_.admit(_limited("conn_rate", 3), "/", "w", 0.0).refusal
 
 
-def test_strangers_vhosts_do_not_fill_the_memory() -> None:
+def test_unknown_vhosts_do_not_fill_the_memory() -> None:
     limits_, now = ConnectionLimits(), _limited("conn_rate", 5, None)
     for number in range(3 * PROXY_RATES):
         vhost = f"v{number}"

@@ -1,4 +1,4 @@
-"""Listening sockets, and who takes connections in when there is no room."""
+"""Listening sockets, and accepting connections at the limit on open files."""
 
 from __future__ import annotations
 
@@ -121,7 +121,7 @@ class Door:
             self.leave()
 
 
-async def test_no_more_than_there_is_room_for(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_no_more_than_the_capacity(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("ciphermq.proxy.acceptor.PROXY_ACCEPT_PAUSE", 0.02)
     door = Door(most=3)
     clients = [await door.knock() for _ in range(5)]

@@ -73,7 +73,7 @@ async def test_lines_are_passed_on_together_and_soon() -> None:
     assert batches == [b"".join(b"INFO: line number=%d\n" % number for number in range(5))]
 
 
-async def test_a_stranger_can_not_write_lines_of_its_own() -> None:
+async def test_an_unauthenticated_peer_can_not_write_lines_of_its_own() -> None:
     taken = Taken()
     lines = LogLines(taken, console=3, file=OFF)
     lines.start()

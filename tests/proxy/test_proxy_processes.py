@@ -218,7 +218,7 @@ async def test_a_restart_drops_nothing(workers: int) -> None:
                 assert not proxy.socket.exists()
 
 
-async def test_sessions_that_stay_are_closed_when_patience_ends() -> None:
+async def test_sessions_that_stay_are_closed_at_the_drain_timeout() -> None:
     async with Broker() as broker:
         with Proxy("--handover-drain", "0.3") as proxy:
             port = route(proxy, broker)
@@ -277,7 +277,7 @@ async def test_a_successor_that_is_refused_or_never_asks_changes_nothing() -> No
         succession.abandon()
 
 
-async def test_a_second_successor_at_a_time_is_turned_away() -> None:
+async def test_a_second_successor_at_a_time_is_refused() -> None:
     with Proxy() as proxy:
         succession = await Takeover.begin(proxy.socket)
         with pytest.raises(HandoverFailed):

@@ -88,8 +88,8 @@ async def test_a_worker_killed_under_load_loses_nothing(blue: Node) -> None:
 
 
 async def test_a_restart_goes_unnoticed_by_clients(blue: Node) -> None:
-    """As long as the old process has patience, nobody has to connect again, and all who come
-    meanwhile are served."""
+    """Until the old process's drain timeout, nobody has to reconnect, and new clients are
+    served."""
     with blue.vhost() as vhost, Proxy(workers=2) as proxy:
         proxy.farm("blue", blue)
         proxy("MAP", "FARM", vhost.name, "blue")
@@ -98,16 +98,16 @@ async def test_a_restart_goes_unnoticed_by_clients(blue: Node) -> None:
                 await command(proxy, "RESTART")
                 await running.progress()
                 await running.finish()
-                assert running.newcomers.turned_away == []
+                assert running.newcomers.refused == []
                 assert set(running.books.connections.values()) == {1}
-            # Its last session has ended: so does it, long before its patience.
+            # Its last session has ended: it exits long before its drain timeout.
             assert await asyncio.to_thread(proxy.process.wait, 60) == 0
         finally:
             await command(proxy, "EXIT")
         await until(lambda: not proxy.socket.exists())
 
 
-async def test_a_restart_without_patience_loses_nothing(blue: Node) -> None:
+async def test_a_restart_with_a_short_drain_loses_nothing(blue: Node) -> None:
     flags = ("--handover-drain", "0.2")
     with blue.vhost() as vhost, Proxy(*flags, workers=2) as proxy:
         proxy.farm("blue", blue)
@@ -137,7 +137,7 @@ async def test_one_worker_killed_after_the_other_loses_nothing(blue: Node) -> No
                 await running.progress()
             await running.finish()
             # Cut off was who was being served by a victim, once; none was refused.
-            assert len(running.newcomers.turned_away) <= 2
-            assert not any("refused" in error for error in running.newcomers.turned_away)
+            assert len(running.newcomers.refused) <= 2
+            assert not any("refused" in error for error in running.newcomers.refused)
             # Two victims had all sessions between them.
             assert min(running.books.connections.values()) >= 2

@@ -93,7 +93,7 @@ def test_with_all_of_them_down_all_are_tried_those_that_wake_soonest_first() -> 
     assert _names(router, 0.3) == ["b", "c", "a"]
 
 
-def test_one_session_at_a_time_tries_one_whose_rest_is_over() -> None:
+def test_one_session_at_a_time_probes_a_backend_after_its_cooldown() -> None:
     router = Router(_configuration("bad", "b"))
     router.health.failed("bad", 0.0)
     firsts = [_names(router, 2.0)[0] for _ in range(10)]
@@ -120,7 +120,7 @@ def test_those_at_home_come_before_those_elsewhere() -> None:
     assert _names(router, 0.5)[0] == "far"
 
 
-def test_tiers_do_not_disturb_each_others_turns() -> None:
+def test_tiers_do_not_disturb_each_others_round_robin() -> None:
     near, far = [f"near{number}" for number in range(40)], ["far1", "far2"]
     now = _configuration(*far, *near, datacenters=["dc2"] * 2 + ["dc1"] * 40)
     now = PartitionFarm("f", "datacenter-affinity").apply(SetDatacenter("dc1").apply(now))
@@ -128,7 +128,9 @@ def test_tiers_do_not_disturb_each_others_turns() -> None:
     assert Counter(_names(router)[0] for _ in range(400)) == dict.fromkeys(near, 10)
 
 
-def test_turns_of_backends_that_are_gone_are_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_round_robin_positions_of_backends_that_are_gone_are_forgotten(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(selectors, "_REMEMBERED", 8)
     selector = selectors.RoundRobin(0)
     for number in range(100):

@@ -47,7 +47,7 @@ def test_a_backend_that_fails_is_avoided_by_all(memory: Path) -> None:
     one.health.failed("a", 10.0, "refused")
     assert chosen(two, 10.0) == {"b", "c"}
     assert two.health.status("a", 10.0) == one.health.status("a", 10.0)
-    # When its rest is over, one session of all workers tries it.
+    # After its cool-down, one session of all workers probes it.
     first = [chosen(router, 11.5) for router in (one, two, one)]
     assert sum("a" in names for names in first) == 1
     one.connected(configuration("round-robin").backends["a"])  # as a session says it

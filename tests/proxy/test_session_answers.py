@@ -214,10 +214,10 @@ async def test_each_language_logs_in_the_same(name: str, size: int) -> None:
             assert (await peer.method(40)).raw == open_()
             await send(peer, TUNE + methods.OPEN_OK)
             await client.method(41)
-            facts = rig.sessions[1].describe()
-            assert facts["inBytes"] == len(HEADER + LOGIN + tune_ok() + open_())
-            assert facts["outBytes"] == len(start.raw + tune.raw + methods.OPEN_OK)
-            assert (facts["inFrames"], facts["outFrames"]) == (4, 3)
+            described = rig.sessions[1].describe()
+            assert described["inBytes"] == len(HEADER + LOGIN + tune_ok() + open_())
+            assert described["outBytes"] == len(start.raw + tune.raw + methods.OPEN_OK)
+            assert (described["inFrames"], described["outFrames"]) == (4, 3)
             assert rig.admission.alive == ["scripted"]
 
 

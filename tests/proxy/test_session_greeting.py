@@ -50,7 +50,7 @@ def knowing(rig: Rig, *, farm: bool = True) -> None:
     )
 
 
-async def told(client: Peer) -> tuple[str, str]:
+async def server_properties(client: Peer) -> tuple[str, str]:
     fields = properties.read_start_fields((await client.method(10)).payload)
     return properties.text_field(fields, b"product"), properties.text_field(fields, b"version")
 
@@ -76,11 +76,15 @@ async def test_the_first_client_hears_what_a_broker_says_when_asked() -> None:
         assert await asked.exactly(8) == HEADER
         asked.send(start_of("3.10.8"))
         assert await asked.end() == b""
-        assert await told(client) == await told(other) == ("RabbitMQ", "3.10.8")
+        assert (
+            await server_properties(client)
+            == await server_properties(other)
+            == ("RabbitMQ", "3.10.8")
+        )
         await client.method(30)
         third = await rig.client()
         third.send(HEADER)
-        assert await told(third) == ("RabbitMQ", "3.10.8")
+        assert await server_properties(third) == ("RabbitMQ", "3.10.8")
         assert broker.connections.empty()
 
 
@@ -97,17 +101,17 @@ async def test_a_broker_that_wants_a_proxy_header_is_asked_with_one(version: int
         header = write(version, ClientAddress(*own, *its))
         assert await asked.exactly(len(header) + 8) == header + HEADER
         asked.send(start_of("3.10.8"))
-        assert await told(client) == ("RabbitMQ", "3.10.8")
+        assert await server_properties(client) == ("RabbitMQ", "3.10.8")
 
 
-async def test_brokers_that_are_away_hold_up_nobody() -> None:
+async def test_brokers_that_are_unavailable_hold_up_nobody() -> None:
     async with Rig() as rig:
         rig.add(Backend(name="down", datacenter="", host="127.0.0.1", port=free_port()))
         knowing(rig)
         for _ in range(2):
             client = await rig.client()
             client.send(HEADER)
-            assert await told(client) == (methods.PRODUCT, methods.VERSION)
+            assert await server_properties(client) == (methods.PRODUCT, methods.VERSION)
 
 
 async def test_a_client_may_leave_while_brokers_are_asked() -> None:
@@ -176,7 +180,7 @@ async def test_a_broker_with_properties_of_its_own_kind_lets_clients_in() -> Non
         client.send(HEADER, START_OK, TUNE_OK, OPEN)
         start = start_of("3.10.8").replace(b"versionS", b"versionZ")
         await answer(broker, start)
-        assert await told(client) == (methods.PRODUCT, methods.VERSION)
+        assert await server_properties(client) == (methods.PRODUCT, methods.VERSION)
         assert (await client.method(30)).raw == methods.TUNE
         await rig.until(lambda: rig.context.greeting.tunes)
 

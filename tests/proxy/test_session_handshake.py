@@ -115,7 +115,7 @@ async def test_no_client_speaks_in_the_proxys_name() -> None:
         assert session.connection_name == "n" * 1024
 
 
-async def test_long_handshakes_have_only_so_much_room_together(
+async def test_long_handshakes_have_a_shared_memory_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("ciphermq.proxy.session.client_handshake.PROXY_HANDSHAKES_TOTAL", 50_000)

@@ -314,7 +314,7 @@ async def test_many_slow_readers_get_less_each(monkeypatch: pytest.MonkeyPatch) 
         assert await swallow(client, len(flood)) == hashlib.sha256(flood).hexdigest()
 
 
-async def test_a_lost_client_gives_back_what_was_kept_for_it() -> None:
+async def test_a_lost_client_frees_its_buffers() -> None:
     async with Rig() as rig:
         client, broker = await rig.opened()
         client.reader._transport.pause_reading()  # type: ignore[attr-defined]
@@ -370,7 +370,7 @@ async def test_a_graceful_disconnect_comes_between_two_frames() -> None:
 
 
 @pytest.mark.parametrize("cut", range(1, 13))
-async def test_a_close_ok_in_two_pieces_is_still_not_passed_on(cut: int) -> None:
+async def test_a_close_ok_in_two_chunks_is_still_not_passed_on(cut: int) -> None:
     async with Rig() as rig:
         client, broker = await rig.opened()
         said = PUBLISH + frame(3, 1, b"body") + methods.CLOSE_OK

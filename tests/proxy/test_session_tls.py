@@ -202,14 +202,14 @@ async def test_a_client_without_a_certificate_may_be_let_in_or_not(
         assert broker.connections.empty()
 
 
-async def test_a_certificate_of_strangers_is_refused_with_the_alert(
+async def test_a_certificate_of_another_ca_is_refused_with_the_alert(
     certificates: Certificates, tmp_path: Path
 ) -> None:
-    strangers = Certificates(tmp_path)
-    strangers.issue("app")
+    other_ca = Certificates(tmp_path)
+    other_ca.issue("app")
     async with Rig(ingress=settings(certificates, verify=("peer",))) as rig:
         context = client_context(certificates)
-        context.load_cert_chain(strangers.path("app", "crt"), strangers.path("app", "key"))
+        context.load_cert_chain(other_ca.path("app", "crt"), other_ca.path("app", "key"))
         client = await rig.client(context)
         with pytest.raises(ssl.SSLError, match="UNKNOWN_CA"):
             await client.reader.read()
@@ -304,17 +304,17 @@ async def test_the_certificate_is_chosen_by_the_name_asked_for(certificates: Cer
 async def test_a_backend_whose_certificate_is_wrong_is_passed_over(
     certificates: Certificates, tmp_path: Path
 ) -> None:
-    strangers = Certificates(tmp_path)
+    other_ca = Certificates(tmp_path)
     egress = TlsSettings(ca_file=str(certificates.authority.path / "ca.crt"), verify=("peer",))
     async with Rig(egress=egress) as rig:
-        await rig.broker(name="stranger", context=server_context(strangers))
+        await rig.broker(name="untrusted", context=server_context(other_ca))
         good = await rig.broker(name="good", context=server_context(certificates))
         client = await rig.client()
         client.send(ALL)
         await (await good.accept()).open()
         await client_opened(rig, client, client)
         ((name, error),) = rig.admission.failures
-        assert name == "stranger"
+        assert name == "untrusted"
         assert isinstance(error, TlsFailed)
         assert "CERTIFICATE_VERIFY_FAILED" in str(error)
 
@@ -381,15 +381,15 @@ async def test_a_proxy_header_says_who_the_client_is(version: int) -> None:
         client.send(write(version, source), ALL)
         peer = await broker.accept()
         own = client.writer.get_extra_info("peername")
-        told = write(version, ClientAddress("192.0.2.7", 50_000, own[0], own[1]))
-        assert await peer.exactly(len(told)) == told
+        header = write(version, ClientAddress("192.0.2.7", 50_000, own[0], own[1]))
+        assert await peer.exactly(len(header)) == header
         table = properties.read_start_ok((await peer.open()).payload).fields
         assert properties.text_field(table, b"amqpprox_client") == "192.0.2.7:50000"
         (opening,) = rig.admission.requests
         assert (opening.client, opening.client_port) == ("192.0.2.7", 50_000)
 
 
-async def test_a_proxy_header_in_pieces_and_then_tls(certificates: Certificates) -> None:
+async def test_a_proxy_header_in_chunks_and_then_tls(certificates: Certificates) -> None:
     """Nothing behind the header is read before TLS is: it would be lost to it."""
     async with Rig(proxy_header=True, ingress=settings(certificates)) as rig:
         broker = await rig.broker()
@@ -447,8 +447,8 @@ async def test_ipv6_on_both_sides(version: int) -> None:
         peer = await broker.accept()
         if version:
             own, its = (client.writer.get_extra_info(name) for name in ("sockname", "peername"))
-            told = write(version, ClientAddress(own[0], own[1], its[0], its[1]))
-            assert await peer.exactly(len(told)) == told
+            header = write(version, ClientAddress(own[0], own[1], its[0], its[1]))
+            assert await peer.exactly(len(header)) == header
         await peer.open()
         await client_opened(rig, client, peer)
         (session,) = rig.sessions.values()

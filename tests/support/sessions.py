@@ -28,7 +28,7 @@ from ciphermq.proxy.session.session import ProxySession, SessionContext
 from ciphermq.proxy.session.tls import TlsContexts
 from ciphermq.proxy.stats.counts import Ending
 
-PATIENCE = 30.0
+TIMEOUT = 30.0
 """No wait of a test is longer: whatever is waited for has failed by then."""
 
 
@@ -45,12 +45,12 @@ class Peer:
 
     async def exactly(self, size: int) -> bytes:
         """So many bytes."""
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             return await self.reader.readexactly(size)
 
     async def frame(self) -> Frame:
         """The next frame that is no heartbeat."""
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             while True:
                 while (frame := self._frames.next()) is None:
                     data = await self.reader.read(65_536)
@@ -67,7 +67,7 @@ class Peer:
 
     async def end(self) -> bytes:
         """What comes until the end of the stream, in order or not."""
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             got = self._frames.rest()
             try:
                 while data := await self.reader.read(65_536):
@@ -78,7 +78,7 @@ class Peer:
 
     async def settle(self) -> None:
         """All that was sent has gone to the kernel."""
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             await self.writer.drain()
 
     def close(self) -> None:
@@ -273,7 +273,7 @@ class Rig:
 
     async def until(self, holds: Callable[[], bool]) -> None:
         """Wait for something that the loop does."""
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             while not holds():
                 await asyncio.sleep(0.005)
 
@@ -291,7 +291,7 @@ class Broker:
 
     async def accept(self) -> BrokerPeer:
         """The next connection."""
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             peer = await self.connections.get()
         peer.__class__ = BrokerPeer
         return peer

@@ -1,5 +1,5 @@
-"""Applications that publish and consume numbered messages, and come again whenever they are sent
-away: with confirms and acknowledgements, as an application must that wants to lose nothing."""
+"""Applications that publish and consume numbered messages, with confirms and acknowledgements,
+and reconnect whenever they are disconnected."""
 
 from __future__ import annotations
 
@@ -126,7 +126,7 @@ class Consumer(_Client):
 
     @property
     def in_order(self) -> list[int]:
-        """What was seen, without what came again."""
+        """The numbers that were seen, without duplicates."""
         return list(dict.fromkeys(self.seen))
 
     async def _work(self) -> None:

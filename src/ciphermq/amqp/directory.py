@@ -1,5 +1,4 @@
-"""What one identity knows of others: verified keys and groups, from records whose source is not
-trusted."""
+"""Verifies and caches the key records of clients and groups, whose source is not trusted."""
 
 from __future__ import annotations
 
@@ -38,14 +37,14 @@ class _Known(NamedTuple):
     key: ReceiverKey
     record: bytes
     members: tuple[str, ...]
-    """Of a group; else the client itself."""
+    """A group's members, or the client itself."""
     keyring: Keyring | None
     """A group's keys, if this identity is a member."""
     certificates: tuple[int, ...]
     """The serial numbers of the members' certificates that have had a group's present key."""
     fetched: float
     state: object
-    """The directory's, when the record was verified."""
+    """`Directory.state` when the record was verified."""
 
 
 class Directory:
@@ -55,20 +54,20 @@ class Directory:
     def __init__(self, identity: Identity, source: RecordSource) -> None:
         self.identity = identity
         self.generation = 0
-        """How often `refresh` has found something new: see `state`."""
+        """Counts the changes that `refresh` has found: see `state`."""
         self._source = source
         self._known: dict[str, _Known] = {}
 
     @property
     def state(self) -> object:
-        """Differs from an earlier value when what was checked then needs a new check.
+        """A value that changes whenever earlier checks have to be repeated.
 
         It has the CRLs themselves, because others install them too: a client or another directory
         with the same identity, or the connection that fetches records from a broker."""
         return self.generation, self.identity.verifier.revocation_lists
 
     def refresh(self) -> None:
-        """Use what was renewed: the identity's files, and newer CRLs from the source.
+        """Reload the identity's renewed files, and install newer CRLs from the source.
 
         Raises as `Identity.refresh` does. An unavailable source is only logged."""
         try:
@@ -81,20 +80,20 @@ class Directory:
         try:
             found = self._source.revocation_lists()
         except CipherMQError as error:
-            _log.warning("no newer revocation list can be had", reason=str(error))
+            _log.warning("newer CRLs can't be fetched", reason=str(error))
             return
         for der in found:
             try:
                 self.identity.install_crl(der)
             except RevocationListStale:
-                continue  # an older one, or of another CA
+                continue  # an older CRL, or another CA's
             except Exception:
                 # A newer CRL can't be stored: no data key may be used until it can.
                 self.generation += 1
                 raise
 
     def keys(self, names: Iterable[str]) -> list[ReceiverKey]:
-        """The keys to seal to. Raises `KeyRecordError`, or what the source raises."""
+        """Return the keys to seal to. Raises `KeyRecordError`, or what the source raises."""
         found = [self._get(name) for name in names]
         crls = self.identity.verifier.revocation_lists
         for known in found:
@@ -115,10 +114,10 @@ class Directory:
         )
 
     def keyring(self, receivers: Iterable[ReceiverRef]) -> tuple[str, Keyring]:
-        """As which receiver this identity opens a batch, and the keys for that.
+        """Return the receiver's name under which this identity opens a batch, and its keys.
 
         Raises `NotForThisReceiver`; `UnknownKey` when the sender has invented the key; `KeyMissing`
-        when it may be this machine that lacks it.
+        when the key may exist, but not on this machine.
         """
         refs = {ref.client: ref for ref in receivers}
         own = self.identity.name
@@ -130,7 +129,7 @@ class Directory:
             try:
                 known = self._get(name)
             except KeyRecordError:
-                # RabbitMQ can bring any group's message here, and must not stop the consumer so.
+                # RabbitMQ can bring any group's message here, and that must not stop the consumer.
                 if self._may_be_member(name):
                     raise
                 continue
@@ -215,7 +214,7 @@ class Directory:
 
 
 def open_directory(identity: Identity | str | Path, keys: str | Path | Directory) -> Directory:
-    """What `identity`, or the one at this path, knows by the records at `keys` (`source_of`)."""
+    """Return the directory of `identity` for the records at `keys`: see `source_of`."""
     if isinstance(keys, Directory):
         return keys
     who = identity if isinstance(identity, Identity) else load_identity(identity, None)

@@ -73,4 +73,4 @@ def read_long(data: bytes, at: int) -> tuple[bytes, int]:
 
 
 def _truncated() -> AmqpFault:
-    return AmqpFault(SYNTAX_ERROR, "SYNTAX_ERROR - a field is longer than what holds it")
+    return AmqpFault(SYNTAX_ERROR, "SYNTAX_ERROR - a field is longer than its frame or table")

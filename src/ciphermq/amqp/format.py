@@ -31,13 +31,13 @@ from ciphermq.errors import BatchError, BodyRefused, MalformedBatch, Unsupported
 
 AMQP_KEY_LIFETIME: Final = 900
 """How long, in seconds, a sender of sealed AMQP messages uses a data key. A receiver that is
-removed from a rule elsewhere can read on for as long."""
+removed from a rule elsewhere can keep reading for that long."""
 
 AMQP_KEY_MESSAGES: Final = 2**24
-"""Messages that are sealed with one data key."""
+"""Maximum messages for one data key."""
 
 AMQP_KEY_BATCH: Final = 64 * limits.KIB
-"""The sealed batch that carries a data key: for 32 receivers it has 40 KiB."""
+"""Maximum size of the sealed batch that carries a data key. With 32 receivers it has 40 KiB."""
 
 
 MAGIC: Final = b"CMQA"
@@ -46,7 +46,7 @@ SIGNED: Final = 1
 """The flag of messages with a signature of their own."""
 
 SERVER_NAMED: Final = "amq.gen-"
-"""How RabbitMQ's names for queues begin. No client can declare such a queue."""
+"""The prefix of queue names that RabbitMQ chooses. No client can declare such a queue."""
 DIRECT_REPLY: Final = "amq.rabbitmq.reply-to"
 """RabbitMQ's queue for direct replies. It adds two words to make a connection's address."""
 
@@ -59,7 +59,7 @@ _KEY_ID_SIZE: Final = 16
 
 
 class MessageKey(NamedTuple):
-    """What is derived from a key batch and its session key."""
+    """The messages' key, derived from a key batch and its session key."""
 
     cipher: AESGCM
     key_id: bytes
@@ -79,19 +79,19 @@ def derive(key_batch: bytes, session_key: bytes) -> MessageKey:
 
 
 class Plain(NamedTuple):
-    """A message out of its seal."""
+    """An opened message."""
 
     sent_ms: int
     route: bytes
     """Exchange and routing key: see `route`."""
     properties: bytes
-    """As AMQP encodes them."""
+    """The properties in AMQP's encoding."""
     content: bytes
     number: bytes
 
 
 class _Forks:
-    """How often this process has come from a fork since this module was imported."""
+    """Counts the forks that led to this process since this module was imported."""
 
     count = 0
 
@@ -107,7 +107,7 @@ class DataKey:
     """Seals messages. Threads may share one; after a fork the child can't use it.
 
     The nonce is a clock and a number. The number alone makes it unique. The clock is there for a
-    virtual machine that is started twice from one snapshot, where both would go on with the same
+    virtual machine that is started twice from one snapshot, where both would continue with the same
     number.
     """
 
@@ -126,7 +126,7 @@ class DataKey:
 
     @property
     def head(self) -> bytes:
-        """What every message under this key begins with."""
+        """The prefix of every message under this key."""
         return self._head
 
     def usable(self, now_ms: int) -> bool:
@@ -145,7 +145,7 @@ class DataKey:
             number = self._next
             self._next = number + 1
         if self._forks != _Forks.count:
-            # Parent and child would use one nonce for two messages, which gives both away.
+            # Parent and child would use one nonce for two messages, which reveals both.
             raise RuntimeError("a key from before the fork can't seal")
         nonce = (now_ms & 0xFFFFFFFF).to_bytes(4, "big") + number.to_bytes(8, "big")
         plaintext = b"".join(
@@ -155,7 +155,7 @@ class DataKey:
         return b"".join((self._head, nonce, self._cipher.encrypt(nonce, plaintext, self._head[:6])))
 
     def open_own(self, body: bytes) -> Plain | None:
-        """A message that this key has sealed; None for another."""
+        """Open a message that this key has sealed; return None for any other."""
         try:
             if self._head[5] & SIGNED:
                 body, _ = split_signature(body)
@@ -165,12 +165,12 @@ class DataKey:
 
 
 def is_sealed(body: bytes) -> bool:
-    """Whether a message's body begins as a sealed one does."""
+    """Whether a body begins with the magic bytes of a sealed message."""
     return body.startswith(MAGIC)
 
 
 def head_of(body: bytes) -> bytes:
-    """What a sealed body has in common with all under its key. Raises `MalformedBatch`."""
+    """Return the head, which all bodies under one key share. Raises `MalformedBatch`."""
     if len(body) < _HEAD.size:
         raise MalformedBatch("the message ends within its head")
     _, version, flags, length = _HEAD.unpack_from(body)
@@ -233,7 +233,7 @@ def split_signature(body: bytes) -> tuple[bytes, bytes]:
 
 
 def signed_bytes(sealed: bytes) -> bytes:
-    """What the signature of a message is over."""
+    """Return the bytes that a message's signature covers."""
     return _SIGNATURE_LABEL + hashlib.sha256(sealed).digest()
 
 

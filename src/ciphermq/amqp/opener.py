@@ -35,17 +35,17 @@ from ciphermq.errors import (
 from ciphermq.protocol import envelope
 
 AMQP_KEY_SPAN: Final = 3600
-"""A message's time is within this many seconds of its data key's. So those who have learnt a key
-can write no messages with later times."""
+"""A message's time is within this many seconds of its data key's. So a leaked key can't forge
+messages with later times."""
 
 AMQP_KNOWN_KEYS: Final = 1024
-"""Opened data keys that a consumer keeps for a queue. Each has 2 KiB or more."""
+"""Maximum data keys that a consumer caches for a queue. Each has 2 KiB or more."""
 
 
 _SKEW_MS: Final = limits.CLOCK_SKEW * 1000
 _SPAN_MS: Final = AMQP_KEY_SPAN * 1000
-_MOST_WARNED: Final = 64
-"""Other queues that an opener warns about. A queue for dead letters can have messages of many."""
+_MAX_WARNED: Final = 64
+"""Maximum other queues that an opener warns about. A dead-letter queue can serve many."""
 
 _log = get_logger("amqp")
 
@@ -161,7 +161,7 @@ class AmqpOpener:
         self._queue = queue
         self._direct_route = None if queue is None else b"\0" + _route_part(queue)
         self._warned: set[bytes] = set()
-        self._took_plain = False
+        self._warned_plain = False
         self._required = required
         self._signed = signed
         self._unchanged = unchanged
@@ -233,10 +233,10 @@ class AmqpOpener:
         """
         if self._required:
             raise NotSealed("the message is not sealed, and the rule of this queue requires it")
-        if not self._took_plain:
-            self._took_plain = True
+        if not self._warned_plain:
+            self._warned_plain = True
             _log.warning(
-                "a message that is not sealed was taken: RabbitMQ may have written it",
+                "a message that is not sealed was accepted: RabbitMQ may have written it",
                 queue=self._queue,
                 remedy="require sealed messages",
             )
@@ -331,8 +331,8 @@ class AmqpOpener:
             raise BadSignature("the message has no signature of its own, which the rule requires")
         batch = amqp_format.key_batch_of(head)
         header = envelope.parse(batch).header
-        # All that can be checked without a private key comes first: who may not send here must not
-        # be able to stop this consumer by a key that it doesn't have.
+        # Checks that need no private key come first. Otherwise an unauthorised sender could stop
+        # this consumer by sealing to a key that it lacks.
         self._check_age(header.created_ms + _SPAN_MS, now_ms())
         own_name = self._directory.identity.name
         names = [ref.client for ref in header.receivers]
@@ -424,10 +424,10 @@ class AmqpOpener:
             return
         if self._unchanged:
             raise MessageMoved(f"the message was sent to the queue {addressee!r}, not to {queue!r}")
-        if len(self._warned) < _MOST_WARNED:
+        if len(self._warned) < _MAX_WARNED:
             self._warned.add(route)
             _log.warning(
-                "a message that was sent to another queue was taken",
+                "a message that was sent to another queue was accepted",
                 queue=queue,
                 sent_to=addressee,
                 remedy="require unchanged routes, unless this queue is for dead letters",
@@ -435,13 +435,13 @@ class AmqpOpener:
 
     def _note_moved(self, route: bytes, reported: bytes) -> bytes:
         """The headers for a message that comes by another route. Raises `MessageMoved`."""
-        sealed, said = amqp_format.split_route(route), amqp_format.split_route(reported)
+        sealed, delivered = amqp_format.split_route(route), amqp_format.split_route(reported)
         if self._unchanged:
             raise MessageMoved(
                 f"the message was published to {sealed[0]!r} with the routing key {sealed[1]!r}, "
-                f"and delivered as from {said[0]!r} with the routing key {said[1]!r}"
+                f"and delivered as from {delivered[0]!r} with the routing key {delivered[1]!r}"
             )
-        return property_list.reported_routing(*said)
+        return property_list.reported_routing(*delivered)
 
     def _is_stale(self, cache: _KeyCache) -> bool:
         """Whether each data key needs a new check before it is used."""
@@ -459,7 +459,7 @@ class AmqpOpener:
     def _check(self, known: KnownKey, sent: int) -> None:
         now = now_ms()
         if not -_SKEW_MS <= sent - known.created_ms <= _SPAN_MS:
-            # Somebody who learnt the key later may have written this.
+            # Somebody who obtained the key later may have written this.
             raise BatchTooOld("the message's time is not one at which its data key was in use")
         if sent > now + _SKEW_MS:
             raise BatchFromTheFuture(
@@ -477,7 +477,7 @@ class AmqpOpener:
 
 
 def _route_part(name: str | bytes) -> bytes:
-    """An exchange or a routing key as a short string. pika gives bytes for what is not UTF-8."""
+    """An exchange or a routing key as a short string. pika gives bytes for invalid UTF-8."""
     data = name.encode(errors="surrogateescape") if isinstance(name, str) else name
     data = data[:255]
     return bytes([len(data)]) + data

@@ -1,8 +1,8 @@
-"""A message's properties as AMQP 0.9.1 encodes them in a content header: flags, then the values
-that they announce.
+"""A message's properties as AMQP 0.9.1 encodes them in a content header: flags, then a value for
+each flag that is set.
 
-What an application publishes is sealed byte by byte as it is, since decoding and encoding it again
-can change it. Outside the seal, RabbitMQ gets a list of its own, with what it routes and works by.
+The published properties are sealed byte for byte, since re-encoding can change them. Outside the
+seal, RabbitMQ gets a separate list with the properties that it needs.
 """
 
 from __future__ import annotations
@@ -14,17 +14,17 @@ from itertools import accumulate
 from typing import Any, Final, NamedTuple
 
 from ciphermq.amqp.field_table import FIXED_FIELDS, LONG_FIELDS, Field, fields
-from ciphermq.amqp.property_values import MOST_DEPTH, flag_of, from_encoded, to_encoded
+from ciphermq.amqp.property_values import DEPTH_LIMIT, flag_of, from_encoded, to_encoded
 from ciphermq.errors import AmqpFault, BodyRefused, UsageError
 
 CONTENT_TYPE: Final = "application/vnd.ciphermq.amqp"
-"""Of a sealed message, outside the seal."""
+"""The readable content type of every sealed message."""
 
 ID: Final = b"x-ciphermq-id"
 SENDER: Final = b"x-ciphermq-sender"
 REASON: Final = b"x-ciphermq-reason"
 UNPROVED: Final = b"x-ciphermq-unproved"
-"""Names the stamps of RabbitMQ that a delivery has, joined by commas."""
+"""Lists the values that RabbitMQ's interceptors added to a delivery, joined by commas."""
 _OWN: Final = re.compile(rb"x-ciphermq-", re.IGNORECASE)
 """The headers with this prefix come from the program that opens a message, and from nobody else.
 Some frameworks ignore the case of header names."""
@@ -32,7 +32,7 @@ Some frameworks ignore the case of header names."""
 WORKING_HEADERS: Final = frozenset(
     {b"CC", b"BCC", b"x-delay", b"x-stream-filter-value", b"x-deduplication-header"}
 )
-"""Headers that RabbitMQ or its plug-ins route and work by: they are outside the seal as well."""
+"""Headers that RabbitMQ or its plug-ins act on. They are outside the seal as well."""
 
 _REPORTED: Final = re.compile(
     rb"x-(death|first-death-(exchange|queue|reason)|last-death-(exchange|queue|reason)"
@@ -40,14 +40,14 @@ _REPORTED: Final = re.compile(
     rb"|shovelled-timestamp|stream-filter-value)"
 )
 """RabbitMQ's own headers: the consumer gets them as RabbitMQ reports them. They are outside the
-seal when an application publishes a message again, since RabbitMQ notices cycles by them."""
+seal when an application publishes a message again, since RabbitMQ uses them to detect cycles."""
 _STAMPS: Final = frozenset({b"timestamp_in_ms", b"x-routed-by"})
 """Headers that RabbitMQ's interceptors add, together with the timestamp property."""
 _FILTER: Final = b"x-stream-filter-value"
 _SPECIAL: Final = re.compile(
     rb"x-(death|first-|last-|deliv|acqui|strea|recei|shove)|(?i:x-ciph)|BCC"
 )
-"""Whether a table may have a field that a delivery must not have from the seal."""
+"""Matches a table that may have a field which a delivery must not take from the seal."""
 
 _CONTENT_TYPE: Final = 0x8000
 _CONTENT_ENCODING: Final = 0x4000
@@ -60,7 +60,7 @@ _TIMESTAMP: Final = 0x0040
 _USER_ID: Final = 0x0010
 _ORDER: Final = tuple(1 << bit for bit in range(15, 1, -1))
 _SIZES: Final = {_DELIVERY_MODE: 1, _PRIORITY: 1, _TIMESTAMP: 8}
-"""The sizes of the values that are no strings and no table."""
+"""The sizes of the values that are neither strings nor a table."""
 _OUTSIDE: Final = _DELIVERY_MODE | _PRIORITY | _EXPIRATION | _USER_ID
 _DIRECT_REPLY: Final = b"amq.rabbitmq.reply-to"
 _TABLE: Final = ord("F")
@@ -106,14 +106,14 @@ def join(values: Values) -> bytes:
 
 
 class _Layout(NamedTuple):
-    """Where a property list has its headers. Without any, both are the place for them."""
+    """The offsets of a property list's headers. Without headers, both are where they would be."""
 
     headers: int
     headers_end: int
 
 
 def _layout(encoded: bytes) -> _Layout:
-    """Measure a property list without taking it apart. Raises `ValueError` as `split` does."""
+    """Find the headers without splitting the list. Raises `ValueError` as `split` does."""
     headers = end = 0
     at = 2
     try:
@@ -139,17 +139,17 @@ _NO_HEADERS: Final = -2
 
 @lru_cache(1024)
 def _steps(flags: int) -> tuple[int, ...]:
-    """What follows these flags: 0 is a short string, another number a value of so many bytes, and
-    one below 0 the place of the headers."""
+    """Describe the values after these flags: 0 for a short string, the size of a fixed-size value,
+    or a negative number for the headers."""
     strings = [0 for flag in _flags_of(flags) if flag > _HEADERS]
     rest = [_SIZES.get(flag, 0) for flag in _flags_of(flags) if flag < _HEADERS]
     return (*strings, _HAS_HEADERS if flags & _HEADERS else _NO_HEADERS, *rest)
 
 
 _SEEN_OUTSIDE: Final = _REPLY_TO | _EXPIRATION | _USER_ID
-"""Properties that take more than copying: the rest is done in one step."""
+"""Properties that need the slow path, because copying them is not enough."""
 _BYTES: Final = _DELIVERY_MODE | _PRIORITY
-"""They are one byte each, behind the headers."""
+"""The one-byte properties, which follow the headers."""
 
 
 @lru_cache(64)
@@ -162,13 +162,13 @@ _PLAIN: Final = {_CONTENT_TYPE: bytes([len(CONTENT_TYPE)]) + CONTENT_TYPE.encode
 
 
 _SMALL: Final = 256
-"""Lists up to this length are remembered with what was made of them: many programs publish the same
-one again and again."""
+"""Results for lists up to this length are cached, since many programs always publish the same
+one."""
 
 
 def outside(encoded: bytes, open_headers: frozenset[bytes] = WORKING_HEADERS) -> bytes:
-    """What RabbitMQ gets of the properties that an application publishes. Raises `ValueError`
-    for all that `delivered` would refuse.
+    """Return the published properties that RabbitMQ may read. Raises `ValueError` for all that
+    `delivered` would refuse.
 
     `open_headers`: names of the headers that stay readable.
     """
@@ -222,8 +222,8 @@ def _reports_nothing(outer: bytes) -> bool:
 
 
 def _in_parts(sealed: bytes) -> tuple[bytes, bytes, bytes] | None:
-    """A valid list up to the length of its headers, the headers, and what follows; None if the
-    consumer gets some of it from RabbitMQ instead. Raises `ValueError`."""
+    """Split a list into what precedes its headers, the headers, and what follows. Return None if
+    the consumer gets a part of it from RabbitMQ instead. Raises `ValueError`."""
     start, end = _layout(sealed)
     flags = sealed[0] << 8 | sealed[1]
     if flags & _SEEN_OUTSIDE or _SPECIAL.search(sealed, start, end):
@@ -237,11 +237,10 @@ _small_in_parts: Final = lru_cache(1024)(_in_parts)
 
 
 def delivered(sealed: bytes, outer: bytes, added: bytes) -> bytes:
-    """What a consumer gets: the sealed properties, with `added` header fields, and what only
-    RabbitMQ can say, from the `outer` properties.
+    """Return a consumer's properties: the sealed ones, the `added` header fields, and the values
+    from `outer` that only RabbitMQ knows.
 
-    Raises `BodyRefused` when the sender has sealed what is no property list, since a client library
-    might fail at it.
+    Raises `BodyRefused` for a malformed sealed list, which might crash a client library.
     """
     try:
         parts = _small_in_parts(sealed) if len(sealed) <= _SMALL else _in_parts(sealed)
@@ -290,7 +289,7 @@ def delivered(sealed: bytes, outer: bytes, added: bytes) -> bytes:
 
 def _reported(outer: bytes, sealed: bytes) -> tuple[bytes, list[str]]:
     """The fields of RabbitMQ's table that a consumer gets, and the names of the stamps among them.
-    None takes the place of a field in the `sealed` table. Raises `ValueError`."""
+    None of them replaces a field in the `sealed` table. Raises `ValueError`."""
     check_table(outer)
     found = {f.name: f for f in _fields(outer) if f.name in _STAMPS or _REPORTED.fullmatch(f.name)}
     if any(name in sealed for name in found):
@@ -338,11 +337,11 @@ def plain(encoded: bytes) -> bytes:
     return join(values)
 
 
-def with_reason(encoded: bytes, code: str, queue: str, most: int) -> bytes:
+def with_reason(encoded: bytes, code: str, queue: str, max_size: int) -> bytes:
     """The properties of a refused message, with the error's code and the queue that it came from.
 
-    They have at most `most` bytes: the largest headers are left out until they fit, and counted in
-    ``x-ciphermq-dropped-headers``."""
+    They have at most `max_size` bytes: the largest headers are left out until they fit, and counted
+    in ``x-ciphermq-dropped-headers``."""
     try:
         values = split(encoded)
         kept = [f for f in _fields(values.get(_HEADERS, b"")[4:]) if f.name not in _REFUSAL]
@@ -354,12 +353,12 @@ def with_reason(encoded: bytes, code: str, queue: str, most: int) -> bytes:
         del values[_REPLY_TO]  # RabbitMQ accepts it only on a channel that consumes replies
     text = text_field(REASON, code) + text_field(_QUEUE, queue)
     values[_HEADERS] = _sized(text)
-    room = most - len(join(values))
+    spare = max_size - len(join(values))
     headers = [_encoded(field) for field in kept]
-    if sum(map(len, headers)) > room:
-        room -= len(text_field(_DROPPED, str(len(headers))))
+    if sum(map(len, headers)) > spare:
+        spare -= len(text_field(_DROPPED, str(len(headers))))
         headers.sort(key=len)
-        fitting = sum(size <= room for size in accumulate(map(len, headers)))
+        fitting = sum(size <= spare for size in accumulate(map(len, headers)))
         headers[fitting:] = [text_field(_DROPPED, str(len(headers) - fitting))]
     values[_HEADERS] = _sized(b"".join((*headers, text)))
     return join(values)
@@ -393,11 +392,11 @@ def reported_routing(exchange: str, routing_key: str) -> bytes:
     )
 
 
-def check_table(data: bytes, *, named: bool = True, depth: int = MOST_DEPTH) -> None:
+def check_table(data: bytes, *, named: bool = True, depth: int = DEPTH_LIMIT) -> None:
     """Raise `ValueError` unless a table is well formed, with all tables and arrays in it. An array
     is a table whose fields are not `named`."""
     if not depth:
-        raise ValueError(f"its tables are nested over {MOST_DEPTH} deep")
+        raise ValueError(f"its tables are nested over {DEPTH_LIMIT} deep")
     at, size = 0, len(data)
     while at < size:
         if named:

@@ -19,8 +19,8 @@ from pamqp import encode as encode_value
 from ciphermq.amqp.field_table import FIXED_FIELDS
 from ciphermq.errors import UsageError
 
-MOST_DEPTH: Final = 32
-"""Tables and arrays within each other. Client libraries decode them by recursion."""
+DEPTH_LIMIT: Final = 32
+"""Maximum nesting of tables and arrays. Client libraries decode them by recursion."""
 
 _NAMES: Final = (
     "content_type", "content_encoding", "headers", "delivery_mode", "priority", "correlation_id",
@@ -28,7 +28,7 @@ _NAMES: Final = (
 )  # fmt: skip
 _FLAGS: Final = {name: 0x8000 >> place for place, name in enumerate(_NAMES)}
 _ALIASES: Final = {"message_type": "type"}
-"""pamqp's name."""
+"""pamqp's names, where they differ from AMQP's."""
 _OCTETS: Final = ("delivery_mode", "priority")
 _BINARY: Final = (bytes, bytearray, memoryview)
 _UNENCODABLE: Final = (TypeError, ValueError, OverflowError, struct.error)
@@ -45,8 +45,8 @@ def to_encoded(properties: Mapping[str, Any]) -> dict[int, bytes]:
 
 
 def from_encoded(values: Mapping[int, bytes]) -> dict[str, Any]:
-    """The properties by name, from their valid values by flag. Text that is not UTF-8 stays bytes,
-    and a timestamp beyond `datetime` a number."""
+    """Decode valid values, and return them by property name. Text that is not UTF-8 stays bytes,
+    and a timestamp too large for `datetime` stays a number."""
     found: dict[str, Any] = {}
     for name, flag in _FLAGS.items():
         if (value := values.get(flag)) is None:
@@ -76,7 +76,7 @@ def flag_of(name: str) -> int:
 def _property(name: str, value: Any) -> bytes:
     try:
         if name == "headers":
-            return _table(value, MOST_DEPTH)
+            return _table(value, DEPTH_LIMIT)
         if name == "timestamp":
             is_number = isinstance(value, int)
             return struct.pack(">Q", value) if is_number else encode_value.timestamp(value)
@@ -112,7 +112,7 @@ def _field(value: Any, depth: int) -> bytes:
         return b"x" + _long(bytes(value))
     if isinstance(value, Mapping | list | tuple):
         if depth <= 1:
-            raise ValueError(f"its tables are nested over {MOST_DEPTH} deep")
+            raise ValueError(f"its tables are nested over {DEPTH_LIMIT} deep")
         if isinstance(value, Mapping):
             return b"F" + _table(value, depth - 1)
         return b"A" + _long(b"".join(_field(item, depth - 1) for item in value))

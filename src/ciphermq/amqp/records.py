@@ -4,7 +4,7 @@ None of them is trusted, since every record is signed by its owner. A source can
 or serve an old one to those who have never seen a newer one.
 
 A folder has ``NAME.pem`` for a client, ``OWNER/SECOND.pem`` for a group, and ``crl.pem``, the
-newest CRL. A web server has the same below an address."""
+newest CRL. A web server has the same paths below its address."""
 
 from __future__ import annotations
 
@@ -44,14 +44,14 @@ if TYPE_CHECKING:
     from ciphermq.client.client import Client
 
 AMQP_RECORD_TIMEOUT: Final = 10.0
-"""For the answer of a web server that has key records."""
+"""Timeout for a web server that serves key records."""
 
 
 T = TypeVar("T")
 
 CRL_FILE: Final = "crl.pem"
-_MOST_CRL_FILE: Final = 4 * limits.MAX_CRL
-"""The bytes of ``crl.pem``, which is text and may have the CRLs of several CAs."""
+_MAX_CRL_FILE: Final = 4 * limits.MAX_CRL
+"""Maximum size of ``crl.pem``, which is text and may have the CRLs of several CAs."""
 _LABELS: Final = ("CIPHERMQ KEY RECORD", "CIPHERMQ GROUP RECORD")
 
 
@@ -76,7 +76,7 @@ def source_of(place: str | Path, identity: Identity) -> RecordSource:
         return BrokerRecords(text, identity)
     path = Path(text).expanduser()
     if not path.is_dir():
-        raise UsageError(f"{text!r} is neither a folder with key records nor an address of some")
+        raise UsageError(f"{text!r} is neither a folder with key records nor an address")
     return FolderRecords(path)
 
 
@@ -95,12 +95,12 @@ class FolderRecords:
 
     def revocation_lists(self) -> Sequence[bytes]:
         """See `RecordSource`."""
-        return _published_crls(self._read(self._folder / CRL_FILE, _MOST_CRL_FILE))
+        return _published_crls(self._read(self._folder / CRL_FILE, _MAX_CRL_FILE))
 
-    def _read(self, path: Path, most: int = limits.MAX_GROUP_FILE) -> bytes | None:
+    def _read(self, path: Path, max_size: int = limits.MAX_GROUP_FILE) -> bytes | None:
         try:
             with path.open("rb") as file:
-                return file.read(most + 1)
+                return file.read(max_size + 1)
         except FileNotFoundError:
             return None
         except OSError as error:
@@ -122,13 +122,13 @@ class WebRecords:
 
     def revocation_lists(self) -> Sequence[bytes]:
         """See `RecordSource`."""
-        return _published_crls(self._read(f"{self._address}/{CRL_FILE}", _MOST_CRL_FILE))
+        return _published_crls(self._read(f"{self._address}/{CRL_FILE}", _MAX_CRL_FILE))
 
-    def _read(self, url: str, most: int = limits.MAX_GROUP_FILE) -> bytes | None:
+    def _read(self, url: str, max_size: int = limits.MAX_GROUP_FILE) -> bytes | None:
         try:
             # `source_of` has checked that it is an address of the web, and not of a file.
             with urllib.request.urlopen(url, timeout=AMQP_RECORD_TIMEOUT) as answer:  # noqa: S310
-                found: bytes = answer.read(most + 1)
+                found: bytes = answer.read(max_size + 1)
                 return found
         except urllib.error.HTTPError as error:
             if error.code == 404:
@@ -178,16 +178,18 @@ class BrokerRecords:
 
 
 def export_records(identity: Identity, folder: Path) -> list[Path]:
-    """Write what others need to seal for `identity`, and to check what it signs, into a folder that
-    `FolderRecords` reads: its key record, those of its groups, and its CRLs. Returns
-    the written files. `UsageError` if the folder has a client of that name of another CA."""
+    """Write the identity's key record, group records and CRLs into a folder for `FolderRecords`.
+
+    Returns the written files. Raises `UsageError` if the folder has a client with the same name
+    from another CA.
+    """
     _check_same_ca(identity, folder / f"{identity.name}.pem")
     found = {f"{identity.name}.pem": armour(_LABELS[0], identity.key_record(now_ms()))}
     for group in identity.groups.names():
         if (record := identity.groups.read(group)) is not None:
             found[f"{group}.pem"] = armour(_LABELS[1], record)
-    if lists := [*_crls_of_others(identity, folder / CRL_FILE), *identity.crl_ders]:
-        found[CRL_FILE] = b"".join(pem.block("X509 CRL", der) for der in lists)
+    if crls := [*_crls_of_others(identity, folder / CRL_FILE), *identity.crl_ders]:
+        found[CRL_FILE] = b"".join(pem.block("X509 CRL", der) for der in crls)
     written = []
     for name, text in found.items():
         path = folder / name
@@ -205,7 +207,7 @@ def _check_same_ca(identity: Identity, path: Path) -> None:
         signed = keyrecord.parse(_decoded(path.read_bytes(), str(path)))
         identity.verifier.check_signer(signed.chain, now, now)
     except UntrustedSender as error:
-        if type(error) is UntrustedSender:  # the others say that it has expired, or is revoked
+        if type(error) is UntrustedSender:  # its subclasses mean that it has expired, or is revoked
             raise UsageError(
                 f"{path} belongs to a client called {identity.name!r} that another CA has "
                 "certified: use another folder, or remove that file"
@@ -215,8 +217,8 @@ def _check_same_ca(identity: Identity, path: Path) -> None:
 
 
 def _crls_of_others(identity: Identity, path: Path) -> list[bytes]:
-    """The CRLs of other CAs in a folder. What is newer there than this
-    identity's own CRL is installed first."""
+    """Return a folder's CRLs of other CAs, and install those that are newer than the identity's
+    own."""
     others = []
     for der in _crls_in(path.read_bytes() if path.exists() else None):
         try:
@@ -231,11 +233,11 @@ def _crls_of_others(identity: Identity, path: Path) -> list[bytes]:
 
 def _published_crls(text: bytes | None) -> Sequence[bytes]:
     """The CRLs in a source's file. Raises `StoreError` if it has none or is cut short, since a
-    revocation would be missed in silence."""
+    revocation would be missed silently."""
     found = _crls_in(text)
-    if text is not None and (not found or len(text) > _MOST_CRL_FILE):
+    if text is not None and (not found or len(text) > _MAX_CRL_FILE):
         raise StoreError(
-            f"{CRL_FILE} among the keys is no revocation list in PEM of at most {_MOST_CRL_FILE} "
+            f"{CRL_FILE} among the keys is not a CRL in PEM of at most {_MAX_CRL_FILE} "
             "bytes: copy the CA's file again"
         )
     return found

@@ -30,7 +30,7 @@ AMQP_KEY_RENEWAL: Final = 600
 """After this time the next data key is made, while the present one is still used."""
 
 AMQP_FORMER_KEYS: Final = 6
-"""Former data keys that a sender keeps, to open what RabbitMQ returns to it."""
+"""Previous data keys that a sender keeps, to open messages that RabbitMQ returns."""
 
 
 RULE_HEADER: Final = "rule"
@@ -57,7 +57,7 @@ class SealedMessage(NamedTuple):
 class _Current(NamedTuple):
     key: DataKey
     state: object
-    """The directory's, when the key was made."""
+    """`Directory.state` when the key was made."""
 
 
 class AmqpSealer:
@@ -242,7 +242,7 @@ class AmqpSealer:
         identity = self._directory.identity
         created_ms = now_ms()
         identity.check(created_ms)
-        # What an ordinary client would show, if one took this batch for a message.
+        # An ordinary client would deliver this text if it mistook the batch for a message.
         text = f"the data key of sealed AMQP messages under the rule {self.rule!r}".encode()
         headers = {RULE_HEADER: self.rule, VHOST_HEADER: self.vhost}
         session_key = secrets.token_bytes(SESSION_KEY_SIZE)
@@ -265,7 +265,7 @@ class AmqpSealer:
         return key
 
     def _renew_soon(self) -> None:
-        """Make the next key in a thread, before the present one can't be used any more."""
+        """Make the next key in a thread, before the current one expires."""
         if self._background is None and time.monotonic() > self._next_attempt:
             self._next_attempt = time.monotonic() + AMQP_REFRESH
             self._background = threading.Thread(target=self._renew_in_background, daemon=True)

@@ -48,11 +48,19 @@ class _Setting(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_f
 
 
 class Backend(_Setting, frozen=True, kw_only=True):
-    """One broker.
+    """One broker behind the proxy, as selectors and partition policies get it. It is immutable.
 
-    `address` is the address of `host` when the backend was added; with `dns` it is empty, and the
-    name is looked up for each session. `proxy_protocol` is the version of the PROXY header that is
-    sent first, 0 for none. A `drained` backend gets no new sessions, and existing ones continue.
+    Attributes:
+        name: The name that `BACKEND ADD` gave it, which is unique within the proxy.
+        datacenter: The name of its data centre.
+        host: Its host name or IP address, as configured.
+        port: Its AMQP port.
+        address: The IP address of `host` when the backend was added or loaded. Empty with `dns`,
+            or if the name had no address then.
+        dns: Whether `host` is looked up for each session.
+        proxy_protocol: The version of the PROXY header that the proxy sends first; 0 for none.
+        tls: Whether the proxy connects to it with TLS.
+        drained: Whether it gets no new sessions. Existing ones continue.
     """
 
     name: str

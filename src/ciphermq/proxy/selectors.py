@@ -77,13 +77,18 @@ PARTITIONS: Final = Registry[type[Partition]](
 
 
 class Asking(NamedTuple):
-    """What a selector knows about the session that needs a backend."""
+    """What a selector knows about the session that needs a backend.
+
+    Attributes:
+        vhost: The virtual host that the client opens.
+        client: The client's IP address.
+        active: The number of open sessions on each backend, by its name, across all workers. A
+            backend without sessions may be missing.
+    """
 
     vhost: str
     client: str
-    """The client's address."""
     active: Mapping[str, int]
-    """The number of open sessions on each backend, across all workers."""
 
 
 class Selector(Protocol):

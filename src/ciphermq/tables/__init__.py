@@ -3,19 +3,19 @@
 A table belongs to one process, its writer; others can read it meanwhile. There are three layouts,
 one module each, which differ in where a record may be::
 
-    robin_hood   in order of the hash, as near to its place as the others allow
-    hopscotch    in one of the 256 slots from its place on
+    robin_hood   in order of the hash, as near to its home slot as the others allow
+    hopscotch    in one of the 256 slots that begin at its home slot
     cuckoo       in one of two buckets of eight slots
 
 All three are *open-addressed*: a record is in the array itself, and no pointers lead to it. So a
-look-up touches one or two spots of the file. In Python the number of steps costs more than what
+look-up touches one or two parts of the file. In Python the number of steps costs more than what
 each does, so the arrays are made for `bytes.find`, `bisect` and `memmove` to search and shift them.
 
 A table is a cache. When its file is not as the last `checkpoint` left it, `open_table` refuses it,
-and its owner makes it anew from what it was made of.
+and its owner rebuilds it from its source.
 
 `mapped`   the file, its checksums, and the counter that readers check
-`table`    what a table does: `HashTable` for its writer, `TableReader` for others
+`table`    the interface: `HashTable` for its writer, `TableReader` for others
 """
 
 from ciphermq.tables.table import (

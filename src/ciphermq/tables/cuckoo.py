@@ -3,12 +3,12 @@
 Both buckets follow from the key's hash. A search reads the eight tags of the one, then those of the
 other, wherever they are in the file.
 
-When both are full, a newcomer takes the slot of another record, as the young cuckoo does, and that
-one moves to its own other bucket. If that is full too, a third record moves, and so on. The
-shortest such chain is looked for before anything moves. Then the records move from its end on, each
-into an empty slot. With buckets of eight, chains are short up to 95 % full and more.
+When both are full, a new record evicts another, which moves to its own other bucket. If that is
+full too, a third record moves, and so on. The shortest such chain is found before anything moves.
+Then the records move, beginning with the last, each into an empty slot. With buckets of eight,
+chains are short up to 95 % full and more.
 
-A record that moves needs its other bucket, and only its tag is at hand. So a bucket and the tag
+A record that moves needs its other bucket, and only its tag is available. So a bucket and the tag
 give the other one, in both directions: ``other = (tag * odd number - bucket) mod buckets``.
 """
 
@@ -20,7 +20,8 @@ from ciphermq.errors import TableFull
 from ciphermq.tables.layout import ORDER, TAG, Layout, tag_of
 
 TABLE_CHAIN: Final = 512  # limit
-"""Buckets that are looked at to make room for a key. At 95 % full, fewer than ten are usual."""
+"""Maximum buckets that are searched for an eviction chain. At 95 % full, fewer than ten are
+usual."""
 
 
 _BUCKET: Final = 8
@@ -51,14 +52,14 @@ class Cuckoo(Layout):
         bucket = int.from_bytes(digest[TAG : 2 * TAG], ORDER) * buckets >> 32
         slot = self._free(bucket * _BUCKET, (bucket + 1) * _BUCKET)
         if slot < 0:
-            slot = self._make_room([bucket, (tag * _SPREAD - bucket) % buckets])
+            slot = self._evict([bucket, (tag * _SPREAD - bucket) % buckets])
         self._put(slot, tag, record)
 
-    def _make_room(self, full: list[int]) -> int:
+    def _evict(self, full: list[int]) -> int:
         """Return an empty slot in one of two buckets; move others if necessary."""
         tags, buckets = self._tags, self._slots // _BUCKET
         came_from: dict[int, int] = dict.fromkeys(full, -1)
-        """For each bucket, the slot from which a record could move there."""
+        """Maps each bucket to the slot from which a record could move there."""
         for bucket in full:  # grows meanwhile
             first = bucket * _BUCKET
             free = self._free(first, first + _BUCKET)

@@ -1,18 +1,19 @@
-"""Hopscotch hashing: a record is in one of the 256 slots from its place on.
+"""Hopscotch hashing: a record is in one of the 256 slots that begin at its home slot.
 
-These slots are the place's *neighbourhood*. Neighbourhoods overlap, and a search reads one of them,
-a kilobyte of tags, however full the table is. Implementations in C take 32 or 64 slots. That is too
-few for a table that stays 90 % full while keys come and go, and in Python more cost nothing.
+These slots are the home slot's *neighbourhood*. Neighbourhoods overlap, and a search reads one of
+them, a kilobyte of tags, however full the table is. Implementations in C take 32 or 64 slots. That
+is too few for a table that stays 90 % full while keys come and go, and in Python a larger
+neighbourhood costs nothing.
 
-A newcomer takes the first empty slot from its place on. If that is outside of the neighbourhood,
-the empty slot hops towards it: a record before the empty slot, which may be there too, moves into
-it, and its own slot is the empty one now::
+A new record takes the first empty slot from its home slot on. If that is outside of the
+neighbourhood, the empty slot hops towards it: a record before the empty slot, which may be there
+too, moves into it, and its own slot is the empty one now::
 
-    place of the newcomer
+    home slot of the new record
     │◄──── neighbourhood ────►│
     │ · │ · │ · │ b │ · │ · │ · │ · │ a │ · │ · │   │      the empty slot is too far away
     │ · │ · │ · │ b │ · │ · │ · │ · │   │ · │ · │ a │      a hops
-    │ · │ · │ · │   │ · │ · │ · │ · │ b │ · │ · │ a │      b hops, and the newcomer has a slot
+    │ · │ · │ · │   │ · │ · │ · │ · │ b │ · │ · │ a │      b hops, and the new record has a slot
 
 A removed record leaves an empty slot, and nothing else moves.
 """
@@ -30,7 +31,7 @@ _NEIGHBOURHOOD: Final = 256
 
 
 class Hopscotch(Layout):
-    """Records near their place, in any order."""
+    """Records near their home slot, in any order."""
 
     @staticmethod
     def sizes(slots: int) -> tuple[int, int]:
@@ -42,18 +43,18 @@ class Hopscotch(Layout):
 
     def insert(self, digest: bytes, record: bytes) -> None:
         tag, _ = tag_of(digest)
-        place = tag * self._slots >> 32
-        free = self._free(place, min(place + TABLE_REACH, self._end))
-        while free >= place + _NEIGHBOURHOOD:
+        home = tag * self._slots >> 32
+        free = self._free(home, min(home + TABLE_REACH, self._end))
+        while free >= home + _NEIGHBOURHOOD:
             free = self._hop(free)
         if free < 0:
-            raise TableFull("the table has no slot near this key's place: make a larger one")
+            raise TableFull("the table has no slot near this key's home slot: make a larger one")
         self._put(free, tag, record)
 
     def _hop(self, free: int) -> int:
         """Move a record into an empty slot; return the slot that it leaves, or -1."""
         first = free - _NEIGHBOURHOOD + 1
-        # A record may be in `free` if its place is `first` or later, that is, from this tag on.
+        # A record may be in `free` if its home slot is `first` or later, that is, from this tag on.
         least = -(-(first << 32) // self._slots)
         fits = map(least.__le__, self._tags[first:free])
         slot = next(compress(count(first), fits), -1)

@@ -35,17 +35,17 @@ class Layout(ABC):
     @staticmethod
     @abstractmethod
     def sizes(slots: int) -> tuple[int, int]:
-        """Return how many slots to take for at least `slots`, and how many more behind them."""
+        """Return the number of home slots, at least `slots`, and of overflow slots after them."""
 
     @abstractmethod
     def find(self, digest: bytes, key: bytes) -> int:
-        """Return the slot of a key; -1: it is not there."""
+        """Return a key's slot, or -1."""
 
     @abstractmethod
     def insert(self, digest: bytes, record: bytes) -> None:
         """Add the record of a key that is not there.
 
-        Raises `TableFull` if there is no slot for it; all others are still there then.
+        Raises `TableFull` if there is no slot for it; no other record is lost then.
         """
 
     def used(self) -> Iterator[int]:
@@ -78,12 +78,12 @@ class Layout(ABC):
         self._put(target, self._tags[source], self._map[at : at + self._record])
 
     def _shift(self, first: int, last: int, by: int) -> None:
-        """Move the slots from `first` up to `last`, without it, by some slots."""
+        """Shift the slots in ``range(first, last)`` by `by`."""
         for start, size in ((HEADER, TAG), (self._records_at, self._record)):
             self._map.move(start + (first + by) * size, start + first * size, (last - first) * size)
 
     def _search(self, first: int, slots: int, needle: bytes, key: bytes) -> int:
-        """Return which of so many slots from `first` on has this tag and key; -1: none."""
+        """Search `slots` slots from `first` on for this tag and key. Return the slot, or -1."""
         start = HEADER + first * TAG
         window = self._map[start : start + slots * TAG]
         at = window.find(needle)
@@ -93,12 +93,12 @@ class Layout(ABC):
                 record = self._records_at + found * self._record
                 if self._map[record : record + self._key_size] == key:
                     return found
-                self.read(found)  # two keys rarely share a tag: rather, this one is damaged
+                self.read(found)  # keys rarely share a tag, so check for damage
             at = window.find(needle, at + 1)
         return -1
 
     def _free(self, first: int, last: int) -> int:
-        """Return the first empty slot from `first` up to `last`, without it; -1: there is none."""
+        """Return the first empty slot in ``range(first, last)``, or -1."""
         at, end = HEADER + first * TAG, HEADER + last * TAG
         while (at := self._map.find(EMPTY, at, end)) >= 0:
             if not at % TAG:
@@ -108,8 +108,8 @@ class Layout(ABC):
 
 
 class HalfChanged(Layout):
-    """Takes the place of another layout after an interrupted change, and refuses everything. So no
-    other method has to look for that."""
+    """Replaces the layout after an interrupted change, and refuses everything. So no
+    other method has to check for that."""
 
     @staticmethod
     def sizes(slots: int) -> tuple[int, int]:
@@ -117,7 +117,7 @@ class HalfChanged(Layout):
 
     def refuse(self) -> NoReturn:
         """Raise `TableRefused`."""
-        raise TableRefused(f"{self._path}: a change of it was interrupted: make the table anew")
+        raise TableRefused(f"{self._path}: a change was interrupted: create the table again")
 
     def find(self, digest: bytes, key: bytes) -> int:
         self.refuse()

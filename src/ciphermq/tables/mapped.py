@@ -10,12 +10,12 @@ Tags and records are apart, so that a search for a tag reads few bytes. The file
 byte order.
 
 **Changes.** The header counts them: the writer adds 1 before each change and 1 after it. So the
-counter is odd during a change, and a reader that finds another number after its search than before
-it searches again.
+counter is odd during a change, and a reader retries if the counter has changed during its search (a
+seqlock).
 
 **Checkpoints.** A checkpoint notes the counter, and checksums of header and contents. A file whose
-counter or checksums are others was written to later, by a writer that did not end in order, or by
-something else. It has no way back to the checkpoint: the kernel writes changed pages when it likes.
+counter or checksums differ was changed later, by a writer that crashed or by something else. It
+can't be rolled back, since the kernel writes dirty pages at any time.
 
 **A full disk.** The whole file is allocated before it is mapped. A page without space on the disk
 would otherwise end the process with SIGBUS.
@@ -45,7 +45,7 @@ HEADER: Final = 4096
 _LIVE: Final = 128
 """Where the counters begin."""
 _NOTE: Final = 256
-_MOST_NOTE: Final = HEADER - _NOTE - 2 * CRC
+_MAX_NOTE: Final = HEADER - _NOTE - 2 * CRC
 _RESIDUE: Final = 0x2144DF1C
 """The CRC-32 of any bytes that are followed by their own, little-endian CRC-32."""
 
@@ -59,14 +59,14 @@ _CONTENTS: Final = 4
 
 
 class Shape(NamedTuple):
-    """What a table is, from its making to its end."""
+    """A table's fixed parameters."""
 
     layout: int
     key_size: int
     value_size: int
     slots: int
     tail: int
-    """Slots behind the last, for records that don't fit in their place."""
+    """Overflow slots after the last home slot."""
     secret: bytes
     """The key of the hash."""
 
@@ -125,18 +125,18 @@ class MappedFile:
         return made
 
     def publish(self) -> None:
-        """Put a new table in the place of any other."""
+        """Rename a new table to its path, replacing any other."""
         _new(self.path).rename(self.path)
 
     def discard(self) -> None:
-        """Delete a new table instead."""
+        """Delete a new table that was not published."""
         self.close()
         _new(self.path).unlink()
 
     @classmethod
     def open(cls, path: Path, *, write: bool) -> MappedFile:
         """Open a table. Raises `TableInUse` if another process writes to it, and `TableRefused` if
-        it is none."""
+        the file is not a table."""
         flags = os.O_RDWR if write else os.O_RDONLY
         fd = os.open(path, flags | os.O_CLOEXEC | os.O_NOFOLLOW)
         try:
@@ -167,19 +167,19 @@ class MappedFile:
 
     def checkpoint(self, note: bytes) -> None:
         """Write everything to the disk, with checksums."""
-        if len(note) > _MOST_NOTE:
-            raise UsageError(f"a note may have {_MOST_NOTE} bytes, and this has {len(note)}")
+        if len(note) > _MAX_NOTE:
+            raise UsageError(f"a note may have {_MAX_NOTE} bytes, and this has {len(note)}")
         counters = self.counters
         counters[_CHECKPOINT] = counters[CHANGES]
         counters[_CONTENTS] = crc32(self._view[HEADER:])
         self.map[_NOTE:HEADER] = (_U32.pack(len(note)) + note).ljust(HEADER - _NOTE, b"\0")
         self.map[HEADER - CRC : HEADER] = _U32.pack(self._header_crc())
-        # In any order: only a file that has all of it fits its checksums.
+        # The order of the writes doesn't matter: only a complete file matches its checksums.
         system.sync_data(self._fd)
 
     def last_checkpoint(self) -> bytes:
-        """Return the note of the last checkpoint; raise `TableRefused` if the file is not as that
-        left it."""
+        """Return the note of the last checkpoint; raise `TableRefused` if the file has changed
+        since."""
         counters = self.counters
         if counters[CHANGES] != counters[_CHECKPOINT]:
             raise TableRefused(f"{self.path} was written to after its last checkpoint")
@@ -218,11 +218,11 @@ def _lock(fd: int, path: Path) -> None:
 def _read_shape(fd: int, path: Path) -> Shape:
     head = os.pread(fd, _FIXED.size + CRC, 0)
     if len(head) < _FIXED.size + CRC or not head.startswith(_MAGIC):
-        raise TableRefused(f"{path} is no table, or another version wrote it")
+        raise TableRefused(f"{path} is not a table, or another version wrote it")
     if crc32(head[: _FIXED.size]) != _U32.unpack_from(head, _FIXED.size)[0]:
         raise TableRefused(f"{path} fails its checksum")
-    _, order, *facts = _FIXED.unpack_from(head)
-    shape = Shape(*facts)
+    _, order, *parameters = _FIXED.unpack_from(head)
+    shape = Shape(*parameters)
     if order != _ORDER:
         raise TableRefused(f"{path} is from a machine with another byte order")
     if os.fstat(fd).st_size != shape.file_size:
@@ -236,5 +236,5 @@ def seal(record: bytes) -> bytes:
 
 
 def is_whole(sealed: bytes) -> bool:
-    """Whether a record fits its checksum."""
+    """Whether a record matches its checksum."""
     return crc32(sealed) == _RESIDUE

@@ -1,26 +1,26 @@
-"""Robin Hood probing: records in the order of their hashes, each as near to its place as possible.
+"""Robin Hood probing: records in hash order, each as near to its home slot as possible.
 
-A record's *place* is its tag divided by a fixed *width*, so it grows with the tag. Without
-collisions, each record would be in its place. With them, records are shifted to the right, in the
-order of their tags::
+A record's *home slot* is its tag divided by a fixed *width*, so it grows with the tag. Without
+collisions, each record would be in its home slot. With them, records are shifted to the right, in
+the order of their tags::
 
-    place       3   3   4   5       8
+    home        3   3   4   5       8
               ┌───┬───┬───┬───┬───┬───┐
     record    │ a │ b │ c │ d │   │ e │
               └───┴───┴───┴───┴───┴───┘
     slot        3   4   5   6   7   8
 
-Plain linear probing would put a newcomer at the end of such a run, maybe far from its place, and a
-search for it would be long. Here it takes the slot of the first record with a higher tag, and the
-rest of the run moves by one: the rich, who are near to their place, give to the poor. So all are
-about equally far away, and a search stops at the first higher tag or empty slot.
+Plain linear probing would put a new record at the end of such a run, maybe far from its home slot,
+and a search for it would be long. Here it takes the slot of the first record with a higher tag, and
+the rest of the run moves by one. So all probe lengths are about equal, and a search stops at the
+first higher tag or empty slot.
 
 A removed record must not leave a hole in which searches stop too early. So the records behind it
-move back by one, until one is in its own place (*backward-shift deletion*). No slot is ever marked
+move back by one, until one is in its home slot (*backward-shift deletion*). No slot is ever marked
 as deleted, and the table does not get slower with time.
 
-The records don't wrap around at the end, or they would be out of order: some slots behind the last
-place take what is shifted there.
+The records don't wrap around at the end, or they would be out of order: overflow slots after the
+last home slot take those that are shifted there.
 """
 
 from __future__ import annotations
@@ -36,9 +36,9 @@ from ciphermq.tables.limits import TABLE_REACH
 from ciphermq.tables.mapped import MappedFile
 
 _TAIL: Final = 4096
-"""Slots behind the last place. At 95 % full, a record is never more than some hundred away."""
+"""Overflow slots. At 95 % full, a record is never more than a few hundred from home."""
 _WINDOW: Final = 32
-"""Slots that are searched at once. At 95 % full, a record is about ten slots from its place."""
+"""Slots that are searched at once. At 95 % full, a record is about ten slots from home."""
 _NONE_BEHIND: Final = 1 << 64
 """Stands for an empty slot, where a run ends: more than any tag."""
 
@@ -57,8 +57,8 @@ class RobinHood(Layout):
 
     def find(self, digest: bytes, key: bytes) -> int:
         tag, needle = tag_of(digest)
-        place = tag // self._width
-        for slot in range(place, self._end - _WINDOW + 1, _WINDOW):
+        home = tag // self._width
+        for slot in range(home, self._end - _WINDOW + 1, _WINDOW):
             found = self._search(slot, _WINDOW, needle, key)
             if found >= 0:
                 return found
@@ -69,11 +69,11 @@ class RobinHood(Layout):
 
     def insert(self, digest: bytes, record: bytes) -> None:
         tag, _ = tag_of(digest)
-        place = tag // self._width
-        free = self._free(place, min(place + TABLE_REACH, self._end - _WINDOW))
+        home = tag // self._width
+        free = self._free(home, min(home + TABLE_REACH, self._end - _WINDOW))
         if free < 0:
             raise TableFull("the table has no slot for this key: make a larger one")
-        slot = bisect_right(self._tags, tag, place, free)
+        slot = bisect_right(self._tags, tag, home, free)
         if slot < free:
             self._shift(slot, free, 1)
         self._put(slot, tag, record)
@@ -81,7 +81,7 @@ class RobinHood(Layout):
     def remove(self, slot: int) -> None:
         end = slot + 1
         while True:
-            # A record is in its own place or behind it, so it is there if its tag is high enough.
+            # A record is in its home slot or after it, so it is at home if its tag is high enough.
             some = self._tags[end : end + _WINDOW].tolist()
             least = range(end * self._width, (end + _WINDOW) * self._width, self._width)
             if 0 in some:

@@ -43,9 +43,9 @@ _KINDS: Final = list(LAYOUTS)
 
 
 _COPIED: Final = 4096
-"""Records that a table gets at once when it grows."""
-_TRIES: Final = 100
-"""How often a reader searches again at once. Then it pauses, so that the writer can go on."""
+"""Records that are copied at once when a table grows."""
+_SPINS: Final = 100
+"""Immediate retries of a reader. After these it sleeps, so that the writer can run."""
 _PAUSE: Final = 0.001
 
 T = TypeVar("T")
@@ -354,7 +354,7 @@ class TableReader(_Table):
 
     def __init__(self, file: MappedFile, patience: Seconds) -> None:
         super().__init__(file)
-        self._tries = _TRIES + round(to_seconds(patience) / _PAUSE)
+        self._attempts = _SPINS + round(to_seconds(patience) / _PAUSE)
 
     def get(self, key: bytes) -> bytes | None:
         """Look up a key.
@@ -368,7 +368,7 @@ class TableReader(_Table):
         Raises:
             UsageError: The key has the wrong size.
         """
-        return self._steadily(lambda: self._find(self._hash.one(key), key))
+        return self._consistently(lambda: self._find(self._hash.one(key), key))
 
     def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
         """Look up many keys.
@@ -384,7 +384,7 @@ class TableReader(_Table):
         Raises:
             UsageError: A key has the wrong size.
         """
-        return [self._steadily(partial(self._find, *each)) for each in self._hashed(keys)]
+        return [self._consistently(partial(self._find, *each)) for each in self._hashed(keys)]
 
     def items(self) -> list[tuple[bytes, bytes]]:
         """Read all records as they were at one moment.
@@ -394,7 +394,7 @@ class TableReader(_Table):
         Returns:
             Pairs of key and value, in no particular order.
         """
-        return self._steadily(lambda: list(self._items()))
+        return self._consistently(lambda: list(self._items()))
 
     @property
     def changes(self) -> int:
@@ -415,11 +415,11 @@ class TableReader(_Table):
         slot = self._layout.find(digest, key)
         return None if slot < 0 else self._layout.read(slot)[self._value]
 
-    def _steadily(self, read: Callable[[], T]) -> T:
-        """Return what `read` returns when the table doesn't change meanwhile."""
+    def _consistently(self, read: Callable[[], T]) -> T:
+        """Retry `read` until the table doesn't change during it, and return its result."""
         # Between its two readings of the counter, the interpreter runs more instructions than a
         # processor reorders.
-        for tried in range(self._tries):
+        for attempt in range(self._attempts):
             self._follow()
             before = self._counters[CHANGES]
             if not before % 2:
@@ -431,12 +431,12 @@ class TableReader(_Table):
                 else:
                     if self._counters[CHANGES] == before:
                         return found
-            if tried >= _TRIES:
+            if attempt >= _SPINS:
                 time.sleep(_PAUSE)
         raise TableRefused(f"{self._file.path}: its writer is in the middle of a change")
 
     def _follow(self) -> None:
-        """Go over to the larger table that is at the path now, if there is one."""
+        """Switch to the larger table that is at the path now, if there is one."""
         while self._counters[REPLACED]:
             larger = MappedFile.open(self._file.path, write=False)
             self.close()

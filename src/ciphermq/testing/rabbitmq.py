@@ -43,11 +43,11 @@ class RabbitNode:
         place: Place = HERE,
         prefix: Path | None = None,
     ) -> None:
-        """`directory` is new. `UsageError` when RabbitMQ is not installed.
+        """`directory` must not exist yet. Raises `UsageError` when RabbitMQ is not installed.
 
         `beside`: a running node whose cluster it joins, in a directory and of a name of its own.
-        `settings`: more of its configuration. `prefix`: where another RabbitMQ than Debian's is
-        installed, with its Erlang.
+        `settings`: further lines of rabbitmq.conf. `prefix`: where another RabbitMQ than Debian's
+        is installed, with its Erlang.
         """
         if not SERVER.exists():
             raise UsageError(
@@ -57,7 +57,7 @@ class RabbitNode:
         self.name = name
         self.place = place
         self.prefix = prefix
-        """Changed before a start, it upgrades the node."""
+        """Changing it before a start upgrades the node."""
         self.port, self.management, self._distribution = (free_port() for _ in range(3))
         self._beside = beside
         self._settings = dict(settings or {})
@@ -93,7 +93,7 @@ class RabbitNode:
         return f"amqp://{login}@{where}/{quote(vhost, safe='')}"
 
     def api(self, method: str, path: str, body: object = None) -> Any:
-        """The answer of its management API below ``/api/``."""
+        """Call its management API at ``/api/PATH``, and return the answer."""
         connection = http.client.HTTPConnection(self.place.address, self.management, timeout=20)
         login = base64.b64encode(f"{USER}:{self.password}".encode()).decode()
         headers = {"Authorization": f"Basic {login}", "Content-Type": "application/json"}
@@ -129,9 +129,9 @@ class RabbitNode:
             time.sleep(0.1)
 
     def kill(self) -> None:
-        """Kill the server with SIGKILL, and what it has started; `start` brings it back."""
+        """Kill the server with SIGKILL, and what it has started; `start` restarts it."""
         process = self._processes.pop()
-        # Another process may have the number of one that has ended.
+        # Another process may have the pid of one that has ended.
         started = descendants(process.pid) if process.poll() is None else []
         process.kill()
         process.wait()
@@ -140,7 +140,7 @@ class RabbitNode:
                 os.kill(pid, signal.SIGKILL)
 
     def end(self) -> None:
-        """End the server in order, as before an upgrade; `start` brings it back."""
+        """Stop the server gracefully, as before an upgrade; `start` restarts it."""
         server = self._processes[-1]
         server.terminate()
         try:

@@ -45,7 +45,7 @@ message = st.builds(
 
 
 def messages(sizes: list[int], methods: list[int]) -> bytes:
-    """Messages with bodies of these sizes, whose methods have these sizes in turn."""
+    """Messages with bodies of these sizes, whose methods have these sizes in rotation."""
     return b"".join(
         method(40, bytes(methods[n % len(methods)]), channel=1, of=60)
         + frame(2, 1, bytes(14))
@@ -68,8 +68,8 @@ streams = st.lists(
 cuts = st.lists(st.integers(1, 3000), max_size=40)
 
 
-def pieces(data: bytes, sizes: list[int]) -> list[bytes]:
-    """The data in pieces of these sizes, and what is left."""
+def in_chunks(data: bytes, sizes: list[int]) -> list[bytes]:
+    """The data in chunks of these sizes, and what is left."""
     made, at = [], 0
     for size in sizes:
         made.append(data[at : at + size])
@@ -101,7 +101,7 @@ def followed(parts: list[bytes]) -> tuple[Scanner, list[int]]:
 def test_any_cut_gives_the_same_frames(stream: list[bytes], sizes: list[int]) -> None:
     data = b"".join(stream)
     whole = read_all([data])
-    assert read_all(pieces(data, sizes)) == whole
+    assert read_all(in_chunks(data, sizes)) == whole
     assert b"".join(one.raw for one in whole) == data
 
 
@@ -112,7 +112,7 @@ def test_the_scanner_counts_what_the_reader_reads(
     """Also where the stream is periodic for a while, and wherever it is cut."""
     data = b"".join(stream)
     data = data[: len(data) - tail] if tail < len(data) else data
-    parts = pieces(data, sizes)
+    parts = in_chunks(data, sizes)
     scanner, counts = followed(parts)
     read: list[Frame] = []
     reader = FrameReader(LIMIT)
@@ -171,7 +171,9 @@ def test_both_languages_know_the_same_after_every_part(
     found = []
     for name in LANGUAGES:
         with language(name):
-            found.append((states(pieces(data, sizes), header_limit), taken(pieces(data, sizes))))
+            found.append(
+                (states(in_chunks(data, sizes), header_limit), taken(in_chunks(data, sizes)))
+            )
     assert all(each == found[0] for each in found)
 
 
@@ -228,7 +230,7 @@ def test_one_wrong_byte_is_found_among_hundreds_of_frames(
 
 @pytest.mark.parametrize("pattern", PATTERNS)
 def test_little_is_walked(pattern: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What the speed rests on: nothing of a long chunk is walked but its ends."""
+    """The scanner is fast because it walks only the ends of a long chunk."""
     stream = bytearray(PATTERNS[pattern] * 10)
     scanner, walked = Scanner(LIMIT), []
     walk = Scanner._walk
@@ -266,7 +268,7 @@ def test_messages_of_known_sizes_are_not_even_stepped_over(monkeypatch: pytest.M
 @pytest.mark.parametrize("size", [LIMIT, 0, 1, 3])
 def test_the_greatest_frame_is_taken(size: int) -> None:
     data = frame(3, 1, bytes(size))
-    scanner, _ = followed(pieces(data, [65_536, 3]))
+    scanner, _ = followed(in_chunks(data, [65_536, 3]))
     assert scanner.frames == 1
     assert len(read_all([data])) == 1
 
@@ -284,7 +286,7 @@ def test_the_greatest_frame_is_taken(size: int) -> None:
 @pytest.mark.parametrize("cut", [1, 7, 8, 9, 100_000])
 def test_what_is_no_frame(data: bytes, says: str, cut: int) -> None:
     good = frame(3, 1, b"good")
-    parts = pieces(good + data, [cut] * (len(data) // cut + 20))
+    parts = in_chunks(good + data, [cut] * (len(data) // cut + 20))
     with pytest.raises(AmqpFault, match=says) as caught:
         read_all(parts)
     assert caught.value.reply == frames.FRAME_ERROR

@@ -64,9 +64,9 @@ def test_bodies_are_cut_and_nothing_is_lost(
             continue
         payload = b""
         while True:
-            piece = got.pop(0)
-            assert (piece.type, piece.raw[1:3]) == (3, whole[1:3])
-            payload += piece.payload
+            part = got.pop(0)
+            assert (part.type, part.raw[1:3]) == (3, whole[1:3])
+            payload += part.payload
             if payload == whole[7:-1]:
                 break
     assert not got

@@ -57,7 +57,7 @@ def damaged(draw: st.DrawFn, good: bytes) -> bytes:
     return bytes(data) + draw(anything)
 
 
-def pieces(data: bytes, sizes: list[int]) -> list[bytes]:
+def chunks(data: bytes, sizes: list[int]) -> list[bytes]:
     made, at = [], 0
     for size in sizes:
         made.append(data[at : at + size])
@@ -73,8 +73,8 @@ def test_the_handshake_raises_nothing_but_faults(
     handshake = Handshake(role)
     fault = None
     try:
-        for piece in pieces(said, sizes):
-            handshake.feed(piece)
+        for chunk in chunks(said, sizes):
+            handshake.feed(chunk)
             while handshake.next_step() is not None:
                 pass
     except AmqpFault as caught:
@@ -112,10 +112,10 @@ def scanned(parts: list[bytes]) -> tuple[int, bool]:
 
 @given(said=anything, sizes=cuts)
 def test_scanner_and_reader_agree_on_everything(said: bytes, sizes: list[int]) -> None:
-    frames, sound = read(pieces(said, sizes))
-    assert scanned(pieces(said, sizes))[1] == sound
+    frames, sound = read(chunks(said, sizes))
+    assert scanned(chunks(said, sizes))[1] == sound
     if sound:
-        assert scanned(pieces(said, sizes)) == (frames, True)
+        assert scanned(chunks(said, sizes)) == (frames, True)
 
 
 @settings(max_examples=settings().max_examples // 6)

@@ -413,13 +413,13 @@ async def test_listening_to_statistics(proxy: RecordingProxy, what: str) -> None
         (f"--json STAT LISTEN human {what}", True),
     ):
         words = parse_line(line.encode())
-        pieces = execute(proxy, words.words, words.json)
+        lines = execute(proxy, words.words, words.json)
         for _ in range(2):
-            piece = await anext(pieces)
-            assert piece.endswith("\n")
-            assert piece.startswith("{") == is_json
+            shown = await anext(lines)
+            assert shown.endswith("\n")
+            assert shown.startswith("{") == is_json
         assert proxy.listening == 1
-        await pieces.aclose()
+        await lines.aclose()
         assert proxy.listening == 0
 
 

@@ -17,12 +17,12 @@ from ciphermq.proxy import limits
 from ciphermq.proxy.control.commands import help_text
 from ciphermq.proxy.control.server import ControlConnection
 
-PATIENCE = 60.0
+TIMEOUT = 60.0
 
 
 @contextlib.asynccontextmanager
 async def _served(
-    proxy: RecordingProxy, path: Path, max_wait: float = PATIENCE
+    proxy: RecordingProxy, path: Path, max_wait: float = TIMEOUT
 ) -> AsyncIterator[Callable[[bytes], object]]:
     """A control socket; what comes back for some bytes, until the end."""
     connection = ControlConnection(proxy, max_wait)
@@ -36,7 +36,7 @@ async def _served(
     async def said(line: bytes) -> bytes:
         reader, writer = await asyncio.open_unix_connection(path / "control")
         writer.write(line)
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             answer = await reader.read()
         writer.close()
         return answer
@@ -46,7 +46,7 @@ async def _served(
 
 
 async def _until(holds: Callable[[], bool]) -> None:
-    async with asyncio.timeout(PATIENCE):
+    async with asyncio.timeout(TIMEOUT):
         while not holds():
             await asyncio.sleep(0.01)
 
@@ -110,7 +110,7 @@ async def test_one_that_never_finishes_its_line_is_left_and_disturbs_nobody(
         reader, writer = await asyncio.open_unix_connection(tmp_path / "control")
         writer.write(b"DATACENTER")
         assert await said(b"DATACENTER PRINT\n") == b"\n"
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             assert await reader.read() == b""
         writer.close()
 
@@ -198,7 +198,7 @@ def test_any_bytes_get_an_answer_and_an_end(line: bytes) -> None:
         serving = asyncio.ensure_future(ControlConnection(proxy).serve(*far))
         near[1].write(b"--status " + line)
         near[1].write_eof()
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             if not proxy.listening:
                 answer = await near[0].read()
                 assert answer == b"" or answer[-2:] in (b"\x000", b"\x003")

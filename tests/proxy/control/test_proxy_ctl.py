@@ -134,7 +134,7 @@ async def test_a_line_that_is_too_long_is_refused_with_a_sentence(
     assert str(limits.PROXY_CONTROL_LINE) in said[1]
 
 
-async def test_a_status_in_pieces_is_read_whole(tmp_path: Path) -> None:
+async def test_a_status_in_chunks_is_read_whole(tmp_path: Path) -> None:
     async def dribble(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readline()
         for byte in b"out\n\x000":

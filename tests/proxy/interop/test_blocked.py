@@ -1,4 +1,4 @@
-"""A node without memory: clients are told, wait, and go on, through the proxy as without it."""
+"""A node without memory: clients are blocked and unblocked, through the proxy as without it."""
 
 from __future__ import annotations
 
@@ -37,30 +37,30 @@ def proxied_node(
 
 
 def pika_blocked(endpoint: Endpoint, alarm: Any) -> list[str]:
-    """What pika is told, while it publishes into an alarm that ends once it has been told."""
-    told: list[str] = []
+    """Return pika's notifications while it publishes into an alarm, which ends after the first."""
+    events: list[str] = []
     with connected(endpoint) as connection:
         connection.add_on_connection_blocked_callback(
-            lambda _, method: told.append(f"blocked: {method.method.reason}")
+            lambda _, method: events.append(f"blocked: {method.method.reason}")
         )
-        connection.add_on_connection_unblocked_callback(lambda *_: told.append("unblocked"))
+        connection.add_on_connection_unblocked_callback(lambda *_: events.append("unblocked"))
         channel = connection.channel()
         channel.queue_declare("own", exclusive=True)
         with alarm():
             channel.basic_publish("", "own", b"later")
-            while not told:
+            while not events:
                 connection.process_data_events(time_limit=0.1)
-        while len(told) < 2:
+        while len(events) < 2:
             connection.process_data_events(time_limit=0.1)
         channel.confirm_delivery()
         channel.basic_publish("", "own", b"now", mandatory=True)
         found = [channel.basic_get("own", auto_ack=True)[2] for _ in range(2)]
-        told += [body.decode() for body in found]
-    return told
+        events += [body.decode() for body in found]
+    return events
 
 
 @pytest.mark.parametrize("kind", ["plain", "tls"])
-def test_pika_is_told(proxied_node: ProxiedNode, rabbitmq_alone: RabbitMQ, kind: str) -> None:
+def test_pika_is_notified(proxied_node: ProxiedNode, rabbitmq_alone: RabbitMQ, kind: str) -> None:
     node = rabbitmq_alone.start("blue")
     with node.vhost() as vhost:
         endpoints = proxied_node.endpoints(kind, vhost.name)
@@ -90,7 +90,7 @@ async def test_a_confirm_waits_for_the_end_of_the_alarm(
             assert (await queue.get(no_ack=True)).body == b"later"
 
 
-async def test_amqplib_is_told(
+async def test_amqplib_is_notified(
     proxied_node: ProxiedNode, rabbitmq_alone: RabbitMQ, modules: Path
 ) -> None:
     node = rabbitmq_alone.start("blue")
@@ -107,37 +107,37 @@ async def test_amqplib_is_told(
                 assert await process.stderr.readline() == b"blocked\n"
             out, error = await process.communicate()
             assert process.returncode == 0, error
-            assert json.loads(out) == {"told": ["low on memory"], "confirmed": True}
+            assert json.loads(out) == {"events": ["low on memory"], "confirmed": True}
 
 
 def kombu_blocked(endpoint: Endpoint, alarm: Any) -> list[str]:
-    """What kombu is told, as `pika_blocked`."""
-    told: list[str] = []
-    hooks = {"on_blocked": told.append, "on_unblocked": lambda: told.append("unblocked")}
+    """Like `pika_blocked`, with kombu."""
+    events: list[str] = []
+    hooks = {"on_blocked": events.append, "on_unblocked": lambda: events.append("unblocked")}
     with connection_to(endpoint, transport_options=hooks) as connection:
         queue = connection.SimpleQueue("own")
         with alarm():
             queue.put("later")
-            while not told:
+            while not events:
                 connection.drain_events(timeout=60)
-        while len(told) < 2:
+        while len(events) < 2:
             connection.drain_events(timeout=60)
         queue.put("now")
         for _ in range(2):
             message = queue.get(timeout=60)
-            told.append(message.payload)
+            events.append(message.payload)
             message.ack()
         queue.close()
-    return told
+    return events
 
 
 @pytest.mark.parametrize("kind", ["plain", "tls"])
-def test_kombu_is_told(proxied_node: ProxiedNode, rabbitmq_alone: RabbitMQ, kind: str) -> None:
+def test_kombu_is_notified(proxied_node: ProxiedNode, rabbitmq_alone: RabbitMQ, kind: str) -> None:
     node = rabbitmq_alone.start("blue")
     with node.vhost() as vhost:
         endpoints = proxied_node.endpoints(kind, vhost.name)
         direct = kombu_blocked(endpoints.direct, node.memory_alarm)
-        # py-amqp has no ear for the node's own words.
+        # py-amqp ignores the node's own reason.
         assert direct == ["connection blocked, see broker logs", "unblocked", "later", "now"]
         assert kombu_blocked(endpoints.proxied, node.memory_alarm) == direct
 
@@ -152,7 +152,7 @@ def blocked(vhost: Vhost) -> bool:
 
 @pytest.mark.parametrize("kind", ["plain", "tls"])
 def test_amqp_tools_wait(proxied_node: ProxiedNode, rabbitmq_alone: RabbitMQ, kind: str) -> None:
-    """They do not ask to be told; what they publish is taken when the alarm has ended."""
+    """They do not ask for notifications; what they publish is taken when the alarm has ended."""
     node = rabbitmq_alone.start("blue")
     with node.vhost() as vhost:
         for endpoint in proxied_node.endpoints(kind, vhost.name):

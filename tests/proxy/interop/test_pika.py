@@ -99,14 +99,14 @@ def missing(channel: BlockingChannel) -> tuple[int, str]:
 
 def cancelled(channel: BlockingChannel, other: BlockingChannel, queue: str) -> bool:
     """The broker says when a consumer's queue is deleted."""
-    told = []
-    channel.add_on_cancel_callback(lambda method: told.append(method.method.consumer_tag))
+    cancels = []
+    channel.add_on_cancel_callback(lambda method: cancels.append(method.method.consumer_tag))
     tag = channel.basic_consume(queue, lambda *_: None)
     other.queue_delete(queue)
     deadline = time.monotonic() + 30
-    while not told and time.monotonic() < deadline:
+    while not cancels and time.monotonic() < deadline:
         channel.connection.process_data_events(time_limit=0.1)
-    return told == [tag]
+    return cancels == [tag]
 
 
 @pytest.mark.parametrize("endpoints", ["plain", "tls", "sealed"], indirect=True)

@@ -88,7 +88,7 @@ def test_how_much_a_queue_takes(
     assert length_limit(thing) == limit
 
 
-def test_a_queue_that_gives_up_what_comes_back_is_not_made_room_in() -> None:
+def test_no_capacity_is_freed_in_a_queue_that_drops_requeued_messages() -> None:
     bounded = queue("q", queue_type="quorum", max_length=5, overflow="reject-publish")
     assert _capacity(bounded) == 5
     strict = queue("q", delivery_limit=0)["arguments"]

@@ -43,7 +43,7 @@ async def test_a_guard_that_is_refused_leaves_nothing_unsaid(blue: Node) -> None
 async def test_a_message_that_a_guard_was_given_is_moved_in_its_place(
     blue: Node, green: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """RabbitMQ 4.3 knows no consumer of nothing, and here is no room for one more queue."""
+    """RabbitMQ 4.3 has no consumer without credit, and max-queues allows no further queue."""
     monkeypatch.setattr(methods, "AmqpConsumeWithoutCredit", methods.AmqpConsume)
     with blue.vhost() as vhost, green.vhost() as there:
         for each in (vhost, there):

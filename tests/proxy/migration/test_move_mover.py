@@ -20,8 +20,8 @@ from support.moving import Site
 from support.rabbitmq import Node
 
 
-class Told:
-    """A progress that remembers."""
+class RecordedProgress:
+    """Records the steps of a move."""
 
     def __init__(self) -> None:
         self.steps: list[str] = []
@@ -67,7 +67,7 @@ async def test_a_failure_before_the_first_message_lets_clients_go_on(site: Site)
             await stack.enter_async_context(MoveEnd(record.target, green.password, trust(None))),
         )
         store, proxy = MoveRecordStore(site.state, site.vhost), ProxyControl(site.proxy.socket)
-        work = mover.Mover(record, store, proxy, brokers, MoveOptions(), Told())
+        work = mover.Mover(record, store, proxy, brokers, MoveOptions(), RecordedProgress())
         with pytest.raises(MoveRefused, match="farm blue"):
             await work.proceed()
     assert (site.farm, site.paused) == ("blue", False)
@@ -83,8 +83,8 @@ async def test_a_client_that_came_past_the_proxy_is_named_once_and_waited_for(
     site.queue("kept")
     await site.fill("kept", 10)
     record = MoveRecord(vhost=site.vhost, source=side("blue", blue), target=side("green", green))
-    told = Told()
-    stranger = await aiormq.connect(blue.url(site.vhost))
+    progress = RecordedProgress()
+    direct = await aiormq.connect(blue.url(site.vhost))
     where = f"vhosts/{site.blue.quoted}/connections"
     while not await asyncio.to_thread(blue.api, "GET", where):
         await asyncio.sleep(0.1)  # its node lists it within five seconds
@@ -94,15 +94,15 @@ async def test_a_client_that_came_past_the_proxy_is_named_once_and_waited_for(
             await stack.enter_async_context(MoveEnd(record.target, green.password, trust(None))),
         )
         store, proxy = MoveRecordStore(site.state, site.vhost), ProxyControl(site.proxy.socket)
-        work = mover.Mover(record, store, proxy, brokers, MoveOptions(), told)
+        work = mover.Mover(record, store, proxy, brokers, MoveOptions(), progress)
         moving = asyncio.create_task(work.proceed())
-        waits = asyncio.create_task(told.waits.wait())
+        waits = asyncio.create_task(progress.waits.wait())
         await asyncio.wait([moving, waits], return_when=asyncio.FIRST_COMPLETED)
-        assert not moving.done(), told.steps
+        assert not moving.done(), progress.steps
         assert site.paused
-        await stranger.close()
+        await direct.close()
         assert await moving == 10
-    said = [each for each in told.steps if each.startswith("Wait for")]
+    said = [each for each in progress.steps if each.startswith("Wait for")]
     name = "127.0.0.1:"
     assert len(said) == 1
     assert said[0].startswith("Wait for 1 ")

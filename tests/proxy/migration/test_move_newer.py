@@ -67,7 +67,7 @@ async def test_a_message_over_the_new_limit_is_in_the_plan(site: Site) -> None:
 
 
 async def test_queues_that_expire_are_kept_at_a_newer_node(site: Site) -> None:
-    """For as long as clients are held, and until they are back. `strict` gives up each message that
+    """Queues live while clients are held, and until they are back. `strict` drops each message that
     comes back to it."""
     short = {"x-expires": 3000}
     quorum = short | {"x-queue-type": "quorum"}

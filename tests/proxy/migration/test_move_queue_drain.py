@@ -249,8 +249,8 @@ async def test_a_queue_with_more_than_it_takes_is_moved_whole(
     assert [int(each.body) for each in await read(new, "bounded")] == list(range(35))
 
 
-async def test_what_a_quorum_queue_gave_is_not_given_back_to_it(old: Vhost, new: Vhost) -> None:
-    """It gives up what comes back too often: here, what comes back at all."""
+async def test_a_quorum_queues_deliveries_are_not_requeued(old: Vhost, new: Vhost) -> None:
+    """A quorum queue drops messages that are requeued too often: here, at all."""
     declare("strict", old, new, queue_type="quorum", delivery_limit=0)
     async with channel_to(old) as channel:
         for number in range(100):
@@ -278,7 +278,7 @@ async def test_what_a_quorum_queue_gave_is_not_given_back_to_it(old: Vhost, new:
         old.node.api("DELETE", f"vhosts/{quote(temporary_name(ASIDE, old.name))}")
 
 
-async def test_a_large_message_that_is_refused_repeats_none_before_it(
+async def test_a_large_message_that_is_refused_duplicates_none_before_it(
     old: Vhost, new: Vhost
 ) -> None:
     declare("sizes", old, new)
@@ -351,7 +351,7 @@ async def test_ending_it_leaves_nothing_in_both_queues(old: Vhost, new: Vhost) -
 
 
 @pytest.mark.parametrize("side", ["source", "target"])
-async def test_a_connection_that_breaks_doubles_a_few_and_loses_none(
+async def test_a_connection_that_breaks_duplicates_a_few_and_loses_none(
     old: Vhost, new: Vhost, side: str
 ) -> None:
     count = 4 * migration_limits.MOVE_PREFETCH

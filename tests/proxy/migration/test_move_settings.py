@@ -1,4 +1,4 @@
-"""Nodes with other settings: a way on, a way back, and nothing lost or repeated."""
+"""Nodes with other settings: a way on, a way back, and no loss and no duplicate."""
 
 from __future__ import annotations
 
@@ -117,7 +117,7 @@ async def test_an_alarm_is_in_the_plan(site: Site) -> None:
     assert "memory alarm" in text
 
 
-async def test_tries_against_a_full_target_cost_no_delivery(site: Site) -> None:
+async def test_attempts_against_a_full_target_cost_no_delivery(site: Site) -> None:
     """Each message of a quorum queue may come back to it once: here it never does."""
     site.queue("kept", arguments={"x-queue-type": "quorum", "x-delivery-limit": 0})
     await site.fill("kept", COUNT)
@@ -156,7 +156,7 @@ async def test_clients_past_the_proxy_are_found_where_none_are_listed(site: Site
 
 
 async def test_a_queue_that_can_not_be_filled_as_much_is_in_the_plan(site: Site) -> None:
-    """It takes 20 messages, has 35 with its consumers', and gives up whatever comes back to it."""
+    """It takes 20 messages, has 35 with its consumers', and drops every requeued one."""
     bound = {"x-max-length": 20, "x-overflow": "reject-publish", "x-delivery-limit": 0}
     site.queue("strict", arguments={"x-queue-type": "quorum"} | bound)
     connection = await aiormq.connect(site.blue.node.url(site.vhost))
@@ -179,7 +179,7 @@ async def test_a_queue_that_can_not_be_filled_as_much_is_in_the_plan(site: Site)
 
 
 async def test_a_queue_that_is_too_full_holds_nobody_up(site: Site) -> None:
-    """What its bound leaves out stays where it is until there is room, on the way back as well."""
+    """Messages above its limit stay where they are until it has capacity, also on the way back."""
     blue, vhost = site.blue.node, site.blue.quoted
 
     def policies_of(queue: str) -> object:

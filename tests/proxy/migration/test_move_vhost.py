@@ -202,7 +202,7 @@ async def test_exclusive_queues_end_and_are_not_copied(site: Site) -> None:
 
 
 async def test_auto_delete_queues_keep_their_messages(site: Site) -> None:
-    """They would go with their last consumer, which the move sends away."""
+    """They would be deleted with their last consumer, which the move disconnects."""
     count = 500
     connection = await aiormq.connect(site.url)
     channel = await connection.channel()
@@ -325,7 +325,7 @@ async def test_what_can_not_be_moved_is_left_only_when_that_is_said(site: Site) 
 
 
 async def test_a_client_that_is_not_behind_the_proxy_is_in_the_way(site: Site) -> None:
-    """One whose login has no room for the proxy's word that it comes through it is none."""
+    """A proxied client whose login is too full for the proxy's marker is not reported."""
     behind = await with_full_login(site.url)
     past = await aiormq.connect(site.blue.node.url(site.vhost))
     where = f"vhosts/{site.blue.quoted}/connections"
@@ -556,7 +556,7 @@ async def test_a_mover_that_is_killed_amid_messages(site: Site, way: str) -> Non
 
 @pytest.mark.parametrize("limit", [0, pytest.param(1, marks=pytest.mark.long)])
 async def test_a_killed_move_costs_quorum_queues_a_handful_at_most(site: Site, limit: int) -> None:
-    """They give up what comes back more often than they allow: here not at all, or once."""
+    """Quorum queues drop messages that are requeued beyond their delivery limit: here 0 or 1."""
     count = 1200
     site.queue("kept", arguments={"x-queue-type": "quorum", "x-delivery-limit": limit})
     await site.fill("kept", count)
@@ -581,7 +581,7 @@ async def test_a_killed_move_costs_quorum_queues_a_handful_at_most(site: Site, l
 
 @pytest.mark.parametrize("way", ["refused", "back"])
 async def test_clients_that_a_killed_move_has_left_held_go_on(site: Site, way: str) -> None:
-    """It ended before the first message, and the next try does not begin."""
+    """It ended before the first message, and the next attempt does not begin."""
     site.queue("kept")
     await site.fill("kept", 10)
     process = await site.start("--to", "green")

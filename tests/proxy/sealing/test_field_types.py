@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from ciphermq.amqp import property_list
 from ciphermq.amqp.field_table import FIXED_FIELDS
-from ciphermq.amqp.property_values import MOST_DEPTH
+from ciphermq.amqp.property_values import DEPTH_LIMIT
 from ciphermq.errors import BodyRefused, RuleNotTaken, UsageError
 from support.sealed_amqp import Company
 from support.sealed_session import Session, body_of, deliver, properties_of, publish, reason, text
@@ -110,8 +110,8 @@ def test_what_is_sealed_can_be_opened(ends: Ends, properties: bytes, at: int, by
 
 
 def test_both_ends_have_the_same_limits(ends: Ends, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert ends.is_sealed_and_opens(nested(MOST_DEPTH))
-    assert not ends.is_sealed_and_opens(nested(MOST_DEPTH + 1))
+    assert ends.is_sealed_and_opens(nested(DEPTH_LIMIT))
+    assert not ends.is_sealed_and_opens(nested(DEPTH_LIMIT + 1))
     assert not ends.is_sealed_and_opens(b"\x20\0" + sized(b"", text("a") + b"?"))
     assert ends.is_sealed_and_opens(property_list.encode({"headers": {"a": "x" * 100_000}}))
     monkeypatch.setattr(

@@ -100,7 +100,7 @@ def test_a_header_beyond_the_frame_size_is_parsed_like_any_other(billing: Sessio
 
 
 @pytest.fixture(scope="module")
-def pieces(company: Company) -> list[bytes]:
+def samples(company: Company) -> list[bytes]:
     """What a broker may send, right and wrong."""
     sealer = company.sealer()
     good = [sealer.seal(body, exchange="orders", routing_key="eu").body for body in "abc"]
@@ -132,15 +132,15 @@ def pieces(company: Company) -> list[bytes]:
 @settings(max_examples=150, deadline=None, derandomize=True)
 @given(st.data())
 def test_every_way_to_cut_an_input_gives_the_same_output(
-    billing: Session, pieces: list[bytes], data: st.DataObject
+    billing: Session, samples: list[bytes], data: st.DataObject
 ) -> None:
-    right = st.integers(0, len(pieces) - len(FRAMING_ERRORS) - 1)
-    chosen = data.draw(st.lists(right | right | st.integers(0, len(pieces) - 1), max_size=8))
-    stream = bytearray(b"".join(pieces[each] for each in [0, *chosen]))
+    right = st.integers(0, len(samples) - len(FRAMING_ERRORS) - 1)
+    chosen = data.draw(st.lists(right | right | st.integers(0, len(samples) - 1), max_size=8))
+    stream = bytearray(b"".join(samples[each] for each in [0, *chosen]))
     place = st.integers(0, len(stream) - 1)
     for at in data.draw(st.lists(place, max_size=1)):
         stream[at] ^= data.draw(st.integers(1, 255))
-    ends = [sum(len(pieces[each]) for each in [0, *chosen][:n]) for n in range(1, len(chosen) + 2)]
+    ends = [sum(len(samples[each]) for each in [0, *chosen][:n]) for n in range(1, len(chosen) + 2)]
     near_an_end = st.builds(int.__add__, st.sampled_from(ends), st.integers(-12, 12))
     places = data.draw(st.lists(place | near_an_end.filter(lambda at: at >= 0), max_size=12))
     whole = outcome(billing, [bytes(stream)])
@@ -150,9 +150,11 @@ def test_every_way_to_cut_an_input_gives_the_same_output(
 
 
 def test_single_bytes_and_a_cut_in_each_byte_of_each_frames_head(
-    billing: Session, pieces: list[bytes]
+    billing: Session, samples: list[bytes]
 ) -> None:
-    stream = pieces[0] + pieces[3] + HEARTBEAT_FRAME + FORGED + FRAMING_ERRORS["wrong end"] + FORGED
+    stream = (
+        samples[0] + samples[3] + HEARTBEAT_FRAME + FORGED + FRAMING_ERRORS["wrong end"] + FORGED
+    )
     whole = outcome(billing, [stream])
     assert body_of(whole[0]) == b"abc"
     assert outcome(billing, cut(stream, list(range(len(stream))))) == whole

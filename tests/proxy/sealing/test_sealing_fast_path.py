@@ -23,7 +23,7 @@ PROPERTIES = [
 
 
 @pytest.fixture
-def short_ways(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+def fast_runs(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """The bytes handled at each use of the short way."""
     used: list[int] = []
     for way in (DeliveryFastPath, PublishFastPath):
@@ -58,7 +58,7 @@ def cut(rng: random.Random, data: bytes) -> list[bytes]:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_deliveries(company: Company, seed: int, short_ways: list[int]) -> None:
+def test_deliveries(company: Company, seed: int, fast_runs: list[int]) -> None:
     rng = random.Random(seed)
     sealer = company.sealer(to=["billing", "shop"])
     key = sealer.renew()
@@ -96,11 +96,11 @@ def test_deliveries(company: Company, seed: int, short_ways: list[int]) -> None:
         got = [session.broker(part) for part in cut(random.Random(seed), stream)]
         found.append((b"".join(got), session.to_broker()))
     assert found[0] == found[1]
-    assert sum(short_ways) > len(stream) / 20
+    assert sum(fast_runs) > len(stream) / 20
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_publishes(company: Company, seed: int, short_ways: list[int]) -> None:
+def test_publishes(company: Company, seed: int, fast_runs: list[int]) -> None:
     """All of them are opened again, since no two keys or nonces are the same."""
     rng = random.Random(seed)
     shop, billing = Session(company, "shop"), ordinary(Session(company, "billing"))
@@ -118,7 +118,7 @@ def test_publishes(company: Company, seed: int, short_ways: list[int]) -> None:
             stream += ACK
     sent = b"".join(shop.client(part) for part in cut(rng, stream))
     assert sent.count(ACK) == stream.count(ACK)
-    assert any(short_ways)
+    assert any(fast_runs)
     opener = company.opener()
     assert list(published(sent, opener)) == expected
 

@@ -181,7 +181,7 @@ class AdmissionController:
         # certificate, so the client would get the proxy's identity.
         user = self._configuration.external.get(name)
         if user is None:
-            raise _denial(f"certificate '{name}' stands for no user")
+            raise _denial(f"certificate '{name}' is mapped to no user")
         return replace(admission, mechanism="PLAIN", credentials=_plain(user))
 
     async def _check_limits(self, vhost: str, number: int) -> None:

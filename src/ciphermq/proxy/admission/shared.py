@@ -80,7 +80,9 @@ class SharedTable:
             try:
                 self._own.grow()
             except OSError as error:
-                _log.warning("shared memory is full: others don't learn this", reason=str(error))
+                _log.warning(
+                    "shared memory is full: other workers don't get this update", reason=str(error)
+                )
             else:
                 self._own.put(key, value)
 
@@ -295,7 +297,7 @@ def _directory() -> Path:
     directory.mkdir(mode=0o700, exist_ok=True)
     found = directory.lstat()
     if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.geteuid() or found.st_mode & 0o077:
-        raise PermissionError(f"{directory} is not only this user's")
+        raise PermissionError(f"{directory} is not private to this user")
     return directory
 
 

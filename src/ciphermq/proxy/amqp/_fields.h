@@ -1,15 +1,15 @@
-/* Takes apart what a method holds. Each length is compared with what is there. */
+/* Parses a method's fields. Every length is checked against the remaining bytes. */
 
 #include <stdbool.h>
 #include <stdint.h>
 
-/* What is still to be read. */
+/* The unread bytes. */
 typedef struct {
     const uint8_t *at;
     const uint8_t *end;
 } Rest;
 
-/* Steps over `size` bytes; false when there are fewer. */
+/* Consumes `size` bytes. Returns false if fewer remain. */
 static inline bool
 take(Rest *rest, uint32_t size, Rest *taken)
 {
@@ -20,7 +20,7 @@ take(Rest *rest, uint32_t size, Rest *taken)
     return true;
 }
 
-/* A value behind its length, which has `width` bytes: 1 or 4. */
+/* Consumes a value with a length prefix of `width` bytes: 1 or 4. */
 static inline bool
 take_text(Rest *rest, uint32_t width, Rest *taken)
 {
@@ -33,7 +33,7 @@ take_text(Rest *rest, uint32_t width, Rest *taken)
     return take(rest, size, taken);
 }
 
-/* A field's value; the letters are those of `FIXED_FIELDS` and `LONG_FIELDS`. */
+/* Consumes a field's value. The letters are those of `FIXED_FIELDS` and `LONG_FIELDS`. */
 static inline bool
 take_value(Rest *rest, uint8_t type, Rest *taken)
 {

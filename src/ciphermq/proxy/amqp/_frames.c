@@ -1,7 +1,6 @@
 /* Finds AMQP frames, as `Scanner._walk` and `FrameReader.next` in frames.py do, but much faster.
 
-   It leaves to them all that needs a decision: a frame that is not whole, and what is no frame and
-   becomes an error there. */
+   Incomplete and malformed frames are left to them. */
 
 #define Py_LIMITED_API 0x030B0000 /* one build for Python 3.11 and all later ones */
 #define PY_SSIZE_T_CLEAN
@@ -10,7 +9,7 @@
 
 PyDoc_STRVAR(step_over_doc,
 "step_over(data, at, size, limit, header_limit) -> (at, frames, closing)\n\n"
-"Over the whole frames in `data` from `at` on, up to `size`: where the last one ends, how many\n"
+"Skips the complete frames in `data[at:size]`. Returns where the last one ends, how many\n"
 "there are, and the method number of the last Close or CloseOk on channel 0, 0 without one.");
 
 static PyObject *
@@ -37,14 +36,14 @@ step_over(PyObject *Py_UNUSED(module), PyObject *arguments)
         if (length < 0)
             break;
         closing = closes(frame, length) ? closes(frame, length) : closing;
-        at += (Py_ssize_t)length + AROUND;
+        at += (Py_ssize_t)length + OVERHEAD;
         frames++;
     }
     PyBuffer_Release(&buffer);
     return Py_BuildValue("nni", at, frames, closing);
 }
 
-/* The first `size` bytes of a bytearray, taken out of it. */
+/* Removes and returns the first `size` bytes of a bytearray. */
 static PyObject *
 take(PyObject *held, Py_ssize_t size)
 {
@@ -57,7 +56,7 @@ take(PyObject *held, Py_ssize_t size)
 
 PyDoc_STRVAR(next_frame_doc,
 "next_frame(held, limit) -> (type, channel, frame) | None\n\n"
-"Takes the whole frame with which the bytearray `held` begins out of it; None if there is none.");
+"Removes and returns the first frame of the bytearray `held`; None if it is incomplete.");
 
 static PyObject *
 next_frame(PyObject *Py_UNUSED(module), PyObject *arguments)
@@ -76,13 +75,13 @@ next_frame(PyObject *Py_UNUSED(module), PyObject *arguments)
         Py_RETURN_NONE;
     type = data[0];
     channel = data[1] << 8 | data[2];
-    frame = take(held, (Py_ssize_t)length + AROUND);
+    frame = take(held, (Py_ssize_t)length + OVERHEAD);
     return frame == NULL ? NULL : Py_BuildValue("iiN", type, channel, frame);
 }
 
 PyDoc_STRVAR(next_method_doc,
 "next_method(held, limit, allowed) -> (value, frame) | None\n\n"
-"Takes the whole frame with which the bytearray `held` begins out of it, if it is a method on\n"
+"Removes and returns the first frame of the bytearray `held`, if it is a method on\n"
 "channel 0 whose class and method number, as four bytes, are a key of `allowed`: with the value\n"
 "of that key.");
 
@@ -111,7 +110,7 @@ next_method(PyObject *Py_UNUSED(module), PyObject *arguments)
             return NULL;
         Py_RETURN_NONE;
     }
-    frame = take(held, (Py_ssize_t)length + AROUND);
+    frame = take(held, (Py_ssize_t)length + OVERHEAD);
     return frame == NULL ? NULL : Py_BuildValue("ON", value, frame);
 }
 

@@ -1,7 +1,7 @@
-/* Takes a client's StartOk apart, as `read_start_ok` in properties.py does, at a tenth of its cost.
+/* Parses a client's StartOk, as `read_start_ok` in properties.py does, at a tenth of its cost.
 
-   The bytes are untrusted. What is not well formed is left to that function, which says what is
-   wrong. Nothing is allocated that has not come: each length is compared with what is there. */
+   The bytes are untrusted. Malformed input is left to that function, which reports the fault.
+   Every length is checked against the received bytes before anything is allocated. */
 
 #define Py_LIMITED_API 0x030B0000 /* one build for Python 3.11 and all later ones */
 #define PY_SSIZE_T_CLEAN
@@ -26,19 +26,20 @@ add_field(PyObject *found, PyObject *make, Rest name, uint8_t type, Rest value)
 }
 
 PyDoc_STRVAR(read_start_ok_doc,
-"read_start_ok(payload, make, most) -> (properties, mechanism, response, locale, fields) | None\n\n"
+"read_start_ok(payload, make, max_fields)\n"
+"    -> (properties, mechanism, response, locale, fields) | None\n\n"
 "The parts as bytes, and of the properties each field by its name, as `make(name, type, value)`\n"
-"returns it. None if the payload is not well formed or has more fields than `most`.");
+"returns it. None if the payload is not well formed or has more fields than `max_fields`.");
 
 static PyObject *
 read_start_ok(PyObject *Py_UNUSED(module), PyObject *arguments)
 {
     const char *payload;
-    Py_ssize_t size, most;
+    Py_ssize_t size, max_fields;
     PyObject *make, *found;
     Rest rest, method, properties, mechanism, response, locale, table, name, type, value;
 
-    if (!PyArg_ParseTuple(arguments, "y#On:read_start_ok", &payload, &size, &make, &most))
+    if (!PyArg_ParseTuple(arguments, "y#On:read_start_ok", &payload, &size, &make, &max_fields))
         return NULL;
     rest.at = (const uint8_t *)payload;
     rest.end = rest.at + size;
@@ -50,8 +51,8 @@ read_start_ok(PyObject *Py_UNUSED(module), PyObject *arguments)
     found = PyDict_New();
     if (found == NULL)
         return NULL;
-    for (table = properties; table.at < table.end; most--) {
-        if (most <= 0 || !take_text(&table, 1, &name) || !take(&table, 1, &type)
+    for (table = properties; table.at < table.end; max_fields--) {
+        if (max_fields <= 0 || !take_text(&table, 1, &name) || !take(&table, 1, &type)
                 || !take_value(&table, *type.at, &value)) {
             Py_DECREF(found);
             Py_RETURN_NONE;

@@ -55,7 +55,7 @@ def read_start_ok(payload: bytes) -> StartOk:
     response, at = read_long(payload, at)
     locale, at = read_short(payload, at)
     if at != len(payload):
-        raise AmqpFault(SYNTAX_ERROR, "SYNTAX_ERROR - StartOk has bytes behind its end")
+        raise AmqpFault(SYNTAX_ERROR, "SYNTAX_ERROR - StartOk has trailing bytes")
     found: dict[bytes, Field] = {}
     for number, field in enumerate(fields(properties)):  # parsing also validates the table
         if number >= AMQP_FIELDS:

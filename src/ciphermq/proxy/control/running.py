@@ -97,7 +97,7 @@ _SESSION_ACTS: Final[dict[str, SessionAct]] = {
     "SESSION id DISCONNECT_GRACEFUL [CODE reply]",
     "Send a session's client a Close, and end when it answers",
 )
-@rule("SESSION id PAUSE|UNPAUSE", "Stop a session's bytes, or let them go on")
+@rule("SESSION id PAUSE|UNPAUSE", "Pause a session's traffic, or resume it")
 async def act_on_session(proxy: ControlledProxy, call: ParsedCommand) -> None:
     """CONN shows the session's id. A graceful disconnect sends Close 320, after which clients
     connect again. A proxy that was started as `amqpprox` sends 200, as amqpprox does; Celery

@@ -320,7 +320,7 @@ class AmqpClient(asyncio.Protocol):
             self._closed.set_result(None)
 
     def data_received(self, data: bytes) -> None:
-        """For asyncio: handle every complete frame."""
+        """Handle every complete frame. asyncio calls this."""
         self._heard = True
         buffer = self._buffer
         buffer += data

@@ -44,7 +44,7 @@ def parser() -> argparse.ArgumentParser:
     made = _Parser(
         prog=PROGRAM,
         description="Move a virtual host to another farm: definitions and messages, while its "
-        "clients stay or come again.",
+        "clients stay or reconnect.",
         epilog=_EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,

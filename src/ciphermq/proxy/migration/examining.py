@@ -56,7 +56,7 @@ async def examine(
     bindings = odd(list(missing.bindings.values()))
     types = await find_types(vhost, source, target, bindings)
     found.odd += [
-        f"binding {label(each)}: the types of its arguments can't be found out"
+        f"binding {label(each)}: the types of its arguments can't be determined"
         for each in bindings
         if canonical_arguments(each) not in types
     ]

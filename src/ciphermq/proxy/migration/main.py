@@ -149,7 +149,7 @@ class _Command:
             known = self._records.read()
             if known is not None and known.held and not self._args.dry_run:
                 await self._release(known)
-                print("Its clients, held since an earlier try, go on", file=sys.stderr)
+                print("Its clients, held since an earlier attempt, can continue", file=sys.stderr)
             raise
 
     async def _next(self, known: MoveRecord | None, logins: list[ManagementLogin]) -> MoveRecord:

@@ -131,7 +131,7 @@ class Mover:
             await self._guards[self._source].wait_for_others(self._source, self.vhost)
             await self._wait_for_consumers(self._source)
             raise MoveRefused(
-                f"Vhost {self.vhost!r} was not moved, and its clients go on at "
+                f"Vhost {self.vhost!r} was not moved, and its clients continue at "
                 f"{self.record.source}: {why}"
             ) from error
         except BaseException:
@@ -191,27 +191,25 @@ class Mover:
         if self._expiry_at_risk:
             soonest = min(self._expiring.values())
             why += (
-                f" (go on soon: {', '.join(sorted(self._expiring)[:3])} and their messages could "
+                f" (resume soon: {', '.join(sorted(self._expiring)[:3])} and their messages could "
                 f"not be set aside, and expire after {soonest:g} s without use)"
             )
         if self.record.step == "remapped":
             return f"{why}. {self._state}: run it again"
         return (
-            f"{why}. {self._state}: run the same command again to go on, or with {self._undo} to "
-            "undo it"
+            f"{why}. {self._state}: run the same command again to continue, or with "
+            f"{self._undo} to undo it"
         )
 
     def advice_without(self, broker: MoveEnd, why: str) -> str:
         """Return advice for the operator while one side is unreachable."""
         again = f"{why}. {self._state}: run the same command again when it is back"
         if broker is self._target:
-            return (
-                f"{again}. If that is never, {self._undo} --leave-behind does without what it had"
-            )
+            return f"{again}. If that is never, {self._undo} --leave-behind abandons its messages"
         kind, name = self.record.target.kind.upper(), self.record.target.name
         return (
             f"{again}. If that is never, MAP {kind} {quote(self.vhost)} {name} and VHOST UNPAUSE "
-            f"{quote(self.vhost)} open it at {self._target}, without what {broker} had"
+            f"{quote(self.vhost)} open it at {self._target}, without the messages at {broker}"
         )
 
     @property
@@ -555,11 +553,11 @@ class Mover:
         """Wait until the source has noticed that its clients are gone: only then are all
         unacknowledged messages back in their places in the queues."""
         began = time.monotonic()
-        deadline, told = began + limits.MOVE_QUIET_TIMEOUT, False
+        deadline, reported = began + limits.MOVE_QUIET_TIMEOUT, False
         while clients := await self._source.clients(self.vhost):
             names = ", ".join(each["name"] for each in clients[:3])
-            if not told and time.monotonic() > began + _SLOW:
-                told = True
+            if not reported and time.monotonic() > began + _SLOW:
+                reported = True
                 self._progress.step(
                     f"Wait for {len(clients):,} clients that {self._source} still has, and that "
                     f"this proxy does not: {names}"

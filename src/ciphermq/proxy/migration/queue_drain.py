@@ -413,7 +413,7 @@ class QueueDrain:
             MoveError(
                 f"queue {self._queue.name!r}: a message says that user {user!r} published it, and "
                 f"{self._target.address!r} accepts that from {self._target.address.user!r} only "
-                "with the tag impersonator: give it that tag, then go on with the move"
+                "with the tag impersonator: give it that tag, then continue the move"
             )
         )
         return False
@@ -454,7 +454,7 @@ class QueueDrain:
 
     def _on_return(self, reason: str) -> None:
         raise MoveError(
-            f"queue {self._queue.name!r}: the target has no place for a message ({reason}): was "
+            f"queue {self._queue.name!r}: the target can't route a message ({reason}): was "
             "the queue or its binding deleted there meanwhile?"
         )
 
@@ -499,7 +499,7 @@ class QueueDrain:
             size = self._unconfirmed[0][1].size
             error = MoveError(
                 f"queue {self._queue.name!r}: the target refuses a message of {size:,} bytes "
-                f"({error}); raise max_message_size there and go on, or go back"
+                f"({error}); raise max_message_size there and continue, or go back"
             )
         self._end(error)
 

@@ -134,7 +134,7 @@ class MoveRecordStore:
             record = msgspec.json.decode(data, type=MoveRecord)
         except msgspec.DecodeError as error:
             raise MoveError(
-                f"{self.path} is no record of a move ({error}): correct it, or delete it to start "
+                f"{self.path} is not a move record ({error}): correct it, or delete it to start "
                 "again"
             ) from error
         if record.version != _VERSION:

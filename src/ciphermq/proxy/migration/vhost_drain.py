@@ -346,7 +346,7 @@ async def _verify(work: _Work) -> None:
     except TimeoutError:
         raise MoveError(
             f"{work.target} did not report within {_LATE * 2:g} seconds how many messages it has: "
-            "all were put there and confirmed; run the same command again to go on"
+            "all were put there and confirmed; run the same command again to continue"
         ) from None
 
 

@@ -179,7 +179,7 @@ class BrokerStream(FrameStream):
 
     def on_bad_frame(self, number: int, reason: str) -> None:
         """See `FrameStream.on_bad_frame`."""
-        self._distrust(number, f"the broker has sent what is not valid: {reason}")
+        self._distrust(number, f"the broker has sent invalid data: {reason}")
 
     def _open(
         self, number: int, message: _Delivery, rule: QueueRule, error: CipherMQError | None = None

@@ -1,7 +1,8 @@
 """``ciphermq-proxy demo``: a Celery application whose tasks RabbitMQ can't read.
 
-There are a RabbitMQ, two sealing proxies, and an unchanged Celery application: one side calls a
-task, and the other works on it. In between, this looks into RabbitMQ as its administrators can."""
+It starts RabbitMQ, two sealing proxies, and an unchanged Celery application: one side calls a
+task, and the other works on it. In between, the demo inspects RabbitMQ as its administrators
+can."""
 
 from __future__ import annotations
 
@@ -68,7 +69,7 @@ class SealedDemo:
             export_records(Identity.load(path), self._keys)
         (directory / "shop.py").write_text(_PROGRAM)
         self.pids: list[int] = []
-        """Of the proxies and their workers, in the order of their starts."""
+        """The process ids of the proxies and their workers, in the order of their starts."""
 
     def proxy(self, name: str) -> str:
         """Start that side's proxy; return the address for its application."""
@@ -221,11 +222,11 @@ def run(*, as_json: bool, hold: bool) -> bool:
         for message in seen:
             say(f"RabbitMQ has a message of {message['payload_bytes']} bytes. Its properties:")
             say(f"  {json.dumps(message['properties'])}")
-            say(f"and its body, which begins so in base64:\n  {message['payload'][:88]}…")
+            say(f"and its body, which begins like this in base64:\n  {message['payload'][:88]}…")
         say(f"The card's number is {'' if readable else 'not '}in it.")
         if hold:
             say(
-                f"\nLook yourself: http://127.0.0.1:{rabbit.management}/#/queues/%2F/celery\n"
+                f"\nSee for yourself: http://127.0.0.1:{rabbit.management}/#/queues/%2F/celery\n"
                 f"  user {USER}, password {rabbit.password}\n"
                 "Press Enter to start the worker."
             )

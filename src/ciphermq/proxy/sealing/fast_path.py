@@ -57,7 +57,7 @@ class PublishFastPath:
         """The part of those properties that RabbitMQ gets."""
 
     def run(self, data: bytes, at: int, size: int, out: list[bytes]) -> int:
-        """See `RepeatedMessages.run`."""
+        """See `FastPath.run`."""
         start, number, sealer = self.start, self._number, self._sealer
         stream, frame_max = self._channels.client, self._channels.broker_frame_max
         if number in stream.closing or number in stream.messages:
@@ -149,7 +149,7 @@ class DeliveryFastPath:
         self._front = self._middle = b""
 
     def run(self, data: bytes, at: int, size: int, out: list[bytes]) -> int:
-        """See `RepeatedMessages.run`."""
+        """See `FastPath.run`."""
         if not self._holds():
             return at
         start, known = self.start, self._known

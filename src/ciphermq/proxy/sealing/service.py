@@ -19,8 +19,8 @@ from ciphermq.proxy.sealing.rules import VhostRules
 from ciphermq.proxy.session.broker_login import Opened
 from ciphermq.proxy.session.endpoint import Endpoint
 
-_MOST_CHANNELS = 65_535
-_MOST_WARNED = 1024
+_MAX_CHANNELS = 65_535
+_MAX_WARNED = 1024
 """Virtual hosts without rules that a worker warns about. Clients choose their names."""
 
 _log = get_logger("proxy.sealing")
@@ -115,7 +115,7 @@ class SealingService:
     def note_unsealed(self, vhost: str) -> None:
         """A session has opened in a virtual host without rules. Warn at the first one, since a rule
         may have a mistyped name."""
-        if vhost not in self.warned and len(self.warned) < _MOST_WARNED:
+        if vhost not in self.warned and len(self.warned) < _MAX_WARNED:
             self.warned.add(vhost)
             _log.warning(
                 "a session is not sealed: its virtual host has no rules",
@@ -126,7 +126,7 @@ class SealingService:
     def wrap(self, vhost: str, broker: Endpoint, agreed: Tune, opened: Opened) -> SealingEndpoint:
         """The connection to a broker, with sealing and opening. `agreed`: the client's limits;
         `opened` has the broker's."""
-        channel_max = opened.channel_max or _MOST_CHANNELS
+        channel_max = opened.channel_max or _MAX_CHANNELS
         sealed = SealedConnection(
             self.rules[vhost], agreed.frame_max, channel_max, opened.frame_max
         )

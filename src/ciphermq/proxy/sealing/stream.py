@@ -79,7 +79,7 @@ class MessageFrames:
         return True
 
 
-class RepeatedMessages(Protocol):
+class FastPath(Protocol):
     """A fast path for messages that resemble the previous ones."""
 
     start: bytes
@@ -106,7 +106,7 @@ class FrameStream(ABC):
         self.closing: set[int] = set()
         """Channels that the proxy has closed, until this side has answered."""
         self.methods: Mapping[bytes, MethodHandler] = {}
-        self._repeated: RepeatedMessages | None = None
+        self._fast_path: FastPath | None = None
         self._like: tuple[object, ...] = ()
         self._out = out
         self._data = b""
@@ -130,14 +130,14 @@ class FrameStream(ABC):
         if (message := self.messages.pop(number, None)) is not None:
             self._held -= message.held
 
-    def note_message(self, like: tuple[object, ...], make: Callable[[], RepeatedMessages]) -> None:
+    def note_message(self, like: tuple[object, ...], make: Callable[[], FastPath]) -> None:
         """Note a message that took the normal path. If it is `like` the previous one, the following
         messages take the fast path that `make` builds."""
         if like != self._like:
             self._like = like
-            self._repeated = None
-        elif self._repeated is None:
-            self._repeated = make()
+            self._fast_path = None
+        elif self._fast_path is None:
+            self._fast_path = make()
 
     @abstractmethod
     def check_method(self, number: int, payload: bytes) -> None:
@@ -173,11 +173,11 @@ class FrameStream(ABC):
         size = len(data)
         try:
             while size - at >= 8 and not self.waits:
-                repeated = self._repeated
-                if repeated is not None and data.startswith(repeated.start, at):
+                fast_path = self._fast_path
+                if fast_path is not None and data.startswith(fast_path.start, at):
                     self._send(data, start, at)
                     start = at
-                    if (end := repeated.run(data, at, size, out)) > at:
+                    if (end := fast_path.run(data, at, size, out)) > at:
                         start = at = end
                         continue
                 kind, number, length = unpack(data, at)
@@ -262,7 +262,7 @@ class FrameStream(ABC):
                 self._held += len(payload)
                 message.held += len(payload)
             if self._held > AMQP_MESSAGE:
-                raise ValueError(f"messages that are not whole have {self._held} bytes")
+                raise ValueError(f"incomplete messages have {self._held} bytes")
             whole = message.add(kind, payload)
         except (ValueError, IndexError) as error:
             self.drop(number)

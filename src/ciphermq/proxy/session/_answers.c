@@ -1,8 +1,8 @@
-/* Answers what comes as expected while a connection is opened: a client's protocol header and
-   StartOk, a broker's Start and Tune.
+/* Answers the expected steps of a handshake: a client's protocol header and StartOk, and a
+   broker's Start and Tune.
 
-   Python gives the answers beforehand. Whatever is not as expected is left to it, from the first
-   byte on that was not answered. */
+   Python prepares the answers. Unexpected input is left to Python, from the first unanswered
+   byte on. */
 
 #define Py_LIMITED_API 0x030B0000 /* one build for Python 3.11 and all later ones */
 #define PY_SSIZE_T_CLEAN
@@ -16,16 +16,16 @@
 
 enum { START_OK = 11 };
 
-/* Real clients send about ten. Python decides about one that sends more. */
-enum { MOST_FIELDS = 256 };
+/* Real clients send about ten. A StartOk with more is left to Python. */
+enum { MAX_FIELDS = 256 };
 
-/* Bytes of all StartOks that are kept. */
+/* The total size of all stored StartOk frames. */
 static Py_ssize_t held;
 
 typedef struct {
     PyObject_HEAD
     int file;
-    Py_ssize_t most;
+    Py_ssize_t max_size;
     PyObject *buffer;
     PyObject *steps;
     PyObject *otherwise;
@@ -38,12 +38,12 @@ typedef struct {
 } Answers;
 
 PyDoc_STRVAR(answers_doc,
-"Answers(file, buffer, most, steps, otherwise)\n\n"
-"Call it when the descriptor `file` is readable. It reads `most` bytes at most into the bytearray\n"
-"`buffer`. Each step is a tuple of what is expected and the answer to it; None stands for a well\n"
-"formed StartOk. For all else it calls `otherwise(at, size, unsent)`: what is in `buffer` from `at`\n"
-"to `size` was not answered, and `unsent` is the end of an answer that was not accepted. `size` is 0\n"
-"at the end of the stream, and an error's number below 0.");
+"Answers(file, buffer, max_size, steps, otherwise)\n\n"
+"Call it when the descriptor `file` is readable. It reads up to `max_size` bytes into the\n"
+"bytearray `buffer`. Each step is a pair of expected bytes and their answer; None means a well\n"
+"formed StartOk. Otherwise it calls `otherwise(at, size, unsent)`: what is in `buffer` from `at`\n"
+"to `size` was not answered, and `unsent` is the rest of a partly written answer. `size` is 0\n"
+"at the end of the stream, and a negative errno.");
 
 static double
 monotonic(void)
@@ -58,18 +58,18 @@ static PyObject *
 answers_new(PyTypeObject *type, PyObject *arguments, PyObject *Py_UNUSED(named))
 {
     int file;
-    Py_ssize_t most;
+    Py_ssize_t max_size;
     PyObject *buffer, *steps, *otherwise;
     Answers *self;
 
-    if (!PyArg_ParseTuple(arguments, "iO!nO!O:Answers", &file, &PyByteArray_Type, &buffer, &most,
+    if (!PyArg_ParseTuple(arguments, "iO!nO!O:Answers", &file, &PyByteArray_Type, &buffer, &max_size,
                           &PyTuple_Type, &steps, &otherwise))
         return NULL;
-    self = (Answers *)PyType_GenericAlloc(type, 0); /* all else is 0 */
+    self = (Answers *)PyType_GenericAlloc(type, 0); /* zeroes the other members */
     if (self == NULL)
         return NULL;
     self->file = file;
-    self->most = most;
+    self->max_size = max_size;
     self->moved = monotonic();
     self->buffer = Py_NewRef(buffer);
     self->steps = Py_NewRef(steps);
@@ -87,7 +87,7 @@ answers_traverse(PyObject *object, visitproc visit, void *arg)
     return 0;
 }
 
-/* Keeps a StartOk, or NULL, in the place of the former one. */
+/* Replaces the stored StartOk; `frame` may be NULL. */
 static void
 keep(Answers *self, PyObject *frame)
 {
@@ -119,7 +119,7 @@ answers_dealloc(PyObject *object)
     Py_DECREF(type);
 }
 
-/* The length of the whole StartOk, in its frame, with which `data` begins; 0 if there is none. */
+/* Returns the length of the valid StartOk frame at the start of `data`; 0 if there is none. */
 static Py_ssize_t
 start_ok(const uint8_t *data, Py_ssize_t size)
 {
@@ -135,13 +135,13 @@ start_ok(const uint8_t *data, Py_ssize_t size)
             || !take_text(&rest, 4, &value) || !take_text(&rest, 1, &name) || rest.at != rest.end)
         return 0;
     for (int fields = 0; properties.at < properties.end; fields++)
-        if (fields == MOST_FIELDS || !take_text(&properties, 1, &name) || !take(&properties, 1, &type)
+        if (fields == MAX_FIELDS || !take_text(&properties, 1, &name) || !take(&properties, 1, &type)
                 || !take_value(&properties, *type.at, &value))
             return 0;
-    return (Py_ssize_t)length + AROUND;
+    return (Py_ssize_t)length + OVERHEAD;
 }
 
-/* How many bytes of `data` the next step answers, 0 if they are not as it expects, -1 after an
+/* Returns how many bytes of `data` the next step answers, 0 if they are unexpected, -1 after an
    exception. `answer` is borrowed. */
 static Py_ssize_t
 expected(Answers *self, const char *data, Py_ssize_t size, PyObject **answer)
@@ -179,12 +179,12 @@ answers_call(PyObject *object, PyObject *Py_UNUSED(arguments), PyObject *Py_UNUS
 
     if (self->buffer == NULL || self->steps == NULL || self->otherwise == NULL)
         Py_RETURN_NONE;
-    if (self->most < 1 || self->most > PyByteArray_Size(self->buffer)) {
+    if (self->max_size < 1 || self->max_size > PyByteArray_Size(self->buffer)) {
         PyErr_SetString(PyExc_ValueError, "the buffer is smaller");
         return NULL;
     }
     data = PyByteArray_AsString(self->buffer);
-    size = recv(self->file, data, (size_t)self->most, 0);
+    size = recv(self->file, data, (size_t)self->max_size, 0);
     if (size < 0 && (errno == EAGAIN || errno == EINTR))
         Py_RETURN_NONE;
     if (size <= 0)

@@ -1,9 +1,8 @@
-/* Forwards what passes an open session, one direction, for as long as nothing else has to be done.
+/* The fast path that forwards one direction of an open session.
 
-   A relay is the callback for a readable connection. It reads, looks whether that is whole frames,
-   and writes them to the other connection. Python hears of it when it isn't that simple: a frame is
-   cut, the other side does not accept everything, a Close or CloseOk has passed, or the connection has
-   ended. */
+   A relay is the callback for a readable connection. It reads, checks that all frames are complete,
+   and writes them to the other connection. It calls Python for a partial frame, a short write, a
+   Close or CloseOk, and the end of the connection. */
 
 #define Py_LIMITED_API 0x030B0000 /* one build for Python 3.11 and all later ones */
 #define PY_SSIZE_T_CLEAN
@@ -18,7 +17,7 @@ typedef struct {
     int sink;
     PyObject *buffer;
     PyObject *otherwise;
-    Py_ssize_t most;
+    Py_ssize_t max_size;
     long long limit;
     long long header_limit;
     long long bytes;
@@ -28,37 +27,37 @@ typedef struct {
 } Relay;
 
 PyDoc_STRVAR(relay_doc,
-"Relay(source, sink, buffer, most, limit, header_limit, otherwise)\n\n"
-"Call it when the descriptor `source` is readable. It reads `most` bytes at most into the bytearray\n"
-"`buffer`, and writes whole frames, whose lengths are within the limits, to the descriptor `sink`.\n"
-"For all else it calls `otherwise(relay, size, sent)`. `size` is how much is in `buffer`, 0 at the\n"
-"end of the stream, or an error's number below 0. `sent` is how much of that was written, or an\n"
-"error's number below 0; None if writing was not tried.");
+"Relay(source, sink, buffer, max_size, limit, header_limit, otherwise)\n\n"
+"Call it when the descriptor `source` is readable. It reads up to `max_size` bytes into the\n"
+"bytearray `buffer`, and writes complete frames within the limits to the descriptor `sink`.\n"
+"Otherwise it calls `otherwise(relay, size, sent)`. `size` is how much is in `buffer`, 0 at the\n"
+"end of the stream, or a negative errno. `sent` is how much of that was written, or a\n"
+"negative errno; None if no write was attempted.");
 
 static PyObject *
 relay_new(PyTypeObject *type, PyObject *arguments, PyObject *Py_UNUSED(named))
 {
     int source, sink;
-    Py_ssize_t most;
+    Py_ssize_t max_size;
     long long limit, header_limit;
     PyObject *buffer, *otherwise;
     Relay *self;
 
     if (!PyArg_ParseTuple(arguments, "iiO!nLLO:Relay", &source, &sink, &PyByteArray_Type, &buffer,
-                          &most, &limit, &header_limit, &otherwise))
+                          &max_size, &limit, &header_limit, &otherwise))
         return NULL;
-    if (most < 1 || most > PyByteArray_Size(buffer)) {
+    if (max_size < 1 || max_size > PyByteArray_Size(buffer)) {
         PyErr_SetString(PyExc_ValueError, "the buffer is smaller");
         return NULL;
     }
-    self = (Relay *)PyType_GenericAlloc(type, 0); /* all else is 0 */
+    self = (Relay *)PyType_GenericAlloc(type, 0); /* zeroes the other members */
     if (self == NULL)
         return NULL;
     self->source = source;
     self->sink = sink;
     self->buffer = Py_NewRef(buffer);
     self->otherwise = Py_NewRef(otherwise);
-    self->most = most;
+    self->max_size = max_size;
     self->limit = limit;
     self->header_limit = header_limit;
     return (PyObject *)self;
@@ -104,7 +103,7 @@ is_whole(const Relay *self, const uint8_t *data, Py_ssize_t size, long long *fra
             return 0;
         if (closes(data + at, length))
             *closing = closes(data + at, length);
-        at += (Py_ssize_t)length + AROUND;
+        at += (Py_ssize_t)length + OVERHEAD;
         ++*frames;
     }
     return 1;
@@ -121,12 +120,12 @@ relay_call(PyObject *object, PyObject *Py_UNUSED(arguments), PyObject *Py_UNUSED
 
     if (self->buffer == NULL || self->otherwise == NULL)
         Py_RETURN_NONE;
-    if (self->most > PyByteArray_Size(self->buffer)) {
+    if (self->max_size > PyByteArray_Size(self->buffer)) {
         PyErr_SetString(PyExc_ValueError, "the buffer has become smaller");
         return NULL;
     }
     data = PyByteArray_AsString(self->buffer);
-    size = recv(self->source, data, (size_t)self->most, 0);
+    size = recv(self->source, data, (size_t)self->max_size, 0);
     if (size < 0 && (errno == EAGAIN || errno == EINTR))
         Py_RETURN_NONE;
     if (size <= 0)

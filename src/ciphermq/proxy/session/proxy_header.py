@@ -62,7 +62,7 @@ class HeaderReader:
         if SIGNATURE.startswith(held[:12]):
             return min(len(seen), _length(held) - self._taken)
         if not b"PROXY ".startswith(held[:6]):
-            raise BadProxyHeader("no PROXY header: is the balancer in front told to send one?")
+            raise BadProxyHeader("no PROXY header: is the load balancer configured to send one?")
         end = held.find(b"\r\n")
         if end < 0 and len(held) >= _MOST_1:
             raise BadProxyHeader(f"a PROXY header of more than {_MOST_1} bytes")

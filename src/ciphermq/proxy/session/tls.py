@@ -46,14 +46,15 @@ class TlsContexts:
 
     @cached_property
     def for_clients(self) -> ssl.SSLContext:
-        """For clients of secure listeners. Raises `ConfigError` when there is no certificate."""
+        """The context for clients of secure listeners. Raises `ConfigError` when there is no
+        certificate."""
         former, self.former = self.former, None
         try:
             return self._make_for_clients()
         except ConfigError as error:
             if former is None:
                 raise
-            _log.error("clients get the former certificate", reason=str(error))
+            _log.error("clients get the previous certificate", reason=str(error))
             return former.for_clients
 
     def _make_for_clients(self) -> ssl.SSLContext:
@@ -69,7 +70,7 @@ class TlsContexts:
 
     @cached_property
     def for_brokers(self) -> ssl.SSLContext:
-        """For backends with TLS; the handshake checks the broker's name. Raises `ConfigError`."""
+        """The context for backends with TLS. It checks the broker's name. Raises `ConfigError`."""
         settings = self._configuration.egress
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.options |= _OPTIONS
@@ -164,7 +165,7 @@ def _mismatch(chain_file: str, key_file: str) -> str:
     if places:
         return (
             f"{chain_file} has the certificate of {key_file} in place {places[0]}: it must be the "
-            "first, and those of its authorities follow."
+            "first, and those of its CAs follow."
         )
     return f"{key_file} is not the key of {chain_file}."
 

@@ -294,7 +294,7 @@ class Tunnel:
             self._begin_end("broker")
             self._close_without_broker(
                 methods.INTERNAL_ERROR,
-                f"INTERNAL_ERROR - the broker sent what is no frame: {fault}",
+                f"INTERNAL_ERROR - the broker sent a malformed frame: {fault}",
             )
 
     # --- closing ------------------------------------------------------------------------------

@@ -36,13 +36,13 @@ FAMILIES: Final[tuple[Family, ...]] = (
     Family(
         "sessions_ended",
         "counter",
-        "Sessions that have ended: in order (graceful), by the broker's or client's loss, over a "
+        "Sessions that have ended: with a Close (graceful), by a lost broker or client, over a "
         "limit, denied, or failed before they were open",
         ("vhost", "how"),
     ),
     Family("bytes", "counter", "Bytes received from clients and sent back", ("vhost", "direction")),
     Family("frames", "counter", "AMQP frames, likewise", ("vhost", "direction")),
-    Family("packets", "counter", "Reads that brought bytes", ("vhost", "direction")),
+    Family("packets", "counter", "Reads that returned data", ("vhost", "direction")),
     Family(
         "waited_seconds",
         "counter",

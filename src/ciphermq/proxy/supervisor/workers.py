@@ -144,7 +144,7 @@ class WorkerPool:
             if self._ending.is_set():
                 return
             self.restarts += 1
-            _log.error("worker died, and is started anew", worker=member.number + 1, how=how)
+            _log.error("worker died, and is restarted", worker=member.number + 1, how=how)
             self._on_death(member.number)
             if loop.time() - started < PROXY_WORKER_STEADY:
                 await asyncio.sleep(PROXY_WORKER_PAUSE)

@@ -6,9 +6,9 @@ import { readFileSync } from "node:fs";
 import { createRequire } from "node:module";
 import { setTimeout as sleep } from "node:timers/promises";
 
-const [, , scenario, url, authority] = process.argv;
+const [, , scenario, url, caFile] = process.argv;
 const amqp = createRequire(`${process.cwd()}/`)("amqplib");
-const options = authority ? { ca: [readFileSync(authority)] } : {};
+const options = caFile ? { ca: [readFileSync(caFile)] } : {};
 const large = Buffer.alloc(20_000_000, "0123456789abcdef");
 
 const digest = (body) => createHash("sha256").update(body).digest("hex");
@@ -78,10 +78,10 @@ async function idle() {
 
 async function blocked() {
   const connection = await connect();
-  const told = [];
+  const events = [];
   const unblocked = new Promise((resolve) => connection.on("unblocked", resolve));
   connection.on("blocked", (reason) => {
-    told.push(reason);
+    events.push(reason);
     process.stderr.write("blocked\n");
   });
   const channel = await connection.createConfirmChannel();
@@ -90,7 +90,7 @@ async function blocked() {
   await unblocked;
   await channel.waitForConfirms();
   await connection.close();
-  return { told, confirmed: true };
+  return { events, confirmed: true };
 }
 
 const scenarios = { converse, refusal, idle, blocked };
