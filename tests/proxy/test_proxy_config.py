@@ -89,7 +89,8 @@ _VALUES = st.recursive(
 )
 def test_any_tables_are_a_configuration_or_refused(tables: dict[str, object]) -> None:
     """TOML of every shape, beyond what random text reaches."""
-    text = "".join(config._table((), tables)) if None not in _leaves(tables) else ""
+    lines = (f"{name} = {config._value(value)}\n" for name, value in tables.items())
+    text = "".join(lines) if None not in _leaves(tables) else ""
     try:
         made = config.loads(text)
     except ConfigError:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from ciphermq.errors import AmqpFault
@@ -197,7 +197,6 @@ def scanner_that_knows(stream: bytes) -> Scanner:
 
 @pytest.mark.parametrize("pattern", PATTERNS)
 @pytest.mark.parametrize("known", [False, True])
-@settings(max_examples=settings().max_examples // 2)
 @given(data=st.data())
 def test_one_wrong_byte_is_found_among_hundreds_of_frames(
     pattern: str, known: bool, data: st.DataObject

@@ -118,7 +118,7 @@ def test_scanner_and_reader_agree_on_everything(said: bytes, sizes: list[int]) -
         assert scanned(chunks(said, sizes)) == (frames, True)
 
 
-@settings(max_examples=settings().max_examples // 6)
+@settings(max_examples=25)
 @given(data=st.data())
 def test_hostile_clients_and_brokers_disturb_nobody(data: st.DataObject) -> None:
     """Twenty sessions at a time, each with a client and a broker that say whatever they like; one

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.long
 SHORT = 3000
 """Milliseconds after which the queues expire."""
 COUNT = 100
-BACKLOG = 2500
+BACKLOG = 3000
 
 
 def make_queues(site: Site) -> list[str]:

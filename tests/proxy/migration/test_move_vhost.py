@@ -90,7 +90,7 @@ async def test_there_and_back_while_applications_work(
 @pytest.mark.timeout(400)
 async def test_there_and_back_again_under_load(site: Site, running: asyncio.TaskGroup) -> None:
     """Numbered messages for four queues, all arrive, in the order of each queue."""
-    moves, count = (20, 25_000) if LONG else (2, 1_500)
+    moves, count = (20, 25_000) if LONG else (6, 1_500)
     busy, kept = ["one", "two", "three"], "four"
     for name in (*busy, kept):
         site.queue(name)

@@ -114,9 +114,8 @@ def test_both_ends_have_the_same_limits(ends: Ends, monkeypatch: pytest.MonkeyPa
     assert not ends.is_sealed_and_opens(nested(DEPTH_LIMIT + 1))
     assert not ends.is_sealed_and_opens(b"\x20\0" + sized(b"", text("a") + b"?"))
     assert ends.is_sealed_and_opens(property_list.encode({"headers": {"a": "x" * 100_000}}))
-    monkeypatch.setattr(
-        "ciphermq.amqp.limits.AMQP_MESSAGE", 1000
-    )  # the body fits, but not with its seal
+    # The body fits, but not with its seal.
+    monkeypatch.setattr("ciphermq.amqp.sealer.AMQP_MESSAGE", 1000)
     assert not ends.is_sealed_and_opens(b"\0\0")
     with pytest.raises(UsageError):
         ends.sealer.seal(b"1")

@@ -112,7 +112,7 @@ def test_an_acknowledgement_that_waits_holds_up_nothing_else(company: Company) -
 def test_refused_messages_that_nothing_confirms(
     company: Company, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ciphermq.amqp.limits.AMQP_MESSAGE", 50_000)
+    monkeypatch.setattr(refused, "AMQP_MESSAGE", 50_000)
     billing = Session(company, "billing")
     billing.consume("billing")
     for tag in range(1, 9):
