@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from ciphermq._common import limits
-from ciphermq.client.identity import enrol, files
+from ciphermq.client.identity import enrol, files, lookup
 from ciphermq.client.identity.files import IdentitySettings
 from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.keystore.passphrase import CHEAP
@@ -289,15 +289,15 @@ def own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 def test_a_name_is_looked_for_in_the_deployment_then_in_one_s_own(
     deployment: Deployment, alice: Path, own: Path
 ) -> None:
-    assert files.user_directory() == own
-    assert files.find("alice", deployment.home) == alice
-    assert files.find("alice\r", deployment.home) == alice
-    assert files.find("admin", deployment.home) == deployment.home / "admin"
-    assert files.find(str(alice), Path("nowhere")) == alice
+    assert lookup.user_directory() == own
+    assert lookup.find("alice", deployment.home) == alice
+    assert lookup.find("alice\r", deployment.home) == alice
+    assert lookup.find("admin", deployment.home) == deployment.home / "admin"
+    assert lookup.find(str(alice), Path("nowhere")) == alice
     enrol.request(own / "carol", name="carol", cost=CHEAP)
-    assert files.find("carol", deployment.home) == own / "carol"
-    assert files.find("carol", Path("nowhere")) == own / "carol"
-    assert list(files.known(deployment.home)) == [
+    assert lookup.find("carol", deployment.home) == own / "carol"
+    assert lookup.find("carol", Path("nowhere")) == own / "carol"
+    assert list(lookup.known(deployment.home)) == [
         deployment.home / "admin",
         alice,
         own / "carol",
@@ -306,17 +306,17 @@ def test_a_name_is_looked_for_in_the_deployment_then_in_one_s_own(
 
 def test_what_is_not_found_says_where_it_was_looked_for(deployment: Deployment, own: Path) -> None:
     with pytest.raises(IdentityNotFound) as caught:
-        files.find("bob", deployment.home)
+        lookup.find("bob", deployment.home)
     assert str(deployment.home / "identities" / "bob") in str(caught.value)
     assert str(own / "bob") in str(caught.value)
     with pytest.raises(IdentityNotFound):
-        files.find("../admin", deployment.home)
+        lookup.find("../admin", deployment.home)
 
 
 def test_nobody_named_means_the_only_one(tmp_path: Path, deployment: Deployment, own: Path) -> None:
     with pytest.raises(UsageError, match=r"admin, alice.*--identity"):
-        files.find(None, deployment.home)
+        lookup.find(None, deployment.home)
     with pytest.raises(IdentityNotFound, match="`ciphermq init`"):
-        files.find(None, tmp_path)
+        lookup.find(None, tmp_path)
     enrol.request(own / "carol", name="carol", cost=CHEAP)
-    assert files.find(None, tmp_path) == own / "carol"
+    assert lookup.find(None, tmp_path) == own / "carol"

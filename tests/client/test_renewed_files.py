@@ -86,14 +86,14 @@ def test_a_certificate_without_its_key_leaves_the_former(
 def test_a_newer_crl_on_disk_is_used_and_an_older_one_refused(
     deployment: Deployment, alice: Identity
 ) -> None:
-    old = (alice.path / files.REVOCATION_LIST).read_bytes()
+    old = (alice.path / files.CRL).read_bytes()
     alice.check(now_ms())
     newest = deployment.authority.issue_crl(now_ms=now_ms())
     enrol.install_crl(alice.path, newest)
     assert alice.verifier.crl_number == 1
     assert alice.refresh()
     assert alice.verifier.crl_number == 2
-    (alice.path / files.REVOCATION_LIST).write_bytes(old)
+    (alice.path / files.CRL).write_bytes(old)
     with pytest.raises(RevocationListStale, match=r"\b1\b.*\b2\b"):
         alice.refresh()
     assert alice.verifier.crl_number == 2
@@ -102,7 +102,7 @@ def test_a_newer_crl_on_disk_is_used_and_an_older_one_refused(
 def test_an_added_ca_is_loaded(tmp_path: Path, deployment: Deployment, alice: Identity) -> None:
     alice.check(now_ms())
     other = make_deployment(tmp_path / "other")
-    for name, kept in ((CERTIFICATE, files.AUTHORITY), (REVOCATION_LIST, files.REVOCATION_LIST)):
+    for name, kept in ((CERTIFICATE, files.CA_CERTIFICATES), (REVOCATION_LIST, files.CRL)):
         with (alice.path / kept).open("ab") as file:
             file.write((other.ca_dir / name).read_bytes())
     assert alice.refresh()
@@ -205,7 +205,7 @@ async def test_a_disk_that_fails_once_does_not_end_the_hourly_check(
     lock.mkdir()  # which can't be opened as a file
     deployment.authority.issue_crl(now_ms=now_ms())
     text = (deployment.ca_dir / REVOCATION_LIST).read_bytes()
-    (deployment.identity("alice") / files.REVOCATION_LIST).write_bytes(text)
+    (deployment.identity("alice") / files.CRL).write_bytes(text)
     async with asyncio.timeout(60):
         while "hourly" not in caplog.text:
             await asyncio.sleep(0.01)

@@ -192,8 +192,8 @@ def _given_heads(paths: list[Path]) -> Iterator[HeadFile]:
 
 def _heads_here(home: Path) -> Iterator[HeadFile]:
     from ciphermq._common.audit.heads import read_witness
-    from ciphermq.client.identity import files
+    from ciphermq.client.identity import lookup
     from ciphermq.client.identity.files import AUDIT_HEADS
 
-    for identity in files.known(home):
+    for identity in lookup.known(home):
         yield read_witness(identity / AUDIT_HEADS)

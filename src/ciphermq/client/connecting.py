@@ -145,13 +145,13 @@ def load_identity(selector: str | Path | None, passphrase: str | None) -> Identi
     It reads files and stretches a passphrase, which takes half a second.
     """
     from ciphermq._common import textfile
-    from ciphermq.client.identity import files
+    from ciphermq.client.identity import lookup
     from ciphermq.client.identity.identity import Identity
 
     chosen = selector or os.environ.get(IDENTITY_VARIABLE)
     home = os.environ.get(HOME_VARIABLE)
     default = Path() if Path("ca").is_dir() else Path("ciphermq")
     deployment = textfile.with_home(Path(home)) if home else default
-    path = files.find(None if chosen is None else str(chosen), deployment)
+    path = lookup.find(None if chosen is None else str(chosen), deployment)
     secret = passphrase if passphrase is not None else os.environ.get(PASSPHRASE_VARIABLE)
     return Identity.load(path, secret)

@@ -155,7 +155,7 @@ def _of_identity(
     context = identity.ssl_context(protocols=(ALPN,), tls_1_2=tls_1_2)
     for sentence in identity.warnings(clock.now_ms()):
         _log.warning(sentence, directory=str(identity.path))
-    crls, authority = identity.path / files.REVOCATION_LIST, identity.path / files.AUTHORITY
+    crls, authority = identity.path / files.CRL, identity.path / files.CA_CERTIFICATES
     follow_crls(context, crls, authority)
     return context
 

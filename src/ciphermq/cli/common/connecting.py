@@ -35,7 +35,7 @@ def load_identity(access: ConnectionOptions, *, administers: bool = False) -> Id
 
     With `administers`, the default is the administrator's identity, if it is on this machine.
     """
-    from ciphermq.client.identity import files
+    from ciphermq.client.identity import lookup
     from ciphermq.client.identity.files import WRAPPED
     from ciphermq.client.identity.identity import Identity
     from ciphermq.deployment import ADMINISTRATOR
@@ -44,7 +44,7 @@ def load_identity(access: ConnectionOptions, *, administers: bool = False) -> Id
     selector = access.identity
     if selector is None and administers and (home / ADMINISTRATOR).is_dir():
         selector = ADMINISTRATOR
-    path = files.find(selector, home)
+    path = lookup.find(selector, home)
     encrypted = (path / WRAPPED).exists()
     pin = tokens.identity_pin(path, access.pin_file)
     identity = passphrases.unlock(

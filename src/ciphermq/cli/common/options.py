@@ -16,13 +16,13 @@ from ciphermq.errors import UsageError
 def complete_identities(ctx: typer.Context, incomplete: str) -> list[str]:
     """The names of identities on this machine that begin with `incomplete`, for shell completion.
     This must not print or raise anything."""
-    from ciphermq.client.identity import files
+    from ciphermq.client.identity import lookup
 
     # From --home or the environment; options behind the cursor are not parsed yet.
     home = ctx.params.get("home")
     try:
         # Typer 0.28 passes text here, later versions a path.
-        found = [path.name for path in files.known(home_directory(Path(home) if home else None))]
+        found = [path.name for path in lookup.known(home_directory(Path(home) if home else None))]
     except OSError:  # an unreadable directory has nothing to offer
         return []
     return [name for name in dict.fromkeys(found) if name.startswith(incomplete)]

@@ -186,11 +186,11 @@ def delete(
 
 
 def _files(identity: str | None, home: Path | None) -> GroupFiles:
-    from ciphermq.client.identity import files
+    from ciphermq.client.identity import lookup
     from ciphermq.client.identity.files import GROUPS, IdentitySettings
     from ciphermq.client.identity.group_files import GroupFiles
 
-    path = files.find(identity, home_directory(home))
+    path = lookup.find(identity, home_directory(home))
     return GroupFiles(path / GROUPS, IdentitySettings.read(path).name)
 
 

@@ -193,7 +193,7 @@ def wrap(
     Each start then needs the token and its PIN once. The old file's bytes may stay in the
     disk's free space, so encrypt a file before it is used.
     """
-    from ciphermq.client.identity import files
+    from ciphermq.client.identity import files, lookup
     from ciphermq.client.identity.tokens import wrap_file, wrap_identity
     from ciphermq.crypto.keystore.pkcs11 import discovery
     from ciphermq.crypto.keystore.pkcs11.pin import check_source
@@ -202,7 +202,7 @@ def wrap(
     check_source(pin_source, "--pin-source")
     chosen = discovery.key_id(key_id)
     if identity is not None:
-        path = files.find(identity, home_directory(home))
+        path = lookup.find(identity, home_directory(home))
         opened_token = _token_of(path, module, token, pin_file)
         needed = (path / files.WRAPPED).exists()
         phrase = passphrases.existing(passphrase_file, f"the identity {path.name!r}", needed=needed)
@@ -235,13 +235,13 @@ def unwrap(
 ) -> None:
     """Undo `wrap`: decrypt a file, or protect an identity with a passphrase again (or with
     none)."""
-    from ciphermq.client.identity import files
+    from ciphermq.client.identity import lookup
     from ciphermq.client.identity.tokens import unwrap_file, unwrap_identity
     from ciphermq.crypto.keystore.pkcs11.wrapping import read
 
     _one_of(file, identity, out)
     if identity is not None:
-        path = files.find(identity, home_directory(home))
+        path = lookup.find(identity, home_directory(home))
         opened_token = _token_of(path, module, None, pin_file)
         phrase = None
         if not no_passphrase:

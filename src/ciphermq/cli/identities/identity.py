@@ -115,18 +115,18 @@ def add(
 def list_(home: HomeOption = None, as_json: JsonOption = False) -> None:
     """List all identities on this machine and, if the CA is here, those that it knows
     elsewhere."""
-    from ciphermq.client.identity import files
+    from ciphermq.client.identity import lookup
     from ciphermq.deployment import Deployment
 
     deployment = Deployment(home_directory(home))
-    found = [_described(path) for path in files.known(deployment.home)]
+    found = [_described(path) for path in lookup.known(deployment.home)]
     found += _elsewhere(deployment, {entry["name"] for entry in found})
     if as_json:
         print_json(found)
         return
     if not found:
         print(
-            f"No identity in {deployment.home.absolute()} or {files.user_directory()}. If there "
+            f"No identity in {deployment.home.absolute()} or {lookup.user_directory()}. If there "
             "are some elsewhere, name their deployment with --home; `ciphermq init` and `ciphermq "
             "identity add` make new ones.",
             file=sys.stderr,
@@ -152,9 +152,9 @@ def show(
     as_json: JsonOption = False,
 ) -> None:
     """Show an identity's certificate, keys and dates. Needs no passphrase."""
-    from ciphermq.client.identity import files
+    from ciphermq.client.identity import lookup
 
-    entry = describe(files.find(name, home_directory(home)))
+    entry = describe(lookup.find(name, home_directory(home)))
     if as_json:
         print_json(entry)
         return

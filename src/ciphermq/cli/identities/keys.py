@@ -354,9 +354,9 @@ def _check_terminal() -> None:
 
 
 def _own_path(access: ConnectionOptions) -> Any:
-    from ciphermq.client.identity import files
+    from ciphermq.client.identity import lookup
 
-    return files.find(access.identity, home_directory(access.home))
+    return lookup.find(access.identity, home_directory(access.home))
 
 
 def _trust_file(access: ConnectionOptions) -> Any:

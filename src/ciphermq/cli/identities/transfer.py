@@ -50,9 +50,9 @@ def export(
     as_json: JsonOption = False,
 ) -> None:
     """Write all that a client's machine needs to one file, with a passphrase of its own."""
-    from ciphermq.client.identity import enrol, files
+    from ciphermq.client.identity import enrol, files, lookup
 
-    path = files.find(name, home_directory(home))
+    path = lookup.find(name, home_directory(home))
     file = check_new(file or Path(f"{path.name}.identity"))
     phrase = None
     if not no_passphrase:
@@ -154,7 +154,7 @@ def import_(
             )
         enrol.import_identity(imported, path, now_ms())
     entry = describe(path)
-    ca_digest = fingerprint_of(names.load(files.read_authorities(path)[0]))
+    ca_digest = fingerprint_of(names.load(files.read_ca_certificates(path)[0]))
     if as_json:
         print_json({**entry, "authority_fingerprint": ca_digest.hex()})
         return
@@ -247,13 +247,13 @@ def request(
 
 def _own_place(name: str, home: Path | None, *, required: bool) -> Path:
     """Return the identity's directory. If it has none and none is `required`, return a new one."""
-    from ciphermq.client.identity import files
+    from ciphermq.client.identity import lookup
     from ciphermq.crypto.pki.names import check_issuable
 
     check_issuable(name)
     try:
-        return files.find(name, home_directory(home))
+        return lookup.find(name, home_directory(home))
     except IdentityNotFound:
         if required:
             raise
-    return home / "identities" / name if home is not None else files.user_directory() / name
+    return home / "identities" / name if home is not None else lookup.user_directory() / name

@@ -45,8 +45,8 @@ _BOX_LABEL: Final = b"CipherMQ/2 exported identity\0"
 PUBLIC_PARTS: Final = {
     layout.SETTINGS: limits.MAX_KEY_FILE,
     layout.CERTIFICATE: limits.MAX_KEY_FILE,
-    layout.AUTHORITY: limits.MAX_KEY_FILE,
-    layout.REVOCATION_LIST: 2 * limits.MAX_CRL,
+    layout.CA_CERTIFICATES: limits.MAX_KEY_FILE,
+    layout.CRL: 2 * limits.MAX_CRL,
     layout.TLS_CERTIFICATE: limits.MAX_KEY_FILE,
 }
 """Parts that are not secret, each with its greatest size."""

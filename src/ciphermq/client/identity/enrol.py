@@ -281,7 +281,9 @@ def import_identity(exported: Bundle, path: Path, now_ms: int) -> None:
         if IdentitySettings.read(directory).name != exported.name:
             raise IdentityError("the settings in the file belong to another identity")
         certificate = files.read_certificate(directory)
-        _check_certificate(certificate, exported.name, files.read_authorities(directory), now_ms)
+        _check_certificate(
+            certificate, exported.name, files.read_ca_certificates(directory), now_ms
+        )
 
 
 def install_certificate(answered: Bundle, path: Path, now_ms: int) -> x509.Certificate:
@@ -294,11 +296,11 @@ def install_certificate(answered: Bundle, path: Path, now_ms: int) -> x509.Certi
     if answered.name != settings.name:
         raise CertificateError(f"the answer is for {answered.name!r}, not for {settings.name!r}")
     with disk.locked(path / files.LOCK):
-        authority_pem = answered.files[files.AUTHORITY]
-        known = path / files.AUTHORITY
+        authority_pem = answered.files[files.CA_CERTIFICATES]
+        known = path / files.CA_CERTIFICATES
         first = not known.exists()
         authorities = (
-            pem.blocks("CERTIFICATE", authority_pem) if first else files.read_authorities(path)
+            pem.blocks("CERTIFICATE", authority_pem) if first else files.read_ca_certificates(path)
         )
         certificate = _load(answered.files[files.CERTIFICATE])
         verifier = _check_certificate(certificate, settings.name, authorities, now_ms)
@@ -311,7 +313,7 @@ def install_certificate(answered: Bundle, path: Path, now_ms: int) -> x509.Certi
         second = _checked_companion(answered, path, settings, authorities)
         if first:
             disk.write_file(known, authority_pem, mode=disk.PUBLIC)
-        for der in pem.blocks("X509 CRL", answered.files[files.REVOCATION_LIST]):
+        for der in pem.blocks("X509 CRL", answered.files[files.CRL]):
             crl = verifier.use_crl(der)
             TrustFile(path / files.TRUST).note_crl(crl)
             files.write_crls(path, crl)
@@ -477,8 +479,8 @@ def _public_parts(
     parts = {
         files.SETTINGS: settings.to_toml(),
         files.CERTIFICATE: certificate.public_bytes(Encoding.PEM),
-        files.AUTHORITY: authority.certificate_pem,
-        files.REVOCATION_LIST: pem.block("X509 CRL", authority.revocation_list().der),
+        files.CA_CERTIFICATES: authority.certificate_pem,
+        files.CRL: pem.block("X509 CRL", authority.revocation_list().der),
     }
     if second is not None:
         parts[files.TLS_CERTIFICATE] = second.public_bytes(Encoding.PEM)

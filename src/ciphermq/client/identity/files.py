@@ -22,9 +22,7 @@ Files with secrets are 0600 in a directory of 0700.
 from __future__ import annotations
 
 import json
-import os
 import tomllib
-from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
@@ -44,7 +42,6 @@ from ciphermq.errors import (
     IdentityError,
     IdentityNotFound,
     RevocationListStale,
-    UsageError,
 )
 from ciphermq.protocol import ids
 from ciphermq.protocol.suites import DEFAULT_SUITE, Suite
@@ -57,8 +54,8 @@ WRAPPED: Final = "key.pass"
 HSM_WRAPPED: Final = "key.wrapped"
 TLS_CERTIFICATE: Final = "tls-cert.pem"
 TLS_KEY: Final = "tls-key.pem"
-AUTHORITY: Final = "ca.crt"
-REVOCATION_LIST: Final = "crl.pem"
+CA_CERTIFICATES: Final = "ca.crt"
+CRL: Final = "crl.pem"
 SEALING: Final = "sealing"
 GROUPS: Final = "groups"
 V1: Final = "one_x"
@@ -271,9 +268,9 @@ def read_certificate(directory: Path, name: str = CERTIFICATE) -> x509.Certifica
         raise IdentityError(f"{path} can't be read: {error}") from error
 
 
-def read_authorities(directory: Path) -> tuple[bytes, ...]:
+def read_ca_certificates(directory: Path) -> tuple[bytes, ...]:
     """The CAs' certificates in ``ca.crt``, DER."""
-    path = directory / AUTHORITY
+    path = directory / CA_CERTIFICATES
     try:
         found = pem.blocks("CERTIFICATE", path.read_bytes())
     except OSError as error:
@@ -285,7 +282,7 @@ def read_authorities(directory: Path) -> tuple[bytes, ...]:
 
 def read_crls(directory: Path) -> tuple[bytes, ...]:
     """The CRLs in ``crl.pem``, DER; none when the file is missing."""
-    path = directory / REVOCATION_LIST
+    path = directory / CRL
     try:
         return pem.blocks("X509 CRL", path.read_bytes()) if path.exists() else ()
     except OSError as error:
@@ -300,7 +297,7 @@ def write_crls(directory: Path, new: RevocationList) -> None:
         if x509.load_der_x509_crl(der).issuer != new.issuer.subject
     ]
     text = b"".join(pem.block("X509 CRL", der) for der in [*others, new.der])
-    disk.write_file(directory / REVOCATION_LIST, text, mode=disk.PUBLIC, replace=True)
+    disk.write_file(directory / CRL, text, mode=disk.PUBLIC, replace=True)
 
 
 def revocation(directory: Path) -> CertificateError | None:
@@ -309,7 +306,7 @@ def revocation(directory: Path) -> CertificateError | None:
 
     CRLs that none of its CAs signed are ignored.
     """
-    verifier = ChainVerifier(read_authorities(directory))
+    verifier = ChainVerifier(read_ca_certificates(directory))
     for der in read_crls(directory):
         with suppress(RevocationListStale):
             verifier.use_crl(der)
@@ -325,7 +322,7 @@ def revocation(directory: Path) -> CertificateError | None:
 def warnings(directory: Path, now_ms: int) -> list[str]:
     """Warnings for the owner: what expires soon, has expired, or is missing."""
     certificate = read_certificate(directory)
-    authorities = [names.load(der) for der in read_authorities(directory)]
+    authorities = [names.load(der) for der in read_ca_certificates(directory)]
     name = names.client_id_of(certificate)
     own = {f"the certificate of {name!r}": certificate}
     if (directory / TLS_CERTIFICATE).exists():
@@ -344,68 +341,3 @@ def warnings(directory: Path, now_ms: int) -> list[str]:
         found.append("there is no CRL (crl.pem), so no certificate can be checked")
     found += [crl.warning(now_ms, _NEXT_CRL) for crl in lists]
     return [sentence for sentence in found if sentence]
-
-
-def user_directory() -> Path:
-    """The directory of this user's own identities: ``~/.config/ciphermq/identities``."""
-    base = os.environ.get("XDG_CONFIG_HOME")
-    return (Path(base) if base else Path.home() / ".config") / "ciphermq" / "identities"
-
-
-def find(selector: str | None, home: Path) -> Path:
-    """The directory of the identity that a user selects by a path, a name, or nothing.
-
-    A name is looked up in the deployment `home`, then in `user_directory`; nothing selects the only
-    identity there is. Raises `IdentityNotFound` or `UsageError`, saying where it looked.
-    """
-    if selector is None:
-        return _only_one(home)
-    selector = selector.rstrip("\r\n")  # from an environment file of Windows
-    if selector.startswith("~"):
-        selector = str(textfile.with_home(Path(selector)))
-    if (Path(selector) / SETTINGS).is_file():
-        return Path(selector)
-    if os.sep not in selector:
-        for directory in _places(selector, home):
-            if (directory / SETTINGS).is_file():
-                return directory
-    looked = ", ".join(str(place) for place in [Path(selector), *_places(selector, home)])
-    names = ", ".join(dict.fromkeys(path.name for path in known(home)))
-    raise IdentityNotFound(
-        f"no identity {selector!r}: looked in {looked}. "
-        + (f"Those here are {names}. " if names else "")
-        + "If it is in another deployment, use --home DIR or set CIPHERMQ_HOME"
-    )
-
-
-def known(home: Path) -> Iterator[Path]:
-    """The directories of all identities that `find` finds by name."""
-    yield from _in((home / "admin",))
-    for parent in (home / "identities", user_directory()):
-        if parent.is_dir():
-            yield from _in(sorted(parent.iterdir()))
-
-
-def _in(directories: Iterable[Path]) -> Iterator[Path]:
-    return (directory for directory in directories if (directory / SETTINGS).is_file())
-
-
-def _places(name: str, home: Path) -> list[Path]:
-    places = [home / "identities" / name, user_directory() / name]
-    return [home / "admin", *places] if name == "admin" else places
-
-
-def _only_one(home: Path) -> Path:
-    found = list(known(home))
-    if len(found) == 1:
-        return found[0]
-    if not found:
-        raise IdentityNotFound(
-            f"no identity in {home} or {user_directory()}: make one with `ciphermq init` and "
-            "`ciphermq identity add`, or give its directory with --identity"
-        )
-    listed = ", ".join(dict.fromkeys(path.name for path in found))
-    raise UsageError(
-        f"there are several identities, {listed}: choose one with --identity NAME or "
-        "CIPHERMQ_IDENTITY (in Python, also with identity=)"
-    )

@@ -178,7 +178,7 @@ class Identity:
     @cached_property
     def ca_ders(self) -> tuple[bytes, ...]:
         """The certificates of the trusted CAs, in DER."""
-        return files.read_authorities(self.path)
+        return files.read_ca_certificates(self.path)
 
     @property
     def crl_ders(self) -> tuple[bytes, ...]:
@@ -202,7 +202,7 @@ class Identity:
 
     def _whom_it_believes(self) -> tuple[tuple[bytes, ...], set[bytes]]:
         """The CAs and CRLs on disk."""
-        return files.read_authorities(self.path), set(self.crl_ders)
+        return files.read_ca_certificates(self.path), set(self.crl_ders)
 
     def refresh(self) -> bool:
         """Reload the certificate, its key, the CAs and the CRLs, if they have changed on disk.
@@ -329,8 +329,8 @@ class Identity:
         return tls.client_context(
             certificate=self.path / certificate,
             key=self.path / key,
-            authority=self.path / files.AUTHORITY,
-            revocations=self.path / files.REVOCATION_LIST,
+            authority=self.path / files.CA_CERTIFICATES,
+            revocations=self.path / files.CRL,
             passphrase=self._secret.decode() if self._secret else None,
             protocols=protocols,
             tls_1_2=tls_1_2,

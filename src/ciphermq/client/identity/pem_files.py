@@ -66,8 +66,8 @@ def bundle_of(
     files = {
         layout.SETTINGS: IdentitySettings(name, url, server_name).to_toml(),
         layout.CERTIFICATE: own.public_bytes(Encoding.PEM),
-        layout.AUTHORITY: issuer.public_bytes(Encoding.PEM),
-        layout.REVOCATION_LIST: lists,
+        layout.CA_CERTIFICATES: issuer.public_bytes(Encoding.PEM),
+        layout.CRL: lists,
     }
     return Bundle("certificate", name, files)
 
@@ -99,8 +99,8 @@ def make_identity(
 def check_complete(answered: Bundle, path: Path) -> None:
     """Raise `IdentityError` when the identity in `path` would lack a CRL or an
     address."""
-    has_crl = (path / layout.REVOCATION_LIST).exists()
-    if not answered.files[layout.REVOCATION_LIST] and not has_crl:
+    has_crl = (path / layout.CRL).exists()
+    if not answered.files[layout.CRL] and not has_crl:
         raise IdentityError(
             "the CA's CRL is needed once, with --revocations: without one no "
             "certificate can be checked. Later ones come from the broker"

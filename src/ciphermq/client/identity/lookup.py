@@ -1,0 +1,79 @@
+"""Finds an identity's directory by a path, by a name, or as the only one there is."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+
+from ciphermq._common import textfile
+from ciphermq.client.identity.files import SETTINGS
+from ciphermq.errors import (
+    IdentityNotFound,
+    UsageError,
+)
+
+
+def user_directory() -> Path:
+    """The directory of this user's own identities: ``~/.config/ciphermq/identities``."""
+    base = os.environ.get("XDG_CONFIG_HOME")
+    return (Path(base) if base else Path.home() / ".config") / "ciphermq" / "identities"
+
+
+def find(selector: str | None, home: Path) -> Path:
+    """The directory of the identity that a user selects by a path, a name, or nothing.
+
+    A name is looked up in the deployment `home`, then in `user_directory`; nothing selects the only
+    identity there is. Raises `IdentityNotFound` or `UsageError`, saying where it looked.
+    """
+    if selector is None:
+        return _only_one(home)
+    selector = selector.rstrip("\r\n")  # from an environment file of Windows
+    if selector.startswith("~"):
+        selector = str(textfile.with_home(Path(selector)))
+    if (Path(selector) / SETTINGS).is_file():
+        return Path(selector)
+    if os.sep not in selector:
+        for directory in _places(selector, home):
+            if (directory / SETTINGS).is_file():
+                return directory
+    looked = ", ".join(str(place) for place in [Path(selector), *_places(selector, home)])
+    names = ", ".join(dict.fromkeys(path.name for path in known(home)))
+    raise IdentityNotFound(
+        f"no identity {selector!r}: looked in {looked}. "
+        + (f"Those here are {names}. " if names else "")
+        + "If it is in another deployment, use --home DIR or set CIPHERMQ_HOME"
+    )
+
+
+def known(home: Path) -> Iterator[Path]:
+    """The directories of all identities that `find` finds by name."""
+    yield from _in((home / "admin",))
+    for parent in (home / "identities", user_directory()):
+        if parent.is_dir():
+            yield from _in(sorted(parent.iterdir()))
+
+
+def _in(directories: Iterable[Path]) -> Iterator[Path]:
+    return (directory for directory in directories if (directory / SETTINGS).is_file())
+
+
+def _places(name: str, home: Path) -> list[Path]:
+    places = [home / "identities" / name, user_directory() / name]
+    return [home / "admin", *places] if name == "admin" else places
+
+
+def _only_one(home: Path) -> Path:
+    found = list(known(home))
+    if len(found) == 1:
+        return found[0]
+    if not found:
+        raise IdentityNotFound(
+            f"no identity in {home} or {user_directory()}: make one with `ciphermq init` and "
+            "`ciphermq identity add`, or give its directory with --identity"
+        )
+    listed = ", ".join(dict.fromkeys(path.name for path in found))
+    raise UsageError(
+        f"there are several identities, {listed}: choose one with --identity NAME or "
+        "CIPHERMQ_IDENTITY (in Python, also with identity=)"
+    )
