@@ -80,10 +80,11 @@ def test_a_new_connection_fails_while_the_broker_is_unavailable() -> None:
     with TemporaryBroker() as broker:
         connection = Connection(f"{broker.url}?identity={broker.identity('shop')}")
         client = connection.connect().link.client
-    with connection:
-        wait_until(lambda: not client.connected)
-        with pytest.raises(OperationalError):
-            connection.clone().ensure_connection(max_retries=0)
+        broker.stop()
+        with connection:
+            wait_until(lambda: not client.connected)
+            with pytest.raises(OperationalError):
+                connection.clone().ensure_connection(max_retries=0)
 
 
 def test_more_consumers_than_the_broker_allows_a_connection(connect: Connect) -> None:
