@@ -8,7 +8,7 @@ import pytest
 
 from ciphermq._common import extensions
 from ciphermq.cli.broker import config as config_command
-from ciphermq.errors import NotInstalled
+from ciphermq.errors import ConfigError, NotInstalled
 from ciphermq.server.assembly import assemble
 from ciphermq.server.settings import load_server_settings
 from ciphermq.server.storage.move_note import EngineKind, MoveFile, MoveNote, MoveStep
@@ -62,11 +62,30 @@ def test_a_finished_move_is_no_obstacle(config: Path) -> None:
     assert assemble(load_server_settings(config), None, None).move is None
 
 
-def test_a_server_with_a_database_warns_that_it_shares_no_crls(
-    config: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+@pytest.mark.parametrize(
+    ("variable", "setting"),
+    [("DATABASE__HOST", "[database]"), ("ENGINE__ADDRESSES", "engine.addresses")],
+)
+def test_a_setting_that_does_less_is_a_warning_of_the_start_and_of_the_check(
+    config: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    variable: str,
+    setting: str,
 ) -> None:
-    monkeypatch.setenv("CIPHERMQ_DATABASE__HOST", "127.0.0.1:1")
+    monkeypatch.setenv(f"CIPHERMQ_{variable}", "127.0.0.1:1")
     assemble(load_server_settings(config), None, None)
-    assert [each.levelname for each in caplog.records if "ciphermq.cluster" in each.message] == [
-        "WARNING"
-    ]
+    (record,) = [each for each in caplog.records if "ciphermq.cluster" in each.message]
+    assert record.levelname == "WARNING"
+    assert setting in record.message
+    with pytest.raises(ConfigError, match=r"ciphermq\.cluster"):
+        config_command.check(config, strict=True)
+
+
+def test_the_check_refuses_zeromq_without_its_extension(
+    config: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("CIPHERMQ_SERVER__ZMQ_ADDRESS", "127.0.0.1:1")
+    with pytest.raises(NotInstalled) as caught:
+        config_command.check(config)
+    assert caught.value.name == "ciphermq.zmq"

@@ -18,6 +18,8 @@ from ciphermq.server.cluster_extension import (
     check_cluster_extension,
     cluster_extension,
     has_cluster_extension,
+    missing_cluster_warnings,
+    wants_shared_crls,
 )
 from ciphermq.server.cluster_parts import ClusterParts
 from ciphermq.server.engine.embedded import EmbeddedEngine, EmbeddedOptions, StoreOptions
@@ -47,11 +49,8 @@ def assemble(settings: ServerSettings, logs: Logging | None, config: Path | None
     sharing = None
     if shares_crls and isinstance(catalog, PostgresCatalog):
         sharing = cluster_extension("sharing CRLs").crl_sharing(catalog)
-    elif _wants_shared_crls(settings):
-        _log.warning(
-            "CRLs are not shared with other servers of this database: that needs the extension "
-            "ciphermq.cluster. Give each new CRL to every server"
-        )
+    for sentence in missing_cluster_warnings(settings):
+        _log.warning(sentence)
     return Server(
         settings,
         parts.engine,
@@ -75,12 +74,8 @@ def check_dates(settings: ServerSettings, *, lists: bool = True) -> None:
     state.check_dates(settings.tls.cert_path, now_ms(), lists=lists)
 
 
-def _wants_shared_crls(settings: ServerSettings) -> bool:
-    return settings.database is not None and settings.tls.crl_path is not None
-
-
 def _shares_crls(settings: ServerSettings) -> bool:
-    return _wants_shared_crls(settings) and has_cluster_extension()
+    return wants_shared_crls(settings) and has_cluster_extension()
 
 
 def _make_directory(directory: Path) -> None:

@@ -88,3 +88,26 @@ def check_cluster_extension(settings: ServerSettings) -> None:
     note = MoveFile(path).read() if os.path.exists(path) else None  # noqa: PTH110
     if note is not None and note.under_way:
         raise missing_extension(f"the unfinished move of the queues in {path}", _NAME)
+
+
+def wants_shared_crls(settings: ServerSettings) -> bool:
+    """Whether other servers may use the same database, and so have newer CRLs."""
+    return settings.database is not None and settings.tls.crl_path is not None
+
+
+def missing_cluster_warnings(settings: ServerSettings) -> list[str]:
+    """Return a sentence for each setting that does less because the extension is missing.
+
+    These don't refuse the start: a single broker may have its catalog in PostgreSQL.
+    """
+    if has_cluster_extension():
+        return []
+    missing, found = f"the extension ciphermq.{_NAME} is not installed", []
+    if wants_shared_crls(settings):
+        found.append(
+            f"CRLs are not shared with other servers of the [database], since {missing}: a client "
+            "that is revoked at one of them is accepted here until this server gets the CRL, too"
+        )
+    if settings.engine.addresses:
+        found.append(f"engine.addresses is not checked for messages left behind, since {missing}")
+    return found

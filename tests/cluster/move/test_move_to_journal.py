@@ -10,13 +10,15 @@ from typing import Any
 
 import pytest
 
+from ciphermq._common import extensions
 from ciphermq._common.clock import now_ms
 from ciphermq.cluster.catalog.topology import PostgresTopology
 from ciphermq.cluster.engine import RabbitEngine
 from ciphermq.cluster.move import to_journal
 from ciphermq.cluster.move.outgoing import ClusterQueues
+from ciphermq.cluster.move.queue_reading import QueueReading
 from ciphermq.cluster.move.to_journal import MoveToJournal
-from ciphermq.errors import PreconditionFailed
+from ciphermq.errors import NotInstalled, PreconditionFailed
 from ciphermq.protocol.topology import Binding, ExchangeSpec, ExchangeType, QueueSpec
 from ciphermq.server.engine.embedded import EmbeddedEngine
 from ciphermq.server.storage.move_note import MoveFile, MoveNote, MoveStep
@@ -31,6 +33,7 @@ from support.engine_kit import (
     publish_at_last,
     receive,
     until,
+    v1_message,
 )
 from support.rabbitmq import Vhost
 from support.rabbitmq_kit import options
@@ -277,3 +280,28 @@ async def test_an_update_and_the_reasons_of_dead_letters_move_along(moves: Moves
         assert [(each.live, each.dead.detail) for each in dead] == [
             (1 << index, str(index)) for index in range(20)
         ]
+
+
+@pytest.mark.needs("v1")
+async def test_without_its_extension_a_message_of_1x_stays_and_duplicates_nothing(
+    moves: Moves, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sent, read = [batch(), v1_message("m-1")], QueueReading.next
+
+    async def read_both(self: QueueReading) -> object:
+        await until(lambda: self._queue != "q" or len(self._arrived) >= len(sent), "both")
+        return await read(self)
+
+    async with moves.cluster() as engine:
+        await engine.declare_queue(QueueSpec("q"))
+        for each in sent:
+            await publish(engine, each)
+    with monkeypatch.context() as patch:
+        patch.setattr(extensions, "registrations", dict)
+        patch.setattr(QueueReading, "next", read_both)
+        async with moves.embedded() as engine:
+            await until(lambda: bool(moves.failures), "the failure")
+            assert isinstance(moves.failures.pop(), NotInstalled)
+    async with moves.embedded() as engine:
+        await moves.done()
+        assert engine.queue("q").messages_ready == len(sent)

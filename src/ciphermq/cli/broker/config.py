@@ -34,16 +34,20 @@ def check(
         RABBITMQ_ENGINE,
         check_cluster_extension,
         cluster_extension,
+        missing_cluster_warnings,
     )
     from ciphermq.server.settings import check_files, load_server_settings
     from ciphermq.server.settings.connections import postgresql_warnings, rabbitmq_warnings
     from ciphermq.server.settings.ineffective import ineffective_settings
     from ciphermq.transport.address import ZMQ_SCHEME
+    from ciphermq.transport.extensions import TRANSPORTS
 
     path = config if config is not None else home_directory(home) / "server" / "config.toml"
     settings = load_server_settings(path)
     check_files(settings, path)
     check_cluster_extension(settings)
+    if (zmq := settings.server.zmq_address) is not None:
+        TRANSPORTS.get(ZMQ_SCHEME, needed_by="server.zmq_address", extension="zmq")
     check_dates(settings)
     policies = None
     if settings.engine.kind == "rabbitmq":
@@ -53,11 +57,11 @@ def check(
         *rabbitmq_warnings(settings),
         *postgresql_warnings(settings, os.environ),
         *ineffective_settings(settings, os.environ),
+        *missing_cluster_warnings(settings),
         *(policies.warnings if policies else ()),
     ]
     if strict and (faults := [*warnings, *settings.left_out]):
         raise ConfigError(f"{path}: {'. '.join(faults)}")
-    zmq = settings.server.zmq_address
     over_zmq = f"{ZMQ_SCHEME}://{zmq}" if zmq is not None else None
     if as_json:
         found = {

@@ -35,6 +35,8 @@ _MAX_PREFETCH: Final = 256
 _MAX_PREFETCH_BYTES: Final = 32 * MIB
 """A client's prefetch is limited in batches, and approximately in bytes."""
 _MIN_PREFETCH: Final = 4
+_MAX_UNREADABLE: Final = 4096
+"""How many unreadable messages a reader holds in memory to get at the batches behind them."""
 _LINGER: Final = 1.0
 _RETRY_DELAY: Final = 0.5
 _CLOSE_TIMEOUT: Final = 5.0
@@ -155,8 +157,8 @@ class QueueReader:
         """Whether RabbitMQ's `consumer_timeout` is why the last channel was lost."""
         self.parked = 0
         """Deliveries of batches that another reader keeps after such a timeout."""
-        self.holds_unreadable = False
-        """Whether it has got a message whose extension is not installed."""
+        self.unreadable = 0
+        """Deliveries that stay unacknowledged because their extension is not installed."""
         self.checking: asyncio.Event | None = None
         """The end of the check whether new deliveries must be parked; None if none runs."""
 
@@ -255,6 +257,7 @@ class QueueReader:
         self._consumers, self._prefetch = [], 0
         self._unsettled.clear()
         self._unacked.clear()
+        self.unreadable = 0
         self._acks.clear()
         if not self.closed:
             refusal = _refusal(channel)
@@ -324,7 +327,7 @@ class QueueReader:
             credit += 1 << (waiting - 1).bit_length()
         fit = max(_MAX_PREFETCH_BYTES // self._largest, _MIN_PREFETCH)
         wanted = min(max(credit, self._least), fit, most)
-        return wanted and wanted + self.parked
+        return wanted and wanted + self.parked + min(self.unreadable, _MAX_UNREADABLE)
 
     def _is_right(self, wanted: int) -> bool:
         """Whether RabbitMQ delivers enough, or nothing if nothing is wanted."""

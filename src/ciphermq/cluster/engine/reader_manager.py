@@ -166,7 +166,7 @@ class ReaderManager:
         """Requeue a reader's undelivered messages; close it and return True if none is left."""
         await self.requeue_ready(reader)
         # A settled batch's ack may still wait for PostgreSQL, or for its dead letter's confirm.
-        settling = reader.oldest() is not None and not (reader.parked or reader.holds_unreadable)
+        settling = reader.oldest() is not None and not (reader.parked or reader.unreadable)
         if reader.queue.messages or len(reader.queue.consumers) or settling:
             return False
         self._remove_reader(reader)

@@ -21,6 +21,7 @@ from ciphermq.cluster.move.progress import LeftMessages, MoveProgress, fail_afte
 from ciphermq.errors import NoSpace, NotFound, PreconditionFailed, Refused
 from ciphermq.protocol import bitmap
 from ciphermq.protocol.topology import QueueSpec
+from ciphermq.server.broker.message_kinds import foreign_kind, is_foreign
 from ciphermq.server.engine.embedded import EmbeddedEngine
 from ciphermq.server.engine.embedded.intake import MovedBatch
 from ciphermq.server.storage.move_note import MoveFile, MoveNote, MoveStep
@@ -273,6 +274,9 @@ class MoveToJournal:
             if state is None:
                 await self._source.set_aside(message)
                 continue
+            if is_foreign(bytes.fromhex(state.id)):
+                # Raises before anything is stored, or each start would store the others again.
+                foreign_kind()
             batch = MovedBatch(
                 messages.stored_fields(state, len(message.body)),
                 bitmap.decode(state.live, state.messages),

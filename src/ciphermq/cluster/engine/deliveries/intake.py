@@ -286,8 +286,9 @@ def _can_serve(reader: QueueReader, state: BatchState) -> bool:
     try:
         foreign_kind()
     except NotInstalled as error:
-        if not reader.holds_unreadable:
+        if not reader.unreadable:
             _log.error("a message stays in RabbitMQ", queue=reader.name, reason=str(error))
-        reader.holds_unreadable = True
+        reader.unreadable += 1
+        reader.adjust()
         return False
     return True
