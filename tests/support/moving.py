@@ -18,7 +18,7 @@ from unittest import mock
 
 import pika
 
-from ciphermq.proxy.migration import main, mover
+from ciphermq.proxy.migration import main
 from ciphermq.proxy.migration.arguments import SOURCE_VARIABLE, TARGET_VARIABLE
 from ciphermq.proxy.migration.main import DONE
 from support.proxy import Proxy
@@ -111,7 +111,6 @@ class Site:
         handlers = {each: signal.getsignal(each) for each in (signal.SIGTERM, signal.SIGHUP)}
         with (
             mock.patch.dict(os.environ, self._passwords),
-            mock.patch.object(mover, "_YOUNG", 0.0),  # no node is killed during these moves
             redirect_stdout(io.StringIO()) as out,
             redirect_stderr(io.StringIO()) as err,
         ):

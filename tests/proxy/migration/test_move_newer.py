@@ -83,7 +83,7 @@ async def test_queues_that_expire_are_kept_at_a_newer_node(site: Site) -> None:
         (["--back"], "blue"),
         (["--to", "newer"], "newer"),
     ):
-        moving = asyncio.create_task(site.move(*words))
+        moving = asyncio.create_task(site.move_as_process(*words))
         while site.farm != farm or site.paused:
             assert not moving.done(), await moving
             await asyncio.sleep(0.05)
