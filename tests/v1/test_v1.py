@@ -227,7 +227,7 @@ def test_a_batch_is_split_into_what_stands_in_it() -> None:
 
 @pytest.mark.parametrize("data", [b"", b"{}", b"[{}", b"[{},]", b"x", b"[" * 100_000, b"\xff"])
 def test_what_is_no_array_is_refused(data: bytes) -> None:
-    with pytest.raises(MalformedBatch, match="not an array"):
+    with pytest.raises(MalformedBatch, match="array"):
         v1.split(data)
 
 

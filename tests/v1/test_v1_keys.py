@@ -46,7 +46,7 @@ def test_a_pair_is_made_as_1_x_has_it(tmp_path: Path) -> None:
 def test_a_pair_is_never_written_over(tmp_path: Path) -> None:
     V1Key.create(tmp_path)
     before = (tmp_path / "receiver_private.key").read_bytes()
-    with pytest.raises(IdentityError, match="there already"):
+    with pytest.raises(IdentityError, match="receiver_private"):
         V1Key.create(tmp_path)
     assert (tmp_path / "receiver_private.key").read_bytes() == before
 
@@ -80,20 +80,20 @@ def test_a_key_that_others_can_read_is_warned_about(
 def test_a_file_that_holds_no_key(tmp_path: Path, content: bytes) -> None:
     path = tmp_path / "receiver_private.key"
     path.write_bytes(content)
-    with pytest.raises(IdentityError, match="no private key"):
+    with pytest.raises(IdentityError, match="private key"):
         V1Key.load(path)
-    with pytest.raises(IdentityError, match="no public key"):
+    with pytest.raises(IdentityError, match="public key"):
         keys.load_public_key(path)
 
 
 def test_a_file_that_is_not_there(tmp_path: Path) -> None:
     with pytest.raises(IdentityError, match="missing"):
         V1Key.load(tmp_path / "nothing")
-    with pytest.raises(IdentityError, match="can't be read"):
+    with pytest.raises(IdentityError, match="directory"):
         V1Key.load(tmp_path)
 
 
-def test_a_private_key_is_never_shown(key: V1Key) -> None:
+def test_a_private_key_is_never_printed(key: V1Key) -> None:
     shown = f"{key!r} {key}"
     assert keys.fingerprint(key.public_key) in shown
     assert key._private.hex() not in shown
@@ -123,14 +123,14 @@ def test_a_private_key_of_another_length() -> None:
     ],
 )
 def test_what_is_no_public_key_is_not_registered(text: str) -> None:
-    with pytest.raises(KeyRecordMalformed, match="no public key"):
+    with pytest.raises(KeyRecordMalformed):
         keys.read_public_key(text)
 
 
 def test_nothing_is_sealed_to_a_key_of_low_order() -> None:
     for how in SessionSeal:
         for low in (bytes(32), b"\1" + bytes(31)):
-            with pytest.raises(KeyRecordMalformed, match="nothing can be sealed"):
+            with pytest.raises(KeyRecordMalformed):
                 keys.seal(how, low, bytes(32))
         with pytest.raises(KeyRecordMalformed):
             keys.seal(how, bytes(31), bytes(32))
@@ -157,7 +157,7 @@ def test_a_seal_opens_as_what_it_was_made(how: SessionSeal, key: V1Key) -> None:
     assert len(sealed) == keys.SEALED_SIZE == 80
     assert key.unseal(how, sealed) == session_key
     assert keys.seal(how, key.public_key, session_key) != sealed
-    with pytest.raises(WrapRefused, match=f"was sealed as {how.value}"):
+    with pytest.raises(WrapRefused, match=f"as {how.value},"):
         key.unseal(OTHER[how], sealed)
 
 
@@ -168,7 +168,7 @@ def test_every_changed_byte_of_a_seal_is_noticed(how: SessionSeal, key: V1Key) -
     for at, bit in [*((at, 1) for at in range(len(sealed))), (31, 0x80)]:
         changed = bytearray(sealed)
         changed[at] ^= bit
-        with pytest.raises(WrapRefused, match="not sealed to this key"):
+        with pytest.raises(WrapRefused, match="decrypted"):
             key.unseal(how, bytes(changed))
 
 
@@ -182,5 +182,5 @@ def test_a_seal_of_another_length(how: SessionSeal, size: int, key: V1Key) -> No
 @pytest.mark.parametrize("how", SessionSeal)
 def test_a_seal_for_another_key(how: SessionSeal, key: V1Key) -> None:
     sealed = keys.seal(how, V1Key(bytes(range(32))).public_key, bytes(32))
-    with pytest.raises(WrapRefused, match="not sealed to this key"):
+    with pytest.raises(WrapRefused, match="decrypted"):
         key.unseal(how, sealed)

@@ -96,7 +96,7 @@ async def test_what_failed_is_not_kept(trust: TrustFile) -> None:
     assert await keys.key("a") == key(1)
 
 
-async def test_who_gives_up_takes_it_from_nobody_else(trust: TrustFile) -> None:
+async def test_a_cancelled_caller_does_not_cancel_the_others(trust: TrustFile) -> None:
     broker = Broker()
     keys = V1KeyCache(trust, broker.ask)
     first = asyncio.ensure_future(keys.key("a"))
