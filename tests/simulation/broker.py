@@ -1,0 +1,154 @@
+"""The broker's program: the real server, with its journal on the simulated disk."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+from ciphermq._common.limits import KIB
+from ciphermq.errors import JournalFailed, Unavailable
+from ciphermq.protocol.cmq2.codec import encode
+from ciphermq.protocol.cmq2.frames import Frame, PublishFrame
+from ciphermq.server.catalog import AtRestKey, SqliteCatalog
+from ciphermq.server.engine.embedded import EmbeddedEngine, EmbeddedOptions, StoreOptions
+from ciphermq.server.engine.interface import Disk
+from ciphermq.server.server import Server
+from ciphermq.server.session import Session
+from ciphermq.server.settings import load_server_settings
+from ciphermq.transport.frame_connection import FrameConnection, OnFrame
+from ciphermq.transport.tls_connection import TlsConnection
+from simulation.authority import RELOAD
+from simulation.hostile import Tampering
+from simulation.runtime.ordering import OrderedSet
+from simulation.runtime.process import current
+from simulation.world import World
+
+_JOURNAL: Final = Path("/simulated/journal")
+_RESERVE: Final = 512 * KIB
+_SHOWN: Final = ("seq", "restart", "number", "request", "consumer", "tag", "queue", "code")
+
+
+class BrokerProgram:
+    """The broker through all its lives."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self.tampering = Tampering(world) if world.plan.hostile else None
+        self._serving: tuple[Any, EmbeddedEngine] | None = None
+        self._stop = asyncio.Event()
+        settings = load_server_settings(world.deployment.config)
+        changes: dict[str, dict[str, object]] = {
+            "http": {"address": None},
+            "server": {"drain_seconds": 0.5, "max_connections": 100},
+            "tls": {"reload_seconds": RELOAD},
+            "access": {"allow_all": True},
+        }
+        self._settings = settings.model_copy(
+            update={
+                name: getattr(settings, name).model_copy(update=values)
+                for name, values in changes.items()
+            }
+        )
+
+    @property
+    def engine(self) -> EmbeddedEngine | None:
+        """The engine, while the broker serves."""
+        return self._serving[1] if self._serving and self._serving[0].alive else None
+
+    def stop(self) -> None:
+        """Stop in order, as after SIGTERM."""
+        self._stop.set()
+
+    async def main(self) -> None:
+        """One life of the broker."""
+        world, storage = self._world, self._settings.storage
+        process, chosen = current(world.scheduler), world.plan.settings
+        store = StoreOptions(
+            segment_size=chosen.segment_size,
+            reserve=_RESERVE,
+            max_group=chosen.max_group,
+            page_file=16 * KIB,
+            files=world.drive.mount(process),
+        )
+        options = EmbeddedOptions(
+            store=store,
+            fresh_payloads=chosen.fresh_payloads,
+            paging=chosen.paging,
+            checkpoint=chosen.checkpoint,
+        )
+        engine = _SimulatedEngine(options, world.drive.free)
+        storage.directory.mkdir(parents=True, exist_ok=True)
+        assert storage.at_rest_key_path is not None
+        catalog = SqliteCatalog(storage.catalog_path, AtRestKey.load(storage.at_rest_key_path))
+        server = _TappedServer(
+            self._settings, engine, catalog, options=chosen.link, takes_crls=True
+        )
+        server.tap = partial(_TappedConnection, world, self.tampering)
+        object.__setattr__(server.context, "sessions", OrderedSet())
+        self._stop = asyncio.Event()
+
+        def ready(_where: object) -> None:
+            self._serving = process, engine
+
+        try:
+            await server.run(ready=ready, stop=self._stop)
+        except (JournalFailed, Unavailable) as error:
+            if not world.drive.has_failed:
+                raise
+            world.happened("broker stopped by its disk", str(error))
+
+
+class _SimulatedEngine(EmbeddedEngine):
+    """Reports the simulated disk's free space, which the engine asks the system for."""
+
+    def __init__(self, options: EmbeddedOptions, free: Callable[[], int]) -> None:
+        super().__init__(_JOURNAL, options=options)
+        self._free = free
+
+    def disk(self) -> Disk:
+        return Disk(1 << 40, self._free(), super().disk().needed)
+
+
+class _TappedServer(Server):
+    tap: Callable[[TlsConnection, str], FrameConnection]
+
+    def _start_session(self, connection: TlsConnection, client: str) -> None:
+        Session(self.context, self.tap(connection, client), client)
+
+
+class _TappedConnection(FrameConnection):
+    """Records the frames of a connection, and lets a hostile broker change those that it sends."""
+
+    def __init__(
+        self, world: World, tampering: Tampering | None, tls: TlsConnection, client: str
+    ) -> None:
+        super().__init__(tls)
+        self._world = world
+        self._tampering = tampering
+        self._name = f"{client}:{tls.peer.rpartition(':')[2]}"
+
+    def attach(self, on_frame: OnFrame, *others: Any, **more: Any) -> None:
+        def received(frame: Frame) -> None:
+            ledger = self._world.ledger
+            self._note("from", frame)
+            ledger.seen_by_broker.append(b"".join(encode(frame)))
+            if isinstance(frame, PublishFrame):
+                ledger.batches.append(bytes(frame.sealed))
+            on_frame(frame)
+
+        super().attach(received, *others, **more)
+
+    def send(self, frame: Frame, *, linger: float = 0.0) -> None:
+        for each in (frame,) if self._tampering is None else self._tampering.instead_of(frame):
+            self._note("to", each)
+            super().send(each, linger=linger)
+
+    def _note(self, direction: str, frame: Frame) -> None:
+        shown = [f"{name}={value}" for name in _SHOWN if (value := getattr(frame, name, None))]
+        if sealed := getattr(frame, "sealed", b""):
+            shown.append(f"bytes={len(sealed)}")
+        what = " ".join([frame.TYPE.name, direction, self._name, *shown])
+        self._world.timeline.note(what, is_frame=True)

@@ -1,0 +1,180 @@
+"""A simulated process: an event loop on the scheduler's time, which can be killed at any event."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from contextvars import Context
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final
+
+from simulation.runtime.scheduler import SECOND, Scheduler
+
+EPOCH_NS: Final = 1_800_000_000 * SECOND
+"""The time of day at which every simulation starts."""
+_UPTIME_NS: Final = 1_000 * SECOND
+
+
+class _Disposed(BaseException):
+    """Raised at every `await` of a dead process's task, until the task has ended."""
+
+
+@dataclass
+class Machine:
+    """What outlasts a process."""
+
+    name: str
+    clock_error: float = 0.0
+    """Seconds by which its time of day is ahead."""
+
+
+class Process:
+    """One life of a program. Killing it runs none of its code, as with SIGKILL."""
+
+    def __init__(
+        self, scheduler: Scheduler, machine: Machine, on_error: Callable[[BaseException], None]
+    ) -> None:
+        """`on_error` gets the exceptions that nobody in the process has caught."""
+        self.scheduler = scheduler
+        self.machine = machine
+        self.on_error = on_error
+        self.alive = True
+        self.loop: Any = ProcessLoop(self)
+        self.tasks: dict[asyncio.Task[Any], None] = {}
+        """Unfinished tasks. Collecting those of a dead process would run their `finally` blocks."""
+        self.on_kill: list[Callable[[bool], None]] = []
+        self.on_dispose: list[Callable[[], None]] = []
+        self._countdown: tuple[int, Callable[[], None]] | None = None
+
+    def enter(self) -> None:
+        """Make this process's loop the running one."""
+        asyncio._set_running_loop(self.loop)
+        if self._countdown is not None:
+            left, call = self._countdown
+            self._countdown = (left - 1, call) if left else None
+            if not left:
+                self.scheduler.after(0, call)
+
+    def after_events(self, count: int, call: Callable[[], None]) -> None:
+        """Run `call` after so many more events of this process: most probably amid its work."""
+        self._countdown = count, call
+
+    def after(self, seconds: float, call: Callable[[], object]) -> None:
+        """Run `call` in this process, if it still lives then."""
+        self.scheduler.after(seconds, call, self)
+
+    def monotonic_ns(self) -> int:
+        """The machine's steady clock."""
+        return _UPTIME_NS + self.scheduler.now_ns
+
+    def time_ns(self) -> int:
+        """The machine's time of day."""
+        return EPOCH_NS + self.scheduler.now_ns + round(self.machine.clock_error * SECOND)
+
+    def kill(self, *, power_cut: bool = False) -> None:
+        """End now. After a power cut, not even the kernel closes the connections."""
+        if self.alive:
+            self.alive = False
+            for call in self.on_kill:
+                call(power_cut)
+
+    def dispose(self) -> None:
+        """Unwind the tasks and threads of a dead process, once the verdict is known."""
+        self.scheduler.actor = self
+        asyncio._set_running_loop(self.loop)
+        while self.tasks:
+            task: Any = self.tasks.popitem()[0]
+            task._log_destroy_pending = False
+            coroutine = task.get_coro()
+            while getattr(coroutine, "cr_frame", None) is not None:
+                with suppress(Exception, BaseExceptionGroup, asyncio.CancelledError, _Disposed):
+                    coroutine.throw(_Disposed())
+        for call in self.on_dispose:
+            call()
+        self.scheduler.actor = None
+
+
+def current(scheduler: Scheduler) -> Process:
+    """The process whose event runs now."""
+    assert isinstance(scheduler.actor, Process), "the product's code runs outside of a process"
+    return scheduler.actor
+
+
+class ProcessLoop(asyncio.BaseEventLoop):
+    """The part of an event loop that the product uses. Its sockets are those of `network`."""
+
+    def __init__(self, process: Process) -> None:
+        super().__init__()
+        self.set_debug(False)
+        self._process = process
+        self.default_pool: Any = None
+
+    def __del__(self) -> None:
+        """Nothing was opened."""
+
+    def time(self) -> float:
+        return self._process.monotonic_ns() / SECOND
+
+    def call_soon(  # type: ignore[override]
+        self, callback: Callable[..., object], *args: Any, context: Context | None = None
+    ) -> asyncio.Handle:
+        handle = asyncio.Handle(callback, args, self, context)
+        self._process.after(0, partial(_run, handle))
+        return handle
+
+    call_soon_threadsafe = call_soon  # type: ignore[assignment]
+
+    def call_at(  # type: ignore[override]
+        self,
+        when: float,
+        callback: Callable[..., object],
+        *args: Any,
+        context: Context | None = None,
+    ) -> asyncio.TimerHandle:
+        handle = asyncio.TimerHandle(when, callback, args, self, context)
+        if when != math.inf:
+            self._process.after(when - self.time(), partial(_run, handle))
+        return handle
+
+    def create_task(self, coro: Coroutine[Any, Any, Any], **options: Any) -> asyncio.Task[Any]:  # type: ignore[override]
+        task = asyncio.Task(coro, loop=self, **options)
+        self._process.tasks[task] = None
+        task.add_done_callback(lambda done: self._process.tasks.pop(done, None))
+        return task
+
+    def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> Any:  # type: ignore[override]
+        return asyncio.wrap_future((executor or self.default_pool).submit(func, *args), loop=self)
+
+    def call_exception_handler(self, context: dict[str, Any]) -> None:
+        # An error that a plain future was given, and nobody asked for, was caught before.
+        abandoned = "future" in context and not isinstance(context["future"], asyncio.Task)
+        if self._process.alive and not abandoned and "exception" in context:
+            self._process.on_error(context["exception"])
+
+    def add_reader(self, fd: Any, callback: Callable[..., object], *args: Any) -> None:  # type: ignore[override]
+        fd.watch(partial(callback, *args))
+
+    def remove_reader(self, fd: Any) -> bool:
+        fd.watch(None)
+        return True
+
+    async def create_connection(self, protocol_factory: Any, *, sock: Any) -> Any:  # type: ignore[override]
+        return await self.connect_accepted_socket(protocol_factory, sock)
+
+    async def connect_accepted_socket(self, protocol_factory: Any, sock: Any) -> Any:  # type: ignore[override]
+        protocol = protocol_factory()
+        transport = sock.transport(protocol)
+        try:
+            await asyncio.sleep(0)
+        except BaseException:
+            transport.close()
+            raise
+        return transport, protocol
+
+
+def _run(handle: asyncio.Handle) -> None:
+    if not handle.cancelled():
+        handle._run()

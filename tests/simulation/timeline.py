@@ -1,0 +1,82 @@
+"""What happened in a run, for people to read and for runs to be compared by."""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import NamedTuple
+from unittest.mock import patch
+
+from ciphermq._common.telemetry.logger import ROOT
+from ciphermq._common.telemetry.record import RECORD_FIELDS
+from simulation.runtime.process import Process
+from simulation.runtime.scheduler import Scheduler
+
+
+class Entry(NamedTuple):
+    """One line of the timeline."""
+
+    seconds: float
+    step: int
+    """How many events the scheduler had run."""
+    who: str
+    what: str
+    detail: str
+    """Not compared: it may name temporary files and keys."""
+    is_frame: bool
+
+    def __str__(self) -> str:
+        return f"{self.seconds:11.6f}  {self.who:<8} {self.what}  {self.detail}".rstrip()
+
+
+class Timeline:
+    """The entries of one run."""
+
+    def __init__(self, scheduler: Scheduler) -> None:
+        self._scheduler = scheduler
+        self.entries: list[Entry] = []
+        self.counts: Counter[str] = Counter()
+        """How often the things happened that a run is there to try."""
+        self.ended = False
+
+    def note(self, what: str, detail: str = "", *, is_frame: bool = False) -> None:
+        """Add an entry for the process that runs now."""
+        if not self.ended:
+            now = self._scheduler
+            who = now.actor.machine.name if isinstance(now.actor, Process) else "*"
+            self.entries.append(Entry(now.now, now.steps, who, what, detail, is_frame))
+
+    def digest(self) -> str:
+        """A hash that is equal for runs with the same events at the same times."""
+        events = repr([entry[:4] for entry in self.entries])
+        return hashlib.sha256(events.encode()).hexdigest()[:16]
+
+    @contextmanager
+    def with_logs(self, on_traceback: Callable[[BaseException], None]) -> Iterator[None]:
+        """Take the product's logs. `on_traceback` gets the exceptions that it logs as errors."""
+        logger = logging.getLogger(ROOT)
+        level = logger.level
+        handlers = [_LogHandler(self, on_traceback)]
+        with patch.object(logger, "handlers", handlers), patch.object(logger, "propagate", False):
+            logger.setLevel(logging.INFO)
+            try:
+                yield
+            finally:
+                logger.setLevel(level)
+
+
+class _LogHandler(logging.Handler):
+    def __init__(self, timeline: Timeline, on_traceback: Callable[[BaseException], None]) -> None:
+        super().__init__()
+        self._timeline = timeline
+        self._on_traceback = on_traceback
+
+    def emit(self, record: logging.LogRecord) -> None:
+        event, fields = getattr(record, RECORD_FIELDS)
+        text = " ".join([event, *(f"{name}={value}" for name, value in fields.items())])
+        self._timeline.note(f"{record.levelname.lower()}:", text)
+        if record.levelno >= logging.ERROR and record.exc_info and record.exc_info[1]:
+            self._on_traceback(record.exc_info[1])

@@ -1,0 +1,99 @@
+"""What all parts of one run share, and the supervisor that starts each program again."""
+
+from __future__ import annotations
+
+import asyncio
+import traceback
+from collections.abc import Callable, Coroutine
+from pathlib import Path
+from typing import Any
+
+from simulation.ledger import Ledger
+from simulation.plan import Plan
+from simulation.runtime.disk import Drive
+from simulation.runtime.network import Network
+from simulation.runtime.process import Machine, Process
+from simulation.runtime.scheduler import Scheduler
+from simulation.runtime.threads import SimulatedPool
+from simulation.timeline import Timeline
+from support.deployment import Deployment
+
+Main = Callable[[], Coroutine[Any, Any, None]]
+
+
+class World:
+    """One run's machines, and its records."""
+
+    def __init__(self, plan: Plan, directory: Path, descriptor: int) -> None:
+        """`directory` takes the real files; `descriptor` is any open one."""
+        settings = plan.settings
+        self.plan = plan
+        self.directory = directory
+        self.scheduler = Scheduler(plan.seed)
+        self.network = Network(
+            self.scheduler, settings.network_latency, settings.network_window, descriptor
+        )
+        self.drive = Drive(self.scheduler, settings.disk_latency)
+        self.timeline = Timeline(self.scheduler)
+        self.ledger = Ledger()
+        self.deployment: Deployment
+        self.programs: dict[str, Program] = {}
+        self.processes: list[Process] = []
+        self.busy = False
+        """Whether messages are being sent and faults happen."""
+        self.revoked = False
+        """Whether the broker must have shut the revoked client out by now."""
+
+    def new_process(self, machine: Machine) -> Process:
+        """A process that runs nothing yet."""
+        process = Process(self.scheduler, machine, self.unexpected)
+        process.loop.default_pool = SimulatedPool(self.scheduler)
+        self.processes.append(process)
+        return process
+
+    def start(self, name: str, main: Main) -> None:
+        """Run a program on a machine of its own."""
+        self.programs[name] = Program(self, Machine(name), main)
+
+    def unexpected(self, error: BaseException) -> None:
+        """Record an exception that should not have happened."""
+        if not self.timeline.ended:
+            self.timeline.note(f"UNEXPECTED {type(error).__name__}", str(error))
+            self.ledger.errors.append("".join(traceback.format_exception(error)))
+
+    def happened(self, what: str, detail: str = "") -> None:
+        """Put something on the timeline, and count it."""
+        self.timeline.counts[what] += 1
+        self.timeline.note(what, detail)
+
+
+class Program:
+    """A program that is started again whenever it has ended, as by systemd."""
+
+    def __init__(self, world: World, machine: Machine, main: Main) -> None:
+        self.machine = machine
+        self.process: Process
+        self.task: asyncio.Task[None]
+        self._world = world
+        self._main = main
+        self._start()
+
+    def _start(self) -> None:
+        self.process = self._world.new_process(self.machine)
+        self.process.on_kill.append(self._start_later)
+        self.task = self.process.loop.create_task(self._run())
+        self.task.add_done_callback(self._ended)
+
+    async def _run(self) -> None:
+        self._world.timeline.note("starts")
+        await self._main()
+
+    def _ended(self, task: asyncio.Task[None]) -> None:
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self._world.unexpected(error)
+        self._world.timeline.note("exits")
+        self.process.kill()
+
+    def _start_later(self, _power_cut: bool) -> None:
+        scheduler = self._world.scheduler
+        scheduler.after(scheduler.random("restarts").choice((0.02, 0.3, 1.5)), self._start)
