@@ -11,7 +11,8 @@ from typing import Any, Final
 from ciphermq._common.limits import KIB
 from ciphermq.errors import JournalFailed, Unavailable
 from ciphermq.protocol.cmq2.codec import encode
-from ciphermq.protocol.cmq2.frames import Frame, PublishFrame
+from ciphermq.protocol.cmq2.frames import DeliverFrame, Frame, PublishFrame, Return
+from ciphermq.protocol.envelope import read_header
 from ciphermq.server.catalog import AtRestKey, SqliteCatalog
 from ciphermq.server.engine.embedded import EmbeddedEngine, EmbeddedOptions, StoreOptions
 from ciphermq.server.engine.interface import Disk
@@ -129,6 +130,7 @@ class _TappedConnection(FrameConnection):
         self._world = world
         self._tampering = tampering
         self._name = f"{client}:{tls.peer.rpartition(':')[2]}"
+        self._published: dict[int, bytes] = {}
 
     def attach(self, on_frame: OnFrame, *others: Any, **more: Any) -> None:
         def received(frame: Frame) -> None:
@@ -137,11 +139,20 @@ class _TappedConnection(FrameConnection):
             ledger.seen_by_broker.append(b"".join(encode(frame)))
             if isinstance(frame, PublishFrame):
                 ledger.batches.append(bytes(frame.sealed))
+                self._published[frame.seq] = batch_id = read_header(frame.sealed).batch_id
+                ledger.unreturned[batch_id] += 1
             on_frame(frame)
 
         super().attach(received, *others, **more)
 
     def send(self, frame: Frame, *, linger: float = 0.0) -> None:
+        ledger = self._world.ledger
+        if isinstance(frame, Return):
+            ledger.unreturned[self._published[frame.seq]] -= 1
+        elif isinstance(frame, DeliverFrame):
+            batch_id = read_header(frame.sealed).batch_id
+            if not ledger.unreturned[batch_id]:
+                ledger.delivered_though_returned.append(batch_id)
         for each in (frame,) if self._tampering is None else self._tampering.instead_of(frame):
             self._note("to", each)
             super().send(each, linger=linger)

@@ -87,6 +87,12 @@ def a_message_that_was_not_stored_never_arrives(ledger: Ledger) -> Iterator[str]
             yield f"{sent} was reported as not stored, and {handled.receiver} handled it"
 
 
+def a_returned_batch_is_in_no_queue(ledger: Ledger) -> Iterator[str]:
+    """RETURN means "stored in no queue". A client's "was not stored" rests on that."""
+    for batch_id in ledger.delivered_though_returned:
+        yield f"batch {batch_id.hex()} was delivered, although each publish of it was returned"
+
+
 def a_delayed_message_is_not_early(ledger: Ledger) -> Iterator[str]:
     """The broker keeps a message until it is due."""
     for sent, handled in _arrivals(ledger):
@@ -142,6 +148,7 @@ WITH_AN_HONEST_BROKER: Final[tuple[Checker, ...]] = (
     a_confirmed_message_is_not_lost,
     order_holds_for_one_sender_queue_and_consumer,
     a_message_that_was_not_stored_never_arrives,
+    a_returned_batch_is_in_no_queue,
     a_delayed_message_is_not_early,
     a_revoked_client_is_shut_out,
     everything_drains_once_the_faults_stop,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from collections import Counter
 from dataclasses import dataclass, field
 from typing import Final, Literal
 
@@ -65,6 +66,10 @@ class Ledger:
     """Every frame that the broker has received; at the end also its files."""
     batches: list[bytes] = field(default_factory=list)
     """Every sealed batch that the broker has received."""
+    unreturned: Counter[bytes] = field(default_factory=Counter)
+    """By batch id, how many of its publishes the broker has not answered with RETURN."""
+    delivered_though_returned: list[bytes] = field(default_factory=list)
+    """The ids of batches that the broker delivered while that number was 0."""
     removed_keys: set[bytes] = field(default_factory=set)
     """The ids of the group's keys that its removed member has."""
     batch_ids: dict[int, bytes] = field(default_factory=dict)

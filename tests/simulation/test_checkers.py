@@ -53,6 +53,10 @@ BREACHES: list[tuple[Checker, Callable[[Ledger], object]]] = [
         ),
     ),
     (checkers.a_message_that_was_not_stored_never_arrives, first_sent("outcome", "not stored")),
+    (
+        checkers.a_returned_batch_is_in_no_queue,
+        lambda ledger: ledger.delivered_though_returned.append(bytes(16)),
+    ),
     (checkers.a_delayed_message_is_not_early, first_sent("due", 2)),
     (
         checkers.a_reply_answers_its_request,
