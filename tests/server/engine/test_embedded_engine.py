@@ -13,7 +13,14 @@ import pytest
 
 from ciphermq._common import limits
 from ciphermq._common.limits import KIB
-from ciphermq.errors import JournalInUse, NoSpace, QueueFull, ResourceLimit, Unavailable
+from ciphermq.errors import (
+    JournalFailed,
+    JournalInUse,
+    NoSpace,
+    QueueFull,
+    ResourceLimit,
+    Unavailable,
+)
 from ciphermq.protocol.topology import QueueSpec
 from ciphermq.server.broker import BrokerLimits
 from ciphermq.server.engine.delivery_queue import READ_AHEAD
@@ -525,7 +532,7 @@ async def test_a_failed_sync_is_final(running: Open) -> None:
     lost = batch()
     waiting = [engine.publish(lost), engine.publish(lost)]
     for each in waiting:
-        with pytest.raises(Unavailable, match="Input/output error"):
+        with pytest.raises(JournalFailed, match="Input/output error"):
             await each
     assert len(failures) == 1
     files.broken = False

@@ -177,6 +177,17 @@ async def test_a_failed_sync_ends_the_server(running: Running) -> None:
     assert alice.confirmed[ConfirmKind.PUBLISH] < seq
 
 
+async def test_a_batch_whose_sync_failed_is_not_returned(running: Running) -> None:
+    """RETURN means that it is in no queue, but the next start may find it in the journal."""
+    alice, _ = await running.rig.client("alice"), await running.rig.registered("bob")
+    running.disk.broken = True
+    alice.publish(batch(to="bob"))
+    with pytest.raises(JournalFailed):
+        await running.task
+    assert isinstance(await alice.ended(), Unavailable)
+    assert not alice.returned
+
+
 async def test_a_full_disk(running: Running) -> None:
     alice, bob = await running.rig.client("alice"), await running.rig.registered("bob")
     running.disk.full = True

@@ -11,6 +11,8 @@ from collections import deque
 from collections.abc import Callable, Collection
 from typing import Any, NamedTuple
 
+from ciphermq.errors import JournalFailed
+
 
 class Waiter(NamedTuple):
     """A future that is completed once a record is durable."""
@@ -87,8 +89,12 @@ class DurabilityWaiters:
         return self.group_durable(self.durable)
 
     def fail(self, error: Callable[[], Exception]) -> None:
-        """Fail all futures, because nothing will become durable any more."""
+        """Fail all futures, because nothing will become durable any more.
+
+        A batch fails with `JournalFailed`. A refusal would tell its sender that it was not stored,
+        but the next start may find its record.
+        """
         waiting, self._waiting = self._waiting, deque()
         for waiter in waiting:
             if not waiter.future.done():
-                waiter.future.set_exception(error())
+                waiter.future.set_exception(JournalFailed(str(error())) if waiter.seq else error())

@@ -326,7 +326,7 @@ class EmbeddedEngine:
     def publish(self, publish: PublishRequest) -> Awaitable[Published]:
         """Store a batch; the result comes when it is durable in all its queues.
 
-        If one queue refuses the batch, none takes it.
+        If one queue refuses the batch, none takes it. After `JournalFailed` it may be stored.
         """
         if self.arrivals.expected and self.arrivals:
             return self._loop.create_task(self._publish_later(publish))
