@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 from ciphermq._common.limits import KIB
-from ciphermq.errors import JournalFailed, Unavailable
+from ciphermq.errors import JournalFailed, LocalProtocolError, Unavailable
 from ciphermq.protocol.cmq2.codec import encode
 from ciphermq.protocol.cmq2.frames import DeliverFrame, Frame, PublishFrame, Return
 from ciphermq.protocol.envelope import read_header
@@ -29,6 +30,10 @@ from simulation.world import World
 
 _JOURNAL: Final = Path("/simulated/journal")
 _RESERVE: Final = 512 * KIB
+_COUNTED: Final = (
+    *("checkpoints", "compaction_copied_batches", "compaction_dropped_segments"),
+    *("duplicate_batches", "payloads_read", "redelivered_messages", "refused_no_space_batches"),
+)
 _SHOWN: Final = ("seq", "restart", "number", "request", "consumer", "tag", "queue", "code")
 
 
@@ -93,6 +98,7 @@ class BrokerProgram:
 
         def ready(_where: object) -> None:
             self._serving = process, engine
+            process.on_kill.append(lambda _power_cut: self._count(engine))
 
         try:
             await server.run(ready=ready, stop=self._stop)
@@ -100,6 +106,12 @@ class BrokerProgram:
             if not world.drive.has_failed:
                 raise
             world.happened("broker stopped by its disk", str(error))
+
+    def _count(self, engine: EmbeddedEngine) -> None:
+        """Add up what the engine did in this life, to show that its rarer paths are taken."""
+        stats = engine.stats()
+        for name in _COUNTED:
+            self._world.timeline.counts[f"engine: {name}"] += int(stats[name])
 
 
 class _SimulatedEngine(EmbeddedEngine):
@@ -153,9 +165,15 @@ class _TappedConnection(FrameConnection):
             batch_id = read_header(frame.sealed).batch_id
             if not ledger.unreturned[batch_id]:
                 ledger.delivered_though_returned.append(batch_id)
-        for each in (frame,) if self._tampering is None else self._tampering.instead_of(frame):
+        if self._tampering is None:
+            self._note("to", frame)
+            super().send(frame, linger=linger)
+            return
+        for each in self._tampering.instead_of(frame):
             self._note("to", each)
-            super().send(each, linger=linger)
+            # The connection refuses to answer what a forged CONFIRM has answered already.
+            with suppress(LocalProtocolError):
+                super().send(each, linger=linger)
 
     def _note(self, direction: str, frame: Frame) -> None:
         shown = [f"{name}={value}" for name in _SHOWN if (value := getattr(frame, name, None))]

@@ -7,12 +7,21 @@ from typing import Final
 from msgspec.structs import replace
 
 from ciphermq.errors import Unavailable
-from ciphermq.protocol import envelope
-from ciphermq.protocol.cmq2.frames import DeliverFrame, Error, Frame, Ok
+from ciphermq.protocol import bitmap, envelope
+from ciphermq.protocol.cmq2.frames import (
+    ConfirmFrame,
+    ConfirmKind,
+    DeliverFrame,
+    Error,
+    Frame,
+    Ok,
+    Return,
+)
 from simulation.world import World
 
 _SHARE: Final = 0.15
 """Of the frames that it can tamper with."""
+_UNUSED_TAGS: Final = 1 << 32
 
 
 class Tampering:
@@ -40,14 +49,22 @@ class Tampering:
         if isinstance(frame, Error) and frame.request:
             self._world.happened("hostile: a success for an error")
             return (Ok(request=frame.request),)
+        if isinstance(frame, ConfirmFrame) and frame.kind is ConfirmKind.PUBLISH:
+            self._world.happened("hostile: returns a stored batch")
+            return (Return(seq=frame.number, code=Unavailable.code),)
+        if isinstance(frame, Return):
+            self._world.happened("hostile: confirms a refused batch")
+            return (ConfirmFrame(ConfirmKind.PUBLISH, frame.seq),)
         return (frame,)
 
     def _delivery(self, frame: DeliverFrame) -> tuple[Frame, ...]:
         choices = self._choices
-        kind = choices.choice(("drops", "replays", "replays", "thins", "changes"))
+        kind = choices.choice(("drops", "doubles", "replays", "replays", "thins", "changes"))
         self._world.happened(f"hostile: {kind} a batch")
         if kind == "drops":
             return ()
+        if kind == "doubles":
+            return frame, replace(frame, tag=frame.tag + _UNUSED_TAGS)
         if kind == "replays":
             # Any batch that it has ever had: this repeats, reorders and reroutes.
             sealed = choices.choice(self._world.ledger.batches)
@@ -55,7 +72,7 @@ class Tampering:
         if kind == "thins":
             count = envelope.parse(frame.sealed).header.count
             bits = choices.randrange(1, 1 << count)
-            return (replace(frame, bitmap=bits.to_bytes((count + 7) // 8, "little")),)
+            return (replace(frame, bitmap=bitmap.encode(bits, count)),)
         # A bit of the ciphertext: elsewhere, the error would depend on random bytes.
         sealed = bytes(frame.sealed)
         body = bytes(envelope.parse(sealed).body)

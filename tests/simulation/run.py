@@ -103,7 +103,9 @@ def _play(world: World) -> None:
     if not _run_until(world, setup.done, 60):
         world.ledger.left_over.append("the queues could not be set up")
         return
-    setup.result()
+    if (error := setup.exception()) is not None:
+        world.unexpected(error)
+        return
 
     world.busy = True
     receivers = [InboxReceiver(world, name) for name in RECEIVERS]
@@ -133,6 +135,7 @@ def _play(world: World) -> None:
 
     _run_until(world, lambda: not left_over(), _HOSTILE_DRAIN if plan.hostile else _DRAIN)
     world.ledger.left_over += left_over()
+    world.programs[BROKER].process.kill()
     files = sorted(path for path in world.deployment.server_dir.rglob("*") if path.is_file())
     world.ledger.seen_by_broker += [*world.drive.contents().values(), *map(Path.read_bytes, files)]
     world.timeline.note("the end")

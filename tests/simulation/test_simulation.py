@@ -15,8 +15,9 @@ import pytest
 
 from simulation.plan import FAULT_KINDS, FEATURES, plan_of
 
-SEEDS = (1, 4, 12, 20, 37)
-"""Together they have every fault, every feature and both kinds of broker."""
+SEEDS = (1, 4, 12, 20, 37, 665)
+"""Together they have every fault, every feature and both kinds of broker. In 665 the journal
+fails while publishes wait for it."""
 REPLAYED = (4, 20)
 
 
@@ -55,6 +56,8 @@ def test_the_seeds_keep_every_promise_and_replay() -> None:
     assert len(set(first.values())) == len(SEEDS)
     counts = {line[11:]: int(line[:9]) for line in lines if line.startswith(" ")}
     assert counts["handled"] > 500
+    assert counts["engine: checkpoints"] > 0
+    assert counts["engine: compaction_dropped_segments"] > 0
     assert {f"FAULT {kind}" for kind in FAULT_KINDS} <= counts.keys()
 
     # With other keys, other hashes of strings, and without the seeds that ran before.

@@ -95,8 +95,10 @@ class _Mounted:
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
         def call(*arguments: Any, **options: Any) -> Any:
-            if not self._process.alive:
+            if self._process.alive:
+                return self._drive.call(name, *arguments, **options)
+            if name != "close":  # which generators do when they are collected
                 raise OSError(errno.EIO, "the process is dead")
-            return self._drive.call(name, *arguments, **options)
+            return None
 
         return call

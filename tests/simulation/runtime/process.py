@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import math
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
@@ -103,6 +104,17 @@ def current(scheduler: Scheduler) -> Process:
     return scheduler.actor
 
 
+class _NumberedTask(asyncio.Task[Any]):
+    """Hashed by a number instead of its address: a `TaskGroup` cancels in the order of a set."""
+
+    def __init__(self, number: int, coro: Coroutine[Any, Any, Any], **options: Any) -> None:
+        self._number = number
+        super().__init__(coro, **options)
+
+    def __hash__(self) -> int:
+        return self._number
+
+
 class ProcessLoop(asyncio.BaseEventLoop):
     """The part of an event loop that the product uses. Its sockets are those of `network`."""
 
@@ -110,6 +122,7 @@ class ProcessLoop(asyncio.BaseEventLoop):
         super().__init__()
         self.set_debug(False)
         self._process = process
+        self._task_numbers = itertools.count()
         self.default_pool: Any = None
 
     def __del__(self) -> None:
@@ -140,7 +153,7 @@ class ProcessLoop(asyncio.BaseEventLoop):
         return handle
 
     def create_task(self, coro: Coroutine[Any, Any, Any], **options: Any) -> asyncio.Task[Any]:  # type: ignore[override]
-        task = asyncio.Task(coro, loop=self, **options)
+        task = _NumberedTask(next(self._task_numbers), coro, loop=self, **options)
         self._process.tasks[task] = None
         task.add_done_callback(lambda done: self._process.tasks.pop(done, None))
         return task
