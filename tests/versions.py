@@ -33,6 +33,7 @@ SHORT = (
     "tests/protocol/cmq2/test_cmq2_machine.py",
     "tests/transport/test_tls_refusals.py",
     "tests/server/catalog/test_sqlite_catalog.py",
+    "tests/server/catalog/test_at_rest_key.py",
     "tests/cli/test_errors.py",
 )
 
