@@ -1,4 +1,4 @@
-"""One company for the tests here."""
+"""The `Company` fixture for the tests in this folder."""
 
 from __future__ import annotations
 

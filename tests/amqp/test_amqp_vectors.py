@@ -28,7 +28,7 @@ MESSAGES = [(key, message) for key in KEYS for message in key["messages"]]
 
 
 def read(body: bytes, session_key: bytes) -> dict[str, object]:
-    """A second implementation, from the page alone."""
+    """Open a message with a second implementation, written from that page alone."""
     assert body[:5] == b"CMQA\1"
     length = int.from_bytes(body[6:10], "big")
     batch, rest = body[10 : 10 + length], body[10 + length :]
@@ -81,7 +81,7 @@ def test_the_program_seals_the_same_bytes() -> None:
 
 
 def test_a_key_batch_is_no_message_and_no_message_a_key_batch() -> None:
-    """A broker could deliver it as a message that its sender never sent."""
+    """Otherwise a broker could deliver a key batch as a message that its sender never sent."""
     receiver = VECTORS["receiver"]
     opener = FileOpener(Suite[receiver["suite"]], bytes.fromhex(receiver["private_key"]))
     verifier = ChainVerifier([bytes.fromhex(VECTORS["authority"])], bytes.fromhex(VECTORS["crl"]))

@@ -119,7 +119,7 @@ def test_a_key_that_changes_while_messages_wait(tmp_path: Path) -> None:
     after = company.sealer().seal(b"after").body
     opener = company.opener()
     assert [opener.open(body).body for body in (before, after)] == [b"before", b"after"]
-    # A lost key stops the consumer; one that was deleted on purpose makes the message's fault.
+    # A lost key stops the consumer. If the key was deleted on purpose, only the message fails.
     key = billing.path / "sealing" / f"{former.hex()}.key"
     kept = key.read_bytes()
     key.unlink()

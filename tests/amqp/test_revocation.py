@@ -1,4 +1,4 @@
-"""A revocation that a sender or consumer knows counts at once, whatever it has cached."""
+"""A revocation takes effect as soon as a sender or consumer knows it, whatever is cached."""
 
 from __future__ import annotations
 

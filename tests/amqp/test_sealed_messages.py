@@ -1,4 +1,4 @@
-"""Messages sealed and opened by `ciphermq.amqp`, and each check by what others could do."""
+"""Sealing and opening with `ciphermq.amqp`. Each check is tested with the attack that it stops."""
 
 from __future__ import annotations
 
@@ -110,7 +110,7 @@ def test_who_may_not_write_or_read(company: Company) -> None:
 
 
 def test_a_receiver_cannot_put_messages_under_a_key_batch_of_its_own(company: Company) -> None:
-    """Eve opens what shop sends to both, and knows the session key."""
+    """Eve opens a message that shop sends to her and billing, so she knows the session key."""
     sealer = company.sealer(to=["billing", "eve"])
     body = sealer.seal(b"1").body
     own = company.sealer("eve").renew()

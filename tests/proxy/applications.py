@@ -1,8 +1,8 @@
-"""Applications that keep books: what was confirmed to them, what they saw, what they settled.
+"""Applications that record which messages were confirmed, received and acknowledged.
 
-They are pika's and aio-pika's users of the plain kind: confirms, acknowledgements, and connecting
-anew when a connection ends. Every attempt to publish has a body of its own, so that a duplicate
-from the broker differs from one from the publisher.
+They use pika and aio-pika in the ordinary way: with confirms and acknowledgements, and they
+reconnect when a connection ends. Every attempt to publish has a unique body, so a duplicate from
+the broker can be told apart from a duplicate from the publisher.
 """
 
 from __future__ import annotations
@@ -34,17 +34,17 @@ class Books:
     confirmed: set[str] = field(default_factory=set)
     seen: Counter[str] = field(default_factory=Counter)
     settled: set[str] = field(default_factory=set)
-    """What the broker surely knows to be acknowledged: it has answered since."""
+    """Messages whose ack the broker has certainly read, because it has answered a later request."""
     unmarked: set[str] = field(default_factory=set)
-    """Seen without the mark of a redelivery."""
+    """Messages that were received without the redelivered flag."""
     faults: list[str] = field(default_factory=list)
     connections: Counter[str] = field(default_factory=Counter)
 
     def saw(self, body: str, *, redelivered: bool, before: frozenset[str]) -> None:
-        """A message came over a connection that began when `before` was settled.
+        """Record a message. `before` is what was settled when the message's connection opened.
 
-        Again it may come as long as nobody can know that its acknowledgement was read, and marked.
-        (In which order the two copies are looked at is up to the consumers' own buffers.)
+        A message may arrive again until its ack is known to have been read, but only one copy may
+        lack the redelivered flag. The consumers' buffers decide which copy is processed first.
         """
         if body in before:
             self.faults.append(f"{body} came to a connection that began after it was settled")
@@ -56,16 +56,19 @@ class Books:
 
     @property
     def whole(self) -> bool:
-        """Whether all that was confirmed has come."""
+        """Whether every confirmed message has been received."""
         return self.confirmed <= self.seen.keys()
 
 
 class Connection(aio_pika.Connection):
-    """aio-pika's would close itself, in a task, when nobody holds it any more; but who collects it
-    may be one of the threads here, where no task can begin."""
+    """An aio-pika connection that does not close itself when it is garbage-collected.
+
+    The base class starts a task for that, but the collector may run in one of this module's
+    threads, where no task can start.
+    """
 
     def __del__(self) -> None:
-        """Nothing: what could not be opened has nothing to close."""
+        """Do nothing: a connection that failed to open has nothing to close."""
 
 
 class Publishing:
@@ -77,12 +80,12 @@ class Publishing:
         self._number = 0
 
     def next(self) -> str:
-        """A body that there never was."""
+        """Return a body that has not been used before."""
         self._number += 1
         return f"{self.name} {self._number}"
 
     async def aio_pika(self) -> None:
-        """With many publications under way at a time."""
+        """Publish with many messages in flight at a time."""
         while not self.stop.is_set():
             try:
                 async with await aio_pika.connect(
@@ -108,7 +111,7 @@ class Publishing:
         self.books.confirmed.add(body)
 
     def pika(self) -> None:
-        """One after another, each confirmed; in a thread."""
+        """Publish one message at a time, and wait for its confirm. Runs in a thread."""
         while not self.stop.is_set():
             try:
                 connection = pika.BlockingConnection(pika.URLParameters(self.url))
@@ -132,7 +135,7 @@ class Consuming:
         self.stop = threading.Event()
 
     async def aio_pika(self) -> None:
-        """Each message by itself, settled by a question the queue has answered since."""
+        """Ack each message singly. It counts as settled once the queue answers a later request."""
         while not self.stop.is_set():
             try:
                 async with await aio_pika.connect(
@@ -166,7 +169,7 @@ class Consuming:
         acknowledged.append(body)
 
     def pika(self) -> None:
-        """Several with one acknowledgement; in a thread."""
+        """Acknowledge several messages with one ack. Runs in a thread."""
         while not self.stop.is_set():
             try:
                 connection = pika.BlockingConnection(pika.URLParameters(self.url))
@@ -196,7 +199,7 @@ class Consuming:
 
 
 class Newcomers:
-    """Clients that come for a moment, one after another, and may never be refused."""
+    """Short-lived clients that connect one after another and must never be refused."""
 
     def __init__(self, url: str, queue: str, books: Books) -> None:
         self.url, self.queue, self.books = url, queue, books
@@ -205,7 +208,7 @@ class Newcomers:
         self.refused: list[str] = []
 
     async def aio_pika(self) -> None:
-        """Connect, publish one message, and go."""
+        """Connect, publish one message, and disconnect."""
         number = 0
         while not self.stop.is_set():
             number += 1
@@ -226,7 +229,7 @@ class Newcomers:
 
 @dataclass
 class Applications:
-    """All of them at work."""
+    """All the running applications."""
 
     books: Books
     newcomers: Newcomers
@@ -236,7 +239,7 @@ class Applications:
     _reading: list[asyncio.Future[None]] = field(default_factory=list)
 
     async def progress(self, newcomers: int = 5) -> None:
-        """Return when everybody has come on by a bit from now."""
+        """Wait until every application has made some more progress."""
         confirmed, settled = len(self.books.confirmed), len(self.books.settled)
         served = self.newcomers.served
         names = [one.name for one in self.publishing]
@@ -254,7 +257,7 @@ class Applications:
             await asyncio.sleep(0.05)
 
     async def finish(self) -> None:
-        """No more is published; return when all that was confirmed has come, and check."""
+        """Stop publishing, wait for every confirmed message, and assert that there was no fault."""
         for one in (self.newcomers, *self.publishing):
             one.stop.set()
         await asyncio.gather(*self._working)
@@ -272,7 +275,7 @@ class Applications:
 
 @asynccontextmanager
 async def at_work(url: str, queue: str) -> AsyncIterator[Applications]:
-    """Two publishers, two consumers, each library one of both; and newcomers."""
+    """Run a publisher and a consumer with each of the two libraries, and the `Newcomers`."""
     connection = await aiormq.connect(url)
     channel = await connection.channel()
     await channel.queue_declare(queue, durable=True)

@@ -96,7 +96,7 @@ few = settings(max_examples=settings().max_examples // 3)
 
 @st.composite
 def configurations(draw: Any) -> Configuration:
-    """Everything that a configuration may say."""
+    """Generate configurations that use any of the settings."""
     backends = {name: draw(_backends(name)) for name in draw(st.sets(names, max_size=5))}
     farms = {}
     if backends:

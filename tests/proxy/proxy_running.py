@@ -1,4 +1,4 @@
-"""What tests of a running proxy share: commands, waits and a look at its processes."""
+"""Helpers for tests of a running proxy: commands, waits, and inspection of its processes."""
 
 from __future__ import annotations
 
@@ -14,19 +14,19 @@ TIMEOUT = 60.0
 
 
 async def until(holds: Callable[[], object]) -> None:
-    """Return as soon as `holds()` is true, and let the loop go on meanwhile."""
+    """Return as soon as `holds()` is true, without blocking the event loop."""
     async with asyncio.timeout(TIMEOUT):
         while not holds():
             await asyncio.sleep(0.02)
 
 
 async def command(proxy: Proxy, *words: str) -> str:
-    """A command's answer, from a thread: brokers in this loop go on answering meanwhile."""
+    """Return a command's answer. It runs in a thread, so brokers in this loop keep responding."""
     return await asyncio.to_thread(proxy, *words)
 
 
 async def said(path: Path, line: str) -> str:
-    """What a control client that sends `line` is answered, bare, until the end."""
+    """Send `line` to the control socket, and return the raw answer up to the end of the stream."""
     reader, writer = await asyncio.open_unix_connection(str(path))
     writer.write(line.encode() + b"\n")
     answer = await reader.read()
@@ -35,7 +35,7 @@ async def said(path: Path, line: str) -> str:
 
 
 def route(proxy: Proxy, *brokers: Broker, vhost: str = "/") -> int:
-    """Send a vhost to a farm of these brokers; the port the proxy listens on."""
+    """Map a vhost to a farm of these brokers, and return the port that the proxy listens on."""
     names = []
     for broker in brokers:
         name = f"broker-{broker.port}"
@@ -52,7 +52,7 @@ def children(pid: int) -> list[int]:
 
 
 def alive(pid: int) -> bool:
-    """Whether there is such a process, and it is no zombie."""
+    """Whether the process exists and is not a zombie."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
     except FileNotFoundError:
@@ -69,13 +69,13 @@ def sockets(pid: int) -> set[str]:
     """The inodes of a process' sockets."""
     links = []
     for entry in Path(f"/proc/{pid}/fd").iterdir():
-        with contextlib.suppress(OSError):  # closed since
+        with contextlib.suppress(OSError):  # it has been closed meanwhile
             links.append(str(entry.readlink()))
     return {link[8:-1] for link in links if link.startswith("socket:[")}
 
 
 async def connected_to_both(proxy: Proxy, port: int, workers: int = 2) -> list[Client]:
-    """Clients until every worker has one: the kernel deals them out by chance."""
+    """Connect clients until every worker has one: the kernel distributes them at random."""
     clients: list[Client] = []
 
     def have_all() -> bool:

@@ -1,4 +1,4 @@
-"""A `ControlledProxy` without sockets and processes: what commands change is on paper."""
+"""A `ControlledProxy` without sockets or processes, which only records what commands change."""
 
 from __future__ import annotations
 

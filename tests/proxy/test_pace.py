@@ -1,4 +1,4 @@
-"""Bytes a second, with a clock of the test's own."""
+"""The limit on bytes per second, tested with a simulated clock."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from ciphermq.proxy.admission.rates import RateAlarm, TokenBucket
     idle=st.lists(st.floats(0, 5), min_size=50, max_size=50),
 )
 def test_never_more_than_a_second_ahead(rate: int, asks: list[int], idle: list[float]) -> None:
-    """Who waits as told has sent no more than the rate allows and one second's worth, and the last
-    read."""
+    """A sender that observes the delays exceeds the rate by at most one second's worth of bytes
+    plus its last read."""
     now, total = 0.0, 0
     pace = TokenBucket(rate, now)
     for size, pause in zip(asks, idle, strict=False):

@@ -1,4 +1,4 @@
-"""A worker's admission beside a supervisor whose answers come when the test says so."""
+"""A worker's admission control, with a supervisor whose answers the test can delay."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ WORKER = 0
 
 
 class Supervisor:
-    """The real limits; while `answering` is clear, answers are on their way."""
+    """Applies the real limits. Its answers are held back while `answering` is clear."""
 
     def __init__(self, configuration: Configuration) -> None:
         self.configuration = configuration
@@ -50,7 +50,7 @@ class Supervisor:
 
 @asynccontextmanager
 async def one_place(rig: Rig) -> AsyncIterator[tuple[Supervisor, AdmissionController]]:
-    """`rig` with real admission, for a vhost that may have one connection."""
+    """Give `rig` real admission control, with a vhost that is limited to one connection."""
     (backend,) = rig.admission.backends
     assert isinstance(backend, Backend)
     configuration = Configuration()
@@ -71,7 +71,7 @@ async def one_place(rig: Rig) -> AsyncIterator[tuple[Supervisor, AdmissionContro
     admission = AdmissionController(configuration, worker)
     rig.context = replace(rig.context, admission=admission, router=Router(configuration))
     rig.context.greeting.update(configuration)
-    # Else the first client's Start would wait for the scripted broker's.
+    # Otherwise the first client's Start would wait for the scripted broker's Start.
     rig.context.greeting.started(backend.name, methods.start("PLAIN")[7:-1])
     rig.on_end.append(lambda session, how: admission.release(session.id))
     yield supervisor, admission
@@ -80,7 +80,7 @@ async def one_place(rig: Rig) -> AsyncIterator[tuple[Supervisor, AdmissionContro
 
 
 async def ask_and_leave(rig: Rig, supervisor: Supervisor) -> None:
-    """A client that leaves while the supervisor is asked about it."""
+    """Connect a client that leaves while the worker is asking the supervisor about it."""
     asked, there = supervisor.asked, len(rig.sessions)
     client = await rig.client()
     client.send(ALL)
@@ -97,7 +97,7 @@ async def refusal(client: Peer) -> bytes:
 
 
 async def test_who_leaves_before_being_refused_gives_no_place_back() -> None:
-    """Else a cap is passed by coming and going quickly."""
+    """Otherwise clients could exceed a limit by connecting and leaving quickly."""
     async with Rig() as rig:
         broker = await rig.broker()
         async with one_place(rig) as (supervisor, _):
@@ -140,7 +140,7 @@ async def test_a_place_is_not_asked_for_while_the_supervisor_is_gone() -> None:
 
 
 async def test_what_a_session_counts_stays_under_the_same_names() -> None:
-    """A total that falls is taken for a restart, and its way back up for traffic."""
+    """If a total falls, monitoring takes the fall for a restart and the recovery for traffic."""
     async with Rig() as rig:
         broker = await rig.broker()
         async with one_place(rig) as (_, admission):
@@ -157,7 +157,7 @@ async def test_what_a_session_counts_stays_under_the_same_names() -> None:
             await (await broker.accept()).open()
             await rig.until(lambda: all(one.opened for one in rig.sessions.values()))
             assert totals.sum(rig.sessions.values()).vhosts["/"].bytes_received == len(ALL)
-            totals.configuration = Configuration()  # the vhost leads nowhere any more
+            totals.configuration = Configuration()  # the vhost is no longer mapped
             assert totals.sum(rig.sessions.values()).vhosts["/"].bytes_received == len(ALL)
             client.close()
             await rig.over()

@@ -1,4 +1,4 @@
-"""What a real proxy records of its sessions and of those that steer it."""
+"""The audit trail of a real proxy: its sessions and its control clients."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ async def test_sessions_and_commands(tmp_path: Path, capsys: pytest.CaptureFixtu
             await command(proxy, "CONN")
             await said(proxy.socket, "BACKEND DELETE nothing")
             while not (head := await said(proxy.socket, "AUDIT HEAD")).startswith("{"):
-                await asyncio.sleep(0.01)  # it is on the disk in a moment
+                await asyncio.sleep(0.01)  # the entry reaches the disk in a moment
             heads.write_text(head)
             proxy.process.terminate()
             await asyncio.to_thread(proxy.process.wait, 60)

@@ -1,4 +1,4 @@
-"""The authentication service's protobuf: bytes pinned, anything else refused in order."""
+"""The authentication service's protobuf: the bytes are pinned, and bad input is refused cleanly."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Changes: what each makes of a configuration, and what it refuses."""
+"""How each change alters a configuration, and when it is refused."""
 
 from __future__ import annotations
 

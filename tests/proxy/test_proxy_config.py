@@ -1,4 +1,4 @@
-"""The configuration's file: every configuration comes back as it was, and nothing else does."""
+"""The configuration file: every configuration survives a round trip, and bad files are refused."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ _VALUES = st.recursive(
     )
 )
 def test_any_tables_are_a_configuration_or_refused(tables: dict[str, object]) -> None:
-    """TOML of every shape, beyond what random text reaches."""
+    """Generate TOML of every shape, which random text would not produce."""
     lines = (f"{name} = {config._value(value)}\n" for name, value in tables.items())
     text = "".join(lines) if None not in _leaves(tables) else ""
     try:

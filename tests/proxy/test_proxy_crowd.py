@@ -23,14 +23,14 @@ pytestmark = pytest.mark.long
 
 HELD, FAILING = (5000, 10_000) if os.environ.get("LONG_TESTS") == "1" else (1500, 1600)
 MEMORY_KB = 16
-"""A session may cost, at its worst; it takes 3 to 4 when nothing waits to be sent."""
+"""The most memory that a session may use. It uses 3 to 4 KB when nothing waits to be sent."""
 
 TESTS = Path(__file__).parent.parent
 
 
 @contextmanager
 def process(module: Any, *arguments: int) -> Iterator[subprocess.Popen[str]]:
-    """A module of the tests' own in a process of its own."""
+    """Run a test helper module in a separate process."""
     with subprocess.Popen(
         [sys.executable, "-m", module.__name__, *map(str, arguments)],
         stdin=subprocess.PIPE,
@@ -78,7 +78,7 @@ def test_a_crowd_is_served_in_bounded_memory() -> None:
                 assert order(clients, "echo") == {"echoed": HELD}
                 order(clients, "drop")
                 wait_until(lambda: proxy.json("CONN") == [])
-        # A second crowd finds the first one's memory.
+        # A second crowd of clients reuses the memory of the first.
         for pid in workers:
             assert alive(pid)
             grown = resident_kb(pid) - before[pid]

@@ -1,4 +1,4 @@
-"""The order in which sessions are ended, and the names of their clients."""
+"""The order in which sessions are ended, and the host names of their clients."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ async def test_nobody_there_is_done_at_once() -> None:
 
 
 class Resolver:
-    """Stands in for DNS, which answers when told to."""
+    """A fake DNS resolver that answers when the test lets it."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.asked: list[str] = []
@@ -112,7 +112,7 @@ async def test_names_are_asked_for_once(monkeypatch: pytest.MonkeyPatch) -> None
     found = await asyncio.gather(*(names.name("10.0.0.1") for _ in range(5)))
     assert set(found) == {"host-10.0.0.1"}
     assert await names.name("10.0.0.1") == names.known("10.0.0.1") == "host-10.0.0.1"
-    assert await names.name("10.0.0.9") == "10.0.0.9"  # it has none, and isn't asked again
+    assert await names.name("10.0.0.9") == "10.0.0.9"  # no name; the lookup isn't repeated
     assert await names.name("10.0.0.9") == "10.0.0.9"
     assert resolver.asked == ["10.0.0.1", "10.0.0.9"]
     assert names.known("10.0.0.2") == "10.0.0.2"
@@ -126,7 +126,7 @@ async def test_nobody_waits_long_for_a_name(monkeypatch: pytest.MonkeyPatch) -> 
     assert len(resolver.asked) == PROXY_NAMES_AT_ONCE
     resolver.go.set()
     while names.known("10.0.0.0") == "10.0.0.0":
-        await asyncio.sleep(0.005)  # late answers are kept for the next one
+        await asyncio.sleep(0.005)  # a late answer is cached for the next caller
     assert await names.name("10.0.0.0") == "host-10.0.0.0"
 
 

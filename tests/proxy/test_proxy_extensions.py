@@ -1,4 +1,4 @@
-"""What the proxy loads, and what it says when an extension that it builds on is missing."""
+"""What the proxy loads, and the error that it reports when a required extension is missing."""
 
 from __future__ import annotations
 

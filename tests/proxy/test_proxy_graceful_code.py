@@ -1,4 +1,4 @@
-"""The reply code of ``SESSION id DISCONNECT_GRACEFUL``, by the name that the proxy runs under."""
+"""The reply code of ``SESSION id DISCONNECT_GRACEFUL`` depends on the proxy's program name."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The PROXY protocol: headers read from any cut, and written so that others read them."""
+"""The PROXY protocol: reading headers that are split anywhere, and writing valid ones."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ ports = st.integers(0, 65_535)
 
 
 def plain(address: str) -> object:
-    """An address without the clothes of the other family."""
+    """Return the address without its IPv4-mapped IPv6 form."""
     found = ipaddress.ip_address(address)
     return getattr(found, "ipv4_mapped", None) or found
 
 
 def read(data: bytes, sizes: list[int]) -> tuple[HeaderReader, bytes]:
-    """As a session reads it: looks at what is there, takes only what is the header's. What is left
-    is what follows."""
+    """Read a header as a session does: peek at the available bytes, and consume only the header's.
+    Return the reader and the bytes after the header."""
     reader, at, there = HeaderReader(), 0, 0
     steps = iter(sizes)
     while not reader.done:

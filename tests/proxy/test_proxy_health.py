@@ -1,4 +1,4 @@
-"""Passive health, against a model that keeps nothing but what happened."""
+"""Passive health checks, compared with a model that stores only the history of events."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ FIRST, LONGEST, PROBE = PROXY_COOLDOWN_FIRST, PROXY_COOLDOWN_MAX, PROXY_PROBE
 
 
 class HealthAgainstModel(RuleBasedStateMachine):
-    """The model replays the whole story of one backend at every look."""
+    """The model replays one backend's whole history at every check."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -46,7 +46,7 @@ class HealthAgainstModel(RuleBasedStateMachine):
 
     @invariant()
     def agrees(self) -> None:
-        cooldowns: list[float] = []  # when each rest ended, since the last success
+        cooldowns: list[float] = []  # the end of each cool-down since the last success
         probe_ends = 0.0
         for at, what in self.story:
             if what == "connected":

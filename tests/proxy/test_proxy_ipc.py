@@ -1,4 +1,4 @@
-"""The conversation between two processes: answers, order, size, descriptors, loss."""
+"""Messages between two processes: answers, order, size, descriptors, and a lost peer."""
 
 from __future__ import annotations
 
@@ -122,7 +122,7 @@ async def test_descriptors_travel_with_a_question() -> None:
             os.write(descriptor, b"!")
             os.close(descriptor)
 
-    number = PROXY_DESCRIPTORS + 7  # more than one packet takes
+    number = PROXY_DESCRIPTORS + 7  # more than fit in one packet
     pairs = [os.pipe() for _ in range(number)]
     with talking(handle) as (asking, _):
         listeners = tuple(Listener(port=1 + at) for at in range(number))
@@ -215,7 +215,7 @@ def test_both_ends_keep_the_boundaries_of_messages() -> None:
 
 
 async def test_what_can_not_be_read_keeps_nobody_waiting() -> None:
-    """Another version at the other end is told so at once; and nonsense ends the conversation."""
+    """A peer of another version gets an error at once, and garbage closes the connection."""
 
     async def wrong(message: Any, _: list[int]) -> str:
         return "neither true nor false"

@@ -1,6 +1,6 @@
-"""The whole control language, spoken by programs to a real proxy, answer by answer.
+"""Every control command, sent to a real proxy by the control programs.
 
-What amqpprox's own control program would be answered is compared byte for byte.
+The answers that amqpprox's own control program would get are compared byte for byte.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ async def _ctl(program: str, proxy: Proxy, *words: str) -> tuple[int | None, str
 
 @pytest.fixture
 def proxy() -> Iterator[Proxy]:
-    # Statistics ten times a second: their tests wait for several.
+    # Statistics are collected ten times a second, because their tests wait for several rounds.
     with Proxy("--cleanup-interval", "100", workers=2) as proxy:
         yield proxy
 
@@ -50,7 +50,7 @@ def proxy() -> Iterator[Proxy]:
 async def test_a_script_of_every_command_is_answered_as_by_amqpprox(
     proxy: Proxy, certificates: Certificates
 ) -> None:
-    """Set-up as people have it in scripts: nothing is said but what PRINT shows."""
+    """A typical set-up script prints nothing but the output of its PRINT commands."""
     plain, secure = free_port(), free_port()
     chain, key = certificates.directory / "server.crt", certificates.directory / "server.key"
     ca_file = certificates.directory / "ca" / "ca.crt"
@@ -136,7 +136,7 @@ async def test_a_script_of_every_command_is_answered_as_by_amqpprox(
         MAPHOSTNAME DNS
         LISTEN STOP
     """
-    # Which of localhost's addresses comes first is the machine's own.
+    # Which of localhost's addresses comes first depends on the machine.
     home = str(socket.getaddrinfo("localhost", None, type=socket.SOCK_STREAM)[0][4][0])
     home = f"[{home}]" if ":" in home else home
     spoken: list[str] = []
@@ -144,7 +144,8 @@ async def test_a_script_of_every_command_is_answered_as_by_amqpprox(
     for line in script.splitlines():
         text = line.removeprefix("        ")
         if text.startswith("> "):
-            # A farm's line ends with a space, which an editor would take away.
+            # A farm's line ends with a space. It is written as "_", because an editor would strip
+            # it.
             shown = re.sub("_$", " ", text[2:].replace("LOCALHOST", home))
             expected[len(spoken) - 1] = expected.get(len(spoken) - 1, "") + f"{shown}\n"
         elif text.strip():
@@ -188,8 +189,8 @@ async def test_a_session_is_shown_counted_and_ended_by_its_number(proxy: Proxy) 
 
 
 async def test_a_paused_vhost_holds_its_open_sessions_too(proxy: Proxy) -> None:
-    """amqpprox's way to another broker: pause, map, copy, unpause. Nothing more may get to the
-    old one meanwhile, nor when it is over."""
+    """With amqpprox, a vhost moves to another broker by pause, map, copy, unpause. Nothing may
+    reach the old broker during the pause or after it."""
     async with Broker() as one, Broker() as other:
         port = await asyncio.to_thread(route, proxy, one)
         client = await connect(port)
@@ -220,7 +221,7 @@ async def test_a_drained_broker_gets_nobody_new_and_a_dead_one_is_known(proxy: P
         assert await client.echoed()
         assert await said(proxy.socket, f"BACKEND UNDRAIN broker-{one.port}") == ""
         await client.close()
-    # Both are gone: whoever comes is told, and it is seen why.
+    # Both brokers are gone: a new client is refused, and the reason is reported.
     with pytest.raises(Closed):
         await connect(port)
     health = await said(proxy.socket, "BACKEND HEALTH")
@@ -341,7 +342,7 @@ async def test_statistics_are_streamed_and_sent(proxy: Proxy) -> None:
 
 
 async def test_fifty_programs_at_once_in_any_order(proxy: Proxy) -> None:
-    """Each is done, whoever comes first, and both workers know all of it."""
+    """Every command takes effect, in whatever order they arrive, and reaches both workers."""
     async with Broker() as broker:
         port = await asyncio.to_thread(proxy.listen)
         calls = [("MAP", "FARM", f"v{number}", f"f{number}") for number in range(16)]
@@ -357,7 +358,7 @@ async def test_fifty_programs_at_once_in_any_order(proxy: Proxy) -> None:
         assert len(proxy("MAP", "PRINT").splitlines()) == 16
         assert len(proxy("BACKEND", "PRINT").splitlines()) == 17
         assert len(proxy("VHOST", "PRINT").splitlines()) == 17
-        # A map may be there before its farm: its clients are told, until it is.
+        # A vhost may be mapped before its farm exists. Until then, its clients are refused.
         with pytest.raises(Closed) as closed:
             await connect(port, vhost="v7")
         assert closed.value.reply == 320
@@ -382,7 +383,7 @@ async def test_what_fails_is_said_once_and_by_the_exit_status(proxy: Proxy) -> N
 
 
 async def test_a_saved_configuration_is_there_after_a_restart(tmp_path: Path) -> None:
-    """All of it, and the file is beside the control socket unless told otherwise."""
+    """The whole configuration is restored. By default its file is beside the control socket."""
     file = tmp_path / "proxy.toml"
     prints = [
         one.usage.text.replace("INGRESS|EGRESS", "EGRESS").replace(" [vhost]", "")
@@ -414,7 +415,7 @@ async def test_a_saved_configuration_is_there_after_a_restart(tmp_path: Path) ->
             assert [await said(proxy.socket, line) for line in prints] == before
             assert await said(proxy.socket, "CONFIG DIFF") == ""
             await (await connect(port)).close()
-            # And back to what the file says, while sessions go on.
+            # Go back to the configuration in the file, while sessions continue.
             client = await connect(port)
             assert await said(proxy.socket, "MAP UNMAP /") == ""
             assert await said(proxy.socket, "CONFIG RELOAD") == ""

@@ -1,4 +1,4 @@
-"""Rates and caps of connections."""
+"""Limits on the rate and the number of connections."""
 
 from __future__ import annotations
 

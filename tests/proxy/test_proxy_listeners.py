@@ -70,7 +70,7 @@ def test_a_listener_that_changes_its_ways_keeps_its_port() -> None:
     plain = Listener(port=free_port(), address="127.0.0.1")
     sockets.settle([plain], sockets.prepare([plain]))
     secure = Listener(port=plain.port, address="127.0.0.1", secure=True)
-    with socket.create_connection(("127.0.0.1", plain.port)):  # waits in the queue all along
+    with socket.create_connection(("127.0.0.1", plain.port)):  # stays in the backlog
         sockets.settle([secure], sockets.prepare([secure]))
         (listener,), (descriptor,) = sockets.of(0)
         assert listener == secure
@@ -90,7 +90,7 @@ def test_sockets_of_another_process_are_dealt_out_anew() -> None:
 
 
 class Door:
-    """An acceptor of one listening socket, and what has come in."""
+    """An acceptor for one listening socket, and the connections that it has accepted."""
 
     def __init__(self, most: int = 1000) -> None:
         self.listener = Listener(port=free_port(), address="127.0.0.1")
@@ -138,7 +138,7 @@ async def test_no_more_than_the_capacity(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 class Exhausted:
-    """A listening socket of a machine without descriptors."""
+    """A listening socket on a machine that has run out of descriptors."""
 
     def __init__(self, sock: socket.socket, error: int) -> None:
         self._sock = sock
@@ -168,7 +168,7 @@ async def test_without_descriptors_it_waits_and_goes_on(
     client = await door.knock()
     while door.acceptor.refused < 2:
         await asyncio.sleep(0.005)
-    # Asked once a pause, not as fast as the loop turns.
+    # The acceptor tries once after each pause, not in every iteration of the event loop.
     assert poor.asked <= door.acceptor.refused + 1
     poor.error = 0
     await door.has(1)
@@ -207,7 +207,7 @@ async def test_who_had_connected_is_taken_in_at_the_end() -> None:
 
 @pytest.mark.parametrize(("before", "after"), [("127.0.0.1", ""), ("", "127.0.0.1")])
 def test_a_listener_moves_between_one_address_and_all(before: str, after: str) -> None:
-    """Its own sockets are in the way until the new ones are there, and then closed."""
+    """The listener's old sockets occupy the port until the new ones are open, and then close."""
     port = free_port()
     sockets = ListeningSockets(2)
     old, new = (Listener(port=port, address=address) for address in (before, after))
@@ -219,7 +219,7 @@ def test_a_listener_moves_between_one_address_and_all(before: str, after: str) -
 
 
 def test_another_programs_port_is_found_beside_ones_own() -> None:
-    """SO_REUSEPORT alone would share it with one that sets that, too."""
+    """With SO_REUSEPORT alone, the port would be shared with any program that also sets it."""
     port = free_port()
     sockets = ListeningSockets(1)
     old, new = Listener(port=port, address="127.0.0.1"), Listener(port=port)

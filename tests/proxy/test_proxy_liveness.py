@@ -1,4 +1,4 @@
-"""Machines that are gone, and those that only take nothing for now."""
+"""Telling a dead peer machine from one that is only not reading at the moment."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from ciphermq.proxy.session.liveness import PeerWatch, watch_peer
 
 
 async def connected() -> tuple[Endpoint, socket.socket]:
-    """A connection's end, and the other side."""
+    """Return both ends of a connection."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         near = socket.create_connection(server.getsockname())
         far, _ = server.accept()
@@ -21,7 +21,7 @@ async def connected() -> tuple[Endpoint, socket.socket]:
 async def test_only_one_that_owes_an_answer_for_long_is_gone() -> None:
     end, far = await connected()
     seen, stall = PeerWatch(), 60.0
-    # A probe may be under way whenever it is looked at, but not each time.
+    # Any check may find a probe in flight, but with a live peer not every check does.
     for now in range(0, 1000, 15):
         assert not seen.gone(end, now % 45 > 0, float(now), stall)
     seen.gone(end, False, 1000.0, stall)
@@ -32,7 +32,7 @@ async def test_only_one_that_owes_an_answer_for_long_is_gone() -> None:
 
 
 async def test_a_peer_that_takes_nothing_is_waited_for() -> None:
-    """Its machine answers each question about its closed window."""
+    """The peer's machine answers every zero-window probe."""
     end, far = await connected()
     while end.write(bytes(1 << 20)):
         pass

@@ -1,4 +1,4 @@
-"""The log: lines of several processes in one file, rotated, bounded, and never in the way."""
+"""The log: several processes write to one file, which is rotated and bounded and never blocks."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ log = get_logger("proxy.tested")
 
 
 class Taken:
-    """What a `LogLines` passes on."""
+    """Collects what a `LogLines` passes on."""
 
     def __init__(self) -> None:
         self.file = b""
@@ -146,7 +146,7 @@ def test_a_directory_that_can_not_be_is_said(tmp_path: Path) -> None:
 
 
 class Stuck(io.RawIOBase):
-    """A terminal that takes nothing until it is let go."""
+    """A terminal that blocks all writes until it is released."""
 
     def __init__(self) -> None:
         self.free = threading.Event()

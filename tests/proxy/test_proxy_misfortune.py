@@ -1,4 +1,4 @@
-"""What amqpprox was seen to get wrong, and the same done to the running proxy."""
+"""Situations that amqpprox was seen to handle wrongly, reproduced with the running proxy."""
 
 from __future__ import annotations
 
@@ -193,18 +193,18 @@ async def test_how_sessions_ended_is_counted_rightly() -> None:
             clients = await connected_to_both(proxy, port)
             count = len(clients)
             clients += [await connect(port) for _ in range(3)]
-            await clients.pop().close()  # in order
+            await clients.pop().close()  # a clean close
             await command(proxy, "SESSION", str(proxy.json("CONN")[0]["id"]), "FORCE_DISCONNECT")
-            clients[-1].drop()  # the client, without a word
+            clients[-1].drop()  # the client drops without a Close
             await until(lambda: len(proxy.json("CONN")) == count)
-            broker.drop_all()  # the broker, without a word
+            broker.drop_all()  # the broker drops without a Close
             await until(lambda: proxy.json("CONN") == [])
             after = await totals(proxy)
             assert after - before == Counter({"graceful": 2, "client": 1, "broker": count})
 
 
 async def totals(proxy: Proxy) -> Counter[str]:
-    """How sessions ended so far, by the metrics page."""
+    """Return how sessions have ended so far, according to the metrics page."""
     port = free_port()
     await command(proxy, "METRICS", "START", str(port))
     reader, writer = await asyncio.open_connection("127.0.0.1", port)

@@ -1,4 +1,4 @@
-"""The proxy's page: what it says of a running proxy, and whom."""
+"""The proxy's web page: what it shows about a running proxy, and to whom."""
 
 from __future__ import annotations
 

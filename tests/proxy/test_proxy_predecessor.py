@@ -1,4 +1,4 @@
-"""The sessions a restart leaves in the old process: steered through the new one to their end."""
+"""After a restart, the new process controls the old process's sessions until they end."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from support.proxy import Proxy
 
 @asynccontextmanager
 async def running(workers: int = 1) -> AsyncIterator[tuple[Proxy, Broker, int]]:
-    """A proxy that is ended through its control socket, whoever has that by then."""
+    """Run a proxy, and stop it through its control socket, whichever process owns that by then."""
     async with Broker() as broker:
         with Proxy("--handover-drain", "60", workers=workers) as proxy:
             port = await asyncio.to_thread(route, proxy, broker)
@@ -41,7 +41,7 @@ async def sessions(proxy: Proxy) -> list[dict[str, Any]]:
 
 
 async def old_and_new(proxy: Proxy, port: int) -> tuple[Client, int, Client, int]:
-    """A session of the process that was replaced, one of its successor, and their numbers."""
+    """Open one session in the replaced process and one in its successor; give their numbers too."""
     old = await connect(port)
     (before,) = await sessions(proxy)
     await command(proxy, "RESTART")
@@ -69,14 +69,14 @@ async def test_a_vhost_is_paused_remapped_and_unpaused_in_both() -> None:
         held = asyncio.ensure_future(connect(port))
         await until(lambda: [each["paused"] for each in proxy.json("CONN")] == [True])
         await command(proxy, "RESTART")
-        # Who is held by the old process goes where the vhost is mapped by now.
+        # A client that the old process holds follows the vhost's current mapping.
         await command(proxy, "BACKEND", "ADD", "other", "dc", "127.0.0.1", str(other.port))
         await command(proxy, "MAP", "BACKEND", "/", "other")
         await command(proxy, "VHOST", "UNPAUSE", "/")
         client = await held
         assert await client.echoed()
         assert [each["backend"] for each in await sessions(proxy)] == ["other"]
-        # An unpause ends who was there before it, in both.
+        # An unpause ends the sessions that were open before it, in both processes.
         fresh = await connect(port)
         await command(proxy, "VHOST", "PAUSE", "/")
         await command(proxy, "VHOST", "UNPAUSE", "/")
@@ -105,7 +105,7 @@ async def test_a_restart_after_a_restart_leaves_all_of_them_in_reach() -> None:
         await command(proxy, "RESTART")
         newest = await connect(port)
         assert len({each["id"] for each in await sessions(proxy)}) == 3
-        # The middle one has no session any more, and stays for the oldest's sake.
+        # The middle process has no session left, but stays because the oldest one needs it.
         await newer.close()
         await until(lambda: len(proxy.json("CONN")) == 2)
         await command(proxy, "SESSION", str(number), "DISCONNECT_GRACEFUL")

@@ -1,4 +1,4 @@
-"""The running proxy's processes: several workers, one of them dying, the end, a restart."""
+"""The running proxy's processes: several workers, a worker's death, shutdown and restart."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ async def test_two_workers_serve_under_one_control(proxy_pool: Proxies) -> None:
             sessions = proxy.json("CONN")
             assert [one["id"] for one in sessions] == sorted(one["id"] for one in sessions)
             assert len(sessions) == len(clients)
-            # Whichever worker a session is at, it is found by its number.
+            # A session is found by its number, whichever worker serves it.
             for session in sessions:
                 await command(proxy, "SESSION", str(session["id"]), "DISCONNECT_GRACEFUL")
             reasons = await asyncio.gather(*(client.closed() for client in clients))
@@ -59,7 +59,7 @@ async def test_a_worker_that_dies_takes_only_its_own_sessions_along() -> None:
                 *(client.echoed() for client in clients), return_exceptions=True
             )
             assert echoes.count(True) == left
-            # What connects to the dead one's socket meanwhile waits for the new one.
+            # Clients that connect to the dead worker's socket meanwhile wait for the new worker.
             fresh = await asyncio.gather(*(connect(port) for _ in range(20)))
             for client in fresh:
                 assert await client.echoed()
@@ -142,7 +142,7 @@ async def test_the_supervisor_killed_its_workers_end_by_themselves() -> None:
 
 
 class Load:
-    """Clients that connect, say something and close, without a pause, until told to stop."""
+    """Clients that connect, send something and close, without a pause, until told to stop."""
 
     def __init__(self, port: int, clients: int) -> None:
         self.done = 0
@@ -202,7 +202,7 @@ async def test_a_restart_drops_nothing(workers: int) -> None:
                 assert f"*:{port}" in ready.decode()
                 reached = load.done
                 await until(lambda: load.done > reached + 20)
-                # The new one has the configuration, saved or not, and the control socket.
+                # The new process has the configuration, saved or not, and the control socket.
                 assert "12345" in await said(proxy.socket, "LIMIT PRINT other")
                 assert proxy.process.poll() is None
                 for client in held:
@@ -238,7 +238,7 @@ async def test_a_successor_that_fails_changes_nothing() -> None:
             client = await connect(port)
             succession = await Takeover.begin(proxy.socket)
             assert [one.port for one in succession.state.listeners] == [port] * 4
-            # Nothing is changed from here on, until it is clear who goes on.
+            # From here on, changes wait until it is clear which process continues.
             waiting = asyncio.ensure_future(said(proxy.socket, "DATACENTER SET there"))
             second = await said(proxy.socket, "CONN")
             assert second.startswith("id=")

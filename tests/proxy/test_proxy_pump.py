@@ -14,7 +14,7 @@ FRAME = methods.HEARTBEAT_FRAME
 
 
 class Unhurried(TokenBucket):
-    """Lets whatever came wait for a time of the test's own."""
+    """A token bucket that delays every read by a time that the test chooses."""
 
     def __init__(self, seconds: float) -> None:
         super().__init__(1_000_000, 0.0)
@@ -48,7 +48,7 @@ async def test_a_new_pace_is_not_cut_short_by_the_former_one() -> None:
         more = asyncio.ensure_future(loop.sock_recv(broker, 100))
         done, _ = await asyncio.wait([more], timeout=0.6)
         assert not done
-        # No pace is one, too: at once.
+        # Removing the rate limit also takes effect at once.
         pump.set_rate_limit(None)
         assert await more == FRAME
     finally:

@@ -1,4 +1,4 @@
-"""The proxy without its C modules, as it is where no compiler was there."""
+"""The proxy without its C modules, as it is installed on a machine without a compiler."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ SESSIONS = Path(__file__).with_name("test_session_open.py")
 
 
 def test_open_sessions_are_served_by_python_alone() -> None:
-    """Some tests again, which otherwise run with the C modules where these are compiled."""
+    """Rerun some tests in pure Python. Normally they use the C modules, if those are compiled."""
     done = subprocess.run(
         [sys.executable, "-m", "pytest", "-q", "-n", "0", "-k", "slow or lost", SESSIONS],
         cwd=SESSIONS.parents[2],

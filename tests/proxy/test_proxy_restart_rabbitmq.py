@@ -1,4 +1,4 @@
-"""The proxy replaced, and one of its workers killed, while applications work with RabbitMQ."""
+"""Restarting the proxy and killing its workers while applications work with RabbitMQ."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ COUNT = 1800
 
 @asynccontextmanager
 async def working(url: str, queue: str) -> AsyncIterator[tuple[Publisher, Consumer]]:
-    """A publisher and a consumer that are at work."""
+    """Run a publisher and a consumer."""
     connection = await aiormq.connect(url)
     channel = await connection.channel()
     await channel.queue_declare(queue, durable=True)
@@ -43,7 +43,7 @@ async def working(url: str, queue: str) -> AsyncIterator[tuple[Publisher, Consum
 
 
 async def finish(publisher: Publisher, consumer: Consumer) -> None:
-    """All of it is published and seen, in order, whatever came twice."""
+    """Check that every message is published and received in order, apart from duplicates."""
     publisher.allow(COUNT)
     async with asyncio.timeout(100):
         while not (publisher.done and consumer.done):
@@ -136,8 +136,8 @@ async def test_one_worker_killed_after_the_other_loses_nothing(blue: Node) -> No
                 assert sum(map(alive, children(proxy.process.pid))) == 2
                 await running.progress()
             await running.finish()
-            # Cut off was who was being served by a victim, once; none was refused.
+            # Each killed worker cut off at most the client that it was serving. None was refused.
             assert len(running.newcomers.refused) <= 2
             assert not any("refused" in error for error in running.newcomers.refused)
-            # Two victims had all sessions between them.
+            # Together, the two killed workers served all sessions.
             assert min(running.books.connections.values()) >= 2

@@ -61,17 +61,17 @@ def test_every_backend_gets_the_same_share(backends: int, sessions: int, start: 
 
 @given(st.lists(st.sets(st.sampled_from("abcdef"), min_size=1), min_size=1, max_size=8))
 def test_shares_stay_even_while_backends_come_and_go(farms: list[set[str]]) -> None:
-    """Within every stretch of an unchanged farm, whatever was before."""
+    """The shares are even in every period in which the farm is unchanged, whatever came before."""
     router = Router(Configuration())
     for members in farms:
         router.update(_configuration(*sorted(members)))
         first = Counter(_names(router)[0] for _ in range(10 * len(members)))
-        # Whoever is new has waited longest, so it may be one ahead, and another one behind.
+        # A new backend has waited longest, so it may be one session ahead and another one behind.
         assert max(first.values()) - min(first.values()) <= 2
 
 
 def test_the_share_of_one_that_fails_goes_to_all_others() -> None:
-    """Before its failure is known too: sessions that begin at once all meet it."""
+    """This holds even before the failure is known, when simultaneous sessions all run into it."""
     router = Router(_configuration("bad", "b", "c", "d"))
     landed = Counter(next(name for name in _names(router) if name != "bad") for _ in range(120))
     assert set(landed) == {"b", "c", "d"}
@@ -302,7 +302,7 @@ no-number = users_own_selectors:NoNumber
 
 @pytest.fixture
 def users_own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A package with selectors and policies of its own, installed as any other."""
+    """Install a package with its own selectors and policies, like any other package."""
     about = tmp_path / "users_own-1.dist-info"
     about.mkdir()
     (about / "METADATA").write_text("Metadata-Version: 2.1\nName: users-own\nVersion: 1\n")
@@ -310,7 +310,7 @@ def users_own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "users_own_selectors.py").write_text(_MODULE)
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.delitem(sys.modules, "users_own_selectors", raising=False)
-    for registry in (SELECTORS, PARTITIONS):  # what is found is remembered: not beyond the test
+    for registry in (SELECTORS, PARTITIONS):  # the cache must not outlive the test
         monkeypatch.setattr(registry, "_known", dict(registry._known))
 
 

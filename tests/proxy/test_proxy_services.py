@@ -1,4 +1,4 @@
-"""What surrounds the running proxy: who is asked, what is counted, measured and logged."""
+"""The running proxy's services: authentication, limits, statistics and logging."""
 
 from __future__ import annotations
 
@@ -135,7 +135,7 @@ def certificates(tmp_path: Path) -> Certificates:
 
 
 def secure(proxy: Proxy, certificates: Certificates) -> int:
-    """A port on which clients must show a certificate."""
+    """Open a port on which clients must present a certificate."""
     folder = certificates.directory
     proxy("TLS", "INGRESS", "CERT_CHAIN_FILE", str(folder / "server.crt"))
     proxy("TLS", "INGRESS", "KEY_FILE", str(folder / "server.key"))
@@ -215,7 +215,7 @@ async def test_a_cap_is_counted_over_all_workers(proxy_pool: Proxies) -> None:
             port = route(proxy, broker)
             clients = await connected_to_both(proxy, port)
             most = len(clients) + 2
-            # The limit is younger than the sessions, which count nevertheless.
+            # Sessions that were open before the limit was set count towards it.
             await command(proxy, "LIMIT", "CONNECTIONS", "VHOST", "/", str(most))
             clients += [await connect(port) for _ in range(2)]
             for _ in range(4):
@@ -228,7 +228,7 @@ async def test_a_cap_is_counted_over_all_workers(proxy_pool: Proxies) -> None:
 
 
 async def until_admitted(port: int) -> object:
-    """A place is free as soon as the worker has seen its session end."""
+    """Retry until admitted: a slot is free only once the worker has seen its session end."""
     while True:
         try:
             return await connect(port)
@@ -259,7 +259,7 @@ async def test_a_data_rate_holds_for_sessions_that_are_open_already(proxy_pool: 
             await command(proxy, "LIMIT", "DATA_RATE", "VHOST", "/", "1")
             client.writer.write(sent)
             (session,) = proxy.json("CONN")
-            assert session["inBytes"] < 5000  # all of it would take an hour
+            assert session["inBytes"] < 5000  # the whole would take an hour
             await command(proxy, "LIMIT", "DISABLE", "DATA_RATE", "VHOST", "/")
             assert await client.reader.readexactly(len(sent)) == sent
 
@@ -334,7 +334,7 @@ async def test_statsd_gets_a_metric_a_datagram() -> None:
                 wanted = {f"{active},rmqEndpointType=sources,{host}127.0.0.1:1|g"}
                 while not wanted <= seen:
                     seen.add((await loop.sock_recv(inbox, 2000)).decode())
-                # As in amqpprox, each further place gets them too.
+                # As in amqpprox, each further destination gets the statistics too.
                 with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as other:
                     other.bind(("127.0.0.1", 0))
                     other.setblocking(False)
@@ -438,7 +438,7 @@ async def run(*arguments: str, program: str = "main") -> tuple[int, str, str]:
 
 
 def _listens(control: str) -> bool:
-    """Whether somebody can connect there: the socket's file is a moment older."""
+    """Whether the socket accepts connections. Its file appears a moment before it does."""
     with socket.socket(socket.AF_UNIX) as sock:
         return not sock.connect_ex(control)
 
@@ -468,7 +468,7 @@ async def test_amqpprox_is_started_as_its_scripts_do() -> None:
                 )
             )
             await until(lambda: _listens(control))
-            # It answers when everything is served.
+            # The control socket answers only after everything has started.
             assert await said(Path(control), "FARM PRINT") == "default: default-backend \n"
             for vhost in ("/", "any"):
                 assert await (await connect(port, vhost, name="app")).echoed()

@@ -1,4 +1,4 @@
-"""What one worker finds out, the others know; what a dead one had is counted no more."""
+"""Workers share what they find out, and a dead worker's connections are no longer counted."""
 
 from __future__ import annotations
 
@@ -47,10 +47,10 @@ def test_a_backend_that_fails_is_avoided_by_all(memory: Path) -> None:
     one.health.failed("a", 10.0, "refused")
     assert chosen(two, 10.0) == {"b", "c"}
     assert two.health.status("a", 10.0) == one.health.status("a", 10.0)
-    # After its cool-down, one session of all workers probes it.
+    # After a backend's cool-down, only one session among all workers probes it.
     first = [chosen(router, 11.5) for router in (one, two, one)]
     assert sum("a" in names for names in first) == 1
-    one.connected(configuration("round-robin").backends["a"])  # as a session says it
+    one.connected(configuration("round-robin").backends["a"])  # as a session reports it
     assert chosen(two, 11.5) == {"a", "b", "c"}
     # A worker that starts later learns it, too.
     two.health.failed("c", 20.0, "x" * 300)

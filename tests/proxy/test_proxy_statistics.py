@@ -1,4 +1,4 @@
-"""Statistics: sums, differences, and how they are shown, to the byte."""
+"""Statistics: sums, differences, and their exact output."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ def test_sources_are_only_so_many(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_vhosts_are_only_so_many(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Where there is a default farm, a client may name any."""
+    """With a default farm, a client may name any vhost."""
     monkeypatch.setattr(proxy_limits, "PROXY_VHOSTS", 3)
     tally = StatTotals()
     for number in range(9):
@@ -182,7 +182,7 @@ def test_the_page_is_read_as_it_was_meant(counted: list[tuple[Counts, StatKeys]]
     for family in FAMILIES:
         for sample in families[PREFIX + family.name].samples:
             assert set(sample.labels) == set(family.labels)
-    # Vhosts, and those without one, are all there is.
+    # The samples of the vhosts and of the sessions without a vhost add up to the total.
     received = [
         sample.value
         for sample in families[f"{PREFIX}bytes"].samples
@@ -237,13 +237,13 @@ async def test_what_a_dead_worker_counted_is_kept() -> None:
 
 
 async def test_no_total_falls_while_a_worker_dies() -> None:
-    """Prometheus takes that for a restart, and what comes back for a burst of traffic."""
+    """Prometheus would take the fall for a restart, and the recovery for a burst of traffic."""
     sampler: Sampler
     answers: list[list[Report | None]] = [
         [report(5, 2), report(1, 1)],
-        [None, report(1, 1)],  # its end is not known yet
+        [None, report(1, 1)],  # the worker's death is not known yet
         [report(9, 2), report(1, 1)],  # it dies while the other one is asked
-        [report(0, 1), report(1, 1)],  # the next one
+        [report(0, 1), report(1, 1)],  # its replacement
     ]
 
     async def ask() -> Sequence[Report | None]:
@@ -274,11 +274,11 @@ async def test_readers_share_one_round_of_questions() -> None:
         await reader.aclose()
     done = asked
     await asyncio.sleep(0.05)
-    assert asked == done  # nobody wants to know: nobody is asked
+    assert asked == done  # without a listener, no worker is asked
 
 
 async def test_a_process_that_can_not_look_at_itself_ends_no_statistics() -> None:
-    """As one that has no descriptor left can't for a while."""
+    """A process that has run out of descriptors can't read its own usage for a while."""
     asked = 0
 
     async def ask() -> Sequence[Report | None]:
@@ -324,7 +324,7 @@ async def test_a_scraper_that_stops_reading_is_left(monkeypatch: pytest.MonkeyPa
 
 
 async def test_a_name_that_no_dns_has_costs_datagrams_only() -> None:
-    """A file may say what no command takes."""
+    """A configuration file may contain a host name that no command would accept."""
 
     async def snapshots() -> AsyncGenerator[Snapshot, None]:
         while True:

@@ -1,4 +1,4 @@
-"""What a proxy does with the system around it: its control socket, signals, systemd, limits."""
+"""The proxy and the operating system: the control socket, signals, systemd and limits."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from support.terminal import Terminal
 
 @pytest.fixture
 def path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A short path: a socket's has 107 characters."""
+    """Return a short path, because a socket's path is limited to 107 characters."""
     monkeypatch.chdir(tmp_path)
     return Path("control")
 
@@ -64,13 +64,13 @@ def test_a_path_that_can_not_be_is_said(path: Path) -> None:
 
 
 def test_systemd_is_told(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    notify("READY=1")  # nobody wants to know
+    notify("READY=1")  # no notification socket is set
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
         manager.bind(str(path))
         monkeypatch.setenv("NOTIFY_SOCKET", str(path))
         notify("READY=1\nMAINPID=7")
         assert manager.recv(100) == b"READY=1\nMAINPID=7"
-    notify("READY=1")  # it is gone: no harm
+    notify("READY=1")  # the socket is gone, which does no harm
 
 
 def test_open_files_are_raised_to_what_is_allowed() -> None:
@@ -141,7 +141,7 @@ async def test_asked_twice_it_ends_at_once() -> None:
     async with Broker() as broker:
         with Proxy() as proxy:
             port = route(proxy, broker)
-            client = await connect(port)  # which doesn't answer the Close
+            client = await connect(port)  # this client doesn't answer the Close
             proxy.process.send_signal(signal.SIGTERM)
             await until(lambda: "drained" in proxy.output)
             assert "is ending" in await said(proxy.socket, "DATACENTER SET elsewhere")

@@ -18,7 +18,7 @@ from support.released import TODAY
 
 
 class Installation:
-    """What ``pip install --upgrade`` does: other code is found at the same place."""
+    """Imitates ``pip install --upgrade``: different code appears at the same path."""
 
     def __init__(self, path: Path, code: Path) -> None:
         self.path = path
@@ -36,7 +36,7 @@ def installation(each_release: Path, tmp_path: Path) -> Installation:
 
 @pytest.fixture
 async def proxy(installation: Installation) -> AsyncIterator[Proxy]:
-    """A released proxy, ended through its control socket, whichever process has that by then."""
+    """Run a released proxy. Stop it through its control socket, whichever process owns that."""
     with Proxy("--handover-drain", "60", workers=2, code=installation.path) as proxy:
         try:
             yield proxy
@@ -57,7 +57,7 @@ async def test_a_client_stays_connected(proxy: Proxy, installation: Installation
         assert await old.echoed()
         new = await connect(port)
         assert await new.echoed()
-        # Today's proxy lists and steers the sessions that the released one still has.
+        # The current proxy lists and controls the sessions that the released one still has.
         sessions = await asyncio.to_thread(proxy.json, "CONN")
         assert [each["vhost"] for each in sessions] == ["/", "/"]
         assert sessions[0]["id"] == before["id"]
@@ -109,7 +109,7 @@ class SpareLast:
         """Lower is better."""
         return int(backend.name.startswith("spare"))
 '''
-"""As the released documentation shows them."""
+"""The extensions, written as the released documentation shows them."""
 
 _ENTRY_POINTS = """
 [ciphermq.proxy.selectors]

@@ -1,5 +1,4 @@
-"""What answers a client's or a broker's first methods, in C if that was compiled, and what takes
-over."""
+"""The fast path that answers a peer's first methods (in C, if compiled), and its fallback."""
 
 from __future__ import annotations
 
@@ -27,7 +26,7 @@ in_c = pytest.mark.skipif(made is None, reason="the C modules were not compiled"
 
 
 class Answered:
-    """One end of a connection that is answered, and what was left to Python."""
+    """One end of a connection on the fast path, and what the fast path has left to Python."""
 
     def __init__(self, steps: compiled.Steps = STEPS, most: int = 4096) -> None:
         self.client, self.near = socket.socketpair()
@@ -63,7 +62,7 @@ def answered() -> Iterator[Answered]:
 
 @in_c
 def test_what_is_expected_is_answered(answered: Answered) -> None:
-    answered.answers()  # there is nothing yet
+    answered.answers()  # no data has arrived yet
     assert answered.say(HEADER) == START
     assert answered.say(LOGIN) == TUNE
     assert answered.left == []
@@ -187,7 +186,7 @@ def learn(rig: Rig) -> None:
 @pytest.mark.parametrize("name", LANGUAGES)
 @pytest.mark.parametrize("size", [1, 7, 1000])
 async def test_each_language_logs_in_the_same(name: str, size: int) -> None:
-    """What the client sends comes in parts of this size, and so does what the broker sends."""
+    """The client's and the broker's bytes both arrive in parts of the given size."""
 
     async def send(peer: Peer, said: bytes) -> None:
         for at in range(0, len(said), size):
@@ -224,7 +223,7 @@ async def test_each_language_logs_in_the_same(name: str, size: int) -> None:
 @pytest.mark.parametrize("name", LANGUAGES)
 @pytest.mark.parametrize("steps", [0, 1, 2])
 async def test_each_language_waits_for_each_step_of_a_client(name: str, steps: int) -> None:
-    """Each has its own time, and the client hears which one was over."""
+    """Each step has its own timeout, and the client is told which one expired."""
     with language(name):
         timeouts = ProxyTimeouts(header=0.3, start_ok=0.2, tune_ok=0.4)
         async with Rig(timeouts=timeouts) as rig:
@@ -283,7 +282,7 @@ async def test_each_language_waits_for_each_step_of_a_broker(name: str, steps: i
 
 
 async def test_other_limits_than_the_last_time_are_noticed() -> None:
-    """The login was sent with limits that the broker no longer allows: it is sent again."""
+    """A login that was sent with limits that the broker no longer allows is sent again."""
     async with Rig() as rig:
         broker = await rig.broker()
         learn(rig)

@@ -1,4 +1,4 @@
-"""What a client hears of its broker before the proxy knows which one that is."""
+"""The greeting that a client gets before the proxy knows which broker will serve it."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def tune_of(channel_max: int, frame_max: int) -> bytes:
 
 
 def knowing(rig: Rig, *, farm: bool = True) -> None:
-    """The rig's backends are in its greeting's configuration, all in the default farm."""
+    """Add the rig's backends to its greeting's configuration, all in the default farm."""
     backends = {one.name: one for one in rig.admission.backends}
     rig.context.greeting.update(
         Configuration(
@@ -56,7 +56,7 @@ async def server_properties(client: Peer) -> tuple[str, str]:
 
 
 async def answer(broker: Broker, start: bytes, tune: bytes = methods.TUNE) -> BrokerPeer:
-    """The next connection of a broker, as far as its Tune."""
+    """Accept a broker's next connection, and play the handshake up to Tune."""
     peer = await broker.accept()
     assert await peer.exactly(8) == HEADER
     peer.send(start)
@@ -70,7 +70,7 @@ async def test_the_first_client_hears_what_a_broker_says_when_asked() -> None:
         broker = await rig.broker()
         knowing(rig)
         client, other = await rig.client(), await rig.client()
-        client.send(HEADER, START_OK)  # what it says already waits for its turn
+        client.send(HEADER, START_OK)  # the StartOk is sent early and has to wait
         other.send(HEADER)
         asked = await broker.accept()
         assert await asked.exactly(8) == HEADER
@@ -90,7 +90,7 @@ async def test_the_first_client_hears_what_a_broker_says_when_asked() -> None:
 
 @pytest.mark.parametrize("version", [1, 2])
 async def test_a_broker_that_wants_a_proxy_header_is_asked_with_one(version: int) -> None:
-    """With addresses: RabbitMQ cuts off whoever names none."""
+    """The header must contain addresses, or RabbitMQ closes the connection."""
     async with Rig() as rig:
         broker = await rig.broker(proxy_protocol=version)
         knowing(rig)
@@ -155,7 +155,7 @@ def test_of_several_brokers_the_least_is_said() -> None:
 
 
 def test_what_brokers_say_costs_the_same_with_many_virtual_hosts() -> None:
-    """Behind one name there may be two versions, which take turns while a cluster is upgraded."""
+    """During a cluster's upgrade, two versions may answer alternately under one host name."""
     looks = 0
 
     class Maps(dict[str, Target]):
@@ -186,7 +186,8 @@ async def test_a_broker_with_properties_of_its_own_kind_lets_clients_in() -> Non
 
 
 async def test_a_broker_that_allows_less_gets_what_it_allows() -> None:
-    """Whoever comes before that is known, too; and bodies in frames of its size."""
+    """This holds even for a client that connects before the broker's limits are known. Bodies are
+    sent in frames of the broker's size."""
     async with Rig() as rig:
         broker = await rig.broker()
         knowing(rig)
@@ -216,7 +217,7 @@ async def test_a_broker_that_allows_less_gets_what_it_allows() -> None:
 
 
 async def test_a_broker_whose_limits_were_lowered_is_asked_again() -> None:
-    """By its former ones TuneOk was sent at once, and would be refused."""
+    """TuneOk was sent at once, based on the former limits, and the broker would refuse it."""
     async with Rig() as rig:
         broker = await rig.broker()
         rig.context.greeting.tuned("scripted", Tune(2047, 131_072, 60))
@@ -234,7 +235,7 @@ async def test_a_broker_whose_limits_were_lowered_is_asked_again() -> None:
 
 @pytest.mark.parametrize("first_frame", [4096, 8192])
 async def test_a_login_that_just_fits_still_does(first_frame: int) -> None:
-    """RabbitMQ cuts off whoever sends more before the login."""
+    """RabbitMQ disconnects a client that sends a larger frame before the login."""
     async with Rig() as rig:
         broker = await rig.broker()
         rest = len(start_ok(CAPABLE, response=b""))

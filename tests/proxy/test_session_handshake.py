@@ -37,9 +37,9 @@ from support.sessions import (
 
 ALL = HEADER + START_OK + TUNE_OK + OPEN
 SOON = 0.2
-"""Seconds of a time-out that a test waits for, and nothing else can run into."""
+"""A timeout, in seconds, that a test waits for and that nothing else can run into."""
 SECOND = 1.0
-"""The same, where something else must be quicker."""
+"""A timeout that a test waits for while something else must finish sooner."""
 
 Script = Callable[[Rig], Coroutine[None, None, None]]
 
@@ -50,7 +50,7 @@ def reply(close: Frame) -> tuple[int, str]:
 
 
 async def closed_with(rig: Rig, *said: bytes) -> tuple[int, str]:
-    """What a client that says this is closed with."""
+    """Return the Close that a client gets after it sends these bytes."""
     client = await rig.client()
     client.send(*said)
     while (got := await client.frame()).method != (10, 50):
@@ -62,7 +62,7 @@ async def closed_with(rig: Rig, *said: bytes) -> tuple[int, str]:
 
 
 def nobody_there() -> Backend:
-    """A backend whose port refuses."""
+    """Return a backend whose port refuses connections."""
     return Backend(name="refuses", datacenter="", host="127.0.0.1", port=free_port())
 
 
@@ -72,8 +72,8 @@ def nobody_there() -> Backend:
 @settings(max_examples=12, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(sizes=st.lists(st.integers(1, 80), max_size=8))
 def test_any_cut_of_the_clients_handshake_gives_the_same(sizes: list[int]) -> None:
-    """Header and StartOk in one write, all in one, byte by byte; and what is pipelined behind
-    Open gets to the broker after its OpenOk."""
+    """The handshake works with header and StartOk in one write, all in one write, or byte by byte.
+    Whatever is pipelined after Open reaches the broker after its OpenOk."""
 
     async def run() -> None:
         behind = method(10, b"\0", channel=1, of=20)
@@ -98,7 +98,7 @@ def test_any_cut_of_the_clients_handshake_gives_the_same(sizes: list[int]) -> No
 
 
 async def test_no_client_speaks_in_the_proxys_name() -> None:
-    """What a broker may believe because the proxy says it is the proxy's alone."""
+    """A client can't forge the properties that a broker trusts because the proxy sets them."""
     lies = ("amqpprox_client", "amqpprox_host", "amqpprox_auth", "amqpprox_certificate")
     table = b"".join(text(name.encode(), b"a lie") for name in lies)
     async with Rig() as rig:
@@ -133,7 +133,7 @@ async def test_long_handshakes_have_a_shared_memory_limit(
         assert answer.method == (10, 50)
         assert properties.read_close(answer.payload)[0] == 506
         second.close()
-        client = await rig.client()  # an ordinary one is let in nevertheless
+        client = await rig.client()  # an ordinary client is still admitted
         client.send(HEADER, START_OK, TUNE_OK, OPEN)
         await (await broker.accept()).open()
         for number in (10, 30, 41):
@@ -144,7 +144,7 @@ async def test_long_handshakes_have_a_shared_memory_limit(
 
 
 async def test_what_the_client_said_goes_on_as_it_was() -> None:
-    """Its properties byte by byte with two more behind them; TuneOk and Open unchanged."""
+    """Its properties are copied exactly, with two appended. TuneOk and Open are unchanged."""
     async with Rig() as rig:
         broker = await rig.broker()
         client = await rig.client()
@@ -215,7 +215,7 @@ async def test_what_the_gate_is_told_of_a_client() -> None:
 
 
 async def test_external_without_the_gates_word_never_reaches_a_broker() -> None:
-    """To the broker the certificate would be the proxy's: the client would be the proxy."""
+    """The broker would see the proxy's certificate, and so take the client for the proxy."""
     async with Rig() as rig:
         broker = await rig.broker()
         said = start_ok(mechanism=b"EXTERNAL", response=b"")
@@ -328,7 +328,7 @@ async def test_the_brokers_refusal_is_passed_on_as_it_is() -> None:
 
 
 async def test_an_old_clients_wrong_login_ends_as_it_would_at_the_broker() -> None:
-    """A client that can't be told gets the bare end, and no other broker is asked."""
+    """A client that doesn't support this Close is just disconnected. No other broker is tried."""
     async with Rig() as rig:
         broker, other = await rig.broker(), await rig.broker(name="other")
         client = await rig.client()
@@ -425,16 +425,16 @@ BRIEF = {
     stall_after_start: ProxyTimeouts(tune=SECOND),
     stall_after_tune: ProxyTimeouts(open_ok=SECOND),
 }
-"""The good broker has no longer than this either, so it is not too short."""
+"""The good broker gets the same timeouts, so they must not be too short."""
 
 
 AT_LOGIN = (reset_after_start_ok, ask_for_more)
-"""Those that answer, and end one client's login."""
+"""The failing brokers that do answer, and then end one client's login."""
 
 
 @pytest.mark.parametrize("failing", FAILING)
 async def test_a_broker_that_fails_is_passed_over(failing: Script) -> None:
-    """Whatever it does, the next one has the client, who notices nothing."""
+    """However the broker fails, the next one serves the client, which notices nothing."""
     async with Rig(timeouts=BRIEF.get(failing)) as rig:
         script = asyncio.ensure_future(failing(rig))
         await rig.until(lambda: len(rig.admission.backends) == 1)
@@ -447,7 +447,7 @@ async def test_a_broker_that_fails_is_passed_over(failing: Script) -> None:
         assert properties.read_start_ok(got.payload).mechanism == "PLAIN"
         for number in (10, 30, 41):
             await client.method(number)
-        # One that says Start lives: what comes then may be the client's doing.
+        # A broker that sends Start is alive: a later failure may be the client's fault.
         failed = [name for name, _ in rig.admission.failures]
         assert failed == ([] if failing in AT_LOGIN else [rig.admission.backends[0].name])
         (session,) = rig.sessions.values()
@@ -565,7 +565,7 @@ async def test_a_client_is_not_held_for_ever() -> None:
 
 
 async def test_a_held_client_that_floods_is_not_read_on() -> None:
-    """What it pipelines is bounded; the rest waits in its socket."""
+    """The proxy buffers a bounded amount of pipelined data; the rest waits in the socket."""
     async with Rig() as rig:
         broker = await rig.broker()
         rig.admission.released.clear()
@@ -605,7 +605,7 @@ async def test_an_ended_session_of_an_operator_tells_the_held_client() -> None:
 
 
 async def test_no_log_line_shows_a_password(caplog: pytest.LogCaptureFixture) -> None:
-    """At the most talkative level, when all goes well, and when everything fails."""
+    """Check the most verbose log level, both when all goes well and when everything fails."""
     caplog.set_level(logging.DEBUG)
     async with Rig(timeouts=ProxyTimeouts(start=SOON)) as rig:
         rig.admission.refusal = None

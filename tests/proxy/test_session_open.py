@@ -30,7 +30,7 @@ from support.sessions import (
 )
 
 SOON = 0.2
-"""Seconds of a time-out that a test waits for."""
+"""A timeout, in seconds, that a test waits for."""
 PUBLISH = method(40, b"\0\0\0\5queue\0", channel=1, of=60) + frame(2, 1, bytes(14))
 
 
@@ -45,7 +45,7 @@ def only(rig: Rig) -> ProxySession:
 
 
 async def swallow(peer: Peer, size: int) -> str:
-    """The hash of that many bytes."""
+    """Read this many bytes, and return their hash."""
     digest = hashlib.sha256()
     async with asyncio.timeout(60):
         while size:
@@ -77,7 +77,7 @@ async def test_large_and_tiny_frames_go_both_ways_at_the_same_time() -> None:
 
 
 async def test_a_header_that_the_broker_made_too_large_comes_through() -> None:
-    """Each dead-lettering adds to it. Whether the client takes it is between the two."""
+    """Each dead-lettering enlarges the header. The proxy leaves it to the client to accept it."""
     async with Rig() as rig:
         client, broker = await rig.opened()
         delivery = frame(1, 1, b"deliver") + frame(2, 1, bytes(300_000)) + frame(3, 1, b"body")
@@ -137,7 +137,7 @@ async def test_a_clients_missing_close_ok_is_not_waited_for_for_ever() -> None:
 
 
 async def test_a_client_waits_for_its_close_ok_as_long_as_it_likes() -> None:
-    """A broker without memory reads neither its Close nor what it published before."""
+    """A broker that is out of memory reads neither the Close nor the messages before it."""
     async with Rig(timeouts=ProxyTimeouts(close_ok=SOON)) as rig:
         client, broker = await rig.opened()
         broker.reader._transport.pause_reading()  # type: ignore[attr-defined]
@@ -189,7 +189,8 @@ async def test_a_client_is_told_when_its_broker_is_lost(how: str) -> None:
 
 
 async def test_a_broker_that_dies_within_a_frame_leaves_a_bare_end() -> None:
-    """Within a frame no Close can be said: the client would take it for the frame's bytes."""
+    """The proxy can't send a Close within a frame: the client would read it as part of the
+    frame."""
     async with Rig() as rig:
         client, broker = await rig.opened()
         begun = frame(3, 1, bytes(1000))[:500]
@@ -277,7 +278,7 @@ async def test_both_hostile_at_the_same_time() -> None:
 
 @pytest.mark.parametrize("slow", ["client", "broker"])
 async def test_a_slow_reader_costs_one_buffer(slow: str) -> None:
-    """What it doesn't take stays in the other side's socket, and in the other side."""
+    """Data that the reader doesn't accept stays in the sender's socket and in the sender."""
     async with Rig() as rig:
         client, broker = await rig.opened()
         reads, writes = (client, broker) if slow == "client" else (broker, client)
@@ -293,7 +294,7 @@ async def test_a_slow_reader_costs_one_buffer(slow: str) -> None:
         assert before < len(flood)
         session = only(rig)
         waited = sum(each.waited for each in session.counts())
-        assert waited > 0  # already now: a broker's memory may be full for hours
+        assert waited > 0  # counted during the wait: a broker's memory may be full for hours
         reads.reader._transport.resume_reading()  # type: ignore[attr-defined]
         assert await swallow(reads, len(flood)) == hashlib.sha256(flood).hexdigest()
         assert only(rig).unsent == UnsentBytes.total == 0
@@ -301,7 +302,7 @@ async def test_a_slow_reader_costs_one_buffer(slow: str) -> None:
 
 
 async def test_many_slow_readers_get_less_each(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Beyond a worker's budget each keeps a small read at most."""
+    """Once a worker's buffer budget is used up, each session buffers one small read at most."""
     monkeypatch.setattr("ciphermq.proxy.session.endpoint.PROXY_UNSENT_TOTAL", 0)
     async with Rig() as rig:
         client, broker = await rig.opened()
@@ -326,7 +327,8 @@ async def test_a_lost_client_frees_its_buffers() -> None:
 
 
 async def test_a_silent_machine_is_asked_and_a_slow_one_waited_for() -> None:
-    """By keepalive. TCP_USER_TIMEOUT would end a connection whose peer only takes nothing."""
+    """The proxy uses TCP keepalive. TCP_USER_TIMEOUT would also disconnect a peer that is alive but
+    not reading."""
     async with Rig(timeouts=ProxyTimeouts(stall=40)) as rig:
         await rig.opened()
         session = only(rig)
@@ -351,7 +353,7 @@ async def test_a_graceful_disconnect_comes_between_two_frames() -> None:
         broker.send(large[:60_000])
         assert await client.exactly(60_000) == large[:60_000]
         only(rig).disconnect_graceful()
-        only(rig).disconnect_graceful()  # twice is once
+        only(rig).disconnect_graceful()  # the second call changes nothing
         assert only(rig).describe()["disconnected"]
         broker.send(large[60_000:], frame(3, 1, b"not whole yet")[:12])
         assert await client.exactly(40_008) == large[60_000:]
@@ -509,7 +511,7 @@ async def test_a_paced_client_is_slowed_and_loses_nothing() -> None:
         assert tunnel is not None
         await rig.until(lambda: bool(tunnel.client._paused & PACED))
         assert await broker.exactly(len(said)) == said
-        back = frame(3, 1, bytes(100_000)) * 10  # the other way isn't paced
+        back = frame(3, 1, bytes(100_000)) * 10  # this direction has no rate limit
         broker.send(back)
         assert await client.exactly(len(back)) == back
 
@@ -532,7 +534,7 @@ async def test_a_client_over_the_alarms_rate_is_logged_and_not_slowed(
 
 
 async def test_a_client_of_a_paused_vhost_is_held_between_two_frames() -> None:
-    """What its broker sends still comes, and the broker hears that it lives."""
+    """The client still gets what its broker sends, and the broker still gets heartbeats."""
     async with Rig() as rig:
         broker = await rig.broker()
         client = await rig.client()
@@ -570,7 +572,7 @@ async def test_a_session_that_opens_while_its_vhost_is_paused_is_held() -> None:
         await peer.open()
         for number in (10, 30, 41):
             await client.method(number)
-        assert (await peer.frame()).raw + (await peer.frame()).raw == PUBLISH  # read before
+        assert (await peer.frame()).raw + (await peer.frame()).raw == PUBLISH  # read earlier
         client.send(PUBLISH)
         before = only(rig).counts()[0]
         for _ in range(20):
@@ -585,7 +587,7 @@ async def test_what_a_broker_sends_stays_there_when_a_held_client_is_gone() -> N
     async with Rig() as rig:
         client, peer = await rig.opened()
         only(rig).pause_client()
-        client.send(PUBLISH)  # before it left: for its broker, once the pause is over
+        client.send(PUBLISH)  # sent before leaving; the broker gets it after the pause
         client.close()
         await client.writer.wait_closed()
         before, message = only(rig).counts()[1].bytes, PUBLISH + frame(3, 1, bytes(1_000))

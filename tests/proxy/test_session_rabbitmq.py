@@ -33,7 +33,7 @@ async def test_messages_go_there_and_back(blue: Node) -> None:
 
 
 async def refused(port: int, node: Node, *, password: str, vhost: bytes) -> tuple[int, str]:
-    """The Close that a client gets which says this."""
+    """Return the Close that a client gets for this login."""
     peer = Peer(*await asyncio.open_connection("127.0.0.1", port))
     login = f"\0{node.user}\0{password}".encode()
     for said in (HEADER, start_ok(CAPABLE, response=login), TUNE_OK + open_(vhost)):
@@ -50,7 +50,7 @@ async def refused(port: int, node: Node, *, password: str, vhost: bytes) -> tupl
 
 
 async def test_a_refusal_is_the_brokers_own(blue: Node) -> None:
-    """A wrong password, a wrong vhost: the same code and words with and without the proxy."""
+    """A wrong password or vhost gets the same code and text with and without the proxy."""
     async with Rig() as rig:
         rig.add(backend(blue))
         for password, vhost, code in (("wrong", b"/", 403), (blue.password, b"nowhere", 530)):

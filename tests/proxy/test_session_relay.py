@@ -1,4 +1,4 @@
-"""What forwards whole frames of an open session, in C if that was compiled, and what takes over."""
+"""The relay that forwards an open session's whole frames (in C, if compiled), and its fallback."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def relayed() -> Iterator[Relayed]:
 
 @in_c
 def test_whole_frames_pass(relayed: Relayed) -> None:
-    relayed.relay()  # there is nothing yet
+    relayed.relay()  # no data has arrived yet
     relayed.say(MESSAGE + MESSAGE)
     relayed.say(methods.HEARTBEAT_FRAME)
     assert relayed.broker.recv(4096) == MESSAGE + MESSAGE + methods.HEARTBEAT_FRAME
@@ -155,7 +155,7 @@ def test_a_relay_keeps_within_its_buffer() -> None:
 
 @pytest.mark.parametrize("name", LANGUAGES)
 async def test_each_language_forwards_and_counts_the_same(name: str) -> None:
-    """Whole messages, then one byte by byte, then whole ones again."""
+    """Send whole messages, then one message byte by byte, then whole messages again."""
     with language(name):
         async with Rig() as rig:
             client, broker = await rig.opened()
@@ -164,7 +164,8 @@ async def test_each_language_forwards_and_counts_the_same(name: str) -> None:
             client.send(MESSAGE)
             assert await broker.exactly(len(MESSAGE)) == MESSAGE
             assert session._tunnel is not None
-            assert (session._tunnel._relays is not None) == (name == "C")  # a message ends no relay
+            # A message doesn't end the relay.
+            assert (session._tunnel._relays is not None) == (name == "C")
             for part in (MESSAGE * 3, *(MESSAGE[at : at + 1] for at in range(len(MESSAGE)))):
                 client.send(part)
                 assert await broker.exactly(len(part)) == part

@@ -91,7 +91,8 @@ async def client_opened(rig: Rig, client: Peer, broker: Peer) -> None:
 
 
 async def test_tls_on_both_sides_carries_everything(certificates: Certificates) -> None:
-    """Several records a read, a full buffer, and a stalled reader on each side."""
+    """The test covers several records in one read, a full buffer, and a stalled reader on each
+    side."""
     async with Rig(
         ingress=settings(certificates),
         egress=TlsSettings(ca_file=str(certificates.authority.path / "ca.crt"), verify=("peer",)),
@@ -129,7 +130,7 @@ async def test_tls_on_both_sides_carries_everything(certificates: Certificates) 
 async def test_a_slow_reader_under_tls_costs_one_buffer(
     certificates: Certificates, slow: str
 ) -> None:
-    """OpenSSL wants what it would not take given again just as it was."""
+    """OpenSSL requires that a write that it refused is retried with exactly the same data."""
     async with Rig(ingress=settings(certificates)) as rig:
         broker = await rig.broker(context=server_context(certificates))
         client = await rig.client(client_context(certificates))
@@ -160,13 +161,14 @@ async def test_a_clients_certificate_is_passed_on_by_name(certificates: Certific
         assert properties.text_field(table, b"amqpprox_certificate") == "app"
         assert rig.admission.requests[0].certificate_name == "app"
         start = await client.method(10)
-        assert start.raw == methods.start("PLAIN")  # the name stands for no user
+        assert start.raw == methods.start("PLAIN")  # the name is not mapped to a user
         (session,) = rig.sessions.values()
         assert session.describe()["certificateName"] == "app"
 
 
 async def test_external_is_offered_only_to_whom_it_lets_in(certificates: Certificates) -> None:
-    """py-amqp, and Celery with it, takes EXTERNAL whenever it is offered, and no password then."""
+    """py-amqp (and so Celery) chooses EXTERNAL whenever it is offered, and then sends no
+    password."""
     users = {"app": ExternalUser("guest", "/nowhere")}
     async with Rig(ingress=settings(certificates, verify=("peer",))) as rig:
         rig.context.greeting.update(Configuration(external=users))
@@ -390,7 +392,7 @@ async def test_a_proxy_header_says_who_the_client_is(version: int) -> None:
 
 
 async def test_a_proxy_header_in_chunks_and_then_tls(certificates: Certificates) -> None:
-    """Nothing behind the header is read before TLS is: it would be lost to it."""
+    """The proxy must not read past the header, or TLS would miss those bytes."""
     async with Rig(proxy_header=True, ingress=settings(certificates)) as rig:
         broker = await rig.broker()
         reader, writer = await asyncio.open_connection(rig.host, rig.port)
@@ -465,11 +467,11 @@ def test_the_former_pair_is_shown_until_the_new_one_fits(certificates: Certifica
     between = TlsContexts(Configuration(ingress=half), old)
     assert between.for_clients is old.for_clients
     assert TlsContexts(Configuration(ingress=whole), between).for_clients is not old.for_clients
-    # A proxy without clients of TLS may be reloaded for years.
+    # A proxy without TLS clients may be reloaded again and again for years.
     for _ in range(2 * sys.getrecursionlimit()):
         between = TlsContexts(Configuration(ingress=half), between)
     assert between.for_clients is old.for_clients
-    # But never with less than is asked of clients now.
+    # The old context is not reused if it checks clients less strictly than is now required.
     stricter = replace(half, verify=("peer",))
     with pytest.raises(ConfigError, match="is not the key of"):
         _ = TlsContexts(Configuration(ingress=stricter), old).for_clients

@@ -1,4 +1,4 @@
-"""The supervisor's workers, real ones, asked."""
+"""Requests from the supervisor to real worker processes."""
 
 from __future__ import annotations
 
@@ -28,8 +28,7 @@ async def heard(worker: int, message: Any) -> None:
 
 
 async def test_all_are_asked_before_anything_is_awaited() -> None:
-    """A change reaches the workers that there are when it is made, and no later ones: these begin
-    with it."""
+    """A change is sent to the workers that exist when it is made. Later workers start with it."""
     crew = WorkerPool(2, beginning, heard, lambda _: None)
     await crew.start()
     try:

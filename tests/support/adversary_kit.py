@@ -57,7 +57,7 @@ FROM_ALICE = [("alice", SECRET)]
 
 
 def shows(data: bytes, secret: bytes = SECRET.encode()) -> bool:
-    """Whether `data` has the secret: as it is, in hexadecimal, or in Base64 at any offset."""
+    """Whether `data` contains the secret: raw, in hexadecimal, or in Base64 at any offset."""
     encoded = [base64.b64encode(secret[skip:])[:-4] for skip in range(3)]
     return any(each in data for each in (secret, secret.hex().encode(), *encoded))
 
@@ -106,7 +106,7 @@ def session_key(sealed: bytes, openers: Iterable[Opener]) -> bytes | None:
 
 
 def opens(sealed: bytes, openers: Iterable[Opener]) -> bool:
-    """Whether `SECRET` can be read in a batch with these keys, or with what its header shows."""
+    """Whether these keys, or the values in the batch's header, reveal `SECRET`."""
     parts = envelope.parse(sealed)
     bound = derivation.binding(parts.header_bytes, parts.wraps)
     for guess in filter(None, (session_key(sealed, openers), parts.header.commitment, bytes(32))):
@@ -126,7 +126,7 @@ def key_of(identity: Identity) -> ReceiverKey:
 
 
 def batch(sender: str, signer: Signer, *to: ReceiverKey, text: str = SECRET, **options) -> bytes:
-    """A batch in the name of `sender`, whoever signs it."""
+    """Make a batch that names `sender` as its sender, whoever signs it."""
     return seal(
         [OutgoingMessage(text.encode(), sent_ms=now_ms())],
         sender=sender,
@@ -145,7 +145,7 @@ def batch(sender: str, signer: Signer, *to: ReceiverKey, text: str = SECRET, **o
 def altered(
     sealed: bytes, *, wraps: bytes | None = None, body: bytes | None = None, **header: object
 ) -> bytes:
-    """A batch with other parts or header fields, under its old signature."""
+    """Return the batch with changed parts or header fields, and its old signature."""
     parts = envelope.parse(sealed)
     header_bytes = envelope.encode_header(msgspec.structs.replace(parts.header, **header))
     return envelope.build(
@@ -161,7 +161,7 @@ def flipped(data: bytes | memoryview, at: int) -> bytes:
 
 
 def key_record(client: str, signer: Signer) -> bytes:
-    """A record in the name of `client` for a key of the adversary, newer than any genuine one."""
+    """Forge a record that gives `client` an adversary's key, and is newer than any genuine one."""
     suite = Suite.X25519
     return key_records.make(
         signer,
@@ -175,7 +175,7 @@ def key_record(client: str, signer: Signer) -> bytes:
 
 
 def signed_anew(record: GroupRecord, signer: Signer, **changes: object) -> bytes:
-    """The next version of a group's record, with these changes, whoever signs it."""
+    """Return the next version of a group's record with these changes, signed by any signer."""
     fields = {name: getattr(record, name) for name in GroupRecord.__struct_fields__}
     fields |= {"version": record.version + 1, "certificate_sha256": signer.certificate_sha256}
     return group_records.make(signer, GroupRecord(**fields | changes))
@@ -185,7 +185,7 @@ def signed_anew(record: GroupRecord, signer: Signer, **changes: object) -> bytes
 
 
 async def intercept(broker: Broker, sender: Client, *to: str, **options) -> bytes:
-    """The batch in which `sender` sends `SECRET`. The broker keeps it from its receivers."""
+    """Return the batch in which `sender` sends `SECRET`. Its receivers never get it."""
     seen: list[bytes] = []
     publish = broker.engine.publish
 
@@ -203,7 +203,7 @@ async def intercept(broker: Broker, sender: Client, *to: str, **options) -> byte
 
 
 async def enqueue(broker: Broker, queue: str, sealed: bytes) -> None:
-    """The broker puts any batch into any queue, also an expired one or one that it has had."""
+    """Make the broker put any batch into any queue, even an expired batch or a duplicate."""
     header = msgspec.structs.replace(
         envelope.read_header(sealed),
         exchange="",
@@ -215,7 +215,7 @@ async def enqueue(broker: Broker, queue: str, sealed: bytes) -> None:
 
 
 async def deliver(broker: Broker, receiver: Client, sealed: bytes) -> list[tuple[str, str]] | str:
-    """The broker delivers a batch to a client; returns what `received` does."""
+    """Make the broker deliver a batch to a client, and return the result of `received`."""
     await enqueue(broker, receiver.name, sealed)
     return await received(broker, receiver)
 
@@ -223,8 +223,8 @@ async def deliver(broker: Broker, receiver: Client, sealed: bytes) -> list[tuple
 async def received(
     broker: Broker, receiver: Client, queue: str | None = None
 ) -> list[tuple[str, str]] | str:
-    """The senders and texts that the application gets of the next batch, or the code of the error
-    with which the client refuses it."""
+    """Return the senders and texts that the application gets from the next batch. If the client
+    refuses the batch, return the error code."""
     queue = queue or receiver.name
     dead = f"dead.{queue}"
     async with asyncio.timeout(60):
@@ -239,7 +239,7 @@ async def received(
 
 
 async def refusal_of(broker: Broker, sender: Client, to: str, record: bytes) -> type[Exception]:
-    """The broker gives out `record` as that of `to`. Returns why `sender` sends nothing."""
+    """Make the broker serve `record` as the record of `to`. Return why `sender` sends nothing."""
 
     async def get(_name: str) -> bytes:
         return record
@@ -305,8 +305,8 @@ async def command(*words: object) -> int:
 
 
 async def command_process(*words: object) -> tuple[int, str]:
-    """The status and the output of a ``ciphermq`` process, which shares no token login and no
-    terminal with the test."""
+    """Run a ``ciphermq`` process, and return its status and output. It shares neither a token login
+    nor a terminal with the test."""
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "ciphermq", *map(str, words)),
         stdin=asyncio.subprocess.DEVNULL,
@@ -341,7 +341,7 @@ def signer_of(certificate: Path, key: Path) -> Signer:
 
 
 class Impostor:
-    """Shows the certificate of `victim`, which is public, and signs with the key of `signer`."""
+    """Presents the public certificate of `victim`, and signs with the key of `signer`."""
 
     blocking = False
 

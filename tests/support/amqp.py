@@ -1,6 +1,6 @@
-"""The smallest AMQP 0.9.1 client and broker: a handshake, frames as they are, an end in order.
+"""A minimal AMQP 0.9.1 client and broker: a handshake, raw frames and a clean close.
 
-For what real ones can't be made to do: thousands at a time, silence, a death in the middle.
+They do what real ones can't be made to do: run by the thousand, stay silent, or die midway.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ Connection = commands.Connection
 
 
 class Closed(Exception):
-    """The other side said Close."""
+    """The other side sent Close."""
 
     def __init__(self, reply: int, text: str) -> None:
         super().__init__(f"{reply} {text}")
@@ -57,20 +57,20 @@ class Client:
         self.writer = writer
 
     async def close(self) -> None:
-        """Close in order."""
+        """Close the connection cleanly."""
         write(self.writer, Connection.Close(200, "bye", 0, 0))
         while not isinstance(await read_method(self.reader), Connection.CloseOk):
             pass
         self.drop()
 
     async def echoed(self, value: bytes = b"x" * 32) -> bool:
-        """Whether a body frame comes back as it went (from a `Broker`)."""
+        """Whether a `Broker` echoes a body frame unchanged."""
         sent = body(value)
         self.writer.write(sent)
         return await read_frame(self.reader) == sent
 
     async def closed(self) -> Closed:
-        """The Close that comes, answered."""
+        """Wait for a Close, answer it, and return it."""
         while True:
             method = await read_method(self.reader)
             if isinstance(method, Connection.Close):
@@ -80,7 +80,7 @@ class Client:
                 return Closed(method.reply_code, method.reply_text)
 
     def drop(self) -> None:
-        """End without a word."""
+        """End the connection without a Close."""
         self.writer.close()
 
 
@@ -100,7 +100,7 @@ async def connect(
     ssl: Any = None,
     local: str | None = None,
 ) -> Client:
-    """Open a connection; `Closed` when it is refused with a Close."""
+    """Open a connection. Raises `Closed` if it is refused with a Close."""
     where: dict[str, Any] = {"local_addr": (local, 0)} if local is not None else {}
     reader, writer = await asyncio.open_connection(host, port, ssl=ssl, **where)
     writer.write(HEADER)
@@ -126,7 +126,7 @@ async def connect(
 
 
 class Broker:
-    """A broker that lets everybody in, sends body frames back, and closes in order."""
+    """A broker that admits every client, echoes body frames, and closes cleanly."""
 
     def __init__(self, port: int = 0) -> None:
         self.port = port or free_port()
@@ -152,7 +152,7 @@ class Broker:
         await asyncio.sleep(0)
 
     def drop_all(self) -> None:
-        """Lose every connection, without a word."""
+        """End every connection without a Close."""
         for writer in list(self.writers):
             writer.transport.abort()
 

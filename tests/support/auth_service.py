@@ -6,7 +6,7 @@ from ciphermq.proxy.admission.auth import _field, _fields
 
 
 def encode_answer(allowed: bool, reason: str = "", sasl: tuple[str, bytes] | None = None) -> bytes:
-    """What a service sends; for services written in Python, and for tests."""
+    """Encode a service's answer, for tests and for services written in Python."""
     answer = b"" if allowed else b"\x08\x01"
     answer += _field(2, reason.encode())
     if sasl is not None:
@@ -15,7 +15,7 @@ def encode_answer(allowed: bool, reason: str = "", sasl: tuple[str, bytes] | Non
 
 
 def decode_request(data: bytes) -> dict[str, bytes]:
-    """A question's parts: vhost, mechanism, credentials, client, connection_name."""
+    """Return a request's fields: vhost, mechanism, credentials, client, connection_name."""
     names = {1: "vhost", 3: "client", 4: "connection_name"}
     found = dict.fromkeys([*names.values(), "mechanism", "credentials"], b"")
     for number, value in _fields(data):

@@ -1,4 +1,4 @@
-"""A broker in a thread of its own, for tests of commands, which bring their own event loop."""
+"""A broker in its own thread, for tests of commands that run their own event loop."""
 
 from __future__ import annotations
 
@@ -22,8 +22,11 @@ def background_broker(
     on: Callable[..., Broker] = Broker,
     **sections: Mapping[str, Any],
 ) -> Iterator[Broker]:
-    """The broker of `deployment`, running until the block ends. `sections`: settings over its
-    own; `zmq`: it listens over ZeroMQ too; `on`: see `support.engines`."""
+    """Run the broker of `deployment` until the block ends.
+
+    `sections` overrides its settings. With `zmq`, it also listens over ZeroMQ. `support.engines`
+    explains `on`.
+    """
     started = threading.Event()
     found: list[Broker] = []
     loop = asyncio.new_event_loop()

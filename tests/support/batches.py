@@ -1,4 +1,4 @@
-"""Well-formed batches without any cryptography, for tests of whoever only passes them on."""
+"""Well-formed batches without any cryptography, for tests of code that only forwards them."""
 
 from __future__ import annotations
 

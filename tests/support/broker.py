@@ -5,8 +5,8 @@
     async with running_broker(deployment) as broker:
         async with connect(broker.url, identity=deployment.load("alice")) as client: ...
 
-`stop` ends it in order, `crash` as a SIGKILL would as far as its clients can see; `start` brings it
-back on the same port with what is on its disk.
+`stop` shuts it down cleanly. `crash` looks like a SIGKILL to its clients. `start` brings it back on
+the same port, with the data on its disk.
 """
 
 from __future__ import annotations
@@ -47,13 +47,14 @@ class Broker:
         zmq: bool = False,
         rereads: bool = False,
     ) -> None:
-        """`sections`: settings over those of the deployment, by section; `zmq`: it listens over
-        ZeroMQ too; `rereads`: access rules come from the deployment's file whenever it changes."""
+        """`sections` overrides the deployment's settings, by section. With `zmq`, the broker also
+        listens over ZeroMQ. With `rereads`, it reloads the access rules whenever the deployment's
+        file changes."""
         self.config = deployment.config if rereads else None
         self.takes_crls = False
-        """Whether clients may hand it a newer CRL; counts from the next `start`."""
+        """Whether clients may send it a newer CRL. Takes effect at the next `start`."""
         self.clock_ahead_ms = 0
-        """How wrong its clock is; counts from the next `start`."""
+        """The error of its clock. Takes effect at the next `start`."""
         settings = load_server_settings(deployment.config)
         server = settings.server.model_copy(
             update={
@@ -88,7 +89,7 @@ class Broker:
         return self.settings.server.address[1]
 
     async def start(self) -> None:
-        """Serve, with what is on the disk."""
+        """Start serving, with the data that is on the disk."""
         storage = self.settings.storage
         storage.directory.mkdir(parents=True, exist_ok=True)
         key = AtRestKey.load(storage.at_rest_key_path)
@@ -124,7 +125,7 @@ class Broker:
         await self.server.stop()
 
     def counter(self, name: str) -> int:
-        """One of the counters of what clients did since its start."""
+        """Return one of the counters of client activity since the broker's start."""
         return self.server.context.counters[name]
 
     async def restart(self) -> None:
@@ -133,16 +134,16 @@ class Broker:
         await self.start()
 
     def queue(self, name: str) -> tuple[int, int]:
-        """The numbers of a queue's ready and unacked messages."""
+        """Return how many of a queue's messages are ready, and how many are unacked."""
         info = self.engine.queue(name)
         return (info.messages_ready, info.messages_unacked) if info is not None else (-1, -1)
 
     async def holds(self, name: str, ready: int, unacked: int) -> None:
-        """Assert that a queue has so many messages now."""
+        """Assert that a queue contains this many messages now."""
         assert self.queue(name) == (ready, unacked), f"{name!r} has {self.queue(name)}"
 
     async def reaches(self, name: str, ready: int, unacked: int) -> None:
-        """Wait until a queue has so many messages."""
+        """Wait until a queue contains this many messages."""
         await self.until(lambda _: self.queue(name) == (ready, unacked))
 
     async def payloads(self) -> list[str]:
@@ -150,13 +151,13 @@ class Broker:
         return [name for name in self.engine.queue_names() if "/payload-" in name]
 
     async def until_payloads(self, count: int) -> None:
-        """Wait until it stores the chunks of so many large payloads."""
+        """Wait until the broker stores the chunks of this many large payloads."""
         async with asyncio.timeout(TIMEOUT):
             while len(await self.payloads()) != count:
                 await asyncio.sleep(0.01)
 
     def stored(self) -> bytes:
-        """The bytes of the files in which its messages are."""
+        """Return the contents of the files in which the broker stores messages."""
         files = self.settings.storage.directory.rglob("*")
         return b"".join(path.read_bytes() for path in files if path.is_file())
 
@@ -170,18 +171,18 @@ class Broker:
 
     @property
     def consumers(self) -> int:
-        """The number of consumers, of all queues."""
+        """Count the consumers of all queues."""
         return int(self.engine.stats()["consumers"])
 
     async def until(self, condition: Callable[[Broker], bool], seconds: float = TIMEOUT) -> None:
-        """Wait until `condition` holds of it; fails the test when it doesn't in time."""
+        """Wait until `condition` is true for the broker. Fail the test on a timeout."""
         deadline = asyncio.get_running_loop().time() + seconds
         while not condition(self):
             assert asyncio.get_running_loop().time() < deadline, "the condition never held"
             await asyncio.sleep(0.01)
 
     def cut(self) -> None:
-        """Break every connection at this moment; the broker goes on."""
+        """Break every connection now. The broker keeps running."""
         for channel in self.server.acceptor.established:
             channel.abort(ConnectionLost("the test cut it"))
 
@@ -196,8 +197,7 @@ async def running_broker(
     on: Callable[..., Broker] = Broker,
     **sections: Mapping[str, Any],
 ) -> AsyncIterator[Broker]:
-    """A broker that is ready, stopped at the end of the block. `on`: the fixture `engine`,
-    see `support.engines`."""
+    """Run a broker until the block ends. `on` is the fixture `engine` of `support.engines`."""
     broker = on(deployment, options, sections, zmq=zmq, rereads=rereads)
     await broker.start()
     try:

@@ -25,7 +25,7 @@ START = 1_700_000_000_000
 
 
 class Connection:
-    """An owner, and an outlet of its own."""
+    """A fake connection, which is both an owner of deliveries and its own outlet."""
 
     def __init__(self, name: str = "connection") -> None:
         self.name = name
@@ -37,7 +37,7 @@ class Connection:
 
 
 class ListLog:
-    """The port: records in a list, the first of each life a snapshot, as in a segment."""
+    """The broker's log as a list. As in a segment, the first record of each run is a snapshot."""
 
     def __init__(self) -> None:
         self.records: list[Record] = []
@@ -58,7 +58,7 @@ class ListLog:
 
 
 class PageMemory:
-    """Pages as an engine stores them. Every place is a segment of its own."""
+    """Stores pages as an engine does. Every place counts as a separate segment."""
 
     def __init__(self) -> None:
         self.stored: list[bytes] = []
@@ -90,7 +90,7 @@ class PageMemory:
 
 
 def batch_id(number: int, *, v1: bool = False) -> bytes:
-    """A valid batch id, or a 1.x message's; the same for the same number."""
+    """Return a valid batch id, or a 1.x message id. The same number gives the same id."""
     value = START << 80 | (0x8 if v1 else 0x7) << 76 | 0b10 << 62 | number << 10
     return value.to_bytes(16, "big")
 
@@ -148,17 +148,18 @@ class Rig:
     # --- the outside world --------------------------------------------------------------------
 
     def sync(self) -> None:
-        """All that was appended is durable."""
+        """Make all appended records durable."""
         self.durable(self.log.last_lsn)
 
     def durable(self, lsn: int) -> None:
-        """The records up to this one are durable."""
+        """Make the records up to this one durable."""
         if self.paging is not None:
             self.note_places(lsn)
         self.broker.durable(lsn)
 
     def note_places(self, last: int) -> None:
-        """Places, as the engine notes them when records become durable: the record's number."""
+        """Note each batch's place (here its record number), as the engine does once it is
+        durable."""
         state = self.broker.state
         for lsn, kind, meta, _ in self.log.records:
             if state.durable < lsn <= last and kind in (RecordKind.BATCH, RecordKind.COPY):
@@ -171,7 +172,7 @@ class Rig:
     # --- checkpoints --------------------------------------------------------------------------
 
     def begin_checkpoint(self) -> None:
-        """The state is collected as it is now; `collect` does a step of it."""
+        """Begin to collect the current state. `collect` does one step of the work."""
         state = self.broker.state
         assert state.pager is not None
         state.pager.gather(2)
@@ -180,7 +181,7 @@ class Rig:
         self.collecting = (collector, collector.steps())
 
     def collect(self) -> bool:
-        """Whether there is more to do."""
+        """Do one step of the checkpoint, and return whether there is more to do."""
         assert self.collecting is not None
         collector, steps = self.collecting
         if not collector.failed:
@@ -201,7 +202,7 @@ class Rig:
             pass
 
     def resume(self, records: list[Record]) -> int:
-        """Restore the last checkpoint from which the log goes on; its record, or 0."""
+        """Restore the last checkpoint that the log continues. Return its record number, or 0."""
         self.collecting = None
         first, last = (records[0][0], records[-1][0]) if records else (0, 0)
         self.saved = [each for each in self.saved if first - 1 <= each[0] <= last]
@@ -218,7 +219,7 @@ class Rig:
         return lsn
 
     def advance(self, seconds: float) -> None:
-        """Time passes, and all timers that are due are handled."""
+        """Advance the time, and handle all timers that are due."""
         self.now += int(seconds * 1000)
         self.sweep()
 
@@ -262,7 +263,7 @@ class Rig:
         client: str = "sender",
         **more: object,
     ) -> int:
-        """Publish a new batch; its number."""
+        """Publish a new batch, and return its number."""
         number = self.next_number
         self.next_number += 1
         self.publish_again(number, key, count=count, size=size, client=client, **more)

@@ -1,6 +1,6 @@
-"""A real Chromium without a window, steered by WebDriver (W3C) through Debian's ``chromedriver``.
+"""A real headless Chromium, controlled by WebDriver (W3C) through Debian's ``chromedriver``.
 
-It reaches loopback and nothing else: every name but those that a test maps there has no address.
+It can reach only loopback: a host name resolves only if a test has mapped it there.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ import pytest
 from ciphermq.testing.processes import free_port
 
 _ELEMENT: Final = "element-6066-11e4-a52e-4f735466cecf"
-"""By which WebDriver tells an element from other values."""
+"""The key by which WebDriver tells an element from other values."""
 _QUIET: Final = (
     *("headless=new", "disable-gpu", "disable-dev-shm-usage", "disable-quic", "no-first-run"),
     *("disable-background-networking", "disable-component-update", "disable-sync"),
@@ -33,7 +33,7 @@ TAB, ENTER = "\ue004", "\ue007"
 
 
 def require() -> tuple[str, str]:
-    """Where browser and driver are; skips the test on a machine without them, never in CI."""
+    """Return the paths of browser and driver. If they are missing, skip the test, except in CI."""
     chromium, driver = shutil.which("chromium"), shutil.which("chromedriver")
     if chromium and driver:
         return chromium, driver
@@ -57,7 +57,7 @@ class Browser:
         return answer
 
     def open(self, url: str) -> None:
-        """As if it were typed."""
+        """Open a URL as if it were typed into the address bar."""
         self._ask("POST", "url", url=url)
 
     def run(self, script: str, *arguments: Any) -> Any:
@@ -74,7 +74,7 @@ class Browser:
 
     @property
     def text(self) -> str:
-        """All that somebody reads on the page."""
+        """Return all the visible text of the page."""
         return str(self.run("document.body.innerText"))
 
     def press(self, *keys: str) -> None:
@@ -83,18 +83,18 @@ class Browser:
         self._ask("POST", "actions", actions=[{"type": "key", "id": "keys", "actions": actions}])
 
     def click(self, css: str) -> None:
-        """As with a mouse: what is covered or out of sight can't be clicked."""
+        """Click as a mouse does: an element that is covered or out of sight can't be clicked."""
         element = self._ask("POST", "element", using="css selector", value=css)[_ELEMENT]
         self._ask("POST", f"element/{element}/click")
 
     def answer_question(self) -> str:
-        """Say yes; the question."""
+        """Accept the open dialog, and return its text."""
         question = str(self._ask("GET", "alert/text"))
         self._ask("POST", "alert/accept")
         return question
 
     def look_like(self, width: int, height: int, *, dark: bool = False, scale: float = 1) -> None:
-        """A window or a telephone of that size, of somebody who likes it dark or light."""
+        """Emulate a window or a phone of this size, with a dark or a light colour scheme."""
         size = {"width": width, "height": height, "deviceScaleFactor": scale, "mobile": width < 600}
         self._command("Emulation.setDeviceMetricsOverride", size)
         scheme = {"name": "prefers-color-scheme", "value": "dark" if dark else "light"}
@@ -104,17 +104,17 @@ class Browser:
         return self._ask("POST", "goog/cdp/execute", cmd=name, params=parameters)
 
     def complaints(self) -> list[str]:
-        """What the console says since it was last asked: errors, and breaches of the policy."""
+        """Return the console's errors and policy violations since the last call."""
         return [entry["message"] for entry in self._ask("POST", "se/log", type="browser")]
 
     def picture(self, path: Path) -> None:
-        """What is to be seen, as PNG."""
+        """Return a screenshot as PNG."""
         path.write_bytes(base64.b64decode(self._ask("GET", "screenshot")))
 
 
 @contextmanager
 def browser(names: tuple[str, ...] = ()) -> Iterator[Browser]:
-    """A new one, with nothing of earlier ones; `names` lead to 127.0.0.1."""
+    """Run a browser with a fresh profile. The host names in `names` resolve to 127.0.0.1."""
     # Chromium makes a socket in its directory, and a socket's path has 107 characters at most.
     home = tempfile.TemporaryDirectory(prefix="chromium-", ignore_cleanup_errors=True)
     with home as directory, _browser(Path(directory), names) as begun:
@@ -134,7 +134,7 @@ def _browser(directory: Path, names: tuple[str, ...]) -> Iterator[Browser]:
     )
     here = "".join(f"MAP {name} 127.0.0.1, " for name in names)
     rules = f"{here}MAP * ~NOTFOUND, EXCLUDE 127.0.0.1, EXCLUDE localhost"
-    unprotected = ["no-sandbox"] if os.geteuid() == 0 else []  # else it won't start as root
+    unprotected = ["no-sandbox"] if os.geteuid() == 0 else []  # or it won't start as root
     arguments = [
         *_QUIET,
         *unprotected,

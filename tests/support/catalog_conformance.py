@@ -180,7 +180,7 @@ class CatalogConformance:
     async def test_too_much_metadata_is_dropped_and_counted(self, open_catalog: Opener) -> None:
         ids = [new_batch_id(NOW_MS) for _ in range(30)]
         async with open_catalog(max_pending=10) as catalog:
-            for batch_id in ids:  # no await: the catalog's thread may take some all the same
+            for batch_id in ids:  # there is no await, but the catalog's thread may still take some
                 catalog.note_published(publication(batch_id))
             dropped = catalog.stats()["metadata_rows_dropped"]
             kept = [batch_id for batch_id in ids if await catalog.trace(batch_id)]

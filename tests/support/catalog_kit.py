@@ -100,7 +100,7 @@ async def all_written(catalog: Catalog) -> None:
 
 
 async def availability(catalog: Catalog, wanted: int, reason: str = "") -> None:
-    """Wait until the status has this value of ``available``, and `reason` in its explanation."""
+    """Wait until the status shows this value of ``available``, with `reason` in its explanation."""
     await until(
         lambda: (stats := catalog.stats())["available"] == wanted and reason in stats["database"]
     )

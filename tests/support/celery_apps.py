@@ -82,7 +82,8 @@ class Application:
         wait_until(lambda: text in self.log(name), lambda: self.log(name))
 
     def check_clean_end(self, name: str, process: subprocess.Popen[bytes]) -> None:
-        """Wait for a process's end: with status 0, and without an error in its log."""
+        """Wait for a process to exit, and check that its status is 0 and its log contains no
+        error."""
         wait_until(lambda: process.poll() is not None, lambda: self.log(name))
         log = self.log(name)
         assert process.returncode == 0, log

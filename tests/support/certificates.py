@@ -1,4 +1,4 @@
-"""Certificates of an authority of one's own, as files, for tests that only need TLS."""
+"""Certificate files from a private CA, for tests that only need TLS."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ DAY_MS = 86_400_000
 
 
 class Certificates:
-    """An authority in `directory`, and what it issues, each ``NAME.crt`` with ``NAME.key``."""
+    """A CA in `directory`, and the certificates that it issues: ``NAME.crt`` with ``NAME.key``."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -40,7 +40,7 @@ class Certificates:
         self.issue("server", server=True)
 
     def copy(self, directory: Path) -> Self:
-        """The same certificates and authority in another directory, from here on independent."""
+        """Return an independent copy of the CA and its certificates in another directory."""
         shutil.copytree(self.directory, directory)
         copied = object.__new__(type(self))
         copied.directory = directory
@@ -65,7 +65,7 @@ class Certificates:
         self.serial = certificate.serial_number
 
     def issue_nameless(self, name: str) -> None:
-        """A client's certificate of our authority whose subject is no client id."""
+        """Issue a client certificate whose subject is not a client id."""
         key = ec.generate_private_key(ec.SECP256R1())
         now = datetime.now(UTC)
         ca = self.authority.path
@@ -106,11 +106,11 @@ class Certificates:
         return self.directory / f"{name}.{kind}"
 
     def revoke_last(self) -> None:
-        """Put the certificate issued last on the list."""
+        """Add the most recently issued certificate to the CRL."""
         self.renew_crl(self.serial)
 
     def renew_crl(self, *revoke: int, at_ms: int | None = None) -> None:
-        """Issue a list that is valid now, or from `at_ms`."""
+        """Issue a CRL that is valid from now, or from `at_ms`."""
         days = 0 if at_ms is None else 30
         self.authority.choose(structs.replace(self.authority.policy, list_days=days))
         self.authority.issue_crl(now_ms=at_ms or int(time.time() * 1000), revoke=revoke)
@@ -138,7 +138,7 @@ class Certificates:
 
 @pytest.fixture(scope="session")
 def certificates_template(tmp_path_factory: pytest.TempPathFactory) -> Certificates:
-    """What `certificates` is a copy of: making an authority takes longer than copying one."""
+    """The template that `certificates` copies: creating a CA takes longer than copying one."""
     made = Certificates(tmp_path_factory.mktemp("certificates"))
     made.issue("alice")
     return made
@@ -146,5 +146,5 @@ def certificates_template(tmp_path_factory: pytest.TempPathFactory) -> Certifica
 
 @pytest.fixture
 def certificates(certificates_template: Certificates, tmp_path: Path) -> Certificates:
-    """For one test alone: what it issues, revokes or overwrites is met by no other."""
+    """A private copy for one test: no other test sees what it issues, revokes or overwrites."""
     return certificates_template.copy(tmp_path / "certificates")

@@ -22,7 +22,7 @@ from support.v1_certificates import make_certificates
 
 QUEUE, EXCHANGE, KEY = "receiver_1_queue", "ciphermq_exchange", "receiver_1_key"
 PLACES = {"1.4.0": "certs", "1.4": "keys", "1.5": "../../create_ca_key/Rust_Key_Maker_X25519"}
-"""Where a receiver of each generation has its key."""
+"""Where a receiver of each generation keeps its key."""
 LOGGING = {
     "level": "INFO",
     "info_file_path": "logs/info.log",
@@ -34,7 +34,7 @@ LOGGING = {
 
 
 class ClassicDeployment:
-    """What is described at the top. Its processes end with `close`."""
+    """The deployment that the module's docstring describes. `close` ends its processes."""
 
     def __init__(self, directory: Path, port: int = 0) -> None:
         self.directory = directory
@@ -49,7 +49,7 @@ class ClassicDeployment:
             process.kill()
 
     def server(self) -> CommandProcess:
-        """Ours, started from a configuration of 1.x; ready."""
+        """Start our server from a 1.x configuration, and wait until it is ready."""
         config = self.directory / "config.toml"
         config.write_text(f"""
 [server]
@@ -89,7 +89,8 @@ aes_key = "{base64.b64encode(bytes(range(32))).decode()}"
         return self.start("receiver", "receiver", "-c", str(path), *words)
 
     def received(self, generation: str) -> list[dict[str, Any]]:
-        """The whole lines of the receiver's file; the last one may be under way."""
+        """Return the complete lines of the receiver's file. The last line may still be
+        incomplete."""
         path = self.directory / generation / "receiver" / "data" / "received_messages.jsonl"
         lines = path.read_text().splitlines(keepends=True) if path.exists() else []
         return [json.loads(line) for line in lines if line.endswith("\n")]
@@ -102,7 +103,7 @@ aes_key = "{base64.b64encode(bytes(range(32))).decode()}"
             keys = base / PLACES[generation]
             keys.mkdir(parents=True, exist_ok=True)
             (keys / "receiver_private.key").write_bytes(base64.b64encode(self.private_key))
-            # As the README of 1.x tells its users; one that is open to others is warned about.
+            # The README of 1.x tells users to do this. A key that others can read causes a warning.
             (keys / "receiver_private.key").chmod(0o600)
             (keys / "receiver_public.key").write_bytes(base64.b64encode(self.public_key))
         path = base / "config.json"
@@ -110,7 +111,7 @@ aes_key = "{base64.b64encode(bytes(range(32))).decode()}"
         return path
 
     def values(self, generation: str, program: str) -> dict[str, Any]:
-        """What stands in a configuration of 1.x, with its relative paths."""
+        """Return the values of a 1.x configuration, with its relative paths."""
         name = f"{program}_1"
         client = f"../../certs/clients/{name}"
         values: dict[str, Any] = {

@@ -18,13 +18,13 @@ Join = Callable[..., Awaitable[Client]]
 
 @pytest.fixture(scope="session")
 def template(tmp_path_factory: pytest.TempPathFactory) -> Deployment:
-    """What `deployment` is a copy of."""
+    """The template that `deployment` copies."""
     return make_deployment(tmp_path_factory.mktemp("template"), ["alice", "bob"])
 
 
 @pytest.fixture
 def deployment(template: Deployment, tmp_path: Path) -> Deployment:
-    """Clients alice and bob, and the administrator. Making it costs more than copying it."""
+    """A deployment with alice, bob and the administrator. It is copied, which is faster."""
     return template.copy(tmp_path / "deployment")
 
 

@@ -79,7 +79,7 @@ class Jumps:
         _, holder = await consume(engine, "held")
         await until(lambda: len(holder.got) == 1, "a delivery")
         clocks.set(YEAR)
-        clocks.broker.hear(clocks.true())  # a client whose clock is right
+        clocks.broker.hear(clocks.true())  # time from a client with a correct clock
         await timers_have_run(engine, clocks)
         assert (await publish(engine, first))[0].duplicate
         assert len(await fetch(engine, "short")) == 1

@@ -104,9 +104,9 @@ class ClusterBroker(Broker):
             await asyncio.sleep(_PAUSE)
 
     def _count(self, name: str) -> tuple[int, int] | str:
-        """A queue's ready and unacked messages, exactly; or why they can't be counted now.
+        """Count a queue's ready and unacked messages exactly, or return why that fails now.
 
-        This blocks the server's event loop, so that the server's part stays as it is.
+        This blocks the server's event loop, so that the server's state can't change meanwhile.
         """
         if name not in self.engine.queue_names():
             return -1, -1

@@ -47,7 +47,7 @@ class Servers:
         }
 
     def start(self, number: int, source: Path | None = None) -> None:
-        """Start one of them, and return when it serves. `source`: the code of a release."""
+        """Start one server, and wait until it serves. `source` is the code of a release."""
         self.running[number] = self.stage.broker(
             {
                 **self._settings,
@@ -67,7 +67,7 @@ class Servers:
 def servers(
     tmp_path: Path, vhost: Vhost, database: DatabaseSection, request: pytest.FixtureRequest
 ) -> Iterator[Servers]:
-    """Two servers; a parameter has further settings."""
+    """Two servers. The fixture's parameter may give further settings."""
     with TemporaryDeployment(tmp_path / "stage", ["alice", "bob"], port=free_port()) as stage:
         found = Servers(stage, vhost, database, getattr(request, "param", {}))
         for number in (0, 1):

@@ -6,5 +6,5 @@ import re
 
 
 def assert_names(message: str, expected: str) -> None:
-    """Assert that `message` has the parts of `expected`, which ``…`` separates, in this order."""
+    """Assert that `message` contains the parts of `expected` in order. ``…`` separates them."""
     assert re.search(".*".join(map(re.escape, expected.split("…"))), message), (expected, message)

@@ -1,10 +1,12 @@
-"""Thousands of clients in a process of their own: ``python -m support.crowd PORT HELD FAILING``.
+"""Thousands of clients in a separate process: ``python -m support.crowd PORT HELD FAILING``.
 
-Opens HELD connections and keeps them; beside them FAILING clients come and go wrong, each in one
-of the ways there are. Says what it has done on standard output, a JSON object a line: ``held`` (how
-many are open), ``failed`` (how many of the others were let go of, as they should be). Then each
-line of standard input is an order: ``echo`` has every held connection send a frame and get it back
-(``echoed``), ``drop`` ends all of them at once.
+It opens HELD connections and keeps them open. Meanwhile FAILING clients connect, and each fails in
+one of the possible ways. It reports on standard output, one JSON object a line: ``held`` is the
+number of open connections, and ``failed`` the number of failing clients that were disconnected, as
+they should be.
+
+Then it reads commands from standard input, one a line. ``echo`` makes every held connection send a
+frame and get it back (reported as ``echoed``). ``drop`` ends all connections at once.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ AT_ONCE = 100
 
 
 async def hold(port: int, number: int) -> list[Client]:
-    """So many open connections."""
+    """Open this many connections."""
     places = asyncio.Semaphore(AT_ONCE)
 
     async def one() -> Client:
@@ -47,7 +49,7 @@ WRONG: Sequence[bytes] = (
 
 
 async def fail(port: int, number: int) -> int:
-    """So many clients that go wrong; how many of them ended."""
+    """Run this many failing clients, and return how many of them were disconnected."""
     places = asyncio.Semaphore(AT_ONCE)
 
     async def one(at: int) -> None:
@@ -70,7 +72,7 @@ async def fail(port: int, number: int) -> int:
 
 
 def say(**what: int) -> None:
-    """A line of JSON."""
+    """Print a line of JSON."""
     sys.stdout.write(json.dumps(what) + "\n")
     sys.stdout.flush()
 

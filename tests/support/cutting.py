@@ -1,4 +1,4 @@
-"""A TCP connection in the middle that ends at the worst moment."""
+"""A TCP forwarder that cuts a connection at the worst moment."""
 
 from __future__ import annotations
 
@@ -9,18 +9,18 @@ from contextlib import asynccontextmanager
 
 
 class Cutter:
-    """Passes bytes on, until a client says a certain thing: then the other side still hears it,
-    and the client never hears the answer."""
+    """Forwards bytes until a client sends a certain pattern. The server still receives that
+    request, but the client never gets the answer."""
 
     def __init__(self, port: int) -> None:
         self._server_port = port
         self._tasks: set[asyncio.Task[None]] = set()
         self.port = 0
         self.word: bytes | None = None
-        """What to cut at, once."""
+        """The bytes that trigger the cut, once."""
         self.cuts = 0
         self.bytes_per_second: float | None = None
-        """How fast the way to the server is."""
+        """The speed of the link to the server."""
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         to_server = await asyncio.open_connection("127.0.0.1", self._server_port)
@@ -39,7 +39,7 @@ class Cutter:
                 if cut:
                     self.word = None
                     self.cuts += 1
-                    await to_server[0].read(65536)  # it has been done
+                    await to_server[0].read(65536)  # the server has handled the request
                     break
         answers.cancel()
         writer.close()
@@ -59,7 +59,7 @@ class Cutter:
 
 @asynccontextmanager
 async def cutting(port: int) -> AsyncIterator[Cutter]:
-    """A `Cutter` before the server on `port`."""
+    """Run a `Cutter` in front of the server on `port`."""
     cutter = Cutter(port)
     listener = await asyncio.start_server(cutter._accept, "127.0.0.1", 0)
     cutter.port = listener.sockets[0].getsockname()[1]

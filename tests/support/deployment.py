@@ -57,7 +57,7 @@ class Deployment:
         return self.made.identity(name)
 
     def load(self, name: str) -> Identity:
-        """The identity, open."""
+        """Load the identity."""
         return Identity.load(self.identity(name))
 
     def add(
@@ -68,8 +68,8 @@ class Deployment:
         at_ms: int | None = None,
         lifetime: int = limits.CERTIFICATE_LIFETIME,
     ) -> Path:
-        """One more client. `at_ms`: when its certificate is issued; `lifetime`: seconds from then
-        (-60: it expired a minute ago)."""
+        """Add a client. Its certificate is issued at `at_ms`, and is valid for `lifetime` seconds
+        from then (-60: it expired a minute ago)."""
         url, server_name = self.made.broker()
         enrol.create(
             self.identity(name),
@@ -122,7 +122,7 @@ def make_deployment(
         suite=suite,
         cost=CHEAP,
     )
-    # 128 MiB a test would fill the disk of whoever runs them all.
+    # The default reserve of 128 MiB for each test would fill the disk during a full run.
     text = made.config.read_text()
     made.config.write_text(text.replace("# reserve_mb = 128.0", "reserve_mb = 1.0"))
     deployment = Deployment(made, suite)

@@ -1,7 +1,7 @@
 """ZeroMQ devices in processes of their own, honest and hostile.
 
 A device binds a ROUTER for clients and connects a DEALER to what is behind it. A hostile one loses,
-repeats and reorders messages, by a seed.
+duplicates and reorders messages, as a seed determines.
 """
 
 from __future__ import annotations
@@ -21,8 +21,9 @@ class Device:
     """One device; `kill` and `start` it at will."""
 
     def __init__(self, behind: str, *, fault: str = "", seed: int = 0, each: int = 40) -> None:
-        """`fault`: "lose", "repeat", "reorder" or none; about one message in `each`."""
-        # Not at the top: the device's own process would spend most of its start on this import.
+        """`fault` is "lose", "repeat", "reorder" or none. It hits about one message in `each`."""
+        # Imported here, because at the top it would take most of the device process's start-up
+        # time.
         from ciphermq.testing.processes import free_port
 
         self.behind = behind
@@ -37,7 +38,7 @@ class Device:
         return f"tcp://127.0.0.1:{self.port}"
 
     def start(self) -> Self:
-        """Begin to pass messages on; returns when it does."""
+        """Start the device, and wait until it forwards messages."""
         self._process = subprocess.Popen(
             [sys.executable, "-P", __file__, str(self.port), self.behind, *self._arguments],
             stdout=subprocess.PIPE,
@@ -50,7 +51,7 @@ class Device:
 
     @property
     def faults(self) -> int:
-        """How many messages it has lost, repeated or let others overtake, as it says itself."""
+        """How many messages the device reports to have lost, duplicated or reordered."""
         self._listen()
         return self._faults
 
@@ -60,11 +61,11 @@ class Device:
             self._faults += len(self._process.stdout.read() or b"")
 
     def kill(self) -> None:
-        """End it as SIGKILL does, with all that is in its queues."""
+        """End the device as SIGKILL does. The messages in its queues are lost."""
         if self._process is not None:
             self._process.kill()
             self._process.wait()
-            self._listen()  # to its last words
+            self._listen()  # read its last output
             assert self._process.stdout is not None
             self._process.stdout.close()
             self._process = None
@@ -90,7 +91,7 @@ def run(port: str, behind: str, fault: str, seed: str, each: str) -> None:
         try:
             front.bind(f"tcp://127.0.0.1:{port}")
             break
-        except zmq.ZMQError:  # the one before has not quite gone
+        except zmq.ZMQError:  # the previous device has not quite gone
             if time.monotonic() > deadline:
                 raise
             time.sleep(0.02)
@@ -125,7 +126,7 @@ def run(port: str, behind: str, fault: str, seed: str, each: str) -> None:
 
 
 def tell() -> None:
-    """Say that there was a fault."""
+    """Report a fault."""
     os.write(sys.stdout.fileno(), b".")
 
 

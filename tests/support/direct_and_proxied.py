@@ -26,28 +26,28 @@ class Endpoint:
     user: str
     password: str
     ca_file: str = ""
-    """With TLS: the file with the certificate to trust."""
+    """The file with the certificate to trust, if the endpoint uses TLS."""
 
     @property
     def url(self) -> str:
-        """As clients know it."""
+        """The URL for clients."""
         scheme = "amqps" if self.ca_file else "amqp"
         login = f"{self.user}:{quote(self.password, safe='')}"
         return f"{scheme}://{login}@localhost:{self.port}/{quote(self.vhost, safe='')}"
 
     @property
     def tls(self) -> ssl.SSLContext | None:
-        """What checks the other end, with TLS."""
+        """Return the TLS context that verifies the other end, if the endpoint uses TLS."""
         return ssl.create_default_context(cafile=self.ca_file) if self.ca_file else None
 
     def otherwise(self, **changes: str) -> Endpoint:
-        """The same, but for these."""
+        """Return a copy with these fields changed."""
         return replace(self, **changes)
 
 
 @dataclass(frozen=True)
 class Endpoints:
-    """The two of them."""
+    """The direct and the proxied endpoint."""
 
     direct: Endpoint
     proxied: Endpoint
@@ -56,12 +56,13 @@ class Endpoints:
         return iter((self.direct, self.proxied))
 
     def otherwise(self, **changes: str) -> Endpoints:
-        """Both, but for these."""
+        """Return a copy with these fields changed in both endpoints."""
         return Endpoints(self.direct.otherwise(**changes), self.proxied.otherwise(**changes))
 
 
 def published(headers: Mapping[str, Any] | None) -> dict[str, Any]:
-    """The headers that the application has published, without those of the proxy that opens."""
+    """Return the headers that the application published, without those that the proxy adds when it
+    opens a message."""
     found = (headers or {}).items()
     return {name: value for name, value in found if not name.startswith("x-ciphermq-")}
 
@@ -84,7 +85,8 @@ class ProxiedNode:
         self._ports = {"plain": proxy.listen(), "tls": proxy.listen_secure(node)}
 
     def endpoints(self, kind: str, vhost: str) -> Endpoints:
-        """To a vhost, `plain` or `tls` all the way; `sealed`: the proxy seals and opens."""
+        """Return a vhost's endpoints, `plain` or `tls` end to end. With `sealed`, the proxy seals
+        and opens messages."""
         node = self._node
         if kind == "sealed":
             self._proxy("SEAL", "PUBLISH", vhost, vhost, "*", "#", "TO", "app")

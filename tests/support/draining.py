@@ -1,4 +1,4 @@
-"""Two nodes as the parts of a move see them: links, brokers, and what is in a queue."""
+"""Helpers for testing the parts of a move between two nodes: links, brokers and queue contents."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def broker(vhost: Vhost) -> MoveEnd:
 
 
 def ways(source: Vhost, target: Vhost, guard: KeepAliveConsumers | None = None) -> DrainHelpers:
-    """What a drain may need besides."""
+    """Return the helpers that a drain may need."""
     frm, to = broker(source), broker(target)
     return DrainHelpers(
         aside=lambda queue: open_temporary(frm, ASIDE, source.name, queue),

@@ -1,7 +1,7 @@
-"""What the server relies on, asked of any engine.
+"""The conformance suite for engines: everything that the server relies on.
 
-An engine's test module subclasses `EngineConformance` and gives the fixture `make`, which makes
-engines over the same storage, one after the other. What an engine does not guarantee is not asked.
+An engine's test module subclasses `EngineConformance` and defines the fixture `make`, which creates
+engines on the same storage, one after the other. The suite skips what an engine does not guarantee.
 """
 
 from __future__ import annotations
@@ -259,7 +259,7 @@ class EngineConformance:
         assert engine.queue("q").batches == 1
 
     async def test_refusals_come_by_the_awaitable(self, engine: Engine) -> None:
-        """The server keeps its publishes in order: none may raise from the call itself."""
+        """The server keeps its publishes in order, so the call itself must never raise."""
         refused = engine.publish(batch("nowhere"))
         fine = engine.publish(batch())
         with pytest.raises(Refused):
@@ -489,7 +489,7 @@ class EngineConformance:
         with pytest.raises(Unroutable, match=re.escape(payload.queue)):
             await engine.publish(payload.part(1))
         parts = await payload.store(engine, 2)
-        again = payload.part(2, filler=9)  # by a sender that was killed
+        again = payload.part(2, filler=9)  # sent again by a sender that was killed
         assert [each.duplicate for each in await publish(engine, parts[0], again)] == [True] * 2
         with pytest.raises(BadRequest, match=r"2 chunks(?!.*complete)"):
             await engine.publish(payload.part(4))

@@ -10,7 +10,7 @@ from ciphermq.server.journal import Buffer, OsFiles
 
 
 class MoodyFiles(OsFiles):
-    """The operating system's files, until told otherwise."""
+    """The operating system's files, with faults that a test can switch on."""
 
     def __init__(self) -> None:
         self.full = False

@@ -28,7 +28,7 @@ SMALL = EmbeddedOptions(
 """An embedded engine that soon has pages and checkpoints."""
 
 WAIT = 60.0
-"""Seconds after which something that must happen did not."""
+"""Seconds to wait for something that must happen."""
 
 
 def batch(
@@ -44,8 +44,8 @@ def batch(
     filler: int = 7,
     due_ms: int = 0,
 ) -> PublishRequest:
-    """A batch as the engine gets it: well formed, and sealed as far as anyone without keys can
-    tell. `size` is the least size of its body."""
+    """Make a batch as the engine gets it. It is well formed, and looks sealed to anyone without
+    keys. `size` is the minimum size of its body."""
     header = Header(
         sender=client,
         certificate_sha256=bytes(32),
@@ -68,7 +68,7 @@ class SetClocks:
     """The clocks of a machine, which run like the real ones and are moved by the test."""
 
     def __init__(self, wrong_ms: int = 0) -> None:
-        """`wrong_ms`: how far the system's clock is ahead at the start."""
+        """`wrong_ms` is how far the system's clock is ahead at the start."""
         self.wrong_ms = self._wrong_at_start_ms = wrong_ms
         self.passed_ms = self.suspended_ms = 0
         self._real = SteadyClock()
@@ -83,7 +83,7 @@ class SetClocks:
         return self._real() + self.passed_ms + self.suspended_ms
 
     def set(self, wrong_ms: int) -> None:
-        """Set the system's clock so far ahead of the right time."""
+        """Set the system's clock this far ahead of the correct time."""
         self.wrong_ms = wrong_ms
         self.notice()
 
@@ -93,7 +93,8 @@ class SetClocks:
         self.notice()
 
     def notice(self) -> None:
-        """Have the broker's clock look, again if the machine was too busy for that."""
+        """Make the broker's clock check for a jump. Retry if the machine was too busy to detect
+        it."""
         before = self.broker.jumps
         for _ in range(100):
             self.broker.check()
@@ -104,7 +105,7 @@ class SetClocks:
 
 @dataclass
 class Consumer:
-    """A connection with whatever it is given."""
+    """A fake connection that records its deliveries."""
 
     writable: bool = True
     got: list[Delivery] = field(default_factory=list)
@@ -151,7 +152,7 @@ async def publish(engine: Engine, *publishes: PublishRequest) -> list[Published]
 
 
 async def publish_at_last(engine: Engine, request: PublishRequest) -> None:
-    """Publish as a client does to a queue whose older messages are still on their way."""
+    """Publish, and retry as a client does while the queue's older messages are still in flight."""
     async with asyncio.timeout(WAIT):
         while True:
             try:
@@ -186,7 +187,7 @@ class Payload:
         self.queue = naming.queue_of("sender", self.id)
 
     def part(self, number: int, key: str = "", **members: Any) -> PublishRequest:
-        """Return chunk `number`; 0: the manifest, for the queue `key`."""
+        """Return chunk `number`. Number 0 is the manifest, which goes to the queue `key`."""
         batch_id = naming.batch_id(self.id, number, now_ms())
         return batch(key or self.queue if number else key, batch_id=batch_id, **members)
 
@@ -198,7 +199,8 @@ class Payload:
         return parts
 
     async def chunks(self, engine: Engine) -> int | None:
-        """Return the number of chunks, as a sender asks for it; None: the payload is gone."""
+        """Return the number of chunks as a sender would query it, or None if the payload is
+        gone."""
         found = [*engine.queues(), *await engine.payloads(self.queue)]
         return next((each.messages_ready for each in found if each.spec.name == self.queue), None)
 
@@ -210,7 +212,7 @@ class Payload:
 
 
 async def receive(engine: Engine, batches: int, queue: str = "q") -> Consumer:
-    """Receive and acknowledge so many batches."""
+    """Receive and acknowledge this many batches."""
     _, consumer = await consume(engine, queue, credit=4000)
 
     def acknowledge(each: Delivery) -> None:
@@ -253,7 +255,7 @@ async def fetch_soon(engine: Engine, queue: str) -> Delivery:
     """The first delivery of a queue that other tasks make and fill."""
     async with asyncio.timeout(WAIT):
         while True:
-            # Clients ask again, too, while RabbitMQ still starts the queue's replicas.
+            # Clients also retry while RabbitMQ is still starting the queue's replicas.
             with suppress(Unavailable):
                 if engine.queue(queue) is not None and (got := await fetch(engine, queue)):
                     return got[0]

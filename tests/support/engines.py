@@ -91,7 +91,8 @@ def cluster_cleanup() -> Iterator[Callable[[Callable[[], None]], None]]:
 
 @pytest.fixture
 def engine(request: pytest.FixtureRequest) -> Iterator[Engine]:
-    """What makes this test's brokers. A cluster has an empty virtual host and empty tables."""
+    """The factory for this test's brokers. A cluster gets an empty virtual host and empty
+    tables."""
     if getattr(request, "param", "embedded") == "embedded":
         yield Broker
         return

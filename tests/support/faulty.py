@@ -1,8 +1,8 @@
-"""A PKCS#11 module that fails when it is told to: a layer between ours and a real one.
+"""A wrapper around a real PKCS#11 module that fails on demand.
 
-Every call that reaches the real module, through whatever object it gave out, is announced by name
-first; what was planned for it happens then. So a token can be pulled out, answer slowly or fail at
-any single call, while all else is the real thing.
+The wrapper intercepts every call to the module and to the objects that it returns, and first
+triggers any fault that is planned for the call's name. So a token can be unplugged, answer slowly
+or fail at any single call, while everything else is real.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _PLAIN = (str, bytes, int, float, bool, type(None))
 
 
 class Faults:
-    """What is to go wrong, by the name of the call."""
+    """The planned faults, by the name of the call."""
 
     def __init__(self) -> None:
         self.calls: Counter[str] = Counter()
@@ -32,16 +32,16 @@ class Faults:
         self._plans.setdefault(name, []).append(_raiser(error))
 
     def always(self, name: str, act: Callable[[], None] | BaseException) -> None:
-        """Every call of that name, until `mend`, raises this or does that first."""
+        """Until `mend`, make every call of this name raise the error or run the function first."""
         self._always[name] = _raiser(act) if isinstance(act, BaseException) else act
 
     def mend(self) -> None:
-        """All is well from now on."""
+        """Remove all planned faults."""
         self._plans.clear()
         self._always.clear()
 
     def reach(self, name: str) -> None:
-        """A call is about to be made."""
+        """Trigger any fault that is planned for the call that is about to be made."""
         self.calls[name] += 1
         for key in (name, "*"):
             if plans := self._plans.get(key):
@@ -51,7 +51,7 @@ class Faults:
 
 
 class Layer:
-    """Stands for one object of the module."""
+    """Wraps one object of the module."""
 
     def __init__(self, real: Any, faults: Faults) -> None:
         self._real = real
@@ -94,7 +94,7 @@ def _raiser(error: BaseException) -> Callable[[], None]:
 
 
 def put_between(monkeypatch: pytest.MonkeyPatch, module: ModuleType = library) -> Faults:
-    """From now on, modules are loaded with such a layer on top."""
+    """Wrap every module that is loaded from now on in a `Layer`."""
     faults = Faults()
     real = module.load
     monkeypatch.setattr(module, "load", lambda path: Layer(real(path), faults))

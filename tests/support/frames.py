@@ -1,4 +1,4 @@
-"""Frames of every type, and two machines that have greeted each other."""
+"""Frames of every type, and two state machines that have completed the handshake."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ _NARROW = {
 
 
 def of_type(kind: FrameType) -> st.SearchStrategy[Frame]:
-    """Frames of one type, with any members its places can hold."""
+    """Generate frames of one type, with any values that its fields can hold."""
     frame = RULES[kind].frame
     hints = typing.get_type_hints(frame)
     return st.builds(
@@ -72,7 +72,7 @@ any_frame: st.SearchStrategy[Frame] = st.one_of([of_type(kind) for kind in Frame
 
 
 def example(kind: FrameType) -> Frame:
-    """The plainest frame of a type; numbered ones have number 1."""
+    """Return the simplest frame of a type. A numbered frame gets number 1."""
     members: dict[Any, Any] = {int: 1, bool: False, str: "x", bytes: b"x", Any: None}
     members |= {int | None: 1, str | None: "x", ConfirmKind: ConfirmKind.PUBLISH}
     members[bytes | bytearray | memoryview] = b"sealed"
@@ -83,7 +83,7 @@ def example(kind: FrameType) -> Frame:
 
 
 def transfer(sender: Cmq2Machine, receiver: Cmq2Machine, frame: Frame) -> list[Frame]:
-    """Send one frame over; what the receiver made of it."""
+    """Send one frame, and return the frames that the receiver decoded."""
     receiver.receive_data(b"".join(sender.send(frame)))
     return receiver.events()
 

@@ -1,7 +1,7 @@
-"""HPKE (RFC 9180) in base mode written a second time, from its text, for tests to compare with.
+"""A second implementation of HPKE (RFC 9180) in base mode, written from the RFC, for comparison.
 
-Only HMAC, Diffie-Hellman, ML-KEM's decapsulation and AES-GCM are taken from the library. Slow,
-not constant in time, and checked itself by the vectors of the RFC's appendix A.
+Only HMAC, Diffie-Hellman, ML-KEM's decapsulation and AES-GCM come from the library. The code is
+slow and not constant-time. It is itself checked against the vectors of the RFC's appendix A.
 """
 
 from __future__ import annotations
@@ -43,7 +43,8 @@ def open_base(
 def seal_base(
     suite: Suite, ephemeral: bytes, public_key: bytes, plaintext: bytes, info: bytes
 ) -> bytes:
-    """SealBase with the ephemeral key given; not for the hybrid, whose randomness can't be."""
+    """SealBase with a given ephemeral key. The hybrid suite is excluded: its randomness can't be
+    supplied."""
     secret, encapsulation = encapsulate(suite, ephemeral, public_key)
     key, nonce = key_schedule(suite, secret, info, AES_256_GCM)
     return encapsulation + AESGCM(key).encrypt(nonce, plaintext, b"")

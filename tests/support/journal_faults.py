@@ -1,11 +1,11 @@
-"""A disk in memory that forgets what was not synced, fails on order, and loses power.
+"""An in-memory disk that forgets unsynced data, fails on demand, and loses power.
 
-`SimDisk` is a `Files`. It keeps, for each file, what the running system shows and what is on the
-platters, with the writes and truncations in between; and the same for names. `after_crash` makes
-the disk as it may be found afterwards: any subset of the unsynced sectors is there, in any order,
-pages between them hold zeros or another file's old bytes.
+`SimDisk` implements `Files`. It tracks each file's visible content, its durable content, and the
+writes and truncations between the two. It tracks file names in the same way. `after_crash` returns
+the disk as it might be found after a power failure: any subset of the unsynced sectors has been
+written, in any order, and the pages between them hold zeros or another file's old bytes.
 
-Calls that change something are counted, so a test can stop the world at each of them one by one.
+Calls that change something are counted, so a test can crash at each of them in turn.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ class Move:
 
 
 class SimDisk:
-    """See the module's docstring. `fault`, if set, is asked before each counted call."""
+    """See the module's docstring. `fault`, if set, is called before each counted call."""
 
     def __init__(self, capacity: int = 1 << 40) -> None:
         self.calls: list[str] = []
@@ -78,7 +78,7 @@ class SimDisk:
     # --- what goes wrong ----------------------------------------------------------------------
 
     def _call(self, name: str) -> int:
-        """Count a call that changes something; raise what was ordered for it."""
+        """Count a call that changes something, and raise any fault that is planned for it."""
         if self.dead:
             raise OSError(errno.EIO, "the machine is off")
         number = len(self.calls)
@@ -88,7 +88,7 @@ class SimDisk:
         return number
 
     def _crash(self, number: int) -> None:
-        """After the call has taken what effect it has: off, if this is the moment."""
+        """Cut the power if this is the call to crash at. The call has already had its effect."""
         if number == self.crash_at:
             self.dead = True
             raise OSError(errno.EIO, "the machine went off")
@@ -142,7 +142,8 @@ class SimDisk:
         return self._inode(fd).names > 0
 
     def stamp(self, path: Path) -> tuple[int, ...]:
-        """A real file system's says nothing of the content, but is another after each change."""
+        """Return a stamp that changes with the file. A real file system's stamp changes too, but is
+        not derived from the content."""
         inode = self._shown.get(path)
         if inode is None:
             raise FileNotFoundError(errno.ENOENT, "no such file", str(path))
@@ -184,7 +185,7 @@ class SimDisk:
                 self._lose_pages(inode)
             raise
         self._crash(number)
-        # Only what was written since: pages that a failed sync left clean are not written again.
+        # Only newer writes count: pages that a failed sync marked clean are not written again.
         for change in inode.pending:
             if isinstance(change, Truncate):
                 _cut(inode.durable, change.size)
@@ -193,7 +194,7 @@ class SimDisk:
         inode.pending.clear()
 
     def _lose_pages(self, inode: Inode) -> None:
-        """As Linux does after a failed write-back: the pages are shown, but clean."""
+        """Imitate Linux after a failed write-back: the pages stay visible, but are marked clean."""
         inode.durable = _as_found(inode, self._rng, b"")
         inode.pending.clear()
 
@@ -245,8 +246,9 @@ class SimDisk:
     def rename(self, source: Path, target: Path) -> None:
         number = self._call("rename")
         if source in self._directories:
-            # Seen and durable at once: what a directory holds was synced before, and whether the
-            # new name is there after a crash makes two crash points that are both tried.
+            # The rename is visible and durable at once. The directory's contents were synced
+            # before, and a crash with and without the new name are two crash points that are both
+            # tested.
             self._directories.remove(source)
             self._directories.add(target)
             for names in (self._shown, self._durable):
@@ -287,7 +289,7 @@ class SimDisk:
     # --- afterwards -----------------------------------------------------------------------------
 
     def killed(self) -> None:
-        """The process is gone, the machine stays up: what is shown is shown."""
+        """Simulate a killed process. The machine stays up, so all visible content remains."""
         self._open.clear()
         self._locked.clear()
         self.dead = False
@@ -295,7 +297,10 @@ class SimDisk:
         self.fault = None
 
     def after_crash(self, rng: random.Random | str) -> SimDisk:
-        """The disk as it may be found. `rng` may be ``"all"`` or ``"nothing"`` of the unsynced."""
+        """Return the disk as it might be found after a power failure.
+
+        With ``"all"`` or ``"nothing"`` as `rng`, all or none of the unsynced data survives.
+        """
         found = SimDisk(self.capacity)
         found._directories = set(self._directories)
         names = dict(self._durable)
@@ -316,7 +321,7 @@ class SimDisk:
         return found
 
     def contents(self) -> dict[Path, bytes]:
-        """All files as shown."""
+        """Return the visible content of all files."""
         return {path: bytes(inode.shown) for path, inode in self._shown.items()}
 
     def content(self, path: Path) -> bytearray:
@@ -335,7 +340,7 @@ _ONE_CALL = threading.RLock()
 
 
 def _alone(method: Callable[..., Any]) -> Callable[..., Any]:
-    """The journal's thread and that of the pages both write: a call at a time."""
+    """Allow one call at a time, because the journal's thread and the pages' thread both write."""
 
     @functools.wraps(method)
     def call(*arguments: Any, **more: Any) -> Any:
@@ -371,7 +376,7 @@ def _overlay(data: bytearray, offset: int, new: bytes, filler: bytes = b"") -> N
 
 
 def _as_found(inode: Inode, rng: random.Random, filler: bytes) -> bytearray:
-    """The file's content if power fails now: each unsynced sector is there or not."""
+    """Return the file's content after a power failure now: each unsynced sector may be lost."""
     data = bytearray(inode.durable)
     sector = rng.choice((512, 4096))
     share = rng.choice((0.1, 0.5, 0.9, 1.0))

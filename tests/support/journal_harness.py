@@ -1,4 +1,4 @@
-"""Journals for tests: one whose writer moves only when told, one with its own thread."""
+"""Journals for tests: one whose writer runs only on demand, and one with its own thread."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ Record = tuple[int, int, bytes, bytes | None]
 
 
 class SteppedJournal(Journal):
-    """Its writer runs in the caller's thread, in `drain`: so a run is the same every time."""
+    """A journal whose writer runs in the caller's thread, in `drain`, so runs are deterministic."""
 
     def _start_thread(self, writer: JournalWriter) -> threading.Thread | None:
         self.stepped = writer
@@ -34,7 +34,8 @@ class SteppedJournal(Journal):
         self.stepped.priority.waiting()
 
     def stop(self) -> None:
-        """Close as a broker does that stops in order; `close` alone leaves what a kill does."""
+        """Close as a broker does at a clean shutdown. `close` alone leaves the files as a kill
+        does."""
         self.drain()
         self.stepped.record_closed()
         self.close()
@@ -45,19 +46,18 @@ class Owner:
 
     def __init__(self, disk: SimDisk, *, segment_size: int = 12 * KIB, reserve: int = 0) -> None:
         self.written: list[Record] = []
-        """All that was appended, with what was found at the start before it, and without what
-        was refused."""
+        """The records found at the start, then those appended since, except refused ones."""
         self.starts: dict[int, int] = {}
         """Segment to the lsn of its first record, for those that this run began."""
         self.located: dict[int, Location | None] = {}
         self.confirmed = 0
         self.refused: list[int] = []
         self.hears = True
-        """Whether it takes note of what is refused."""
+        """Whether the owner takes note of refused records."""
         self.dropped = 0
         self.failure: CipherMQError | None = None
         self.padding = b""
-        """What makes snapshots larger."""
+        """Padding that makes snapshots larger."""
         self._snapshots = 0
         self.journal = SteppedJournal(
             DIRECTORY, files=disk, segment_size=segment_size, reserve=reserve, max_group=8 * KIB
@@ -121,7 +121,7 @@ class Owner:
                 self.located[number] = None
 
     def drop_oldest(self) -> bool:
-        """Copy what is live in the oldest segment, if it is due, and drop it."""
+        """If the oldest segment is due, copy its live records and drop it."""
         before = self._snapshots
         self.journal.rotate_if_due()
         if self._snapshots != before:
@@ -142,14 +142,14 @@ class Owner:
 
 
 def found_on(disk: SimDisk) -> list[Record]:
-    """What a start finds, with every payload read."""
+    """Return what a start finds on the disk, with every payload read."""
     owner = Owner(disk)
     owner.journal.close()
     return owner.written
 
 
 class Log:
-    """A log of several segments, to be damaged. Its broker was killed, unless it has `stopped`."""
+    """A log of several segments for tests to damage. Its broker was killed, unless `stopped`."""
 
     def __init__(self, *, stopped: bool = False) -> None:
         self.disk = SimDisk()
@@ -191,7 +191,7 @@ def drop_as_a_broker(path: Path) -> None:
 
 
 def open_log(disk: SimDisk) -> tuple[Owner | None, str]:
-    """An owner, or the damage's message."""
+    """Open the log. Return its owner, or the error message if the log is damaged."""
     try:
         return Owner(disk), ""
     except JournalDamaged as error:

@@ -14,7 +14,7 @@ SOON = 60.0
 
 
 def drained(connection: Connection, *queues: Queue, count: int, **options: Any) -> list[Any]:
-    """The bodies of so many messages, acked."""
+    """Receive and ack this many messages, and return their bodies."""
     found: list[Any] = []
 
     def take(body: Any, message: Any) -> None:

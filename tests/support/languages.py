@@ -1,4 +1,4 @@
-"""The proxy's C modules, and the Python code that they stand for: tests compare them."""
+"""Switches between the proxy's C modules and their Python equivalents, which tests compare."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from ciphermq.proxy import compiled
 
 FUNCTIONS = ("answers", "next_frame", "next_method", "read_start_ok", "relay", "step_over")
 LANGUAGES = ("Python", "C") if compiled.step_over else ("Python",)
-"""What this installation can run."""
+"""The languages that this installation can run."""
 
 
 @contextmanager

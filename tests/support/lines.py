@@ -1,4 +1,4 @@
-"""What can be said in the 1.x protocol, for hypothesis."""
+"""Hypothesis strategies for the lines of the 1.x protocol."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ commands: st.SearchStrategy[Command] = st.one_of(
     st.builds(speech.RegisterKey, base64s, st.none() | words),
     st.builds(speech.GetKey, phrases),
 )
-"""All that can be said, and heard as it was said."""
+"""Every command that survives a round trip unchanged."""
 
 replies: st.SearchStrategy[Reply] = st.one_of(
     st.sampled_from(FixedReply),
@@ -45,7 +45,7 @@ replies: st.SearchStrategy[Reply] = st.one_of(
     st.builds(speech.InvalidMessageReply, reasons),
     st.builds(speech.InvalidBatchReply, reasons),
 )
-"""The same of replies."""
+"""Every reply that survives a round trip unchanged."""
 
 hostile_replies: st.SearchStrategy[Reply] = st.one_of(
     st.builds(speech.StoredReply, anything),
@@ -59,4 +59,4 @@ hostile_replies: st.SearchStrategy[Reply] = st.one_of(
     st.builds(speech.InvalidBatchReply, anything),
     st.builds(speech.UnknownReply, anything),
 )
-"""Replies with anything in them, as a stranger might have named it."""
+"""Replies with arbitrary text, such as names that an untrusted peer has chosen."""

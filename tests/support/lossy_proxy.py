@@ -1,11 +1,11 @@
-"""A TCP proxy between clients and a broker that loses things.
+"""A TCP proxy between clients and a broker that drops data and connections.
 
 ::
 
     async with LossyProxy(broker.port) as proxy:
         client = await connect(proxy.url, ...)
         proxy.cut()                     every connection breaks now
-        proxy.answers = False           what the broker says is lost from now on
+        proxy.answers = False           what the broker sends is lost from now on
 """
 
 from __future__ import annotations
@@ -17,15 +17,15 @@ from typing import Self
 
 
 class LossyProxy:
-    """Passes bytes on, until it is told not to."""
+    """Forwards bytes until a test tells it not to."""
 
     def __init__(self, port: int) -> None:
-        """`port`: where the broker listens, on the loopback."""
+        """`port` is the broker's port on loopback."""
         self.broker_port = port
         self.answers = True
-        """False: what comes from the broker is thrown away."""
+        """If false, everything that the broker sends is discarded."""
         self.open = True
-        """False: new connections are refused."""
+        """If false, new connections are refused."""
         self.connections = 0
         self._server: asyncio.Server
         self._writers: set[asyncio.StreamWriter] = set()
@@ -38,7 +38,7 @@ class LossyProxy:
 
     @property
     def url(self) -> str:
-        """For clients."""
+        """The URL for clients."""
         return f"cmq://127.0.0.1:{self.port}"
 
     async def __aenter__(self) -> Self:
@@ -58,12 +58,12 @@ class LossyProxy:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def cut(self) -> None:
-        """Break every connection, wherever in a frame it is."""
+        """Break every connection, even in the middle of a frame."""
         for writer in list(self._writers):
             writer.transport.abort()
 
     async def chop(self, seed: int, *, shortest: float = 0.02, longest: float = 0.2) -> None:
-        """Cut again and again, sometimes after losing the broker's last words; until cancelled."""
+        """Cut repeatedly until cancelled, sometimes after discarding the broker's last replies."""
         chance = random.Random(seed)
         while True:
             await asyncio.sleep(chance.uniform(shortest, longest))
@@ -71,7 +71,7 @@ class LossyProxy:
                 if chance.random() < 0.5:
                     self.answers = False
                     await asyncio.sleep(chance.uniform(0, 0.05))
-            finally:  # cancelled or not, or nobody would ever hear the broker again
+            finally:  # even when cancelled, or the broker's replies would be lost for ever
                 self.cut()
                 self.answers = True
 

@@ -40,7 +40,7 @@ class Site:
         self.user = f"app-{blue.name}"
         self._password = secrets.token_hex(8)
         proxy("MAP", "FARM", self.vhost, "blue")
-        # Known to the old broker only: the move has to bring it along.
+        # Only the old broker knows this user, so the move has to copy it.
         user = {"password": self._password, "tags": ""}
         blue.node.api("PUT", f"users/{self.user}", user)
         rights = {"configure": ".*", "write": ".*", "read": ".*"}
@@ -134,8 +134,8 @@ class Site:
         return found
 
     async def seen(self, process: Process, text: str) -> str:
-        """Read what a move prints until it says this; what it has said by then. It may also have
-        ended before, without saying it."""
+        """Read a move's output until it contains `text` or the process ends, and return the
+        output."""
         assert process.stderr is not None
         said = ""
         while text not in said and (line := await process.stderr.readline()):

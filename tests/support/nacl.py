@@ -1,8 +1,9 @@
-"""NaCl's boxes written a second time, from Bernstein's papers: a check on libsodium and on us.
+"""A second implementation of NaCl's boxes, from Bernstein's papers, to check libsodium and us.
 
-Only what 1.x needs: Salsa20 and HSalsa20 ("Extending the Salsa20 nonce"), the secretbox and the
-box ("Cryptography in NaCl"), the sealed box of libsodium's documentation. X25519 and Poly1305 are
-OpenSSL's, BLAKE2b is Python's. Slow, and not careful with time: for tests only.
+It covers only what 1.x needs: Salsa20 and HSalsa20 ("Extending the Salsa20 nonce"), the secretbox
+and the box ("Cryptography in NaCl"), the sealed box of libsodium's documentation. X25519 and
+Poly1305 are OpenSSL's, BLAKE2b is Python's. The code is slow and not constant-time, so it is for
+tests only.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ def _state(key: bytes, block: bytes) -> list[int]:
 
 
 def hsalsa20(key: bytes, block: bytes) -> bytes:
-    """A key out of a key and 16 bytes."""
+    """Derive a key from a key and 16 bytes."""
     x = _rounds(_state(key, block))
     return struct.pack("<8I", *(x[at] for at in (0, 5, 10, 15, 6, 7, 8, 9)))
 
@@ -71,7 +72,7 @@ def secretbox(key: bytes, nonce: bytes, text: bytes) -> bytes:
 
 
 def open_secretbox(key: bytes, nonce: bytes, box: bytes) -> bytes:
-    """The reverse; `ValueError` when it does not open."""
+    """Reverse `secretbox`. Raises `ValueError` if the box does not open."""
     tag, ciphertext = box[:16], box[16:]
     stream = xsalsa20(key, nonce, 32 + len(ciphertext))
     if not hmac.compare_digest(tag, Poly1305.generate_tag(stream[:32], ciphertext)):
@@ -80,13 +81,13 @@ def open_secretbox(key: bytes, nonce: bytes, box: bytes) -> bytes:
 
 
 def x25519(private: bytes, public: bytes) -> bytes:
-    """The shared point, as it is."""
+    """Return the raw shared point."""
     key = X25519PrivateKey.from_private_bytes(private)
     return key.exchange(X25519PublicKey.from_public_bytes(public))
 
 
 def public_of(private: bytes) -> bytes:
-    """The public half."""
+    """Return the public key of a private key."""
     return X25519PrivateKey.from_private_bytes(private).public_key().public_bytes_raw()
 
 
@@ -98,7 +99,7 @@ def sealed_box(version: str, receiver: bytes, text: bytes, ephemeral: bytes) -> 
 
 
 def open_sealed_box(version: str, private: bytes, sealed: bytes) -> bytes:
-    """The reverse; `ValueError` when it does not open."""
+    """Reverse `sealed_box`. Raises `ValueError` if the box does not open."""
     public, box = sealed[:32], sealed[32:]
     key, nonce = _key_and_nonce(version, x25519(private, public), public, public_of(private))
     return open_secretbox(key, nonce, box)

@@ -4,11 +4,11 @@ newer NATS for `python -m bench peers`::
     python -m support.newer_rabbitmq ~/newer  # in tests/, as root on Debian: a minute, 400 MB
     NEWER_RABBITMQ=~/newer make test ARGS='-k newer'
 
-It is the next Debian with both packages, in a folder. Its node runs in there, with the network and
-the test's own folder of this system.
+This installs the next Debian release, with both packages, in a folder. The node runs inside that
+folder, but shares this system's network and the test's own folder.
 
-A certain version comes from conda-forge, where there is `micromamba`. All nodes of a test run can
-use it instead of the installed one::
+If `micromamba` is installed, a specific version can come from conda-forge. All nodes of a test run
+can use it instead of the installed one::
 
     python -m support.newer_rabbitmq ~/4.2 4.2.5  # ten seconds, 330 MB, without NATS
     TESTED_RABBITMQ=~/4.2 make test ARGS='tests/server/engine tests/proxy/migration'
@@ -27,7 +27,7 @@ _RELEASE = "trixie"
 
 
 def install(root: Path) -> None:
-    """Put it there."""
+    """Install the next Debian release, with RabbitMQ and NATS, in the folder."""
     if shutil.which("debootstrap") is None:
         subprocess.run(["apt-get", "install", "-qq", "--yes", "debootstrap"], check=True)
     named = (
@@ -39,7 +39,7 @@ def install(root: Path) -> None:
 
 
 def install_version(root: Path, version: str) -> None:
-    """Put RabbitMQ of this version there, with its Erlang."""
+    """Install this version of RabbitMQ, with its Erlang, in the folder."""
     wanted = ["--channel", "conda-forge", f"rabbitmq-server={version}"]
     subprocess.run(["micromamba", "create", "--yes", "--prefix", str(root), *wanted], check=True)
 

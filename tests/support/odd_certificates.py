@@ -67,7 +67,7 @@ def certificate(
 
 
 def der(anything: x509.Certificate | x509.CertificateRevocationList) -> bytes:
-    """Its bytes."""
+    """Return the DER encoding."""
     return anything.public_bytes(Encoding.DER)
 
 
@@ -81,7 +81,7 @@ def authority(
     ),
     with_key: ec.EllipticCurvePrivateKey | None = None,
 ) -> Issuer:
-    """A self-signed CA; by default as bare as those of 1.x."""
+    """Make a self-signed CA. By default it is as minimal as the CAs of 1.x."""
     own = with_key or key(ec.SECP384R1())
     builder = (
         x509.CertificateBuilder()

@@ -11,13 +11,13 @@ DOCS: Final = ROOT / "docs"
 
 
 def section(page: Path, heading: str) -> str:
-    """What stands on the page between `heading` and the next heading."""
+    """Return the page's text between `heading` and the next heading."""
     sections = re.split(r"^#+ ", page.read_text(), flags=re.MULTILINE)
     (text,) = [each for each in sections if each.startswith(heading + "\n")]
     return text
 
 
 def blocks(page: Path, language: str, heading: str) -> list[str]:
-    """The code in `language` of that section."""
+    """Return that section's code blocks in `language`."""
     text = section(page, heading)
     return re.findall(rf"^```{language}\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)

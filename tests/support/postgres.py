@@ -185,10 +185,10 @@ class DatabaseLink:
 
     def __init__(self, target: int) -> None:
         self.target: int | None = target
-        """The port that new connections go to; None: they are reset."""
+        """The port that new connections go to. If it is None, they are reset."""
         self.port = 0
         self.flowing = asyncio.Event()
-        """While it is clear, connections stay and no byte passes."""
+        """While this is clear, connections stay open but no bytes pass."""
         self.flowing.set()
         self._tasks: set[asyncio.Task[None]] = set()
 

@@ -19,7 +19,7 @@ from ciphermq.testing.processes import free_port
 
 
 def program(name: str) -> str:
-    """Where it is; skips the test on a machine without it, never in CI."""
+    """Return the program's path. If it is missing, skip the test, except in CI."""
     if found := shutil.which(name):
         return found
     if os.environ.get("CI") == "true":
@@ -62,7 +62,7 @@ class Prometheus:
 
 @contextmanager
 def prometheus(directory: Path, targets: Mapping[str, str], rules: Path) -> Iterator[Prometheus]:
-    """A server that scrapes the address of each job in `targets`, and tries `rules`, every
+    """Run a server that scrapes each job's address in `targets` and evaluates `rules` every
     second."""
     jobs = [
         {"job_name": job, "static_configs": [{"targets": [target]}]}

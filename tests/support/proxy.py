@@ -1,4 +1,4 @@
-"""The real ``ciphermq-proxy``, in a process of its own, steered through its control socket."""
+"""The real ``ciphermq-proxy`` in a separate process, controlled through its control socket."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ class Proxy:
         self, *flags: str, workers: int = 1, verbosity: int = 3, code: Path | None = None
     ) -> None:
         """`code` is where the proxy's processes find `ciphermq`, if not where the tests do."""
-        # Not pytest's directory: a socket's path has 107 characters.
+        # pytest's directory is too long: a socket's path is limited to 107 characters.
         self.directory = Path(tempfile.mkdtemp(prefix="ciphermq-proxy-"))
         self.socket = self.directory / "control"
         self._output = self.directory / "output"
@@ -89,7 +89,7 @@ class Proxy:
         return self._output.read_bytes()[self._output_from :].decode(errors="replace")
 
     def __call__(self, *words: str, flags: str = STATUS) -> str:
-        """Say a command; its answer. What fails, fails the test."""
+        """Send a command, and return its answer. If the command fails, the test fails."""
         with socket.socket(socket.AF_UNIX) as connection:
             connection.settimeout(60)
             connection.connect(str(self.socket))
@@ -129,13 +129,13 @@ class Proxy:
     # --- what tests want of it ------------------------------------------------------------------
 
     def listen(self) -> int:
-        """A port it listens on."""
+        """Make the proxy listen on a port, and return the port."""
         port = free_port()
         self("LISTEN", "START", str(port))
         return port
 
     def listen_secure(self, node: Node) -> int:
-        """A port it listens on for TLS, with that node's certificate."""
+        """Make the proxy listen for TLS with that node's certificate, and return the port."""
         self("TLS", "INGRESS", "CERT_CHAIN_FILE", node.certificate)
         self("TLS", "INGRESS", "KEY_FILE", node.key)
         port = free_port()
@@ -143,7 +143,7 @@ class Proxy:
         return port
 
     def farm(self, name: str, *nodes: Node, tls: bool = False) -> None:
-        """A farm of these nodes."""
+        """Add a farm of these nodes."""
         for node in nodes:
             port = node.tls_port if tls else node.port
             more = ["TLS"] if tls else []
@@ -176,7 +176,7 @@ class Proxies:
 
 @contextmanager
 def proxied(node: Node, vhost: str, *, tls: bool = False) -> Iterator[str]:
-    """The address of a vhost of a node through a proxy of its own."""
+    """Start a separate proxy for a node's vhost, and yield the vhost's address through it."""
     with Proxy() as proxy:
         proxy.farm("here", node, tls=tls)
         proxy("MAP", "FARM", vhost, "here")

@@ -71,7 +71,7 @@ class Node:
     user: str
     password: str
     ca_file: str
-    """The certificate of the CA that signed the node's."""
+    """The certificate of the CA that signed the node's certificate."""
     certificate: str
     key: str
     directory: str
@@ -82,12 +82,12 @@ class Node:
         return f"http://127.0.0.1:{self.management}"
 
     def url(self, vhost: str = "/", *, port: int | None = None) -> str:
-        """An ``amqp://`` address of it, or of whatever passes on to it on `port`."""
+        """Return an ``amqp://`` URL of the node, or of a proxy for it on `port`."""
         login = f"{self.user}:{quote(self.password, safe='')}"
         return f"amqp://{login}@127.0.0.1:{port or self.port}/{quote(vhost, safe='')}"
 
     def api(self, method: str, path: str, body: object = None) -> Any:
-        """What the management API answers to `method` on ``/api/…``; not found is None."""
+        """Return the management API's answer to `method` on ``/api/…``, or None for "not found"."""
         answer = httpx.request(
             method,
             f"{self.management_url}/api/{path}",
@@ -157,7 +157,7 @@ class Vhost:
 
     @property
     def quoted(self) -> str:
-        """Its name in the path of an address."""
+        """The vhost's name, quoted for the path of a URL."""
         return quote(self.name, safe="")
 
     def counts(self) -> dict[str, int]:
@@ -176,7 +176,7 @@ class Vhost:
         return {base64.b64decode(name).decode(): int(count) for name, count in pairs}
 
     def stored(self, queue: str) -> int:
-        """Messages in a quorum queue, exactly, and with those that are unacknowledged."""
+        """Count a quorum queue's messages exactly, including the unacked ones."""
         return int(
             self.node.evaluate(
                 f'Name = rabbit_misc:r(<<"{self.name}">>, queue, <<"{queue}">>),'
@@ -188,10 +188,10 @@ class Vhost:
         )
 
     def time_out_deliveries(self) -> None:
-        """Let `consumer_timeout` pass now, for all unacknowledged deliveries of this virtual host.
+        """Make `consumer_timeout` expire now for all unacked deliveries of this virtual host.
 
-        The setting holds for a whole node, and a channel looks at it once a minute. So each channel
-        gets another value in its state for one look.
+        The setting applies to a whole node, and a channel checks it once a minute. So this changes
+        the value in each channel's state for a single check.
         """
         self.node.evaluate(
             "{ok, Usual} = application:get_env(rabbit, consumer_timeout),"
@@ -306,7 +306,7 @@ def _start_supervisor(run: int) -> Path:
 
 
 def require_rabbitmq() -> None:
-    """Without RabbitMQ the test is skipped, or fails where none may be."""
+    """If RabbitMQ is not installed, skip the test; in CI, fail it."""
     if not rabbitmq_supervisor.SERVER.exists() or shutil.which("epmd") is None:
         why = "RabbitMQ is not installed (on Debian: apt install rabbitmq-server)"
         if os.environ.get("CI") == "true":
@@ -318,7 +318,8 @@ def disable_republishing(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep a stalled machine from causing duplicates, here and in servers that the test starts.
 
     The cluster engine publishes again at another node if it gets no confirm for 2 seconds. A test
-    of that sets ``publisher._FAILOVER_TIMEOUT`` itself. The fixtures of all nodes call this.
+    of that failover sets ``publisher._FAILOVER_TIMEOUT`` itself. The fixtures of all nodes call
+    this.
     """
     if not parts.is_installed("cluster"):
         return
@@ -371,7 +372,7 @@ def green(rabbitmq_shared: RabbitMQ) -> Node:
 
 @pytest.fixture
 def newer(rabbitmq_shared: RabbitMQ) -> Node:
-    """A node of RabbitMQ 4, where there is one: `support.newer_rabbitmq` says how to get it."""
+    """A RabbitMQ 4 node, if one is installed. `support.newer_rabbitmq` explains how to get it."""
     if "NEWER_RABBITMQ" not in os.environ:
         pytest.skip("No newer RabbitMQ was installed (support/newer_rabbitmq.py says how)")
     return rabbitmq_shared.start(rabbitmq_supervisor.NEWER)

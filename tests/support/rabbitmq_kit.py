@@ -1,4 +1,4 @@
-"""A RabbitMQ and a PostgreSQL for the tests of the engine on both."""
+"""RabbitMQ and PostgreSQL fixtures for the tests of the cluster engine, which uses both."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def vhost(blue: Node) -> Iterator[Vhost]:
 
 
 def options(vhost: Vhost, /, **changes: object) -> ClusterOptions:
-    """How an engine finds this virtual host."""
+    """Return the options with which an engine finds this virtual host."""
     node = vhost.node
     found = {
         "nodes": (("127.0.0.1", node.port),),

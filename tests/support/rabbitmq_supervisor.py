@@ -1,19 +1,19 @@
-"""The process that starts RabbitMQ nodes for a whole test run, and ends them with everything of it.
+"""The process that starts RabbitMQ nodes for a whole test run, and ends them with the run.
 
 One supervisor serves all the workers of a run, so that a node is started once (four seconds of one
 core), not once a worker::
 
     python -m support.rabbitmq_supervisor DIRECTORY PID
 
-It listens on ``DIRECTORY/supervisor``, one JSON object a line and connection: ``{"do": "start",
-"name": "blue"}`` is answered with the node's addresses, ``{"do": "kill", "name": "blue"}`` with
-nothing more than that it is done, whatever fails with ``{"error": …}``. A node that was killed
-starts again where it was: same ports, same data.
+It listens on ``DIRECTORY/supervisor``, and reads one line of JSON from each connection. ``{"do":
+"start", "name": "blue"}`` is answered with the node's addresses, ``{"do": "kill", "name": "blue"}``
+with a plain confirmation, and any failure with ``{"error": …}``. A node that was killed restarts
+with the same ports and data.
 
-Nothing outlives the process PID, however that ends: a pidfd says so, even after SIGKILL. And
-nothing outlives the supervisor: nodes and their port mappers have asked the kernel for a SIGKILL
-when their parent goes, and what they started themselves (Erlang's helpers for ports and for names)
-is the supervisor's to reap, being its descendant.
+Nothing outlives the process PID: a pidfd reports its end, even after SIGKILL. Nothing outlives the
+supervisor either: nodes and their port mappers ask the kernel for a SIGKILL when their parent dies.
+The supervisor also reaps the processes that they start (Erlang's helpers for ports and for names),
+because these are its descendants.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ os.execvp(sys.argv[2], sys.argv[2:])
 """
 _PR_SET_CHILD_SUBREAPER = 36
 
-# A command in another Debian's folder $0, with the node's own folder $1 where it is here.
+# Runs a command inside another Debian's folder $0, with the node's folder $1 at its usual path.
 _INSIDE = """\
 mount --rbind /proc "$0/proc" && mount --rbind /dev "$0/dev" && mkdir -p "$0$1" &&
 mount --bind "$1" "$0$1" && exec /usr/sbin/chroot "$0" "${@:2}"
@@ -69,7 +69,7 @@ class Stopped(Exception):
 
 
 class Watch:
-    """Whether the run is still there."""
+    """Watches whether the test run is still alive."""
 
     def __init__(self, pid: int) -> None:
         self.descriptor = os.pidfd_open(pid)
@@ -99,7 +99,7 @@ class Node:
         )
 
     def address(self) -> dict[str, Any]:
-        """What a test needs to know of it."""
+        """Return what a test needs to know about the node."""
         return {
             "name": self.name,
             "port": self.port,
@@ -166,7 +166,7 @@ class Node:
             "RABBITMQ_ADVANCED_CONFIG_FILE": str(here / "advanced.config"),
             "RABBITMQ_SCHEDULER_BIND_TYPE": "u",
             "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": _VM,
-            # Its script then becomes the server, in place of watching over it.
+            # This makes the start script exec the server instead of supervising it.
             "RUNNING_UNDER_SYSTEMD": "true",
         }
 
@@ -185,8 +185,8 @@ class Node:
     # --- life -----------------------------------------------------------------------------------
 
     def start(self, watch: Watch) -> None:
-        """Run, and return when it serves. A node that has never run chooses other ports if
-        another process has taken one of them meanwhile."""
+        """Start the node, and wait until it serves. At its first start, a node chooses other ports
+        if another process has taken one of them meanwhile."""
         if self._server is not None and self._server.poll() is None:
             return
         fresh = self._server is None
@@ -216,7 +216,7 @@ class Node:
             watch.wait(0.1)
 
     def _other(self) -> Path | None:
-        """The folder with this node's own RabbitMQ; None: it runs the installed one."""
+        """Return the folder of this node's own RabbitMQ, or None if it runs the installed one."""
         root = os.environ.get("NEWER_RABBITMQ" if self.name == NEWER else "TESTED_RABBITMQ")
         return Path(root) if root else None
 
@@ -231,7 +231,7 @@ class Node:
         return ["unshare", "--mount", "bash", "-c", _INSIDE, str(root), here, str(SERVER)]
 
     def _serves(self) -> bool:
-        """Whether both its ports for AMQP are open, as it says itself."""
+        """Whether the node reports that both of its AMQP ports are open."""
         login = base64.b64encode(f"{USER}:{self._password}".encode()).decode()
         connection = http.client.HTTPConnection("127.0.0.1", self.management, timeout=20)
         try:
@@ -257,7 +257,7 @@ class Node:
         )
 
     def kill(self) -> None:
-        """SIGKILL, for the server and the processes it has started. Its data stay."""
+        """Send SIGKILL to the server and the processes that it has started. Its data is kept."""
         if self._server is not None:
             helpers = descendants(self._server.pid)
             self._server.kill()
@@ -296,7 +296,7 @@ class Supervisor:
         return node.address()
 
     def serve(self) -> None:
-        """Answer until nobody is left."""
+        """Answer requests until the test run ends."""
         with socket.socket(socket.AF_UNIX) as listener:
             listener.bind(str(self._directory / "supervisor"))
             listener.listen(16)

@@ -1,4 +1,4 @@
-"""A TCP proxy that keeps every byte it passes on: what somebody on the wire would have."""
+"""A TCP proxy that records every byte that it forwards, as an eavesdropper would."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 
 
 class Recorder:
-    """Stands between clients and a broker; `seen` grows with what went either way."""
+    """Sits between clients and a broker. `seen` collects the bytes of both directions."""
 
     def __init__(self, target_port: int) -> None:
         self.port = 0

@@ -1,4 +1,4 @@
-"""The code of the released commits, to be run beside today's on the packages installed here.
+"""The code of the released commits, to run beside the current code with the same packages.
 
 Each fixture gives a `src` folder for PYTHONPATH::
 
@@ -34,7 +34,8 @@ def source_of(commit: str, factory: pytest.TempPathFactory) -> Path:
     source.parent.mkdir(exist_ok=True)
     subprocess.run(["tar", "-x", "-C", source.parent], input=archive.stdout, check=True)
     if commit == RELEASED:
-        # It logs through structlog, which is not installed; the next release does without.
+        # That release logs through structlog, which is not installed. The next release won't need
+        # it.
         logger = source_of(LATEST_RELEASE, factory) / "ciphermq/telemetry"
         for module in ("logger.py", "record.py"):
             shutil.copy(logger / module, source / "ciphermq/telemetry")

@@ -1,4 +1,4 @@
-"""For tests of what a client does once its retries have ended."""
+"""A helper for testing what a client does once its retries have ended."""
 
 from __future__ import annotations
 

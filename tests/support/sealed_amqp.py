@@ -13,7 +13,7 @@ from support.deployment import Deployment, make_deployment
 
 
 class Company:
-    """Clients with a folder of key records between them."""
+    """Clients that share a folder of key records."""
 
     def __init__(self, home: Path) -> None:
         self.deployment: Deployment = make_deployment(home, clients=["shop", "billing", "eve"])

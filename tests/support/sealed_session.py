@@ -56,12 +56,12 @@ class Session:
         self.sealed = SealedConnection(self.rules, 4096, self.channel_max)
 
     def client(self, *sent: bytes) -> bytes:
-        """The application sends this; returns what the broker gets."""
+        """Send this as the application, and return what the broker gets."""
         self.sealed.from_client(b"".join(sent))
         return self.to_broker()
 
     def broker(self, *sent: bytes) -> bytes:
-        """The broker sends this; returns what the application gets."""
+        """Send this as the broker, and return what the application gets."""
         self.sealed.from_broker(b"".join(sent))
         return self.to_client()
 
@@ -149,7 +149,7 @@ def sealed(company: Company, body: bytes = b"1 chair", **options) -> bytes:
 
 
 def reason(data: bytes) -> str:
-    """The reply code and text of the channel's Close, which must be all that `data` has."""
+    """Return the reply code and text of a channel's Close. `data` must contain nothing else."""
     assert data[7:11] == frames.CHANNEL_CLOSE, data[:80]
     assert int.from_bytes(data[3:7], "big") + 8 == len(data)
     return f"{int.from_bytes(data[11:13], 'big')} {data[14 : 14 + data[13]].decode()}"

@@ -67,7 +67,7 @@ class Party:
 
 
 class MemoryAuthority:
-    """Issues as the real one does, without files."""
+    """Issues certificates as the real CA does, but without files."""
 
     def __init__(self, now_ms: int = NOW_MS - DAY_MS) -> None:
         key = ec.generate_private_key(ec.SECP256R1())
@@ -107,9 +107,9 @@ class MemoryAuthority:
 
 @dataclass
 class Recipe:
-    """A batch and every choice in its making, so that each can be made wrongly.
+    """All the choices that go into a batch, so that a test can get each of them wrong.
 
-    Left alone it makes a valid batch; what is set is used in place of what would be right.
+    The defaults make a valid batch. A field that is set replaces the correct value.
     """
 
     sender: Party
@@ -128,7 +128,7 @@ class Recipe:
     commitment: bytes | None = None
     refs: tuple[ReceiverRef, ...] | None = None
     wrapped_key: bytes | None = None
-    """The session key inside the wraps, if another than the body's."""
+    """The session key inside the wraps, if it differs from the body's key."""
     wraps: bytes | None = None
     plaintext: bytes = field(
         default_factory=lambda: (

@@ -69,7 +69,7 @@ def batch(
     expires_ms: int = 0,
     batch_id: bytes | None = None,
 ) -> bytes:
-    """A batch as brokers see it: a true header, and a body that nobody could open."""
+    """Make a batch as brokers see it: a valid header, and a body that nobody could open."""
     header = Header(
         sender=sender,
         certificate_sha256=bytes(32),
@@ -148,7 +148,7 @@ class Client:
         return answer
 
     async def ask(self, kind: type[Request], **members: Any) -> Any:
-        """A request's result; raises what it was refused with."""
+        """Send a request, and return its result. If it is refused, raise the error."""
         async with asyncio.timeout(20):
             return await self.asking(kind, **members)
 
@@ -158,12 +158,12 @@ class Client:
         return self._seq
 
     async def settled(self, seq: int) -> str:
-        """How a publish was answered: "" or the code it was returned with."""
+        """Wait for the answer to a publish. Return "" for a confirm, or else the error code."""
         await self.until(lambda: seq in self.returned or self.confirmed[ConfirmKind.PUBLISH] >= seq)
         return self.returned[seq].code if seq in self.returned else ""
 
     async def send(self, sealed: bytes, *, restart: bool = False) -> str:
-        """Publish, and how that was answered."""
+        """Publish, and return the answer as `settled` does."""
         return await self.settled(self.publish(sealed, restart=restart))
 
     def ack(self, tag: int, *indices: int) -> int:
@@ -215,7 +215,7 @@ class Rig:
         hello: Hello | None = None,
         zmq: bool = False,
     ) -> Client:
-        """A client that is connected; `zmq`: over ZeroMQ."""
+        """Return a connected client. With `zmq`, it connects over ZeroMQ."""
         client = Client(name)
         client.link = await dial(
             self.broker.zmq_url if zmq else self.broker.url,

@@ -17,7 +17,7 @@ from support.rabbitmq import Vhost
 from support.rabbitmq_kit import options
 
 WAIT = 90.0
-"""Seconds after which something that must happen did not."""
+"""Seconds to wait for something that must happen."""
 
 
 @asynccontextmanager
@@ -69,7 +69,7 @@ async def send(engine: RabbitEngine, request: PublishRequest) -> None:
 
 
 async def received(engine: RabbitEngine, queue: str, batches: int = 1) -> list[bytes]:
-    """Fetch and acknowledge so many batches; return their ids."""
+    """Fetch and acknowledge this many batches, and return their ids."""
     owner, ids = object(), []
     async with asyncio.timeout(WAIT):
         while len(ids) < batches:

@@ -3,7 +3,7 @@
 ::
 
     async with Rig() as rig:                      # a listener, whose sessions go to `rig.backends`
-        broker = await rig.broker()               # a scripted broker: what it gets is the test's
+        broker = await rig.broker()               # a scripted broker: the test reads what it gets
         client = await rig.client()               # a scripted client, connected to the listener
 """
 
@@ -29,7 +29,7 @@ from ciphermq.proxy.session.tls import TlsContexts
 from ciphermq.proxy.stats.counts import Ending
 
 TIMEOUT = 30.0
-"""No wait of a test is longer: whatever is waited for has failed by then."""
+"""The longest that a test waits. Whatever takes longer counts as failed."""
 
 
 class Peer:
@@ -44,12 +44,12 @@ class Peer:
         self.writer.write(b"".join(parts))
 
     async def exactly(self, size: int) -> bytes:
-        """So many bytes."""
+        """Read exactly this many bytes."""
         async with asyncio.timeout(TIMEOUT):
             return await self.reader.readexactly(size)
 
     async def frame(self) -> Frame:
-        """The next frame that is no heartbeat."""
+        """Return the next frame that is not a heartbeat."""
         async with asyncio.timeout(TIMEOUT):
             while True:
                 while (frame := self._frames.next()) is None:
@@ -60,13 +60,13 @@ class Peer:
                     return frame
 
     async def method(self, number: int) -> Frame:
-        """The next frame, which is this method of class connection."""
+        """Return the next frame, which must be this method of the class connection."""
         frame = await self.frame()
         assert frame.method == (10, number), frame
         return frame
 
     async def end(self) -> bytes:
-        """What comes until the end of the stream, in order or not."""
+        """Read until the stream ends, cleanly or not, and return the bytes."""
         async with asyncio.timeout(TIMEOUT):
             got = self._frames.rest()
             try:
@@ -77,12 +77,12 @@ class Peer:
             return got
 
     async def settle(self) -> None:
-        """All that was sent has gone to the kernel."""
+        """Wait until everything that was sent has gone to the kernel."""
         async with asyncio.timeout(TIMEOUT):
             await self.writer.drain()
 
     def close(self) -> None:
-        """End in order (of TCP)."""
+        """Close the TCP connection cleanly."""
         self.writer.close()
 
     def reset(self) -> None:
@@ -93,9 +93,9 @@ class Peer:
 
 
 class FixedAdmission:
-    """Admits every client, to all backends in their order; a test changes what it likes.
+    """Admits every client, and offers all backends in order. A test may change any of this.
 
-    It stands for the worker's `AdmissionController` and its `Router`.
+    It replaces the worker's `AdmissionController` and its `Router`.
     """
 
     def __init__(self) -> None:
@@ -107,7 +107,7 @@ class FixedAdmission:
         self.refusal: CipherMQError | None = None
         self.sealing = None
         self.released = asyncio.Event()
-        """While clear, clients are held as those of a paused vhost are."""
+        """While this is clear, clients are held as if their vhost were paused."""
         self.released.set()
 
     async def admit(
@@ -261,7 +261,7 @@ class Rig:
         self.admission.backends = [*self.admission.backends, backend]
 
     async def opened(self) -> tuple[Peer, Peer]:
-        """A client and its broker, between whom bytes go both ways."""
+        """Open a session, and return its client and its broker."""
         broker = await self.broker()
         client = await self.client()
         client.send(HEADER, START_OK, TUNE_OK, OPEN)
@@ -301,7 +301,7 @@ class BrokerPeer(Peer):
     """A connection from the proxy."""
 
     async def open(self) -> Frame:
-        """The whole handshake; the StartOk that came."""
+        """Play the whole handshake, and return the StartOk that was received."""
         assert await self.exactly(8) == HEADER
         self.send(methods.start("PLAIN"))
         start_ok = await self.method(11)

@@ -1,4 +1,4 @@
-"""Tests in a random order that a seed repeats."""
+"""Tests in a random order that a seed reproduces."""
 
 from __future__ import annotations
 
@@ -16,7 +16,8 @@ Item = TypeVar("Item", bound=_Item)
 
 
 def shuffled(items: Iterable[Item], seed: int) -> list[Item]:
-    """Files in a random order, and the tests of each, which may share an expensive fixture."""
+    """Shuffle the files, and the tests within each file. A file's tests stay together, because they
+    may share an expensive fixture."""
     chance, mixed = random.Random(seed), list(items)
     place = {path: chance.random() for path in dict.fromkeys(item.path for item in mixed)}
     chance.shuffle(mixed)

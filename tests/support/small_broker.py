@@ -1,4 +1,4 @@
-"""`support.amqp.Broker` in a process of its own, which says its port: ``python -m …``."""
+"""`support.amqp.Broker` in a separate process, which prints its port: ``python -m …``."""
 
 from __future__ import annotations
 

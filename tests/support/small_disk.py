@@ -1,4 +1,4 @@
-"""A small file system that a test can fill, without a trace on the machine's own."""
+"""A small file system that a test can fill, without affecting the machine's own."""
 
 from __future__ import annotations
 
@@ -15,8 +15,12 @@ _MOUNT = 'mount -t tmpfs -o size="$2" none "$1" && echo mounted && exec cat'
 
 @contextmanager
 def small_disk(directory: Path, size: int) -> Iterator[Path]:
-    """A file system of `size` bytes in memory, over `directory` as one other process sees it: it
-    needs no rights, and ends with that process. Skips the test where the kernel forbids that."""
+    """Mount an in-memory file system of `size` bytes over `directory`, in a helper process's mount
+    namespace.
+
+    It needs no privileges, and disappears with that process. The test is skipped if the kernel
+    forbids this.
+    """
     command = ["unshare", "--user", "--map-root-user", "--mount", "sh", "-c", _MOUNT, "sh"]
     with subprocess.Popen(
         [*command, str(directory), str(size)], stdin=subprocess.PIPE, stdout=subprocess.PIPE

@@ -1,7 +1,7 @@
 """SoftHSM in a test's own folder: a token that Debian's own tools see too.
 
-Each test gets a copy of the module, which the loader takes for another one: with its own state,
-configuration and owner thread. So no test sees another's token, in whatever order they run.
+Each test gets a copy of the module. The loader treats the copy as a different module, with its own
+state, configuration and owner thread. So no test sees another's token, in whatever order they run.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def installed() -> Path | None:
 
 
 def require() -> Path:
-    """The module; skips the test on a machine without it, never in CI."""
+    """Return the module's path. If it is missing, skip the test, except in CI."""
     module = installed()
     if module is None and os.environ.get("CI") == "true":
         pytest.fail("SoftHSM and opensc are missing: tests/services installs them")
@@ -70,7 +70,7 @@ class SoftHsm:
         return Token(self.address, Pin(pin), **options)
 
     def init_token(self, label: str) -> None:
-        """One more token. Seen only by who loads the module afterwards."""
+        """Add a token. Only processes that load the module afterwards see it."""
         self._run(
             "softhsm2-util", "--module", self.module, "--init-token", "--free", "--label", label,
             "--pin", PIN, "--so-pin", SO_PIN,
@@ -87,21 +87,21 @@ class SoftHsm:
         return self._run("pkcs11-tool", "--module", self.module, *login, *words)
 
     def make_ec(self, key_id: str, *, label: str = "by pkcs11-tool") -> None:
-        """A P-256 key, made by the other tool."""
+        """Create a P-256 key with ``pkcs11-tool``."""
         self.tool(
             "--keypairgen", "--key-type", "EC:prime256v1", "--id", key_id, "--label", label,
             "--usage-derive", "--usage-sign",
         )  # fmt: skip
 
     def make_rsa(self, key_id: str, bits: int = 2048) -> None:
-        """An RSA key, made by the other tool."""
+        """Create an RSA key with ``pkcs11-tool``."""
         self.tool(
             "--keypairgen", "--key-type", f"rsa:{bits}", "--id", key_id, "--label", "rsa",
             "--usage-decrypt",
         )  # fmt: skip
 
     def import_key(self, file: Path, key_id: str) -> None:
-        """Bring a key in PKCS#8 with SoftHSM's own tool."""
+        """Import a PKCS#8 key with SoftHSM's own tool."""
         self._run(
             "softhsm2-util", "--module", self.module, "--import", file, "--token", self.label,
             "--label", "imported", "--id", key_id, "--pin", PIN,
@@ -112,7 +112,7 @@ class SoftHsm:
         self.tokens.rename(self.directory / "in a pocket")
 
     def put_back(self) -> None:
-        """The reverse."""
+        """Undo `pull_out`."""
         (self.directory / "in a pocket").rename(self.tokens)
 
     def _run(self, *words: object) -> str:

@@ -1,4 +1,4 @@
-"""A `ciphermq` command at a terminal: for the questions that it asks only people."""
+"""Runs a `ciphermq` command at a terminal, to test its interactive prompts."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Terminal:
         module: str = "ciphermq.cli.main",
         source: Path | None = None,
     ) -> None:
-        """`source`: its standard input comes from there, not from the terminal."""
+        """If `source` is given, standard input comes from there and not from the terminal."""
         self._ours, theirs = pty.openpty()
         given = os.open(source, os.O_RDONLY) if source else os.dup(theirs)
         self._process = subprocess.Popen(
@@ -65,7 +65,7 @@ class Terminal:
         self._seen = at + len(text)
 
     def type(self, text: str, *, hidden: bool = False) -> None:
-        """Type a line; a `hidden` one is not shown, so it waits until the terminal is told so."""
+        """Type a line. With `hidden`, first wait until the command has turned off the echo."""
         while hidden and termios.tcgetattr(self._ours)[3] & termios.ECHO:
             time.sleep(0.01)
         os.write(self._ours, f"{text}\n".encode())

@@ -21,7 +21,7 @@ class _Client:
         self.url = url
         self.queue = queue
         self.connections = 0
-        """How often it has been let in."""
+        """How many times it has connected."""
 
     @asynccontextmanager
     async def _channel(self, *, confirms: bool) -> AsyncIterator[aiormq.abc.AbstractChannel]:
@@ -50,12 +50,12 @@ class _Client:
 
 
 class _Ended(Exception):
-    """The connection did."""
+    """The connection has ended."""
 
 
 class Publisher(_Client):
-    """Publishes the numbers from 0 up to `limit`, which may be raised until `count` is reached,
-    in order; what was not confirmed is published again."""
+    """Publishes the numbers from 0 up to `limit` in order, and republishes unconfirmed ones.
+    `limit` may be raised until it reaches `count`."""
 
     def __init__(self, url: str, queue: str, count: int, *, exchange: str = "") -> None:
         super().__init__(url, queue)
@@ -71,7 +71,7 @@ class Publisher(_Client):
         return self.confirmed >= self.count
 
     def allow(self, limit: int) -> None:
-        """Publish up to here."""
+        """Allow publishing up to this number."""
         self._limit = limit
         self._raised.set()
 
@@ -80,7 +80,7 @@ class Publisher(_Client):
             while not self.done:
                 while self.confirmed >= self._limit:
                     self._raised.clear()
-                    # A connection that ended is noticed by using it.
+                    # A lost connection is noticed only when it is used.
                     await self._raised.wait()
                 numbers = range(self.confirmed, min(self.confirmed + _WINDOW, self._limit))
                 results = await asyncio.gather(
@@ -121,7 +121,7 @@ class Consumer(_Client):
 
     @property
     def done(self) -> bool:
-        """Whether all were there."""
+        """Whether all numbers have been received."""
         return len(self._different) >= self.count
 
     @property

@@ -1,4 +1,4 @@
-"""What an administrator who may write an audit trail's files can do to them."""
+"""How an administrator with write access to an audit trail's files can tamper with them."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from ciphermq._common.audit.files import files_in
 
 
 def rewrite(directory: Path, number: int, **members: object) -> None:
-    """Change members of one entry, and repair the chain after it."""
+    """Change fields of one entry, and repair the chain after it."""
     previous = ""
     for _, path in files_in(directory):
         lines = []

@@ -1,10 +1,10 @@
-"""Client programs of CipherMQ 1.x, written from what is known of them and from nothing of ours.
+"""Client programs of CipherMQ 1.x, written from their known behaviour and none of our code.
 
-They import no line of the program under test: only `ssl` and `asyncio` to connect, PyNaCl and
-`cryptography` to seal. What looks careless in them is meant: it is what the real ones do,
-and they must work unchanged. They declare everything twice, trust any host name, take one exact
-line for success and everything else for failure, send acks into the void, and never ack again
-what they have seen.
+They import nothing from the program under test: only `ssl` and `asyncio` to connect, and PyNaCl and
+`cryptography` to seal. What looks careless is deliberate: the real clients do the same, and must
+work unchanged. They declare everything twice, trust any host name, treat one exact line as success
+and everything else as failure, send acks without checking the result, and never ack a message that
+they have seen before.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ class Lines:
         await self._writer.drain()
 
     async def hear(self) -> str:
-        """The next line; `ConnectionError` at the end."""
+        """Return the next line. Raises `ConnectionError` at the end of the stream."""
         line = await self._reader.readline()
         if not line.endswith(b"\n"):
             raise ConnectionError("the server is gone")
@@ -162,7 +162,7 @@ def make_message(version: str, sender: str, receiver: str, key: bytes, text: str
 def open_message(version: str, private_key: bytes, message: dict[str, Any]) -> str:
     """Return the message's text; the libraries' errors pass through."""
     session_key = OPENERS[version](private_key, base64.b64decode(message["enc_session_key"]))
-    # 1.4.0 reads no message without a tag.
+    # 1.4.0 can't read a message without a tag.
     tag = message["tag"] if version == "1.4.0" else message.get("tag", "")
     sealed = base64.b64decode(message["ciphertext"]) + base64.b64decode(tag)
     nonce = base64.b64decode(message["nonce"])
@@ -202,7 +202,7 @@ class Sender:
     """Seconds that it waits for a reply."""
     ask_for_key: str = "get_public_key"
     sent: dict[str, str] = field(default_factory=dict)
-    """Message id to text, of all that were acknowledged."""
+    """The text of every acknowledged message, by message id."""
     failed: list[str] = field(default_factory=list)
     replies: list[str] = field(default_factory=list)
     """The replies that were not an ACK."""
@@ -241,7 +241,7 @@ class Sender:
                 self.failed.append(text)
 
     async def _publish(self, messages: Sequence[dict[str, str]]) -> list[str]:
-        """Publish them all before the first reply is read; the ids of those that have their ACK."""
+        """Publish all messages before reading the first reply. Return the ids that got an ACK."""
         try:
             if self._lines is None:
                 self._lines = await connect(self.place)
@@ -275,7 +275,7 @@ class Sender:
 
 @dataclass
 class PipelinedSender(Sender):
-    """Sends up to so many before it reads the first reply, as 1.5 does."""
+    """Sends several messages, up to a limit, before it reads the first reply, as 1.5 does."""
 
     version: str = "1.5"
     max_inflight: int = 100
@@ -311,7 +311,7 @@ class Receiver:
     duplicates: list[str] = field(default_factory=list)
     """The ids that were delivered again."""
     heard: list[str] = field(default_factory=list)
-    """Every line that was no message."""
+    """Every line that was not a message."""
     connections: int = 0
     _seen: set[str] = field(default_factory=set)
     _lines: Lines | None = None
@@ -340,8 +340,8 @@ class Receiver:
             await lines.close()
 
     async def say(self, line: str) -> None:
-        """A line in between, whose reply comes after those to all acks before; the real ones have
-        nothing like it."""
+        """Send an extra line, whose reply follows the replies to all earlier acks. The real clients
+        don't do this."""
         assert self._lines is not None, "it is not connected"
         await self._lines.say(line)
 

@@ -28,7 +28,7 @@ from ciphermq.v1.protocol.messages import (
 
 
 class LittleServer:
-    """Outlives its connections and its own restarts, as a server with a disk does."""
+    """Keeps its state across connections and restarts, as a server with a disk does."""
 
     def __init__(self, context: ssl.SSLContext) -> None:
         self._context = context
@@ -55,7 +55,7 @@ class LittleServer:
         )
 
     async def stop(self) -> None:
-        """Cut every connection, and take no more."""
+        """Cut every connection, and accept no more."""
         if self._listener is not None:
             self._listener.close()
             self._listener = None
@@ -145,6 +145,6 @@ class LittleServer:
 
 
 def _write(writer: asyncio.StreamWriter, line: bytes) -> None:
-    """Unless it was cut."""
+    """Write to the connection, unless it was cut."""
     if not writer.is_closing():
         writer.write(line)

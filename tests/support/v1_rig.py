@@ -44,7 +44,7 @@ class Peer:
         return message_id
 
     async def silent(self) -> bool:
-        """Whether nothing comes before the reply to something new."""
+        """Send a new command, and return whether nothing arrives before its reply."""
         return await self.ask("ping") == "Unknown command"
 
 

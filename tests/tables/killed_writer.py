@@ -1,7 +1,7 @@
-"""Has writers killed at every third line that they run, and checks what each leaves.
+"""Kills a writer at every third line that it runs, and checks the table that it leaves.
 
-``python killed_writer.py LAYOUT FILE`` prints how many were killed, how many tables were refused
-afterwards, and how many were as their last checkpoint.
+``python killed_writer.py LAYOUT FILE`` prints how many writers were killed, how many tables were
+refused afterwards, and how many matched their last checkpoint.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ def key(number: int) -> bytes:
 
 
 def work(table: tables.HashTable) -> None:
-    """Fill the table, and have records move in each way there is."""
+    """Fill the table, and make records move in every possible way."""
     for number in range(8, 15):
         table.put(key(number), b"new!")
     table.delete(key(2))
@@ -40,7 +40,7 @@ del SECOND[key(2)]
 
 
 def killed(layout: str, path: Path, line: int) -> bool:
-    """Run a writer up to its `line`; return whether it got so far."""
+    """Run a writer, and kill it at `line`. Return whether it got that far."""
     child = os.fork()
     if not child:
         left = line
@@ -67,7 +67,7 @@ def killed(layout: str, path: Path, line: int) -> bool:
 
 
 def check_reader(path: Path) -> None:
-    """A reader gets what was before a change or after it, or an error."""
+    """Check that a reader gets the value from before or after a change, or an error."""
     with tables.read_table(path, patience=0) as reader:
         for number in range(16):
             try:

@@ -1,6 +1,6 @@
 """Reads a table while another process writes to it: ``python reading.py FILE``.
 
-It ends when it has read each value often, and the one that changes all the time in 20 states.
+It ends once it has read each value many times, and seen 20 states of the value that keeps changing.
 """
 
 from __future__ import annotations

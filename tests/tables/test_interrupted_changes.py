@@ -1,4 +1,4 @@
-"""Ctrl-C at each line of a change: the table is as before, or as after it, or refused."""
+"""Ctrl-C at each line of a change leaves the old table, the new table, or one that is refused."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ def key(number: int) -> bytes:
 
 
 def interrupted(change: Callable[[], Any], line: int) -> bool:
-    """Call `change` with a KeyboardInterrupt before the line with this number, counted from the
-    beginning; return whether it had so many."""
+    """Call `change`, and raise KeyboardInterrupt before the `line`-th line that it runs. Return
+    whether it ran that many lines."""
     left = line
 
     def trace(frame: FrameType, event: str, _: object) -> Any:
@@ -50,8 +50,8 @@ def interrupted(change: Callable[[], Any], line: int) -> bool:
 
 
 def check(table: HashTable, path: Path, whole: list[dict[bytes, bytes]]) -> bool:
-    """Check that the table is one of these, and goes on, or that everything is refused; return
-    which."""
+    """Check that the table either equals one of `whole` and still works, or refuses every
+    operation. Return which of the two applies."""
     with read_table(path, patience=0) as reader:
         try:
             found = dict(table.items())

@@ -1,4 +1,4 @@
-"""The tables and their rivals are measured alike; how fast they are is nobody's business here."""
+"""The benchmark measures the tables and their rivals alike. Their speed is not tested here."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def test_each_store_is_measured_at_each_level(tmp_path: Path) -> None:
     found = tables.measure(tmp_path, argparse.Namespace(keys=2000, stores=()))
     measured = {(each["store"], each["full"]) for each in found["results"]}
     names = ["robin-hood", "hopscotch", "cuckoo", "dict", "sqlite", "broker"]
-    if find_spec("lmdb") is not None:  # only who develops has it, after the next `make`
+    if find_spec("lmdb") is not None:  # only developers have it, after their next `make`
         names.append("lmdb")
     assert measured == {(name, percent) for name in names for percent in (50, 80, 95)}
     assert tables.table(found).count("\n") == 2 + len(measured)

@@ -1,4 +1,4 @@
-"""Each layout does what a `dict` does, and nothing that was spoilt or left half done is trusted."""
+"""Each layout behaves like a `dict`, and never trusts corrupt or half-written data."""
 
 from __future__ import annotations
 
@@ -102,7 +102,7 @@ def test_a_table_that_is_95_percent_full_finds_all(layout: str, tmp_path: Path) 
     with table(tmp_path / "table", layout, 4000) as made:
         made.put_many([(each, each[:4]) for each in keys])
         assert made.get_many(keys) == [each[:4] for each in keys]
-        # A table that lives long has had many more keys than it has now.
+        # A long-lived table has contained many more keys than it contains now.
         for _ in range(3):
             chosen.shuffle(keys)
             for at in range(1000):
@@ -235,13 +235,13 @@ def test_readers_in_other_processes_see_whole_values(layout: str, tmp_path: Path
         ]
         written = 0
         while any(reader.poll() is None for reader in readers):
-            # Others come and go, so that records move; one value changes all the time.
+            # Other keys come and go, so that records move. One value changes all the time.
             written += 1
             made.put(key(1000), bytes([written % 256]) * 4)
             made.put(key(100 + written % 140), value(0))
             made.delete(key(100 + written * 7 % 140))
             if written % 100 == 0:
-                time.sleep(0.001)  # where all have one core, readers need a turn between changes
+                time.sleep(0.001)  # on a single core, readers need time to run between changes
             if written % 2000 == 0 and made.slots < 4096:
                 made.grow()
         for reader in readers:
