@@ -1,4 +1,4 @@
-"""What ``ciphermq keys export`` runs."""
+"""The implementation of ``ciphermq keys export``."""
 
 from __future__ import annotations
 

@@ -62,8 +62,8 @@ class Directory:
     def state(self) -> object:
         """A value that changes whenever earlier checks have to be repeated.
 
-        It has the CRLs themselves, because others install them too: a client or another directory
-        with the same identity, or the connection that fetches records from a broker."""
+        It contains the CRLs themselves, because others install them too: a client or another
+        directory with the same identity, or the connection that fetches records from a broker."""
         return self.generation, self.identity.verifier.revocation_lists
 
     def refresh(self) -> None:
@@ -116,8 +116,8 @@ class Directory:
     def keyring(self, receivers: Iterable[ReceiverRef]) -> tuple[str, Keyring]:
         """Return the receiver's name under which this identity opens a batch, and its keys.
 
-        Raises `NotForThisReceiver`; `UnknownKey` when the sender has invented the key; `KeyMissing`
-        when the key may exist, but not on this machine.
+        Raises `NotForThisReceiver`. Raises `UnknownKey` if the sender has invented the key, and
+        `KeyMissing` if the key may exist, but not on this machine.
         """
         refs = {ref.client: ref for ref in receivers}
         own = self.identity.name

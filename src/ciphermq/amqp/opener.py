@@ -417,7 +417,7 @@ class AmqpOpener:
         if queue is None or route[0] or route == self._direct_route or route in self._warned:
             return
         _, addressee = amqp_format.split_route(route)
-        # A name that RabbitMQ chooses says which kind of queue was meant, and nothing else.
+        # A name chosen by RabbitMQ identifies only the kind of queue.
         if amqp_format.without_chosen_part(addressee) == amqp_format.without_chosen_part(queue):
             return
         if property_list.copied_to(properties, queue.encode()):

@@ -47,7 +47,8 @@ _FILTER: Final = b"x-stream-filter-value"
 _SPECIAL: Final = re.compile(
     rb"x-(death|first-|last-|deliv|acqui|strea|recei|shove)|(?i:x-ciph)|BCC"
 )
-"""Matches a table that may have a field which a delivery must not take from the seal."""
+"""Matches a table that may contain a reserved field: one that a delivery must not take from the
+seal."""
 
 _CONTENT_TYPE: Final = 0x8000
 _CONTENT_ENCODING: Final = 0x4000
@@ -319,8 +320,8 @@ def headers_end(encoded: bytes) -> int:
 
 
 def plain(encoded: bytes) -> bytes:
-    """The properties of a message that is not sealed, without the headers that only the program
-    that opens a message may set. Raises `BodyRefused`."""
+    """The properties of a message that is not sealed, without the headers reserved for the program
+    that opens a message. Raises `BodyRefused`."""
     try:
         # Some client libraries would take bytes behind the last property for further frames.
         start, end = _layout(encoded)

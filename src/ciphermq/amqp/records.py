@@ -4,7 +4,7 @@ None of them is trusted, since every record is signed by its owner. A source can
 or serve an old one to those who have never seen a newer one.
 
 A folder has ``NAME.pem`` for a client, ``OWNER/SECOND.pem`` for a group, and ``crl.pem``, the
-newest CRL. A web server has the same paths below its address."""
+newest CRL. A web server serves the same paths below its address."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ T = TypeVar("T")
 
 CRL_FILE: Final = "crl.pem"
 _MAX_CRL_FILE: Final = 4 * limits.MAX_CRL
-"""Maximum size of ``crl.pem``, which is text and may have the CRLs of several CAs."""
+"""Maximum size of ``crl.pem``, which is text and may contain the CRLs of several CAs."""
 _LABELS: Final = ("CIPHERMQ KEY RECORD", "CIPHERMQ GROUP RECORD")
 
 
@@ -140,7 +140,7 @@ class WebRecords:
 
 
 class BrokerRecords:
-    """What a CipherMQ broker stores. The identity's own record is registered there."""
+    """The records stored at a CipherMQ broker. The identity's own record is registered there."""
 
     def __init__(self, url: str, identity: Identity) -> None:
         self._url = url
@@ -180,8 +180,8 @@ class BrokerRecords:
 def export_records(identity: Identity, folder: Path) -> list[Path]:
     """Write the identity's key record, group records and CRLs into a folder for `FolderRecords`.
 
-    Returns the written files. Raises `UsageError` if the folder has a client with the same name
-    from another CA.
+    Returns the written files. Raises `UsageError` if the folder contains a client with the same
+    name from another CA.
     """
     _check_same_ca(identity, folder / f"{identity.name}.pem")
     found = {f"{identity.name}.pem": armour(_LABELS[0], identity.key_record(now_ms()))}

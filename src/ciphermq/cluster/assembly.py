@@ -1,7 +1,7 @@
 """Builds a server's parts for a cluster from its settings.
 
-Whatever speaks AMQP is imported after `cluster_options`, which names the package if it is missing.
-A server that only shares CRLs works without that package.
+Modules that use AMQP are imported after `cluster_options`, which names the package if it is
+missing. A server that only shares CRLs works without that package.
 """
 
 from __future__ import annotations

@@ -21,7 +21,7 @@ _POLL_INTERVAL: Final = 0.2
 _NOTICE_TIMEOUT: Final = 5.0
 """Seconds within which a running server notices the move."""
 _RESTART_TIMEOUT: Final = 15.0
-"""Seconds within which a server that has ended during the move may be started again."""
+"""Seconds to wait for the restart of a server that stopped during the move."""
 _PROGRESS_INTERVAL: Final = 2.0
 """Seconds between two lines of progress."""
 _STALL_TIMEOUT: Final = 15.0

@@ -18,4 +18,4 @@ with needing("a transport for Kombu"):
 TRANSPORT_ALIASES.setdefault("cmq", "ciphermq.kombu.transport:Transport")
 
 ENTRY_POINT: Final = (None, None, "application/x-ciphermq")
-"""What Kombu expects of a format: its encoder, decoder and content type. There is none."""
+"""Kombu expects a format's encoder, decoder and content type here. There is no such format."""

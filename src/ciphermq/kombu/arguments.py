@@ -24,7 +24,7 @@ _STORAGE: Final = frozenset(
         *("x-queue-master-locator", "x-quorum-initial-group-size", "x-ha-policy"),
     }
 )
-"""These say how RabbitMQ stores a queue, which a program doesn't notice."""
+"""Arguments that only affect how RabbitMQ stores a queue. A program doesn't notice them."""
 
 _log = get_logger("client.kombu")
 

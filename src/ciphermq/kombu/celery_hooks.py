@@ -1,4 +1,4 @@
-"""What the transport must know of Celery. Nothing here imports it: Kombu works without."""
+"""The transport's hooks into Celery. Nothing here imports Celery, since Kombu works without it."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def is_control(name: str) -> bool:
 
 
 def is_results(queue: str) -> bool:
-    """Whether a queue is that for a thread's results, which is named by a UUID of the thread."""
+    """Whether this is a thread's result queue, which is named after a UUID of the thread."""
     return _THREAD_ID.fullmatch(queue) is not None
 
 

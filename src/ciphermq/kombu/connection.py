@@ -162,4 +162,4 @@ _MAY_BE_EMPTY: Final = frozenset({"identity", "to", "senders", "timeout", "dead_
 """Options whose empty value means the default. Elsewhere it would switch a check off."""
 
 _TRANSPORT_OPTIONS: Final = _READERS.keys() - {"identity", "to", "timeout"}
-"""What a consumer accepts can also be set as a transport option."""
+"""The options for which messages a consumer accepts can also be set as transport options."""

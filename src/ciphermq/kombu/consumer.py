@@ -23,7 +23,7 @@ from ciphermq.kombu.prefetch import ChannelPrefetch
 from ciphermq.kombu.wakeup import Wakeup
 
 _REMEMBERED: Final = 4096
-"""Acked messages whose ids are kept, in case the broker has not got the ack."""
+"""Acked messages whose ids are remembered, in case the broker has not got the ack."""
 
 Answer = Callable[[Message], None]
 """How the application settles a message: `Message.ack`, say."""
@@ -155,7 +155,7 @@ class QueueConsumer:
         return self._task.done() and self.failure is None
 
     async def cancel(self) -> None:
-        """Receive no more. What the application has taken can still be settled."""
+        """Receive no more. Messages that the application has taken can still be settled."""
         if self.cancelled:
             return
         self.cancelled = True
@@ -168,7 +168,7 @@ class QueueConsumer:
         self._wakeup.set()
 
     async def close(self) -> None:
-        """Requeue all unsettled messages, and wait until the broker has the acks."""
+        """Requeue all unsettled messages, and wait until the broker has received the acks."""
         await self.cancel()
         for key in list(self._held):
             self._settle(key, Message.release)

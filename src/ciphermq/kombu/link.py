@@ -165,7 +165,7 @@ class BrokerLink:
         """Settle a message from `fetch`."""
         self._fetched.discard(message)
         # Celery looks at a task's state and requeues it. That is no failed delivery attempt, and a
-        # back-off would have the state come after a newer one.
+        # back-off would deliver this state after a newer one.
         (Message.release if answer is Message.nack else answer)(message)
 
     def _admission(self, queue: str) -> MessageAdmission:

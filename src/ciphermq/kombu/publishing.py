@@ -20,7 +20,7 @@ _TRANSIENT: Final = 1
 
 
 def publish(link: BrokerLink, message: dict[str, Any], exchange: str, key: str) -> None:
-    """Publish what Kombu's `prepare_message` has made, and wait until the broker has it on disk.
+    """Publish a message from Kombu's `prepare_message`, and wait until it is on the broker's disk.
 
     An event is not waited for. Raises `Unroutable` if no queue takes a message that must not be
     lost; a broadcast may have no listeners.

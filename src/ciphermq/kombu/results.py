@@ -55,7 +55,7 @@ def register(queue: str, cancel: Callable[[], None]) -> ResultQueue | None:
 def end_if_in_background() -> None:
     """Called when a program waits on a consumer that `claim` has cancelled.
 
-    Under gevent and eventlet that is a greenlet which Celery has started for the old backend, and
-    would run for ever: it ends here. Otherwise a thread really waits for an old result."""
+    Under gevent and eventlet that is a greenlet that Celery started for the old backend. It would
+    run for ever, so it ends here. Otherwise a thread really waits for an old result."""
     if detect_environment() != "default":
         raise sys.modules["greenlet"].GreenletExit

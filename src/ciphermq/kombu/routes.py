@@ -1,8 +1,8 @@
 """The routes that a connection has declared, to check a message's signed route against.
 
-A sender signs the exchange and the routing key, and the broker chooses the queue. What the broker
-says about its bindings proves nothing, so only the application's own declarations count here.
-Names are Kombu's, without the prefix.
+A sender signs the exchange and the routing key, and the broker chooses the queue. The broker's
+report of its bindings proves nothing, so only the application's own declarations count here. Names
+are Kombu's, without the prefix.
 """
 
 from __future__ import annotations

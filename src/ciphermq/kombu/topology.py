@@ -31,7 +31,7 @@ _DEAD_LETTER_ROUTE: Final = frozenset({"dead_letter_exchange", "dead_letter_key"
 
 
 class QueueCounts(NamedTuple):
-    """What AMQP's answer to a declaration says of a queue."""
+    """A queue's details in AMQP's answer to a declaration."""
 
     messages: int = 0
     consumers: int = 0

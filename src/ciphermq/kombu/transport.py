@@ -51,8 +51,8 @@ T = TypeVar("T")
 
 
 class UnackedMessages(virtual.QoS):
-    """What settles each message that the application has, by delivery tag, and how many it may
-    have."""
+    """Holds the application's unacked messages by delivery tag, to settle them and to apply the
+    prefetch limit."""
 
     def __init__(self, channel: Channel, prefetch_count: int = 0) -> None:
         super().__init__(channel, prefetch_count)

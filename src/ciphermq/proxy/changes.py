@@ -4,8 +4,8 @@
 message for the operator; it has no side effects. The supervisor applies a change to its own copy
 first, so workers get only valid changes.
 
-Adding what exists with the same values is no error, since set-up scripts also run on proxies that
-have kept their configuration.
+Adding an existing object with the same values is no error, since set-up scripts also run on proxies
+that have retained their configuration.
 
 Never rename these classes: their names are sent between an old proxy and the one that replaces it.
 """
@@ -124,7 +124,7 @@ class AddBackend(OneChange, frozen=True):
 
 
 class DeleteBackend(OneChange, frozen=True):
-    """Delete a backend. Fails while a farm has it, since the farm might lose its last one."""
+    """Delete a backend. Fails while a farm contains it, since the farm might lose its last one."""
 
     name: str
 
@@ -682,4 +682,4 @@ class ReplaceAll(OneChange, frozen=True):
 if TYPE_CHECKING:
     Change = OneChange
 else:
-    Change = reduce(or_, OneChange.__subclasses__())  # msgspec tells them apart by their tags
+    Change = reduce(or_, OneChange.__subclasses__())  # msgspec distinguishes them by their tags

@@ -251,7 +251,7 @@ def _value(value: object) -> str:
 
 
 def load(path: Path, *, missing_ok: bool = False) -> Configuration:
-    """Read a file. `ConfigError` if it can't be read, or is invalid."""
+    """Read a file. Raises `ConfigError` if it can't be read, or is invalid."""
     try:
         with path.open("rb") as file:
             _trust(os.fstat(file.fileno()))
@@ -281,7 +281,7 @@ def _trust(status: os.stat_result) -> None:
 
 def save(path: Path, configuration: Configuration) -> None:
     """Write a file atomically, readable only by its owner, and make its directory if that is
-    missing. `ProxyError` if that fails.
+    missing. Raises `ProxyError` if that fails.
 
     It names the accounts and key files in use, which other users need not know.
     """

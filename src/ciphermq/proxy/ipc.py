@@ -6,7 +6,7 @@ packet is one byte (1: the message continues; 0: it is complete) and a chunk of 
 
     [number, kind, body]   kind: 0 notification, 1 request, 2 response, 3 error (body: its text)
 
-Sending never blocks: what the other side doesn't accept at once is queued.
+Sending never blocks: bytes that the other side doesn't accept at once are queued.
 """
 
 from __future__ import annotations
@@ -246,7 +246,7 @@ class MessagePipe:
             future.set_result((answer, descriptors) if descriptors else answer)
 
     def _unreadable(self, envelope: _Envelope, error: msgspec.DecodeError) -> None:
-        """Refuse a message that this version doesn't know, which another version may have sent."""
+        """Refuse an unknown message, perhaps sent by another version."""
         _log.error("a message could not be read", reason=str(error))
         if envelope.kind == _REQUEST:
             self._send(envelope.number, _ERROR, f"This version can't read that: {error}")

@@ -133,7 +133,7 @@ PROXY_WORKERS: Final = 64
 
 
 def _add_flags(parser: argparse.ArgumentParser, log_directory: Path | None) -> None:
-    """Add all flags. Those inherited from amqpprox get both spellings."""
+    """Add all flags. Flags inherited from amqpprox get both spellings."""
     add = parser.add_argument
     add(
         "--config",

@@ -43,7 +43,7 @@ class Begin(_Message, frozen=True, kw_only=True):
     listeners: tuple[Listener, ...]
     numbered: bool = False
     audited: bool = False
-    """Whether an audit trail is kept, so that the worker has to send `Recorded`."""
+    """Whether an audit trail is written, so that the worker has to send `Recorded`."""
 
 
 class Apply(_Message, frozen=True):
@@ -102,8 +102,8 @@ class StopAccepting(_Message, frozen=True):
 class Drain(_Message, frozen=True):
     """Close all sessions gracefully; the response is how many had to be disconnected by force.
 
-    Sessions may continue for `grace` seconds. Those left get Close 320 with `reason`, spread
-    over `spread` seconds, and are disconnected `close_seconds` after the last Close.
+    Sessions may continue for `grace` seconds. The remaining sessions get Close 320 with `reason`,
+    spread over `spread` seconds, and are disconnected `close_seconds` after the last Close.
     """
 
     grace: float = msgspec.field(name="patience")  # the name on the wire
@@ -186,8 +186,8 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class HandoverState(msgspec.Struct, frozen=True, kw_only=True):
-    """What the old process hands over. The descriptors are the control socket, then one for each of
-    `listeners` in order."""
+    """The state that the old process hands over. The descriptors are the control socket, then one
+    for each of `listeners` in order."""
 
     configuration: Configuration
     listeners: tuple[Listener, ...]

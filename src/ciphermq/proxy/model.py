@@ -159,7 +159,7 @@ class ExternalUser(_Setting, frozen=True):
     """The broker's user for clients that log in with a certificate's name and EXTERNAL.
 
     `password_file` names the file whose first line is the password, so no configuration, printed
-    or saved, has a secret.
+    or saved, contains a secret.
     """
 
     user: str
@@ -192,7 +192,7 @@ class PublishRule(_Setting, frozen=True, kw_only=True):
 
 
 class ConsumeRule(_Setting, frozen=True, kw_only=True):
-    """What the consumers of a queue accept: messages sealed under these publish `rules` by these
+    """The consumers of a queue accept only messages sealed under these publish `rules` by these
     `senders`.
 
     `queue` may have ``*`` for any characters. `required` refuses messages that are not sealed.

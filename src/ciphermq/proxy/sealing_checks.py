@@ -22,7 +22,7 @@ _OPTIONS: Final = frozenset({"REQUIRED", "SIGNED", "UNCHANGED", "AGE", "REFUSED"
 """The options of SEAL CONSUME. If a name is omitted, an option would be taken for that name and
 have no effect."""
 _DEFAULT_EXCHANGE: Final = frozenset({"amq.default", "(AMQP default)"})
-"""What RabbitMQ's permissions and its management page call the default exchange."""
+"""The default exchange's name in RabbitMQ's permissions and on its management page."""
 _QUOTED: Final = re.compile("[\"'\u2018\u201c].*[\"'\u2019\u201d]")
 
 

@@ -29,7 +29,8 @@ class Registry(Generic[_Class]):
         self._known = dict(own)
 
     def find(self, name: str) -> _Class:
-        """The class of that name. `ProxyError` if there is none, or it can't be imported."""
+        """Return the class of that name. Raises `ProxyError` if there is none, or it can't be
+        imported."""
         known = self._known.get(name)
         if known is not None:
             return known
@@ -77,14 +78,7 @@ PARTITIONS: Final = Registry[type[Partition]](
 
 
 class Asking(NamedTuple):
-    """What a selector knows about the session that needs a backend.
-
-    Attributes:
-        vhost: The virtual host that the client opens.
-        client: The client's IP address.
-        active: The number of open sessions on each backend, by its name, across all workers. A
-            backend without sessions may be missing.
-    """
+    """A selector's view of the session that needs a backend."""
 
     vhost: str
     client: str

@@ -26,7 +26,7 @@ usual."""
 
 _BUCKET: Final = 8
 _SPREAD: Final = 0x9E3779B1
-"""A prime near 2³² / golden ratio: tags that differ little lead to buckets that differ much."""
+"""A prime near 2³² / golden ratio: similar tags lead to distant buckets."""
 
 
 class Cuckoo(Layout):

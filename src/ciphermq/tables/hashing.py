@@ -1,7 +1,7 @@
 """The keyed hash of the tables.
 
 Clients choose ids. Whoever knew the hash could choose ids that all collide, and make every search
-slow (hash flooding). So the hash has a random key, which only the table's file has.
+slow (hash flooding). So the hash has a random key, stored only in the table's file.
 
 It is AES: without the key, nobody can tell encrypted blocks from random numbers. OpenSSL encrypts a
 block in a quarter of the time that `hashlib.blake2b` takes, and a thousand blocks at once in a few

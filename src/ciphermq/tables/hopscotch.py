@@ -6,8 +6,8 @@ is too few for a table that stays 90 % full while keys come and go, and in Pytho
 neighbourhood costs nothing.
 
 A new record takes the first empty slot from its home slot on. If that is outside of the
-neighbourhood, the empty slot hops towards it: a record before the empty slot, which may be there
-too, moves into it, and its own slot is the empty one now::
+neighbourhood, the empty slot hops towards it: an earlier record whose neighbourhood includes the
+empty slot moves there, and leaves its own slot empty::
 
     home slot of the new record
     │◄──── neighbourhood ────►│

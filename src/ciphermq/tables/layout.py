@@ -1,4 +1,4 @@
-"""What the three layouts share: slots that are read, written and searched for a tag."""
+"""The base of the three layouts: slots that are read, written and searched for a tag."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ class Layout(ABC):
         """
 
     def used(self) -> Iterator[int]:
-        """Return all slots that have a record, in order."""
+        """Return all slots that contain a record, in order."""
         return compress(count(), self._tags)
 
     def remove(self, slot: int) -> None:

@@ -331,7 +331,7 @@ class HashTable(_Table):
         """Sync the table to disk with checksums, so that `open_table` accepts it.
 
         Args:
-            note: Bytes for `open_table` to return. They are kept in the file's header.
+            note: Bytes for `open_table` to return. They are stored in the file's header.
 
         Raises:
             UsageError: The note doesn't fit the header.

@@ -8,7 +8,7 @@ There are three generations, identified by their content::
 
 All are read unchanged. Relative paths are relative to the file's directory, in which 1.x had to be
 started. An unknown key is ignored, as in 1.x, with a warning. An invalid value is an error that
-names file, key, value and what is allowed.
+names the file, the key, the value and the allowed values.
 
 The section ``one_x`` is our addition, which 1.x ignores: it sets the dialect of the peers where the
 file's generation does not.
@@ -180,7 +180,7 @@ class ClientFile(_Part):
 
 
 class ReceiverFile(ClientFile):
-    """A receiver's file. Those of 1.4 and 1.5 look the same."""
+    """A receiver's file. The files of 1.4 and 1.5 look the same."""
 
     queue_name: Name = Field(description=_NAME)
     routing_key: Name = Field(description=_NAME)

@@ -12,7 +12,7 @@ and the receiver's public key, e is the ephemeral private key::
 XSalsa20, which processes the nonce. The box is as in NaCl: the 16 bytes of Poly1305, then the
 ciphertext. Neither version authenticates the sender.
 
-A key file has the base64 of the 32 bytes: ``receiver_private.key``, ``receiver_public.key``.
+A key file contains the base64 of the 32 bytes: ``receiver_private.key``, ``receiver_public.key``.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class V1Key:
     """A receiver's private key in memory."""
 
     def __init__(self, private_key: bytes) -> None:
-        """`IdentityError` when `private_key` does not have 32 bytes."""
+        """Raises `IdentityError` if `private_key` is not 32 bytes long."""
         fips.refuse("the cryptography of CipherMQ 1.x")
         if len(private_key) != KEY_SIZE:
             raise IdentityError(
@@ -65,7 +65,7 @@ class V1Key:
 
     @classmethod
     def load(cls, path: Path) -> V1Key:
-        """Read a key file; `IdentityError` when it is missing or invalid.
+        """Read a key file. Raises `IdentityError` if it is missing or invalid.
 
         1.x left the file's mode to the umask, so an open mode causes a warning and no error.
         """
@@ -81,7 +81,7 @@ class V1Key:
     @classmethod
     def create(cls, directory: Path) -> V1Key:
         """Make a pair of key files in `directory`, with the names of 1.x. Makes the directory if
-        missing. `IdentityError` when the files exist: messages sealed to them need them."""
+        missing. Raises `IdentityError` if the files exist: messages sealed to them need them."""
         key = cls(secrets.token_bytes(KEY_SIZE))
         disk.make_private_directory(directory)
         for name, data, mode in (
@@ -102,7 +102,7 @@ class V1Key:
         return key
 
     def unseal(self, how: SessionSeal, sealed: bytes) -> bytes:
-        """Decrypt a session key that `seal` sealed with `how`; `WrapRefused` when it does not
+        """Decrypt a session key that `seal` sealed with `how`. Raises `WrapRefused` if it does not
         open."""
         if len(sealed) != SEALED_SIZE:
             raise WrapRefused(
@@ -160,8 +160,8 @@ def _nonce(ephemeral: bytes, public_key: bytes) -> bytes:
 
 
 def read_public_key(text: str) -> bytes:
-    """Decode a public key from the base64 that 1.x clients register; `KeyRecordMalformed` if it is
-    invalid."""
+    """Decode a public key from the base64 that 1.x clients register. Raises `KeyRecordMalformed` if
+    it is invalid."""
     try:
         data = _decode(text.encode())
         bindings.crypto_scalarmult(bytes([1] * KEY_SIZE), data)
@@ -173,7 +173,7 @@ def read_public_key(text: str) -> bytes:
 
 
 def load_public_key(path: Path) -> bytes:
-    """Read a public key file; `IdentityError` when it is missing or invalid."""
+    """Read a public key file. Raises `IdentityError` if it is missing or invalid."""
     return _read(path, "public key")
 
 

@@ -125,7 +125,8 @@ def stored_id(data: Buffer) -> tuple[str, bytes]:
 def split(data: Buffer) -> list[bytes]:
     """Split a ``publish_batch`` into its messages, as they are in the array and not yet parsed.
 
-    `MalformedBatch` when it is no array or an empty one, `BatchTooLarge` for too many.
+    Raises `MalformedBatch` if it is no array or an empty one, and `BatchTooLarge` for too many
+    messages.
     """
     try:
         found = _BATCH.decode(data)
@@ -149,7 +150,7 @@ def build(
     sent_time: str | None = None,
     others: Mapping[str, Any] | None = None,
 ) -> bytes:
-    """A message's JSON, in ASCII; `UsageError` when `parse` would not accept it.
+    """Return a message's JSON, in ASCII. Raises `UsageError` if `parse` would not accept it.
 
     `others` are further members, which receivers may ignore.
     """

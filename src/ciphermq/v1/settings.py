@@ -1,9 +1,9 @@
 """Reads a server's configuration file of CipherMQ 1.x unchanged.
 
-Such a file is recognised by ``server.connection_type``: 1.x requires it, and no other file has it.
-Up to 1.2 there were no sections. 1.3 kept its keys in an SQLite file that ``[database]`` named. All
-settings keep their meaning. Settings that 1.x lacks get the value that matches its behaviour,
-unless the file has them.
+Such a file is identified by ``server.connection_type``: 1.x requires it, and no other file contains
+it. Up to 1.2 there were no sections. 1.3 stored its keys in an SQLite file that ``[database]``
+named. All settings keep their meaning. Settings that 1.x lacks get the value that matches its
+behaviour, unless the file sets them.
 """
 
 from __future__ import annotations

@@ -17,7 +17,7 @@
             with contextlib.suppress(ConnectionLost):  # it may have left meanwhile
                 router.send_multipart(peer, [b"hello", peer.client.encode()])
 
-`ciphermq.zmq.asyncio` has the same for an event loop.
+`ciphermq.zmq.asyncio` provides the same sockets for an event loop.
 """
 
 from ciphermq._common.installed import needing

@@ -44,7 +44,7 @@ class StoredCrl(NamedTuple):
     digest: bytes
     """SHA-256 of `der`."""
     der: bytes
-    """Empty if there is no row, or if it has more than `limits.MAX_CRL` bytes."""
+    """Empty if there is no row, or if the row holds more than `limits.MAX_CRL` bytes."""
 
 
 class PostgresCrls:

@@ -1,6 +1,6 @@
 """Large payloads in PostgreSQL, where several servers share them.
 
-A payload has the name of the queue into which its sender publishes the chunks. Three tables hold
+A payload is named after the queue into which its sender publishes the chunks. Three tables hold
 it: a row for the payload, one for each chunk (tables and columns call it a piece), and one for each
 place of its manifest. A place is a queue and the time at which the manifest entered it, so a
 manifest that returns to a queue has a new place.
@@ -330,7 +330,7 @@ class PostgresPayloads:
     async def place_moved(self, name: str, queue: str, placed_ms: int) -> None:
         """Record the place of a manifest that comes from another engine.
 
-        The place may be a settled one, which the manifest has left for that engine.
+        The place may be settled already, because the manifest once left it for that engine.
         """
         await self._pool.ask(lambda each: each.execute(_PLACE_AGAIN, name, queue, placed_ms))
 

@@ -79,7 +79,8 @@ def _encode(spec: QueueSpec | ExchangeSpec) -> str:
     """Return a row's settings.
 
     An updated queue is stored as it was declared, with its present settings under ``updated``. A
-    server of an older version ignores these; it would take other settings for another queue.
+    server of an older version ignores ``updated``; it would mistake changed settings for another
+    queue.
     """
     stored: object = spec
     if isinstance(spec, QueueSpec) and spec.declared is not None:
@@ -148,7 +149,7 @@ class PostgresTopology:
         return await self.find(QueueSpec(name))
 
     async def find(self, spec: Spec) -> Spec | None:
-        """Return the queue or exchange that has the name of `spec`, or None."""
+        """Return the queue or exchange with the same name as `spec`, or None."""
         query = _GET.format(_TABLE_OF[type(spec)])
         found = await self._pool.ask(lambda connection: connection.fetchval(query, spec.name))
         return None if found is None else _decode(found, type(spec))

@@ -48,8 +48,8 @@ class LocalCluster:
 
         `places`: where nodes (`NODES`) and servers (`server_name`) run, if not here. `settings`:
         more of the nodes' configuration. `prefix`: where another RabbitMQ than Debian's is
-        installed. `server_module`: what runs the servers' command. `UsageError` when RabbitMQ,
-        PostgreSQL or a package is not installed.
+        installed. `server_module`: the module that runs the servers' command. Raises `UsageError`
+        if RabbitMQ, PostgreSQL or a package is not installed.
         """
         self._server_module = server_module
         programs = _required_binaries()

@@ -1,4 +1,4 @@
-"""What ``ciphermq demo --cluster`` runs.
+"""The implementation of ``ciphermq demo --cluster``.
 
 There are three RabbitMQ nodes, a PostgreSQL and two servers. Sender and receiver are clients in
 this process.

@@ -26,7 +26,7 @@ _MESSAGES_BETWEEN_KILLS: Final = 100
 
 
 class ClusterResult(msgspec.Struct, frozen=True):
-    """What has become of the messages."""
+    """The outcome of the messages."""
 
     confirmed: int
     received: int
@@ -93,7 +93,7 @@ class ClusterRun:
 
 
 def _victims(cluster: LocalCluster) -> Iterator[tuple[str, Callable[[], None], Callable[[], None]]]:
-    """What is killed, in this order: its name, what kills it and what starts it."""
+    """The processes to kill, in order: a name, a kill function and a start function each."""
     for number, node in enumerate(cluster.nodes):
         if number < SERVERS:
             start = partial(cluster.start_server, number)

@@ -21,12 +21,12 @@ _SEND_INTERVAL: Final = 0.002
 """Seconds between two messages, which leave the nodes some of the processor."""
 _POLL_INTERVAL: Final = 0.05
 _TIMEOUT: Final = 60.0
-"""Seconds without a message after which those that are missing are lost."""
+"""Seconds of silence after which missing messages count as lost."""
 _CANCEL_TIMEOUT: Final = 5.0
 
 
 class Confirmation(NamedTuple):
-    """What a sender knows of a message that is confirmed."""
+    """The sender's record of a confirmed message."""
 
     id: str
     at: float
@@ -70,7 +70,7 @@ class Traffic:
         self.shown_twice = 0
         """Messages that came out of the Inbox again."""
         self.out_of_order = 0
-        """Messages that came after one that was sent later."""
+        """Messages that arrived out of order, behind a later one."""
         self.dropped = 0
         """Messages that the Inbox had already; known after the block."""
         self._stopping = threading.Event()
@@ -152,7 +152,8 @@ class Traffic:
             self._paused.clear()
 
     def wait_for_confirmed(self, timeout: float, *, without: Container[str] = ()) -> list[str]:
-        """Wait for all that is confirmed now; return what is left when nothing comes for long."""
+        """Wait for all messages confirmed so far; return those still missing after a long
+        silence."""
         left = [text for text in self.missing_texts() if text not in without]
         changed = time.monotonic()
         while left and time.monotonic() - changed < timeout:

@@ -12,10 +12,11 @@ class AckedBatches:
     """The latest batches of all senders together, and the very last one of each."""
 
     def __init__(self, latest: int) -> None:
-        """`latest`: how many come again at most, if their node was cut off from the others."""
+        """`latest`: the most batches that are redelivered if their node was cut off from the
+        others."""
         self._latest: deque[tuple[str, str]] = deque(maxlen=latest)
         self._last: dict[str, str] = {}
-        """The last batch of each sender, which its next one names. The oldest is first."""
+        """The last batch of each sender, oldest first. The sender's next batch names it."""
 
     def add(self, batch: str, sender: str) -> None:
         """Note a batch by its id."""

@@ -29,7 +29,7 @@ from ciphermq.server.engine.queue_state import peeked
 
 
 class QueueAdministration:
-    """What operators do to whole queues."""
+    """Operators' actions on whole queues."""
 
     def __init__(
         self,
@@ -118,14 +118,14 @@ class QueueAdministration:
         )
 
     async def with_dead_letters(self, name: str) -> Queue:
-        """Return a queue, once RabbitMQ has the dead letters for it that wait at this server."""
+        """Return a queue, after this server's pending dead letters for it are in RabbitMQ."""
         self._tasks.require_running()
         queue = await self._topology.find(name)
         await asyncio.gather(*map(asyncio.shield, self._returns.publish_waiting(queue)))
         return queue
 
     async def _repaired(self, name: str) -> Queue:
-        """Return a queue as `with_dead_letters` does, once it is certain that RabbitMQ has it."""
+        """Return a queue as `with_dead_letters` does, once it is certain to exist in RabbitMQ."""
         await self.with_dead_letters(name)
         await self._repair.queue(name)
         return self._broker.state.queue(name)

@@ -2,7 +2,7 @@
 
 AMQP shows a message only by delivering it, which raises its delivery count and can reorder it. So
 the age is derived from what the servers see anyway. A queue is first in, first out, which gives two
-times before which its first batch did not arrive:
+lower bounds for the arrival of its first batch:
 
 1. the last time at which the queue was counted as empty, was purged, or did not exist yet;
 2. the arrival of the last batch that left it, to a consumer or because it expired.
@@ -35,7 +35,7 @@ from ciphermq.cluster.engine.notices import EVERYTHING
 _BOUNDS: Final = "backlog "
 """Begins a notice with a JSON object: queue names, and each one's `_Waiting.not_before_ms`."""
 _REQUEST: Final = "backlog?"
-"""The notice by which a server that has started or reconnected asks for all bounds."""
+"""The notice with which a server asks for all bounds, after starting or reconnecting."""
 
 _SHARE_INTERVAL: Final = 5.0
 """Seconds between two notices: as often as all queues are counted."""
@@ -50,7 +50,7 @@ _decode: Final = msgspec.json.Decoder(dict[str, int]).decode
 
 @dataclass(slots=True)
 class _Waiting:
-    """What is known of one queue. Times are times of day; 0 is unknown."""
+    """The observations of one queue. Times are times of day; 0 is unknown."""
 
     batches: int = 0
     not_before_ms: int = 0

@@ -1,7 +1,7 @@
 """Peeks at, purges and redrives the batches that wait in RabbitMQ.
 
-RabbitMQ shows a message only by delivering it. What is returned afterwards keeps its place, and
-counts as redelivered from then on.
+RabbitMQ shows a message only by delivering it. A message that is requeued afterwards keeps its
+place, and counts as redelivered from then on.
 """
 
 from __future__ import annotations
@@ -38,9 +38,9 @@ from ciphermq.server.engine.queue_state import peeked
 _POLL_INTERVAL: Final = 0.05
 _POLLS: Final = 20
 _PURGE_PREFETCH: Final = 32
-"""Batches that are removed together: each may have a megabyte."""
+"""Batches that are removed together: each may be a megabyte in size."""
 _IDLE_TIMEOUT: Final = 1.0
-"""Seconds without a message after which none is left."""
+"""Seconds of silence after which the queue counts as empty."""
 
 
 class QueueBrowser:
@@ -68,7 +68,7 @@ class QueueBrowser:
 
     @asynccontextmanager
     async def _channel(self) -> AsyncIterator[Channel]:
-        """Lend a channel. RabbitMQ takes back what is not acknowledged when it is closed."""
+        """Lend a channel. Closing it requeues its unacknowledged messages."""
         channel = await self._connection.channel()
         try:
             yield channel

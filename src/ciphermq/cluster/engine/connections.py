@@ -31,9 +31,9 @@ _RETRY_DELAY: Final = 0.2
 _NONE: Final[Mapping[HostPort, float]] = {}
 
 FAILURES: Final = (AMQPError, OSError, RuntimeError, TimeoutError)
-"""What aiormq raises when a connection or channel fails; the last for one that is closed."""
+"""aiormq's exceptions for a failed connection or channel; `RuntimeError` for a closed one."""
 
-# It logs each lost connection as an error, with a traceback. The engine does so in a sentence.
+# aiormq logs each lost connection as an error, with a traceback. The engine does so in a sentence.
 logging.getLogger("aiormq").setLevel(logging.CRITICAL)
 
 

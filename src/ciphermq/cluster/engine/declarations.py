@@ -38,11 +38,11 @@ from ciphermq.protocol.ids import DEAD_PREFIX
 from ciphermq.protocol.topology import Binding, ExchangeSpec, QueueSpec
 
 EXPIRED: Final = "ciphermq.expired"
-"""The queue to which RabbitMQ moves what has expired in any other."""
+"""The queue to which RabbitMQ moves the expired messages of all other queues."""
 DUE: Final = "ciphermq.due"
 """The queue to which RabbitMQ moves delayed batches after a part of their time."""
 DELAY: Final = "ciphermq.delay."
-"""Begins the names of the queues in which they wait, see `delays`."""
+"""Begins the names of the queues in which delayed batches wait, see `delays`."""
 FOREIGN: Final = "ciphermq.foreign"
 """The queue of messages that no server has published."""
 
@@ -66,10 +66,10 @@ _INTERVAL_FACTOR: Final = 10
 """The interval is also at least this multiple of the time that a count takes."""
 _DEFAULTS: Final = QueueSpec("")
 
-# RabbitMQ's reasons are told apart by their beginnings: a client's name follows, which could
+# RabbitMQ's reasons are distinguished by their beginnings: a client's name follows, which could
 # imitate any words, and after 255 bytes the text is cut off.
 _ABSENT: Final = ("NOT_FOUND - no queue", "NOT_FOUND - no exchange")
-"""RabbitMQ has the same code, with other words, for a queue that it can't reach."""
+"""RabbitMQ uses the same code, with another text, for a queue that it can't reach."""
 _OTHER_SETTINGS: Final = "PRECONDITION_FAILED - inequivalent arg"
 _AT_LIMIT: Final = "PRECONDITION_FAILED - cannot declare"
 
@@ -87,7 +87,7 @@ def has_limit(spec: QueueSpec) -> bool:
 
 
 def exceeded(spec: QueueSpec) -> list[str]:
-    """Return the limits, of those that RabbitMQ knows, that are higher than they were declared."""
+    """Return the limits that RabbitMQ enforces and that were raised since the declaration."""
     declared = spec.declared or spec
     return [
         member
@@ -196,7 +196,7 @@ class Declarations:
             await channel.exchange_declare(spec.name, exchange_type=spec.type.value, durable=True)
 
     async def exists(self, spec: QueueSpec | ExchangeSpec) -> bool:
-        """Whether RabbitMQ has a queue, or an exchange, of that name."""
+        """Whether a queue, or an exchange, of that name exists in RabbitMQ."""
         is_queue = isinstance(spec, QueueSpec)
         what = f"{'queue' if is_queue else 'exchange'} {spec.name!r}"
         try:

@@ -68,13 +68,14 @@ class DelayedBatches:
         """The queues that have refused their last batch."""
         self._sent = 0
         self._server = secrets.token_hex(4)
-        """Goes into the ids of messages, since no two of a batch may have the same one."""
+        """Part of each message id, since two messages that carry the same batch need different
+        ids."""
         self._sent_on: dict[str, asyncio.Task[None]] = {}
 
     async def send(self, sealed: Sealed, state: BatchState, names: list[str]) -> None:
         """Publish a batch to where it waits next, on its way to the queues `names`.
 
-        Raises `Unavailable` if it can't wait there now, and otherwise what is wrong with `names`.
+        Raises `Unavailable` if it can't wait there now. Other errors concern the queues `names`.
         """
         self._sent += 1
         now, message_id = self._clock.time_of_day(), f"{state.id}.{self._server}.{self._sent}"

@@ -2,8 +2,8 @@
 
 A `QueueProbe` decides. Other servers publish meanwhile, until they hear of the `DeletionFence`, and
 released ones never do. So the queue may get a batch between that decision and the deletion. The
-probe consumes the queue to its end, and so has such a batch. The queue is then declared again with
-it, and the client is told that it was not empty.
+probe consumes the queue to its end, and so receives such a batch. The queue is then declared again,
+the batch is put back, and the client gets the error that the queue was not empty.
 """
 
 from __future__ import annotations
@@ -106,7 +106,8 @@ class ConditionalDeletion:
 
     @asynccontextmanager
     async def _without_readers(self, name: str) -> AsyncIterator[None]:
-        """Pause this server's readers, so that RabbitMQ counts only those that hold messages."""
+        """Pause this server's readers, so that RabbitMQ counts only the readers that hold
+        messages."""
         readers = self._readers.of(name)
         try:
             for reader in readers:
@@ -161,7 +162,8 @@ class ConditionalDeletion:
     async def _delete_behind(
         self, probe: QueueProbe, name: str, late: list[DeliveredMessage]
     ) -> None:
-        """Delete a queue in RabbitMQ; add to `late` what has come into it since it was empty."""
+        """Delete a queue in RabbitMQ; add to `late` the messages that arrived since it was
+        empty."""
         try:
             await self._declarations.delete_queue(name)
             await probe.wait_for_deletion()

@@ -6,10 +6,10 @@ The path of a batch::
                                           ▲                           │
                                           └── dead letters, the rest ─┘    ack: when all is settled
 
-`publish` goes straight to RabbitMQ. What RabbitMQ delivers goes through the same `Broker` as in the
-embedded engine, which decides about credit, attempts, timeouts and dead letters. It has a `Queue`
-for each queue that exists, by which it knows settings and routes, and one for each `QueueReader`,
-with what RabbitMQ has delivered.
+`publish` goes straight to RabbitMQ. RabbitMQ's deliveries go through the same `Broker` as in the
+embedded engine, which decides about credit, attempts, timeouts and dead letters. The broker has one
+`Queue` for each declared queue, for its settings and routes, and one for each `QueueReader`, which
+holds that reader's deliveries.
 
 This module builds the parts, and passes each request to the one that handles it: `topology` for
 declarations, `ingress` for publishes, `reader_manager` and `deliveries` for what RabbitMQ delivers,
@@ -109,7 +109,7 @@ class RabbitEngine:
         may_return: bool = True,
         clock: BrokerClock | None = None,
     ) -> None:
-        """`topology`: what the servers of this cluster have declared.
+        """`topology`: the declarations of this cluster's servers.
 
         `may_return`: whether this server may use the cluster again after a move back.
         """
@@ -130,13 +130,13 @@ class RabbitEngine:
         self.arrivals = Arrivals()
         """The messages that a move has yet to bring from another engine."""
         self.backlog = Backlog(self.clock.time_of_day)
-        """What waits in RabbitMQ, for monitoring."""
+        """The backlog in RabbitMQ, for monitoring."""
 
     # --- starting and stopping ----------------------------------------------------------------
 
     @property
     def guarantees(self) -> Guarantees:
-        """What holds with RabbitMQ."""
+        """The guarantees that this engine gives."""
         return _GUARANTEES
 
     async def start(self) -> None:
@@ -474,7 +474,7 @@ class RabbitEngine:
         return sum_of(queue.spec, here, waiting, arriving, consumers, since_ms)
 
     def queue(self, name: str) -> QueueInfo | None:
-        """Return the queue's state; what waits in RabbitMQ counts as one message a batch."""
+        """Return the queue's state; each batch in RabbitMQ counts as one message."""
         queue = self._broker.state.queues.get(name)
         return None if queue is None or name.startswith(READER) else self._info(queue)
 
@@ -619,7 +619,7 @@ class RabbitEngine:
         return await self._payloads.read(owner, tag, chunk)
 
     async def requeue(self, batch_id: bytes, *, client: str) -> bool:
-        """Deliver an unacked 1.x message again, or ask the servers that may have it."""
+        """Deliver an unacked 1.x message again, or ask the servers that may hold it."""
         return self._v1.resend(client, batch_id)
 
     # --- settling -----------------------------------------------------------------------------

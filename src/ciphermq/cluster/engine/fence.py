@@ -1,9 +1,9 @@
 """Refuses batches for a queue that is being deleted because it is empty.
 
 RabbitMQ confirms a message that is in flight to a queue when the queue is deleted, and stores it
-nowhere. So the deleting server first tells all servers. Until it has finished, they refuse batches
-for that queue, and hold back the confirms of those in flight. The outcome then tells whether such a
-confirm is true.
+nowhere. So the deleting server first notifies all servers. Until it has finished, they refuse
+batches for that queue, and hold back the confirms of those in flight. The outcome then decides
+whether such a confirm is true.
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ the timeouts of a deletion's notice and probe together."""
 _NOTICE_TIMEOUT: Final = 5.0
 """RabbitMQ takes no notice during an alarm. It takes no batch then, either."""
 _OUTCOME_TTL: Final = 600.0
-"""Seconds for which an outcome is kept: longer than a publish waits for its confirm."""
+"""Seconds for which an outcome is remembered: longer than a publish waits for its confirm."""
 
 
 class DeletionOutcome(StrEnum):
-    """What has become of the batches that RabbitMQ confirmed during a deletion."""
+    """The fate of the batches that RabbitMQ confirmed during a deletion."""
 
     KEPT = "kept"
-    """The queue was not touched, and has them all."""
+    """The queue was not touched, and holds them all."""
     DELETED = "deleted"
     """The queue is gone, and had none of them."""
     UNKNOWN = "unknown"

@@ -84,7 +84,7 @@ class ClientIngress:
         self._last: dict[tuple[str, ...], str] = {}
         """The id of the last batch from each client to the same queues."""
         self._lookup_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
-        """A lock for each client that has a batch whose queues are being looked up."""
+        """A lock for each client, while the queues for one of its batches are looked up."""
         self._stopping = False
         self.counters: Counter[str] = Counter()
 
@@ -106,7 +106,7 @@ class ClientIngress:
     ) -> asyncio.Task[Published]:
         """Publish a batch; the task ends with RabbitMQ's confirm.
 
-        `to`: the queues that it goes to, whatever is bound to its exchange by now.
+        `to`: its queues, regardless of what is bound to its exchange by now.
         """
         loop = asyncio.get_running_loop()
         mark = self._fingerprint(publish.sealed)
@@ -173,7 +173,8 @@ class ClientIngress:
     async def _repair_route(
         self, publish: PublishRequest, names: list[str], error: Refused
     ) -> NoReturn:
-        """Repair what RabbitMQ lacks of a batch's route, and have the client send it again."""
+        """Repair the missing parts of a batch's route in RabbitMQ, and have the client send it
+        again."""
         header = publish.header
         self._refuse_behind((publish.client, header.batch_id), dict.fromkeys(names, str(error)))
         await self._repair.route(header.exchange, names)
@@ -228,8 +229,9 @@ class ClientIngress:
         except Refused as error:
             if isinstance(error, _RETRYABLE):
                 self._refuse_behind(key, dict.fromkeys(names, str(error)))
-            # The client sends it again, and perhaps earlier ones before it. Those must not name it,
-            # but they must still wait for what was confirmed before.
+            # The client sends it again, and perhaps earlier ones before it. The earlier batches
+            # must not name it as their predecessor, but must still wait for the last confirmed
+            # batch.
             if route in self._last:
                 earlier, confirmed = self._last_confirmed.get(route, (0, ""))
                 self._last[route] = confirmed if earlier < number else ""

@@ -1,6 +1,6 @@
 """How a batch becomes a message of RabbitMQ, and back.
 
-The message's body is the sealed batch. All that a server must know of it is in one header, as JSON,
+The message's body is the sealed batch. All its metadata is in one header, as JSON,
 so that a person can read it on RabbitMQ's management page.
 """
 
@@ -40,7 +40,7 @@ _ROUTES: Final = frozenset({"CC", "BCC"})
 
 
 class BatchState(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What is known of a batch in a queue, without reading it. Bitmaps are encoded."""
+    """The state of a batch in a queue, available without parsing it. Bitmaps are encoded."""
 
     id: Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{32}$")]
     sender: str
@@ -211,10 +211,10 @@ def bound_for(found: Basic.Properties) -> list[str]:
 
 
 def foreign_properties(found: Basic.Properties, message_id: str) -> Basic.Properties:
-    """Return the properties for keeping another program's message.
+    """Return the properties for storing another program's message.
 
-    Those by which RabbitMQ would route it again, let it expire or refuse it are left out, and
-    headers that can be read but not written: text that isn't UTF-8.
+    Properties that would make RabbitMQ reroute, expire or refuse it are left out. So are headers
+    with text that isn't UTF-8, which can be read but not written.
     """
     headers = {
         name: value

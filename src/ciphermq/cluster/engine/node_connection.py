@@ -1,9 +1,8 @@
 """A connection to a RabbitMQ node, on which messages go past aiormq.
 
 aiormq logs in, opens channels, declares, consumes and acknowledges. But it copies the bytes of each
-message six times, and a batch has about a MiB. So the socket is read and written here: what
-RabbitMQ delivers goes straight to its consumer, `publish` straight to the socket, and everything
-else through aiormq.
+message six times, and a batch has about a MiB. So the socket is read and written here: a delivery
+goes straight to its consumer, `publish` straight to the socket, and everything else through aiormq.
 
 In AMQP 0.9.1, a message is a frame with a method, a frame with a header, and frames with the parts
 of the body. Frames of other channels may come between them.
@@ -38,10 +37,9 @@ _READ_TIMEOUT: Final = (HEARTBEAT + 1) * Connection.HEARTBEAT_GRACE_MULTIPLIER
 """Seconds without a byte from a node after which its connection counts as lost."""
 _ABORT_DELAY: Final = 0.05
 _HEAD: Final = struct.Struct(">BHI")
-"""What a frame begins with: its type, its channel, and the size of what it carries. One more byte
-ends it."""
+"""A frame's header: its type, channel and payload size. One more byte ends the frame."""
 _DELIVER: Final = struct.pack(">I", Basic.Deliver.index)
-"""What the frame of a delivery carries first."""
+"""The first bytes in the payload of a delivery's frame."""
 
 
 class _PartialMessage:
@@ -171,8 +169,8 @@ class _Opener(TransportFactory):
 class NodeConnection(Connection):
     """A connection whose callers never wait for space in its buffer.
 
-    When aiormq loses a connection, callers that wait for space would wait for ever. What is in the
-    buffer is bounded by what clients may have unconfirmed and unacknowledged.
+    When aiormq loses a connection, callers that wait for space would wait for ever. The buffer is
+    bounded by the clients' limits on unconfirmed and unacknowledged messages.
     """
 
     FRAME_BUFFER_SIZE = 0
@@ -206,8 +204,8 @@ class NodeConnection(Connection):
     async def close(self, exc: Any = asyncio.CancelledError, timeout: Any = None) -> None:  # noqa: ASYNC109
         """Close it; whoever waits gets `exc`.
 
-        aiormq gives None when the other end has closed the connection between two frames. They
-        would get a bare `Exception`.
+        aiormq gives None when the other end has closed the connection between two frames. The
+        waiters would then get a bare `Exception`.
         """
         reason = AMQPConnectionError("the connection was closed") if exc is None else exc
         await super().close(reason, timeout)

@@ -1,7 +1,7 @@
 """Notices between the servers of a cluster: what has changed in the catalog that they share.
 
-A notice is a message to a fanout exchange, from which each server has a queue of its own while it
-is connected. What a server has missed, it reads when it is connected again.
+A notice is a message to a fanout exchange, to which each connected server binds a queue of its own.
+After a reconnect, a server reads the changes that it has missed from the catalog.
 """
 
 from __future__ import annotations
@@ -36,13 +36,13 @@ QUEUE: Final = "queue "
 GROUP: Final = "group "
 """Begins the notice that the group of this name has changed."""
 RESEND: Final = "resend "
-"""Begins a client's request for its 1.x message, by whichever server has it. The id follows."""
+"""Begins a client's request for its 1.x message, to whichever server holds it. The id follows."""
 
 CHANGES: Final = "ciphermq.changes"
 """The exchange of all notices."""
 _RETRY_DELAY: Final = 0.5
 _CHECK_INTERVAL: Final = 5.0
-"""Seconds between two checks that RabbitMQ still has the exchange, the queue and their binding."""
+"""Seconds between two checks that the exchange, the queue and their binding still exist."""
 _WHAT: Final = "this server's queue for notices"
 
 _log = get_logger("engine")
@@ -133,7 +133,7 @@ class ServerNotices:
         self._on_notice(message.body.decode(errors="replace"))
 
     def send(self, notice: str) -> None:
-        """Tell all servers that are connected.
+        """Notify all servers that are connected.
 
         This waits for nothing. RabbitMQ takes no publishes during an alarm, and queues must work
         then.
@@ -141,7 +141,7 @@ class ServerNotices:
         self._start(self._send(notice))
 
     async def send_and_wait(self, notice: str, seconds: float) -> None:
-        """Tell all servers, and wait up to `seconds` until their queues have the notice."""
+        """Notify all servers, and wait up to `seconds` until the notice is in their queues."""
         await asyncio.wait([self._start(self._send(notice))], timeout=seconds)
 
     def _start(self, sending: Coroutine[Any, Any, None]) -> asyncio.Task[None]:

@@ -1,17 +1,17 @@
 """Keeps the batches of a sender in order when connections and nodes fail.
 
-`SendingOrder`: what was on a lost channel is published again. RabbitMQ stores what one channel
+`SendingOrder`: the messages of a lost channel are published again. RabbitMQ stores what one channel
 publishes to a queue in that order. So these rules are enough:
 
 * on each channel, a message goes after all earlier ones that are not confirmed;
-* on a new channel, the first message goes alone, until RabbitMQ has confirmed it. It refuses
+* on a new channel, the first message goes alone, until RabbitMQ has confirmed it. RabbitMQ refuses
   messages while a queue has no leader, and the ones behind could be accepted a moment later;
-* a message to a queue with a limit goes alone, too. That may be full for it, and not for the next.
+* a message to a queue with a limit goes alone, too. The queue may refuse it but accept the next.
 
-`ArrivalOrder`: when a node is back after a crash, RabbitMQ takes the consumers that it had there
-for alive, until it finds out that they are gone. Until then it assigns batches to them, and
-later ones to the present consumer. So a reader that has lost its node uses this: a batch names the
-one that its sender has sent before, and waits for that.
+`ArrivalOrder`: when a node is back after a crash, RabbitMQ believes that the node's former
+consumers are alive, until it finds out that they are gone. Until then it assigns batches to them,
+and later ones to the present consumer. So a reader that has lost its node reorders batches: each
+names its sender's previous batch, and waits for that one.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class SendingOrder:
         self._unconfirmed: dict[int, bool] = {}
         """Whether each goes alone."""
         self._unsent: dict[int, asyncio.Future[None] | None] = {}
-        """Those that must still go on the channel, with what wakes their tasks."""
+        """The messages still to be sent on the channel, with the futures that wake their tasks."""
 
     def __len__(self) -> int:
         return len(self._unconfirmed)
@@ -73,7 +73,7 @@ class SendingOrder:
         return False
 
     def refused(self, number: int, channel: Channel) -> None:
-        """Have later messages wait for one that was refused, and that goes again after a while."""
+        """Make later messages wait for a refused one that will be retried."""
         if channel is self._channel:
             self._send_again(number, *self._unsent)
 
@@ -93,7 +93,7 @@ class SendingOrder:
             waiting.set_result(None)
 
     def remove(self, number: int, *, confirmed_on: Channel | None = None) -> None:
-        """Forget a message that is confirmed, or that is not sent any more."""
+        """Forget a message that is confirmed or abandoned."""
         del self._unconfirmed[number]
         self._unsent.pop(number, None)
         if confirmed_on is not None and confirmed_on is self._channel:
@@ -120,9 +120,9 @@ class ArrivalOrder(Generic[T]):
         """The sender of each batch that was passed on, by its id."""
         self._senders = set(before.values())
         self._held: dict[str, list[_Held[T]]] = {}
-        """The batches that are held back, by the id of the one that they wait for."""
+        """The held-back batches, by the id of the batch that each waits for."""
         self._older_came: dict[str, float] = {}
-        """When a batch of each sender has last come that is older than one that waits."""
+        """By sender: when a batch last arrived that was older than a waiting one."""
         self.watched = False
         """Whether a timer runs for what waits."""
 
@@ -149,7 +149,7 @@ class ArrivalOrder(Generic[T]):
     ) -> list[T]:
         """Return the batches that may go on now that this one has come, in their order.
 
-        `after`: the id of the one that its sender has sent before; empty: not known.
+        `after`: the id of its sender's previous batch; empty: not known.
         """
         this = _Held(batch, batch_id, now, sender, published_ms)
         if any(each.sender == sender and each.published_ms > published_ms for each in self._all()):
@@ -165,7 +165,7 @@ class ArrivalOrder(Generic[T]):
         return [each.batch for each in ready]
 
     def _take_behind(self, batch_id: str) -> list[_Held[T]]:
-        """Remove and return what waits for a batch, what waits for that, and so on."""
+        """Remove and return the batches that wait for this one, directly or indirectly."""
         found, left = [], deque(self._held.pop(batch_id, []))
         while left:
             found.append(left.popleft())
@@ -173,7 +173,7 @@ class ArrivalOrder(Generic[T]):
         return found
 
     def flush(self) -> list[T]:
-        """Return all that wait: in the order of arrival, but none before one that it waits for."""
+        """Return all waiting batches in order of arrival, but each after the one it waits for."""
         here = set(self.held())
         firsts = sorted(self._held, key=here.__contains__)  # first what waits for one not here
         return [each.batch for first in firsts for each in self._take_behind(first)]

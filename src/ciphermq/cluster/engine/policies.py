@@ -24,7 +24,7 @@ from ciphermq.errors import ClusterError
 
 
 class PolicyEffect(StrEnum):
-    """What a key can do to messages."""
+    """The harm that a policy key can do to messages."""
 
     LOSS = "loss"
     MISROUTING = "misrouting"
@@ -147,11 +147,11 @@ class PolicyHazard(NamedTuple):
     effect: PolicyEffect
     explanation: str
     in_force: tuple[str, ...] = ()
-    """The quorum queues and exchanges to which RabbitMQ says that it applies the key."""
+    """The quorum queues and exchanges for which RabbitMQ reports the key as in force."""
 
     @property
     def identity(self) -> tuple[str, str, str]:
-        """Kind, policy name and key: what tells it from other hazards."""
+        """Kind, policy name and key: together they identify the hazard."""
         return self.kind, self.policy.name, self.key
 
     def __str__(self) -> str:

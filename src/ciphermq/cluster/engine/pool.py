@@ -9,7 +9,7 @@ from ciphermq.cluster.engine.connections import ClusterConnection, ClusterOption
 from ciphermq.transport.address import HostPort
 
 MAX_CHANNELS: Final = 1000
-"""Channels of readers on one connection. Those that are just closing count for RabbitMQ, too."""
+"""Channels of readers on one connection. RabbitMQ also counts channels that are closing."""
 
 _COOL_DOWN: Final = 600.0
 """Seconds for which readers avoid a node that did not deliver."""

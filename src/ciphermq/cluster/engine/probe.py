@@ -30,16 +30,17 @@ _PREFETCH: Final = 2000
 
 
 class ExactCounts(NamedTuple):
-    """What a queue's leader has said, without the probe itself."""
+    """The counts that a queue's leader has reported, excluding the probe itself."""
 
     batches: int
-    """Those that no consumer holds."""
+    """Messages that no consumer holds."""
     consumers: int
-    """Those that consume the queue or hold unacked messages of it."""
+    """Consumers that read the queue or hold unacked messages of it."""
 
 
 class QueueProbe:
-    """One inspection of a queue. What it receives is requeued when the channel is closed."""
+    """One inspection of a queue. The messages that it receives are requeued when the channel is
+    closed."""
 
     def __init__(self, channel: Channel, name: str) -> None:
         self._channel = channel
@@ -51,7 +52,7 @@ class QueueProbe:
     async def counts(self) -> ExactCounts:
         """Return the counts. After two zeros, the probe receives whatever arrives in the queue.
 
-        Raises `Unavailable` if the queue doesn't answer, and what aiormq raises.
+        Raises `Unavailable` if the queue doesn't answer, and passes on aiormq's errors.
         """
         try:
             async with asyncio.timeout(_TIMEOUT):
@@ -84,7 +85,7 @@ class QueueProbe:
         self.received.append(message)
 
     async def wait_for_deletion(self) -> None:
-        """Wait until all has come that the queue had when it was deleted."""
+        """Wait for all the messages that were in the queue when it was deleted."""
         with suppress(TimeoutError):
             async with asyncio.timeout(_TIMEOUT):
                 await self._ended.wait()

@@ -147,7 +147,7 @@ class ConfirmedPublisher:
         while True:
             self._check_size(body)
             if self._connection.blocked():
-                # What is written now waits in a buffer, and is stored even after its time-out.
+                # A message written now waits in a buffer, and is stored even after its time-out.
                 await asyncio.sleep(_ALARM_RETRY_DELAY)
                 continue
             channel = await self._open()
@@ -165,7 +165,7 @@ class ConfirmedPublisher:
                     f"RabbitMQ has no queue for exchange {exchange!r} and routing key {key!r}"
                 ) from error
             except DeliveryError as error:
-                # It refuses the first message of a channel to a queue also when that has no leader.
+                # RabbitMQ also refuses a channel's first message to a queue without a leader.
                 now = asyncio.get_running_loop().time()
                 leaderless_until = leaderless_until or now + _ELECTION_TIMEOUT
                 if limited is not False and (way in self._accepted or now > leaderless_until):
@@ -175,8 +175,8 @@ class ConfirmedPublisher:
                 order.refused(number, channel)
                 await asyncio.sleep(_ELECTION_RETRY_DELAY)
             except FAILURES as error:
-                # The channel is closed, with all that waits on it. One of them may be the reason;
-                # the others are published again.
+                # The channel is closed, which fails all its unconfirmed messages. One of them may
+                # be the reason; the others are published again.
                 self._raise_if_cause(str(error), exchange)
                 failures += str(error).startswith("PRECONDITION_FAILED")
                 if failures >= _MAX_FAILURES:

@@ -1,13 +1,13 @@
-"""Reads one queue for one client: an AMQP channel, its consumer, and what they have delivered.
+"""Reads one queue for one client: an AMQP channel, its consumer, and their deliveries.
 
 Each client has a channel of its own, because RabbitMQ closes a channel when one of its deliveries
 waits too long (30 minutes, by default). Then only that client's messages are delivered again, see
 `deliveries.timeouts`.
 
-What the channel delivers goes into a `Queue` of the broker's, by which consumers of the client
-share it. RabbitMQ gives no more than the consumers could take, so that other clients and other
-servers get their part. A reader without consumers requeues its batches only after `_LINGER`, since
-the client may be about to reconnect, or to fetch again.
+The channel's deliveries go into a `Queue` of the broker, through which the client's consumers share
+them. RabbitMQ gives no more than the consumers could take, so that other clients and other servers
+get their part. A reader without consumers requeues its batches only after `_LINGER`, since the
+client may be about to reconnect, or to fetch again.
 """
 
 from __future__ import annotations
@@ -132,10 +132,10 @@ class QueueReader:
         self._unacked: dict[int, tuple[str, str]] = {}
         """The id and the sender of each delivery's batch."""
         self._unsettled: dict[int, DeliveredMessage] = {}
-        """What consumers have brought, until it is settled, or RabbitMQ has read its return."""
+        """The consumers' deliveries, until they are settled or RabbitMQ has read their requeue."""
         self._acked = AckedBatches(2 * _MAX_PREFETCH)
         self._before: dict[str, str] = {}
-        """The last batches that clients have had by a lost channel, and who sent each."""
+        """The last batches that reached clients through a lost channel, and who sent each."""
         self._acks: set[int] = set()
         self._taken = self._taken_before = self._latest = 0
         """How many deliveries have come, how many of them before this channel, and the highest
@@ -156,7 +156,7 @@ class QueueReader:
         self.timed_out = False
         """Whether RabbitMQ's `consumer_timeout` is why the last channel was lost."""
         self.parked = 0
-        """Deliveries of batches that another reader keeps after such a timeout."""
+        """Deliveries of batches that another reader retains after such a timeout."""
         self.unreadable = 0
         """Deliveries that stay unacknowledged because their extension is not installed."""
         self.checking: asyncio.Event | None = None
@@ -205,7 +205,7 @@ class QueueReader:
         return channel
 
     async def _wait_for_return(self, channel: Channel) -> None:
-        """Wait until RabbitMQ has requeued what the reader's last channel had.
+        """Wait until RabbitMQ has requeued the messages of the reader's last channel.
 
         A consumer that begins earlier would get newer messages first. This does not wait for long:
         RabbitMQ counts other clients' consumers, too, and those of a node that is down.
@@ -235,7 +235,7 @@ class QueueReader:
         """Forget what the channel has delivered; open another one if there are consumers."""
         if channel is not self._channel:
             return
-        # Its node may be back after minutes, and RabbitMQ then takes that consumer for alive.
+        # Its node may be back after minutes, and RabbitMQ then believes that consumer to be alive.
         self._was_lost = self._has_consumed or self.order is not None
         if (
             self._consumers and not self.is_recovering()
@@ -246,7 +246,7 @@ class QueueReader:
         if self.order is not None:
             before |= self.order.known
             unread.update(self.order.held())
-        # A queue takes back what a lost node's consumers have, unless they are cancelled.
+        # A queue requeues the messages of a lost node's consumers, unless those were cancelled.
         forgotten = [
             message
             for _, message in sorted(self._unsettled.items())
@@ -318,7 +318,7 @@ class QueueReader:
         credit = sum(max(each.most_credit, each.credit + len(each.held)) for each in consumers)
         waiting = len(self.queue.parked) + (0 if self.order is None else len(self.order))
         if consumers.only_foreign:
-            # What they have had before costs them no credit, and they can't take sealed messages.
+            # Redeliveries cost these consumers no credit, and they can't take sealed messages.
             credit = sum(consumer.credit + len(consumer.held) for consumer in consumers)
             waiting += self.queue.messages - self.queue.foreign_messages
             credit, most = 1 << credit.bit_length(), 4 * V1_WINDOW
@@ -372,7 +372,7 @@ class QueueReader:
     async def _deliver(self, message: DeliveredMessage) -> None:
         try:
             self._take(message)
-        except Exception:  # noqa: BLE001  (aiormq tells nobody: its log is off)
+        except Exception:  # noqa: BLE001  (aiormq reports nothing: its log is off)
             _log.exception("a message from RabbitMQ can't be handled", queue=self.name)
 
     def _take(self, message: DeliveredMessage) -> None:
@@ -442,7 +442,7 @@ class QueueReader:
                 return True
             found = await before.queue_declare(self.name, passive=True)
             if before is not self._channel or not self.is_silent():
-                return True  # something has come meanwhile, and a client may have it
+                return True  # a message has arrived meanwhile, and a client may hold it
             self._others = max(0, (found.consumer_count or 0) - len(self._consumers))
             self._channel, self._consumers, self._prefetch = None, [], 0
             await close_channel(before)
@@ -532,7 +532,7 @@ class QueueReader:
                 if channel is not self._channel:
                     return
                 for tag in some:
-                    # Not earlier: what is neither returned nor here is settled with later ones.
+                    # Not earlier: a tag removed before its requeue would be acked with later ones.
                     if self._unacked.pop(tag, None) is not None:
                         await channel.basic_nack(tag, requeue=True, wait=False)
                 polls = 0
@@ -551,7 +551,7 @@ class QueueReader:
                 self._unsettled.pop(tag, None)
 
     async def _waiting(self, channel: Channel) -> int:
-        """Return how many messages the queue has that nobody holds."""
+        """Return how many ready messages the queue contains."""
         return (await channel.queue_declare(self.name, passive=True)).message_count or 0
 
     async def flush(self) -> None:
@@ -593,7 +593,7 @@ class QueueReader:
     async def close(self) -> None:
         """Close the channel; RabbitMQ delivers again what is not acknowledged."""
         self.closed = True
-        # A call that is interrupted would leave the channel in a state that nobody knows.
+        # An interrupted call would leave the channel in an unknown state.
         with suppress(TimeoutError):
             async with asyncio.timeout(_CLOSE_TIMEOUT), self._busy:
                 await self._send_acks()
@@ -656,6 +656,6 @@ class QueueReaders:
 
 
 def ready_entries(queue: Queue) -> list[QueueEntry]:
-    """Return the entries of which nothing is with a consumer, in order."""
+    """Return the entries that have no message with a consumer, in order."""
     found = [entry for entry in queue.entries() if not queue.unacked_in(entry)]
     return sorted(found, key=lambda entry: entry.pos)

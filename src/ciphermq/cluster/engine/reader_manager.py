@@ -33,7 +33,7 @@ _OWN_PREFETCH: Final = 32
 _REPAIR_RETRY_DELAY: Final = 5.0
 """Seconds between two attempts to declare a queue of the servers that RabbitMQ refuses."""
 _STALE_AFTER: Final = 600.0
-"""Seconds after which a batch that no client has is requeued."""
+"""Seconds after which a batch that no client holds is requeued."""
 
 
 class ReaderManager:
@@ -173,7 +173,7 @@ class ReaderManager:
         return True
 
     async def requeue_ready(self, reader: QueueReader) -> None:
-        """Requeue undelivered messages. Deliveries pause meanwhile, so that the order is kept."""
+        """Requeue undelivered messages. Deliveries pause meanwhile, to preserve the order."""
         try:
             await reader.stop()
             await self._returns.requeue_ready(reader)
@@ -191,7 +191,7 @@ class ReaderManager:
                         await self.requeue_ready(reader)
 
     async def _requeue_all(self, reader: QueueReader) -> None:
-        """Requeue everything that a reader has, and abandon it."""
+        """Requeue everything that a reader holds, and abandon it."""
         for held in list(reader.queue.held.values()):
             self._broker.return_undelivered(held, self._clock())
         with suppress(Refused, *FAILURES):  # a lost channel has returned everything
@@ -202,7 +202,7 @@ class ReaderManager:
         reader.abandon()
 
     def end(self, name: str, reason: str) -> None:
-        """Close the readers of a queue that is gone, and tell their consumers why."""
+        """Close the readers of a queue that is gone, and report the reason to their consumers."""
         for reader in self._readers.of(name):
             for consumer in reader.queue.consumers:
                 self._dispatch.notify_ended(consumer, reason, NotFound.code)

@@ -1,4 +1,4 @@
-"""Declares again in RabbitMQ what the catalog has and RabbitMQ lacks.
+"""Redeclares queues, exchanges and bindings that are in the catalog but missing in RabbitMQ.
 
 An operator, an ``expires`` policy or a rebuilt cluster can remove anything there. A server notices
 a missing queue when it uses it, and when it counts all queues. AMQP can't list bindings, so all of
@@ -65,11 +65,11 @@ class TopologyRepair:
         self._check_at = 0.0
         self._wake = asyncio.Event()
         self._failures: set[str] = set()
-        """What could not be repaired since the last check of everything. It is logged once."""
+        """The repairs that failed since the last full check. Each is logged once."""
         self._earlier_failures: set[str] = set()
         """The failures of the round before, which may not have been tried again yet."""
         self.own: dict[str, QueueSpec] = {}
-        """The servers' own queues that this server has declared. The catalog doesn't have them."""
+        """The servers' own queues that this server has declared. They are not in the catalog."""
         self.queues_recreated = 0
 
     @property
@@ -217,7 +217,7 @@ class TopologyRepair:
 
     async def _queues(self, names: set[str]) -> None:
         if not names <= self.own.keys():
-            # Operators are told to remove what a move back has left.
+            # Operators are advised to remove the leftovers of a move back.
             names -= await available(self._shared.leftovers())
         await self._each((f"queue {name!r}", partial(self.queue, name)) for name in names)
 

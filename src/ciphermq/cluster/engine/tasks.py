@@ -18,13 +18,13 @@ _log = get_logger("engine")
 
 
 class EngineTasks:
-    """Tasks that the engine's end waits for, and others that it cancels."""
+    """The engine's background tasks: at shutdown it awaits some, and cancels the others."""
 
     def __init__(self) -> None:
         self._awaited: set[asyncio.Task[Any]] = set()
         self._cancelled: set[asyncio.Task[Any]] = set()
         self.running = False
-        """Whether the engine runs, and what fails is tried again."""
+        """Whether the engine is running, so that failed work is retried."""
 
     def require_running(self) -> None:
         """Raise `Unavailable` unless the engine runs."""

@@ -2,7 +2,7 @@
 
 Their settings and owners are in PostgreSQL, they themselves in RabbitMQ, and a copy of the settings
 is in the broker's state, by which a server checks, routes and answers without waiting. A change is
-made in RabbitMQ and PostgreSQL, then here, and then the other servers are told.
+made in RabbitMQ and PostgreSQL, then here, and then the other servers are notified.
 """
 
 from __future__ import annotations
@@ -42,18 +42,18 @@ _DEBOUNCE: Final = 0.01
 """Seconds in which several notices lead to one reload of the topology."""
 
 READER: Final = "\x00"
-"""Begins the keys of readers' queues in the broker's state. No queue's name can have it."""
+"""Begins the keys of readers' queues in the broker's state. No queue's name can contain it."""
 
 
 class Repairs(Protocol):
-    """Declares again what the catalog has and RabbitMQ lacks, see `repair`."""
+    """Redeclares the catalog's objects that are missing in RabbitMQ, see `repair`."""
 
     async def queue(self, name: str) -> bool: ...
     async def exchange(self, name: str) -> None: ...
 
 
 class ClusterTopology:
-    """What is declared, by any server."""
+    """The declarations of all servers."""
 
     repair: Repairs
     """Set before the first use, since it needs this object to be constructed."""
@@ -278,7 +278,7 @@ class ClusterTopology:
         return lost
 
     async def deleted(self, queue: Queue) -> None:
-        """Follow the deletion of a queue from the catalog and RabbitMQ, and tell the others."""
+        """Follow the deletion of a queue from the catalog and RabbitMQ, and notify the others."""
         async with self._changing:
             if self._broker.state.queues.get(queue.spec.name) is queue:
                 self.forget_queue(queue)
@@ -374,7 +374,7 @@ class ClusterTopology:
         await self._declarations.unbind(binding)
 
     async def _change(self, work: Awaitable[Any]) -> None:
-        """Change shared exchanges or bindings, follow the change, and tell the other servers."""
+        """Change shared exchanges or bindings, follow the change, and notify the other servers."""
         await available(work)
         await self.learn()
         self._notices.send(EXCHANGES)

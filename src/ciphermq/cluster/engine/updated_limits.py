@@ -1,4 +1,4 @@
-"""Limits that an update has set, which the servers enforce in RabbitMQ's place.
+"""Enforces a queue's updated limits in the servers, since RabbitMQ doesn't know them.
 
 The arguments of a quorum queue can't be changed over AMQP, and a queue can't be replaced without a
 moment in which confirmed messages could be lost. So RabbitMQ keeps the limits of the declaration,
@@ -59,8 +59,8 @@ class UpdatedLimits:
     async def admit(self, queues: Sequence[Queue], size: int) -> None:
         """Raise `QueueFull` unless a batch of `size` bytes fits all queues; an empty one takes any.
 
-        RabbitMQ tells how many batches wait, and not their bytes. These are estimated from the
-        last so many batches that this server has admitted.
+        RabbitMQ reports how many batches wait, but not their size. The size is estimated from the
+        same number of batches, those that this server admitted last.
         """
         means = []
         for queue in queues:

@@ -36,7 +36,7 @@ class EngineAccess:
     is_shared: Callable[[QueueReader], bool]
     """Whether other clients consume a reader's queue, too."""
     requeue_sealed: Callable[[QueueReader], Awaitable[None]]
-    """Requeues a reader's sealed messages that no client has."""
+    """Requeues a reader's sealed messages that no client holds."""
 
 
 class V1Support(Protocol):

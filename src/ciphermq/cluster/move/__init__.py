@@ -13,6 +13,7 @@ A message is removed from where it was only after the other engine has confirmed
 any moment duplicates a few messages, which an Inbox drops, and loses none. The note says that the
 move is under way, until it is complete: each start goes on with it.
 
-`to_journal` is the way back. It leaves the emptied queues in RabbitMQ, which may hold messages that
-nobody can see yet. A server's start warns of those that turn up, and another move brings them over.
+`to_journal` is the way back. It leaves the emptied queues in RabbitMQ, since they may hold messages
+that are not visible yet. A server's start warns of those that turn up, and another move brings them
+over.
 """

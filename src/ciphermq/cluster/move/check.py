@@ -1,4 +1,4 @@
-"""Inspects a cluster: whether it can take over a journal's queues, and what it still has itself."""
+"""Inspects a cluster: whether it can take over a journal's queues, and what it still contains."""
 
 from __future__ import annotations
 

@@ -33,7 +33,7 @@ _TOPOLOGY: Final = frozenset(
 
 
 class JournalContents(NamedTuple):
-    """What is declared in a journal."""
+    """The declarations in a journal."""
 
     queues: list[QueueSpec]
     """Without those for chunks of payloads."""
@@ -64,7 +64,7 @@ def read_topology(directory: Path) -> JournalContents:
 
 
 def is_empty(directory: Path) -> bool:
-    """Whether a directory has no journal, as after a move."""
+    """Whether a directory contains no journal, as after a move."""
     return not directory.is_dir() or not list_segments(OsFiles(), directory)
 
 

@@ -19,7 +19,7 @@ from ciphermq.server.engine.interface import Sealed
 
 _QUEUE: Final = "\x00"
 """The prefix by which a queue counts as a sender, so that the publisher keeps its order. No
-client's name has it."""
+client's name contains it."""
 _DEFAULTS: Final = QueueSpec("")
 
 
@@ -42,7 +42,7 @@ class IncomingQueues:
         self._clock = clock
         self._count = 0
         self._cannot_fill_up: set[str] = set()
-        """Queues that can't become full by what moves: they were empty, with the same limits."""
+        """Queues with enough capacity for the move: they were empty, and have the same limits."""
 
     def remember(self, published: Iterable[DedupRecord]) -> None:
         """Remember batches that were published at the other engine."""
@@ -63,7 +63,7 @@ class IncomingQueues:
         await self._topology.adopt(queues, exchanges, bindings)
 
     def trust(self, queue: str) -> None:
-        """Note that a queue can't become full by what moves."""
+        """Note that a queue has enough capacity for all its moved messages."""
         self._cannot_fill_up.add(queue)
 
     async def cannot_fill_up(self, spec: QueueSpec) -> bool:
@@ -91,10 +91,10 @@ class IncomingQueues:
         return most
 
     async def put(self, entry: QueueEntry, sealed: Sealed) -> None:
-        """Store a batch in the queue of the same name, with its history and what is left of its
-        time.
+        """Store a batch in the queue of the same name, with its history and its remaining time to
+        live.
 
-        Raises what `ConfirmedPublisher.publish` raises.
+        Raises the errors of `ConfirmedPublisher.publish`.
         """
         self._count += 1
         state, ends_ms, queue = messages.state_of(entry), entry.expires_ms, entry.queue.spec.name

@@ -40,10 +40,10 @@ OWN_QUEUES: Final = (EXPIRED, DUE, *(spec.name for spec in delays.QUEUES))
 
 
 class ClusterQueues:
-    """What the servers of a cluster have declared, and the messages in its queues."""
+    """The declarations of a cluster's servers, and the messages in its queues."""
 
     def __init__(self, options: ClusterOptions, topology: PostgresTopology) -> None:
-        """`topology` is that of a catalog, which is started before."""
+        """`topology` belongs to a catalog that must be started first."""
         self._connection = ClusterConnection(options, "move")
         self._declarations = Declarations(self._connection)
         # One of its own: the publisher leaves a node that confirms late, and reading goes on.
@@ -96,7 +96,7 @@ class ClusterQueues:
     async def reading(self, queue: str) -> AsyncIterator[QueueReading]:
         """Read all that is in a queue now.
 
-        Raises `NotFound` if RabbitMQ doesn't have it, and `Unavailable`.
+        Raises `NotFound` if the queue doesn't exist in RabbitMQ. May also raise `Unavailable`.
         """
         channel = await self._connection.channel()
         found = QueueReading(queue, channel, self._publisher)
@@ -112,7 +112,7 @@ class ClusterQueues:
             await close_channel(channel)
 
     async def set_aside(self, message: DeliveredMessage) -> None:
-        """Store a message that is no batch in the queue for such."""
+        """Store a message that is no batch in the set-aside queue."""
         await self._set_aside_queue.keep(message)
 
     # --- the end ------------------------------------------------------------------------------
@@ -142,7 +142,8 @@ class ClusterQueues:
         """
         names = await self.leftovers()
         removed = list(names - (await self.batches(names)).keys())
-        # An expired or delayed batch is outside of its queue, and needs what is known of that.
+        # An expired or delayed batch is outside of its queue, and still needs that queue's
+        # settings.
         if removed and not await self._has_own_batches():
             await self._shared.forget(removed)
             await self.payloads.clean(now_ms(), 0)

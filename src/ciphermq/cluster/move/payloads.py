@@ -59,8 +59,8 @@ class PayloadsToCluster:
                 await self._complete(each.name)
         for name in here:
             if self._source.has_manifest(name):
-                # After a move back was reversed, RabbitMQ may have the message in other queues.
-                # Their last ack must not delete the chunks before the messages here have moved.
+                # After a move back was reversed, the message may be in other queues of RabbitMQ.
+                # The last ack there must not delete the chunks before the messages here have moved.
                 await available(self._target.hold(name, self._clock()))
             await available(self._target.declare(name, self._clock(), PayloadState.MOVING))
 
@@ -187,7 +187,7 @@ class PayloadsToJournal:
                 await available(
                     self._source.manifest_confirmed(each.name, self._clock(), PayloadState.MOVING)
                 )
-        # The rows of ended payloads stay: a late copy of their message is recognised by them.
+        # The rows of ended payloads stay: a late copy of their message is detected by them.
         await available(self._source.clean(self._clock(), 0))
 
     async def _declare(self, name: str) -> None:

@@ -25,10 +25,10 @@ class LeftMessages(NamedTuple):
     """The messages that have not moved yet."""
 
     to_move: int
-    """All that can move, also those that are not due yet."""
+    """All messages that can move, including those not yet due."""
     delayed: int
     kept: Mapping[str, int]
-    """Those that can't move, by queue."""
+    """The messages that can't move, by queue."""
 
 
 class MoveProgress:
@@ -51,7 +51,7 @@ class MoveProgress:
         """Whether no further queue may begin to move."""
         self._partly_moved: set[str] = set()
         self.roomy = set(note.roomy)
-        """Queues that have begun to move, and that nothing which moves can make full."""
+        """Queues that have begun to move, with enough capacity for all their moved messages."""
 
     async def begin(self) -> None:
         """Write down that messages move, now and from time to time."""

@@ -1,7 +1,7 @@
 """Reads one queue of RabbitMQ to its end.
 
 RabbitMQ says that a queue is empty while it elects the queue's leader. So the end is a message of
-our own: what arrives before it is all that was in the queue.
+our own: once it arrives, the whole queue has been read.
 """
 
 from __future__ import annotations

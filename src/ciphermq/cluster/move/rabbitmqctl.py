@@ -1,4 +1,4 @@
-"""The commands with which an operator checks and removes the queues that a move back has left."""
+"""The commands with which an operator checks and removes the leftover queues of a move back."""
 
 from __future__ import annotations
 

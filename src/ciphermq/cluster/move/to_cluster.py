@@ -119,7 +119,7 @@ class MoveToCluster:
         """Declare at the new engine what the journal has."""
         outgoing, incoming = self._outgoing, self._target.incoming
         if self._begun:
-            # What clients have deleted since then must not come back.
+            # Don't recreate anything that clients have deleted since the move began.
             left = [each for each in outgoing.queues() if outgoing.messages(each.name)]
             try:
                 await incoming.declare(left)

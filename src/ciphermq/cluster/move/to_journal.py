@@ -32,8 +32,8 @@ _STOP_TIMEOUT: Final = 10.0
 _SETTLE_TIME: Final = 1.0
 """Seconds without a new message after which no more are expected."""
 _SETTLE_TIME_IF_MISSING: Final = 60.0
-"""The settle time if fewer messages have come than were counted: RabbitMQ may be slow, and what
-comes later needs another move."""
+"""The settle time if fewer messages have arrived than were counted: RabbitMQ may be slow, and later
+messages need another move."""
 _DISCONNECT_TIMEOUT: Final = 5.0
 """Seconds within which RabbitMQ notices that this server's former engine has left."""
 
@@ -107,7 +107,7 @@ class MoveToJournal:
     async def _declare(self) -> None:
         """Declare at the new engine what the cluster has."""
         queues, exchanges, bindings = self._shared
-        # What clients have deleted here since it was declared must not come back without need.
+        # Don't needlessly recreate anything that clients have deleted here since the move began.
         known = {each.name for each in queues} if self._begun else self._leftovers
         bound = set() if self._begun else {each.queue for each in bindings}
         for each in queues:
@@ -145,7 +145,7 @@ class MoveToJournal:
     async def _move(self) -> None:
         await self._until_done(self._source.keep_servers_out)
         await self._until_done(self._require_alone)
-        # Those that have least come first: their senders wait.
+        # The shortest queues move first: their senders wait.
         names = sorted(self._batches, key=lambda name: self._batches[name])
         unfinished = asyncio.create_task(self._until_done(self._payloads.move_unfinished))
         try:
@@ -209,11 +209,11 @@ class MoveToJournal:
             self._target.arrivals.done(name)
 
     async def _read_expired(self) -> None:
-        """Store what expires, until nothing has come for a while.
+        """Store expiring messages, until none has arrived for a while.
 
         RabbitMQ takes expired messages out of their queue together, and moves them one by one.
-        Those that it has not moved would stay behind. What a lost connection had comes back in this
-        time, too.
+        Messages that it has not moved yet would stay behind. The messages of a lost connection are
+        requeued during this wait, too.
         """
         loop = asyncio.get_running_loop()
         since = loop.time()
@@ -230,7 +230,7 @@ class MoveToJournal:
 
     async def _empty_again(self, name: str) -> None:
         """Read a queue until nothing comes out of it any more."""
-        # A server that was started meanwhile has messages, which would stay behind.
+        # A server that was started meanwhile holds messages, which would stay behind.
         await self._require_alone()
         while await self._empty(name):
             pass
@@ -238,7 +238,7 @@ class MoveToJournal:
             self._batches[name] = 0
 
     async def _empty(self, name: str) -> int:
-        """Store all that is in a queue; return how many messages of RabbitMQ that were."""
+        """Store all that is in a queue; return the number of RabbitMQ messages."""
         count = 0
         try:
             async with self._source.reading(name) as reading:

@@ -1,4 +1,4 @@
-"""Serves the chunks of payloads, and deletes them when no queue has their manifests any more."""
+"""Serves the chunks of payloads, and deletes them when no queue holds their manifests any more."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ class PayloadDelivery:
         raise rules.no_such_chunk(found.chunks, number)
 
     def is_duplicate(self, entry: QueueEntry) -> bool:
-        """Whether a manifest is a duplicate of one that the same client has already.
+        """Whether a manifest duplicates one that the same client holds already.
 
         Its sender has published it again, since it has heard no answer. One of the two is enough,
         so this one is acknowledged.
@@ -103,7 +103,7 @@ class PayloadDelivery:
         self._track(settle())
 
     async def moved(self, entry: QueueEntry, queue: str, state: BatchState) -> None:
-        """Note that RabbitMQ has a message in another queue now, or anew in the same."""
+        """Note that RabbitMQ now holds a message in another queue, or again in the same queue."""
         batch = entry.batch
         if batch.count > 1 or not naming.may_be_manifest(batch.id):
             return
@@ -157,7 +157,7 @@ class PayloadDelivery:
         await self._until_done(attempt)
 
     async def has_manifest(self, queue: str) -> bool:
-        """Whether a queue has a manifest."""
+        """Whether a queue contains a manifest."""
         return await available(self._store.has_manifest(queue))
 
     # --- cleaning up --------------------------------------------------------------------------

@@ -12,7 +12,7 @@ from ciphermq.server.engine.interface import Published, PublishRequest
 
 
 class _Sequence:
-    """Publishes that go one after the other, and none after one that was refused."""
+    """Publishes that run in sequence, and stop at the first refusal."""
 
     __slots__ = ("lock", "refused", "waiting")
 
@@ -70,7 +70,7 @@ class PublishSequencer:
                     raise
         finally:
             sequence.waiting -= 1
-            # Not at once: what comes before a refusal is answered must be refused, too.
+            # Not at once: publishes that arrive before a refusal is answered must fail, too.
             asyncio.get_running_loop().call_soon(self._forget, key, sequence)
 
     def _forget(self, key: str, sequence: _Sequence) -> None:

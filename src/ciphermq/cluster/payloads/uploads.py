@@ -35,7 +35,7 @@ _UNLIMITED: Final = QueueSpec("").max_bytes
 
 
 class PayloadUploads:
-    """What clients publish: chunks go to PostgreSQL, everything else to RabbitMQ."""
+    """Routes clients' publishes: chunks go to PostgreSQL, everything else to RabbitMQ."""
 
     def __init__(
         self,
@@ -65,7 +65,7 @@ class PayloadUploads:
     # --- queues for chunks --------------------------------------------------------------------
 
     async def declare(self, spec: QueueSpec) -> QueueInfo:
-        """Begin a payload, or return what there is of it."""
+        """Begin a payload, or return the existing one."""
         name = spec.name
         client, payload = naming.parse_queue(name) or ("", 0)
         if not naming.may_be_manifest(int.from_bytes(naming.batch_id(payload, 0, 0), "big")):
@@ -199,10 +199,10 @@ class PayloadUploads:
         return Published(duplicate=True, queues=0)
 
     async def _confirm(self, name: str, sending: Awaitable[Published]) -> Published:
-        """Note that RabbitMQ has the message, before its sender is told."""
+        """Note that RabbitMQ has stored the message, before its sender gets the confirm."""
         try:
             published = await sending
-        except ConflictingDuplicate:  # it has it as another process of the sender has sealed it
+        except ConflictingDuplicate:  # stored already, sealed by another process of the sender
             await available(self._store.manifest_confirmed(name, self._clock()))
             raise
         except (NotFound, QueueFull, ResourceLimit, Unroutable):

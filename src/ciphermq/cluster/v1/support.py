@@ -1,4 +1,4 @@
-"""What the extension for 1.x registers with the cluster's engine."""
+"""The cluster support that the 1.x extension registers with the engine."""
 
 from __future__ import annotations
 

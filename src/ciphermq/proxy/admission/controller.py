@@ -37,14 +37,14 @@ _log = get_logger("proxy.session")
 
 
 class ClientRules(NamedTuple):
-    """What the configuration says about the clients of one virtual host."""
+    """The configured settings for the clients of one virtual host."""
 
     mapped: bool
     paused: bool
     limited: bool
     """Whether the supervisor, which counts across all workers, must be asked about each client."""
     admission: Admission
-    """What a client is granted if neither authentication nor reverse DNS adds anything."""
+    """The grant for a client if neither authentication nor reverse DNS adds anything."""
 
 
 class ClientRulesByVhost(dict[str, ClientRules]):

@@ -18,7 +18,7 @@ class Hostnames:
     """Resolves clients' host names by reverse DNS.
 
     A client never waits long: if the lookup times out, its address is used instead. Results are
-    kept in a bounded cache for a limited time.
+    stored in a bounded cache for a limited time.
     """
 
     def __init__(self) -> None:

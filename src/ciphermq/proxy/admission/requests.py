@@ -1,4 +1,4 @@
-"""What a client asks for, and what it is granted."""
+"""A client's request for admission, and the grant that answers it."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class Credentials(bytes):
 
 
 class ConnectionRequest(msgspec.Struct, frozen=True, kw_only=True):
-    """What is known of a client after its Open, before a broker is chosen."""
+    """The details of a client after its Open, before a broker is chosen."""
 
     vhost: str
     client: str

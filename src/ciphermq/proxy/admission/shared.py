@@ -285,7 +285,7 @@ def _decode(padded: bytes) -> str:
 def _directory() -> Path:
     """Return the directory that this proxy's workers share.
 
-    Its name has the supervisor's process id and start time, which only they have in common.
+    Its name contains the supervisor's process id and start time, which only they have in common.
     """
     family = f"ciphermq-proxy-{os.geteuid()}-{Path('/proc/self/ns/pid').stat().st_ino}-"
     for other in _MEMORY.glob(f"{family}*"):

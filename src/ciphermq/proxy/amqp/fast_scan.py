@@ -2,8 +2,8 @@
 
 Each finds the same frame boundaries as walking frame by frame, and makes the same checks: the type
 and size of every frame, its channel where that matters, and its end byte. Each stops at the first
-frame that it can't handle, which the scanner then walks. None skips a method on channel 0, because
-the scanner must inspect those.
+frame that it can't handle, and the scanner then walks that frame. None skips a method on channel 0,
+because the scanner must inspect those.
 
 ::
 
@@ -207,7 +207,7 @@ def _messages(method: bytes, header: bytes, bodies: frozenset[int]) -> re.Patter
 
 def _payload(head: bytes) -> bytes:
     """Return a pattern for a frame's payload. It is possessive, so that no backtracking state is
-    kept."""
+    stored."""
     return b".{%d}+" % int.from_bytes(head[3:7], "big")
 
 

@@ -72,7 +72,7 @@ class ConnectionMethod(Enum):
 
 
 class HandshakeRule(NamedTuple):
-    """A transition: the next state, the proxy's immediate answer, and what else it does."""
+    """A transition: the next state, the proxy's immediate answer, and its other effects."""
 
     next: HandshakeState
     answer: str

@@ -24,7 +24,7 @@ _METHOD: Final = 4
 
 
 class Tune(NamedTuple):
-    """What Tune offers, or TuneOk agrees on."""
+    """The limits that Tune offers, or that TuneOk agrees on."""
 
     channel_max: int
     frame_max: int

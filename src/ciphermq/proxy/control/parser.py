@@ -163,7 +163,7 @@ class ParsedCommand:
             self._words[element.argument] = list(words)
 
     def convert(self, many: Collection[str]) -> None:
-        """Convert the arguments to values. `ProxyError` where one is invalid."""
+        """Convert the arguments to values. Raises `ProxyError` if one is invalid."""
         for name, words in self._words.items():
             kind = KINDS.get(name, (_name, ""))[0]
             spoken = name.replace("_", " ").capitalize()

@@ -127,7 +127,7 @@ def rule(usage: str, said: str | None = None) -> Callable[[_Do], _Do]:
     `ProxyError` when the command fails.
 
     The line of help is the first line of the function's docstring, or `said` for a function with
-    several commands. Of these, the lowest decorator adds its command first.
+    several commands. With stacked decorators, the lowest adds its command first.
     """
 
     def add(do: _Do) -> _Do:
@@ -153,7 +153,8 @@ PROXY_RESOLVE_TIMEOUT: Final = 5.0
 
 
 async def address_of(host: str, max_wait: float = PROXY_RESOLVE_TIMEOUT) -> str:
-    """A host's first address. `ProxyError` if it has none, or the look-up exceeds `max_wait`."""
+    """Return a host's first address. Raises `ProxyError` if it has none, or the look-up exceeds
+    `max_wait`."""
     try:
         return str(ipaddress.ip_address(host))
     except ValueError:

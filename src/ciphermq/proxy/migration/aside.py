@@ -3,8 +3,8 @@
 Messages are set aside in a virtual host of the move's own (`ASIDE`), with a queue for each queue
 that needs one. No client has access to it, and the moved vhost's policies and limits don't apply.
 While a move continues, messages set aside come before those still in their queue. When a move is
-undone, they come after it: the source's rest is set aside, the target's part goes back into the
-queue, and then the rest.
+undone, they come last: the messages still at the source are set aside, the target's messages go
+back into the queue, and then the set-aside messages follow.
 
 Messages that the target refuses for their size, or because their queue is full, are left in a
 second such virtual host (`LEFT`), and the others are moved.

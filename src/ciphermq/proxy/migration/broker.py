@@ -110,7 +110,7 @@ class MoveEnd:
         """Return the connections that bypass the proxy, except the move's own.
 
         A proxy marks a client's properties, unless the login would get too long. So `proxied` also
-        has, for each of the proxy's clients, the addresses by which the broker may know it. A
+        lists, for each of the proxy's clients, the addresses by which the broker may know it. A
         broker without statistics reports only a connection's name, which begins with the peer's
         address. If no name matches, because addresses are translated on the way, the result is all
         connections when there are more than `proxied`, and otherwise none.

@@ -22,15 +22,15 @@ Instead = dict[str, dict[str, Json | None]]
 class Changes(msgspec.Struct, kw_only=True):
     """How definitions change between source and target.
 
-    A newer RabbitMQ refuses some definitions of an older one. Those with an equivalent are changed,
-    and the others may be left behind. The move's record keeps the changes with the original
-    definitions, so that an undo restores them at the old broker.
+    A newer RabbitMQ refuses some definitions of an older one. Definitions with an equivalent are
+    changed, and the others may be left behind. The move's record keeps the changes with the
+    original definitions, so that an undo restores them at the old broker.
     """
 
     there: Instead = msgspec.field(default_factory=dict)
-    """What the target gets."""
+    """The changed definitions, for the target."""
     here: Instead = msgspec.field(default_factory=dict)
-    """What the source has."""
+    """The original definitions, as they are at the source."""
 
     def note(self, kind: str, old: Json, new: Json | None) -> None:
         """Record that `old` is replaced by `new`, or left behind if that is None."""
@@ -110,8 +110,8 @@ def equal_policy(policy: Json) -> Json | None:
 
 
 def equal_queue(queue: Json) -> Json:
-    """The queue without arguments that only older brokers support, and that don't affect its
-    messages."""
+    """Return the queue without its obsolete arguments: only older brokers support them, and they
+    don't affect its messages."""
     arguments = queue.get("arguments") or {}
     kept = {name: value for name, value in arguments.items() if name not in _OLD_ARGUMENTS}
     return queue | {"arguments": kept}
@@ -126,7 +126,7 @@ def quorum_queue(queue: Json) -> Json:
 
 
 def mirrored(wanted: Definitions) -> list[str]:
-    """Queues that a policy mirrors to other nodes, and that can be quorum queues.
+    """Return the queues that are mirrored by a policy and can become quorum queues.
 
     Policies are matched here, since the API's effective policies may be some seconds old.
     """

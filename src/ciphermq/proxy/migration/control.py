@@ -90,7 +90,7 @@ class ProxyControl:
     # --- the configuration file -----------------------------------------------------------------
 
     async def file_is_current(self) -> bool | None:
-        """Whether the file has the running configuration; None when there is no file."""
+        """Whether the file contains the running configuration; None when there is no file."""
         try:
             return not await self._asked("CONFIG", "DIFF")
         except MoveError:

@@ -1,6 +1,6 @@
 """A virtual host's definitions, and the differences between two brokers' definitions. No I/O.
 
-The definitions are those of ``/api/definitions/VHOST``, kept as JSON: so members that only a newer
+The definitions are those of ``/api/definitions/VHOST``, left as JSON: so members that only a newer
 RabbitMQ knows are copied, too.
 """
 
@@ -110,7 +110,7 @@ class Definitions:
         return {name: list(kind.values()) for name, kind in self.kinds()}
 
     def only(self, names: Container[str]) -> Definitions:
-        """These queues, with their bindings and the exchanges that these come from."""
+        """Return only the named queues, with their bindings and those bindings' exchanges."""
         queues = {key: each for key, each in self.queues.items() if each["name"] in names}
         bindings = {
             key: each
@@ -124,7 +124,7 @@ class Definitions:
 
 @dataclass
 class DefinitionDifference:
-    """What the target lacks, what conflicts, and what only the target has."""
+    """The definitions that are missing at the target, conflict, or exist only there."""
 
     missing: Definitions
     conflicts: list[str]
@@ -132,10 +132,10 @@ class DefinitionDifference:
 
 
 def compare(source: Definitions, target: Definitions) -> DefinitionDifference:
-    """What it takes to make `target` like `source`.
+    """Return the changes needed to make `target` like `source`.
 
-    An exchange or queue that the target has with other properties is a conflict, since neither
-    can be changed. A policy or limit is no conflict: the source's replaces the target's.
+    An exchange or queue that exists at the target with other properties is a conflict, since
+    neither can be changed. A policy or limit is no conflict: the source's replaces the target's.
     """
     missing, extra = Definitions(), Definitions()
     conflicts = []

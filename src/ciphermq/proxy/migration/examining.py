@@ -144,7 +144,7 @@ _USUAL: Final = 16 * limits.MIB
 
 @dataclass
 class TrialResult:
-    """What the target refuses, and what it gets instead."""
+    """The definitions that the target refuses, and their replacements."""
 
     changes: Changes = field(default_factory=Changes)
     notes: list[str] = field(default_factory=list)

@@ -40,7 +40,7 @@ def is_ours(name: str) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class MovedQueue:
-    """What the drain has to know about a queue."""
+    """The details of a queue that the drain needs."""
 
     name: str
     exclusive: bool = True
@@ -62,7 +62,8 @@ class MovedQueue:
     leaves: bool = False
     """Messages that the target's queue refuses are left at the source."""
     left: bool = False
-    """These messages were left by an earlier attempt. Those refused again stay where they are."""
+    """These messages were left by an earlier attempt. Any that are refused again stay where they
+    are."""
 
 
 @dataclass(slots=True)

@@ -4,9 +4,9 @@ If the move fails before the first message is moved, it unpauses the vhost at th
 have noticed only a reconnect. From the first message to the last, part of each queue is at either
 side, so the vhost stays paused until the move is continued or undone.
 
-A queue's first messages can't be put before the others. So an undo first sets aside what the source
-still has, then moves back what the target has, then puts back what was set aside. This works with a
-target that accepts no more messages.
+A queue's first messages can't be put before the others. So an undo first sets aside the messages
+still at the source, then moves the target's messages back, then appends the messages that it set
+aside. This works with a target that accepts no more messages.
 
 Queues that expire when unused are kept alive at both sides, from before clients are held until they
 are back. Nothing keeps them alive between two attempts, so an interrupted move sets their messages
@@ -49,8 +49,8 @@ _YOUNG = 2.0
 """Seconds after which a quorum queue survives a crash of its node: RabbitMQ records a new quorum
 queue only after half a second, and loses its messages if the node crashes earlier."""
 _SLOW = 6.0
-"""Seconds of waiting after which the user is told why. A broker's list of connections may be 5 s
-old."""
+"""Seconds of waiting after which the user gets the reason. A broker's list of connections may be 5
+s old."""
 
 
 async def _run_to_completion(work: Coroutine[Any, Any, None]) -> bool:
@@ -115,7 +115,8 @@ class Mover:
         return await self._guarded(self._back)
 
     async def undo_alone(self) -> int:
-        """Undo the move without the target, which is gone, and abandon the messages that it has."""
+        """Undo the move without the target, which is gone, and abandon the messages that it
+        holds."""
         return await self._guarded(self._back_alone)
 
     async def _guarded(self, work: Callable[[], Awaitable[int]]) -> int:
@@ -313,7 +314,8 @@ class Mover:
         # Messages that an earlier attempt has left at the source come before the others.
         moved = await take_left(self.vhost, self._source, self._target, self._progress)
         moved += await self._drain(self._source, self._target)
-        # If this move reverses an earlier one, finish with the messages which that one left behind.
+        # If this move reverses an earlier one, also handle the messages that the earlier move left
+        # behind.
         moved += await take_left(self.vhost, self._target, self._target, self._progress)
         self._check_kept()
         return moved
@@ -388,7 +390,7 @@ class Mover:
     # --- parts of the steps ---------------------------------------------------------------------
 
     async def _check_capacity(self) -> None:
-        """Check that the target's queues can hold what the source's have, now that all
+        """Check that the target's queues can hold the source's messages, now that all
         unacknowledged messages are requeued."""
         listed = [each for each in await self._source.api.queues(self.vhost) if is_movable(each)]
         counts = await self._source.counts(self.vhost, [each["name"] for each in listed])
@@ -470,7 +472,7 @@ class Mover:
         await _run_to_completion(self._clean_up())
 
     async def _open(self, step: Literal["done", "undone"]) -> None:
-        """Unpause the clients, at the side that has the messages."""
+        """Unpause the clients, at the side that holds the messages."""
         await self._look_for_left()
         self._progress.step("Unpause")
         await self._unpause()

@@ -46,7 +46,7 @@ class MoveOptions(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PlannedQueue(msgspec.Struct, frozen=True, kw_only=True):
-    """A queue and what the move does with it."""
+    """A queue, and the move's plan for it."""
 
     name: str
     type: str
@@ -56,7 +56,7 @@ class PlannedQueue(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class MovePlan(msgspec.Struct, kw_only=True):
-    """What a move would do, and what prevents it."""
+    """The planned actions of a move, and the problems that prevent it."""
 
     vhost: str
     source: str
@@ -68,7 +68,7 @@ class MovePlan(msgspec.Struct, kw_only=True):
     create: dict[str, int]
     """Definitions that the target lacks, by kind."""
     delete: dict[str, int]
-    """Definitions that only the target has, and that are deleted."""
+    """Definitions to delete, because they exist only at the target."""
     users: list[str]
     """Users that the target lacks. They are copied with their passwords."""
     pause_seconds: int
@@ -316,7 +316,7 @@ async def _check_target(
     difference: DefinitionDifference,
     options: MoveOptions,
 ) -> None:
-    """Add the notes and problems of what the target has already."""
+    """Add the notes and problems about definitions that exist at the target already."""
     extra = {name: len(kind) for name, kind in difference.extra.kinds() if kind}
     if extra and options.prune:
         plan.delete = extra

@@ -166,7 +166,7 @@ class QueueDrain:
                 await self._help.release(name, self._source)
                 self._source.on_message = self._on_message
             await self._take_all(queue)
-        # Cancelling took a round trip after the last acknowledgement: the broker has it.
+        # Cancelling took a round trip after the last acknowledgement, so the broker has read that.
         if queue.wrap != "on":
             await self._target.call(
                 methods.AmqpDeleteExchange(exchange=exchange_for(name)), spec.Exchange.DeleteOk

@@ -62,7 +62,7 @@ class MoveRecord(msgspec.Struct, kw_only=True):
     """Definitions that are changed for the target, because it refuses the source's."""
 
     left: bool = False
-    """One side has refused messages, and the other still has them."""
+    """One side has refused messages, and the other still holds them."""
 
     held: bool = False
     """The vhost is paused in the proxy."""
@@ -71,7 +71,7 @@ class MoveRecord(msgspec.Struct, kw_only=True):
     """The source's definitions of queues that expire when unused. An interrupted move has to
     recreate them."""
     consumed: set[str] = msgspec.field(default_factory=set)
-    """The expiring queues that had a consumer, and that expire soon without one."""
+    """The expiring queues that had a consumer and would expire soon without one."""
 
     back: bool = False
     """This move reverses an earlier, completed one."""

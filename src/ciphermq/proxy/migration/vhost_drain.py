@@ -136,7 +136,8 @@ async def take_left(
     vhost: str, source: MoveEnd, target: MoveEnd, progress: ProgressLines, *, live: bool = False
 ) -> int:
     """Move messages that were left at the source into their queues, at the target or at the source
-    itself; return how many. Those refused again stay. `live`: clients use the queues meanwhile."""
+    itself; return how many. Any that are refused again stay. `live`: clients use the queues
+    meanwhile."""
     waiting = await count_temporary(source, LEFT, vhost)
     if not waiting:
         return 0

@@ -52,7 +52,7 @@ class ChannelAcks:
         self._uncommitted: list[bytes] = []
         """The proxy's frames in that transaction."""
         self._commits: deque[bool] = deque()
-        """For each Commit that is not answered yet: whether it is the client's."""
+        """Whether each unanswered Commit came from the client."""
 
     # --- the client -------------------------------------------------------------------------------
 

@@ -1,4 +1,5 @@
-"""What both directions of a sealed connection share: its channels, and how the proxy closes one."""
+"""The state that both directions of a sealed connection share: its channels, and how the proxy
+closes one."""
 
 from __future__ import annotations
 

@@ -22,8 +22,9 @@ class SealedConnection:
     def __init__(
         self, rules: VhostRules, frame_max: int, channel_max: int, broker_frame_max: int = 0
     ) -> None:
-        """`frame_max`: what the client has agreed on. `channel_max`: what the broker allows on this
-        connection. `broker_frame_max`: the broker's limit, if it is lower than the client's."""
+        """`frame_max`: the limit that the client has agreed on. `channel_max`: the broker's limit
+        on this connection. `broker_frame_max`: the broker's limit, if it is lower than the
+        client's."""
         self.to_broker: list[bytes] = []
         self.to_client: list[bytes] = []
         frame_max = min(frame_max or limits.AMQP_FRAME, limits.AMQP_FRAME)

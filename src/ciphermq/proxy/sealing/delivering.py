@@ -1,7 +1,8 @@
 """Handles the frames from the broker, and opens the messages that it delivers.
 
 The broker is the adversary. So the queue that the client asked for decides which rule a delivery
-must meet, and never what the broker reports. What the client did not ask for closes the channel.
+must meet, and never what the broker reports. A delivery that the client did not ask for closes the
+channel.
 """
 
 from __future__ import annotations
@@ -163,7 +164,7 @@ class BrokerStream(FrameStream):
 
     def on_message(self, number: int, message: MessageFrames) -> None:
         """See `FrameStream.on_message`."""
-        assert isinstance(message, _Delivery)  # noqa: S101 - `messages` has no others
+        assert isinstance(message, _Delivery)  # noqa: S101 - `messages` holds no others
         rule = None if message.consumer is None else message.consumer.rule
         if rule is not None:
             if self._channels[number].open:

@@ -150,7 +150,7 @@ required = true
         ]
 
     def output(self, name: str) -> str:
-        """What a process has printed."""
+        """A process's output."""
         return (self._directory / f"{name}.log").read_text(errors="replace")
 
     def _start(

@@ -48,7 +48,7 @@ class ClientStream(FrameStream):
         `resume`."""
         self._channels = channels
         self._error: CipherMQError | None = None
-        """What `work` raised, kept for the frame that was waiting."""
+        """The exception that `work` raised, saved for the waiting frame."""
         self._waiting: tuple[SealedChannel, _Publish] | None = None
         """A message that waits for a data key."""
         self.methods = {
@@ -107,7 +107,7 @@ class ClientStream(FrameStream):
 
     def on_message(self, number: int, message: MessageFrames) -> None:
         """See `FrameStream.on_message`."""
-        assert isinstance(message, _Publish)  # noqa: S101 - `messages` has no others
+        assert isinstance(message, _Publish)  # noqa: S101 - `messages` holds no others
         channels, payload, sealer = self._channels, message.payload, message.sealer
         channel, properties, body = channels[number], message.properties, message.body
         if sealer is not None:

@@ -154,8 +154,9 @@ class VhostRules:
         return found
 
     def outer_properties(self, properties: bytes, frame_max: int) -> bytes:
-        """What RabbitMQ gets of a sealed message's properties, in a frame of at most `frame_max`
-        bytes. Raises `ValueError` for properties that can't be sent, or could not be opened."""
+        """Return the part of a sealed message's properties that RabbitMQ gets, in a frame of at
+        most `frame_max` bytes. Raises `ValueError` for properties that can't be sent, or could not
+        be opened."""
         if len(properties) > limits.AMQP_FRAME - frames.HEADER_RESERVE:
             raise ValueError("its properties are too long")
         outer = property_list.outside(properties, self.open_headers)

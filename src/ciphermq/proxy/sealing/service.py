@@ -46,7 +46,8 @@ class SealingService:
         try:
             self._use(self.directory or self._open_directory(), former)
         except CipherMQError as error:
-            # Sessions are refused with this reason: what can't be sealed must not be sent.
+            # Sessions are refused with this reason: a message that can't be sealed must not be
+            # sent.
             self._error = error
             _log.error("messages can't be sealed", reason=str(error))
 
@@ -125,7 +126,7 @@ class SealingService:
 
     def wrap(self, vhost: str, broker: Endpoint, agreed: Tune, opened: Opened) -> SealingEndpoint:
         """The connection to a broker, with sealing and opening. `agreed`: the client's limits;
-        `opened` has the broker's."""
+        `opened` contains the broker's."""
         channel_max = opened.channel_max or _MAX_CHANNELS
         sealed = SealedConnection(
             self.rules[vhost], agreed.frame_max, channel_max, opened.frame_max

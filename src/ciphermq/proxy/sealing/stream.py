@@ -91,7 +91,7 @@ class FastPath(Protocol):
 
 
 class FrameStream(ABC):
-    """Bytes in; frames to `out`. A subclass has the handlers."""
+    """Bytes in; frames to `out`. A subclass provides the handlers."""
 
     def __init__(self, out: list[bytes]) -> None:
         self.waits = False

@@ -84,7 +84,7 @@ class Opened(msgspec.Struct, frozen=True):
 
     open_ok: bytes
     rest: bytes
-    """What the broker sent after OpenOk."""
+    """The bytes that the broker sent after OpenOk."""
     frame_max: int = 0
     """The broker's frame-max, if it is lower than the client's; otherwise 0."""
     channel_max: int = 0
@@ -117,7 +117,7 @@ class LimitsChanged(LoginFailed):
 
 
 class ClientLogin:
-    """What the client has sent to the proxy, prepared for brokers."""
+    """The client's handshake, prepared for brokers."""
 
     __slots__ = (
         "_added", "_listen_port", "_start_ok", "agreed", "offered", "open", "spare_channel",

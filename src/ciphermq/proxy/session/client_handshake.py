@@ -77,7 +77,7 @@ class HandshakeBytes:
 
 
 AMQP_NAME: Final = 1024
-"""Characters kept of a client's `connection_name`, which appears in log lines and in CONN."""
+"""A client's `connection_name` is cut to this many characters for log lines and CONN."""
 
 PROXY_HANDSHAKE_BYTES: Final = 2 * limits.AMQP_FRAME
 """Bytes that a client may send before its broker's OpenOk. Clients that pipeline send less than a
@@ -161,7 +161,7 @@ class ClientHandshake:
         return self._handshake.state is not _AT_HEADER
 
     def rest(self) -> bytes:
-        """What the client has sent after its Open."""
+        """The bytes that the client sent after its Open."""
         self._uncount()
         return self._handshake.rest()
 

@@ -1,6 +1,6 @@
 """One of a session's two connections: a non-blocking socket and its unsent bytes.
 
-All connections of a worker read into one buffer. What was read is scanned and sent on before
+All connections of a worker read into one buffer. The bytes read are scanned and forwarded before
 anything else is read. So an idle connection needs no buffer, and data is copied only from and to
 the kernel. Only bytes that a slow peer doesn't accept are buffered, and the other side is not read
 until they are sent (backpressure). The event loop's own transports send after the callback has

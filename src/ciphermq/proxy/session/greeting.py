@@ -1,4 +1,4 @@
-"""What the proxy sends to clients in Start and Tune: values that suit all their brokers.
+"""The values that the proxy sends to clients in Start and Tune. They suit all their brokers.
 
 The client names its virtual host only after both methods, so its broker is unknown until then. But
 clients rely on these values: Celery chooses its kind of prefetching by `product` and `version`,

@@ -67,7 +67,8 @@ _ENDED: Final = Phase.ENDED
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SessionContext:
-    """What a worker's sessions share. A session keeps the context that it started with."""
+    """The state that a worker's sessions share. A session keeps the context that it started
+    with."""
 
     admission: AdmissionController
     router: Router
@@ -165,7 +166,7 @@ class ProxySession:
         return self.waits or self._paused_client or self._paused
 
     def counts(self) -> tuple[PumpCounts, PumpCounts]:
-        """What the client has sent, and what was sent to it."""
+        """The traffic from the client, and the traffic to it."""
         if self._tunnel is not None:
             return self._tunnel.counts()
         if (client := self._handshake) is None:

@@ -1,6 +1,6 @@
 """The tunnel between a client and its broker, from OpenOk until both connections are closed.
 
-A `Pump` forwards one direction. For nearly all bytes that is all the proxy's work, so
+A `Pump` forwards one direction. Nearly all bytes need no other work from the proxy, so
 `Pump._readable` does nothing else. If the C modules are compiled, a relay (`_relay.c`) forwards
 each direction instead, until one of them reads a partial frame or meets backpressure.
 
@@ -45,7 +45,7 @@ longer each time a message is dead-lettered, whatever frame size was agreed; cli
 
 
 class PumpCounts(msgspec.Struct, frozen=True):
-    """What was forwarded in one direction."""
+    """The traffic forwarded in one direction."""
 
     bytes: int
     frames: int
@@ -125,7 +125,7 @@ class Tunnel:
         return (self._pumps or self._make_pumps())[1]
 
     def counts(self) -> tuple[PumpCounts, PumpCounts]:
-        """What the client has sent, and what was sent to it."""
+        """The traffic from the client, and the traffic to it."""
         if self._relays is not None:
             to_broker, to_client = self._relays
             return _add(self._received, to_broker), _add(self._sent, to_client)

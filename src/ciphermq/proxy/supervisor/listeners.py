@@ -29,8 +29,8 @@ def open_sockets(
 ) -> list[socket.socket]:
     """Open `count` listening sockets for every address of `listener`.
 
-    `own`: our sockets at the same port. `ListenFailed` when another program uses the port, or this
-    machine lacks the address.
+    `own`: our sockets at the same port. Raises `ListenFailed` if another program uses the port, or
+    this machine lacks the address.
     """
     opened: list[socket.socket] = []
     try:

@@ -167,7 +167,7 @@ class LogWriter:
     """Writes lines to the log file and standard error in a thread. `take` never waits."""
 
     def __init__(self, directory: Path | None, program: str, console: BinaryIO | None = None):
-        """Write to files in `directory`, if given. `ConfigError` when that isn't possible."""
+        """Write to files in `directory`, if given. Raises `ConfigError` if that isn't possible."""
         self._file = None if directory is None else _File(directory, program)
         self._console = console if console is not None else sys.stderr.buffer
         self._queue: Queue[tuple[bytes, bytes] | None] = Queue(PROXY_LOG_QUEUE)

@@ -1,4 +1,4 @@
-"""What the proxy's processes need from the operating system."""
+"""The operating system's services for the proxy's processes."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def claim_control(path: Path) -> socket.socket:
     """Listen on a control socket at `path`. Only this process's user may open it, and its group
     where the umask allows that.
 
-    A socket that a dead process has left is replaced. `ListenFailed` when another proxy uses it, or
+    A dead process's socket is replaced. Raises `ListenFailed` if another proxy uses it, or
     it can't be made.
     """
     try:

@@ -213,7 +213,7 @@ class OldProcess:
         self._pipe = MessagePipe(sock, ToPredecessor, _ignore, self._ended.set)
 
     async def hand_over(self, question: TakeOver | Taken) -> Any:
-        """The answer to a step of the handover. `HandoverFailed` when there is none."""
+        """Return the answer to a step of the handover. Raises `HandoverFailed` if there is none."""
         try:
             async with asyncio.timeout(PROXY_HANDOVER_TIMEOUT):
                 return await self._pipe.ask(question)
@@ -229,8 +229,8 @@ class OldProcess:
     def ask(
         self, question: Steering, max_wait: float = limits.PROXY_ANSWER_TIMEOUT
     ) -> Awaitable[Any]:
-        """The old process's answer, or None if it has ended. The question is sent before this
-        returns. `ProxyError` when the old process refuses or answers late."""
+        """Return the old process's answer, or None if it has ended. The question is sent before
+        this returns. Raises `ProxyError` if the old process refuses or answers late."""
         return self._answer(self._pipe.ask(question), max_wait)
 
     def apply(self, change: Change, before: Configuration, now: Configuration) -> Awaitable[Any]:

@@ -62,7 +62,7 @@ class WorkerPool:
         self._ending = asyncio.Event()
 
     async def start(self) -> None:
-        """Start all workers. `ProxyError` when one can't start."""
+        """Start all workers. Raises `ProxyError` if one can't start."""
         loop = asyncio.get_running_loop()
         begun = [loop.create_future() for _ in self._members]
         for member, future in zip(self._members, begun, strict=True):
@@ -75,9 +75,10 @@ class WorkerPool:
         descriptors: Callable[[int], Sequence[int]] = lambda _: (),
         max_wait: float | None = limits.PROXY_ANSWER_TIMEOUT,
     ) -> Awaitable[list[Any]]:
-        """Every worker's answer, in order; None from those that are dead or die meanwhile.
+        """Return every worker's answer, in order; None from those that are dead or die meanwhile.
 
-        All requests are sent before this returns. `ProxyError` when a worker refuses or times out.
+        All requests are sent before this returns. Raises `ProxyError` if a worker refuses or times
+        out.
         """
         futures = {
             one: one.channel.ask(question(one.number), descriptors(one.number))

@@ -1,4 +1,4 @@
-"""What the catalog stores for 1.x: its clients' public keys, and a row for each message."""
+"""The catalog's data for 1.x: its clients' public keys, and a row for each message."""
 
 from __future__ import annotations
 

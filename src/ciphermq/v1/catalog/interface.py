@@ -10,7 +10,7 @@ from ciphermq.server.catalog.interface import Catalog, CatalogExtension
 
 
 class V1Publication(msgspec.Struct, frozen=True):
-    """What is recorded of a published 1.x message."""
+    """The recorded metadata of a published 1.x message."""
 
     message_id: str
     """The sender's own id. Events use `ciphermq.protocol.v1_format.internal_id` instead."""

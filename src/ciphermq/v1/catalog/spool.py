@@ -1,8 +1,9 @@
-"""Keeps metadata of 1.x messages in files until PostgreSQL has it, in case the broker is killed.
+"""Spools metadata of 1.x messages to files until PostgreSQL has stored it, in case the broker is
+killed.
 
-1.x has a row for each message, so a killed broker must not lose any. Notes are appended without a
-sync, which protects them from a crash of the broker, but not of the machine. There are at
-most two files: one whose notes are being written to the database, and the current one, to which new
+1.x stores a row for each message, so a killed broker must not lose any. Notes are appended without
+a sync, which protects them from a crash of the broker, but not of the machine. There are at most
+two files: one whose notes are being written to the database, and the current one, to which new
 notes are appended. A start reads both. Duplicate notes do no harm, because all notes of a message
 are merged into one row.
 """
@@ -26,7 +27,7 @@ from ciphermq.v1.catalog.interface import V1Publication
 from ciphermq.v1.catalog.rows import MessageRow, PendingV1Rows
 
 WAITING_METADATA: Final = 64 * limits.MIB  # limit
-"""The size of a spool file, which keeps metadata of 1.x messages until PostgreSQL has it.
+"""The size of a spool file, which holds metadata of 1.x messages until PostgreSQL has stored it.
 `MAX_PENDING_METADATA` rows need less.
 """
 

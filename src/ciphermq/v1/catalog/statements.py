@@ -42,9 +42,9 @@ ADD_MESSAGES: Final = f"""{_ADD}
 """
 """If a client uses its own id again, the row is that of the new message from then on, as in 1.x.
 
-An equal id and time mean one message that was recorded twice: by a broker that was killed
-before it knew that the row was committed, and by the next one. The next one may have read only part
-of the message's events.
+An equal id and time mean one message that was recorded twice: first by a broker that was killed
+before it saw the commit, then by the next broker. The next one may have read only part of the
+message's events.
 """
 
 ADD_MISSING: Final = f"""{_ADD}

@@ -35,7 +35,7 @@ class V1Console:
     """The console of one program."""
 
     def __init__(self, program: str, logging: LoggingPart | None, *, as_json: bool) -> None:
-        """`logging`: the log files, if any; `ConfigError` when they can't be written."""
+        """`logging`: the log files, if any. Raises `ConfigError` if they can't be written."""
         self._program = program
         if isinstance(sys.stdout, io.TextIOWrapper):
             # The terminal's character set may lack characters of a message; that must not stop the

@@ -67,8 +67,8 @@ class V1ClientConnection:
         return f"{name}, {version}, {bits} bits"
 
     def say(self, *commands: Command) -> None:
-        """Send commands; `LocalProtocolError` for those that fit into no line, `ConnectionLost`
-        when the connection has ended."""
+        """Send commands. Raises `LocalProtocolError` if one fits into no line, and `ConnectionLost`
+        if the connection has ended."""
         if self._writer.is_closing():
             raise ConnectionLost(
                 f"the connection to the server at {format_address(self._where)} was lost"
@@ -78,7 +78,7 @@ class V1ClientConnection:
             self._writer.write(line)
 
     async def drain(self) -> None:
-        """Wait until the connection accepts more data; `ConnectionLost` when it has ended."""
+        """Wait until the connection accepts more data. Raises `ConnectionLost` if it has ended."""
         try:
             # Python 3.11's TLS notices the end only in the next iteration of the loop.
             await asyncio.sleep(0)

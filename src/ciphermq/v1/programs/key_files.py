@@ -60,14 +60,14 @@ class ReceiverKeyFiles:
         return self._directory / f"{receiver}_public.key"
 
     def load(self, receiver: str) -> bytes | None:
-        """The key from an earlier run; None if there is none. `IdentityError` for an invalid
-        file."""
+        """Return the key from an earlier run; None if there is none. Raises `IdentityError` for an
+        invalid file."""
         path = self.path(receiver)
         return keys.load_public_key(path) if path.exists() else None
 
     def take(self, receiver: str, key: bytes) -> bool:
         """Store the key that the server sends now; returns whether it has changed.
-        `PinnedKeyChanged` for a changed key, unless new keys are accepted."""
+        Raises `PinnedKeyChanged` for a changed key, unless new keys are accepted."""
         before = self.load(receiver)
         if before is not None and hmac.compare_digest(before, key):
             return False

@@ -91,7 +91,7 @@ class V1Peer:
 
 
 def check_files(file: ClientFile, path: Path) -> None:
-    """`ConfigError` for the first missing file in the configuration at `path`."""
+    """Raises `ConfigError` for the first missing file in the configuration at `path`."""
     for name, field in type(file.tls).model_fields.items():
         value = getattr(file.tls, name)
         if isinstance(value, Path) and not value.is_file():
@@ -102,8 +102,8 @@ def check_files(file: ClientFile, path: Path) -> None:
 
 
 def dialect_of(file: ClientFile, dialect: str | None, *, v1_5: bool) -> Dialect:
-    """The dialect: as requested, or as the file says, or its generation's. `v1_5`: whether other
-    files are of 1.5."""
+    """Return the requested dialect, else the file's, else that of the file's generation. `v1_5`:
+    whether other files come from 1.5."""
     said, generation = file.one_x, file.generation
     newest = v1_5 or generation is Generation.V1_5
     usual = SessionSeal.V1_5 if newest else SessionSeal.V1_4

@@ -124,8 +124,8 @@ class V1Receiver:
         """Run until stopped, or until the requested messages have come.
 
         Connects again every second while the server is unavailable. Raises `TlsFailed` and
-        `Refused` only before the first subscription: later they may be temporary. `StoreError` when
-        the file can't be written.
+        `Refused` only before the first subscription: later they may be temporary. Raises
+        `StoreError` if the file can't be written.
         """
         self._latest = time.monotonic()
         while not self._done:

@@ -54,7 +54,7 @@ class ReceivedFile:
     """The file at `path`, for one receiver at a time."""
 
     def __init__(self, path: Path) -> None:
-        """Open the file, or make it. `StoreError` when it can't be used, or is in use."""
+        """Open the file, or make it. Raises `StoreError` if it can't be used, or is in use."""
         self.path = path
         self._ids_path = path.with_name(f".{path.name}.ids")
         with ExitStack() as stack:
@@ -99,8 +99,8 @@ class ReceivedFile:
         return found is not None
 
     def add(self, messages: Iterable[ReceivedMessage]) -> None:
-        """Append new messages, and sync them to disk. `StoreError` when that fails; then none of
-        them is in the file."""
+        """Append new messages, and sync them to disk. Raises `StoreError` if that fails; then none
+        of them is in the file."""
         added = list(messages)
         data = b"".join(message.line() for message in added)
         try:

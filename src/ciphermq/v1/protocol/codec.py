@@ -205,7 +205,8 @@ def command_too_long(line: bytes | bytearray) -> InvalidCommand:
 
 
 def encode_command(command: Command) -> bytes:
-    """The line, with its end. `LocalProtocolError` for a command that fits into no line."""
+    """Return the line, with its terminator. Raises `LocalProtocolError` for a command that fits
+    into no line."""
     if isinstance(command, RegisterKey) and command.client is not None:
         verb, words = b"register_key", [_word(command.client), _word(command.public_key)]
     else:
@@ -269,7 +270,8 @@ def decode_reply(line: bytes) -> Reply:
 
 
 def encode_reply(reply: Reply) -> bytes:
-    """The line, with its end. `LocalProtocolError` for a reply that fits into no line."""
+    """Return the line, with its terminator. Raises `LocalProtocolError` for a reply that fits into
+    no line."""
     match reply:
         case FixedReply():
             return reply.value.encode() + b"\n"

@@ -7,8 +7,8 @@ to pass received bytes, so the same kind of connection can use either::
     get_buffer() → fill it → buffer_updated(n)    as `asyncio.BufferedProtocol` does
 
 The greatest length of a line depends on its first word, so a message is refused before it is read
-completely. A server answers a line that is too long with an error, and skips the rest of it. For a
-client such a line is a fault, which ends the connection.
+completely. A server answers a line that is too long with an error, and skips the rest of it. A
+client treats such a line as a fault, which ends the connection.
 
 The protocol has no HELLO and no CLOSE, so there are no states: each side may send anything at any
 time. Replies must have the order of their commands. The server ensures that, because it may have to

@@ -1,4 +1,4 @@
-"""What a server with ``[one_x] enabled`` gets from this extension."""
+"""The parts that this extension adds to a server with ``[one_x] enabled``."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class V1Protocol:
     def header(self, context: ServerContext, client: str, message: Sealed) -> Header:
         """Build the header from the exchange and routing key that the message itself names.
 
-        A message that names neither goes to the queue that has its receiver's name.
+        A message that names neither goes to the queue named after its receiver.
         """
         try:
             parsed = v1.parse(message)

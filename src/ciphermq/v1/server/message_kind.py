@@ -34,8 +34,8 @@ class V1MessageIndex:
             self._batches.pop(batch.id, None)
 
     def find(self, sender: str, batch_id: int) -> StoredBatch:
-        """The sender's latest message with this id; `AccessRefused` if only others have one,
-        `NotFound` if there is none."""
+        """Return the sender's latest message with this id. Raises `AccessRefused` if only other
+        senders have one, and `NotFound` if there is none."""
         known = self._all(batch_id)
         if not known:
             raise NotFound("no message with this id waits in any queue")

@@ -104,7 +104,7 @@ class PartsReader:
     """
 
     def __init__(self, scratch: memoryview, most: int) -> None:
-        """`scratch`: shared by all sessions of a socket; nothing is kept in it."""
+        """`scratch`: shared by all sessions of a socket; nothing stays in it between calls."""
         self._scratch = scratch
         self._most = most
         self._block = memoryview(b"")
@@ -150,7 +150,7 @@ class PartsReader:
         return self._split(block)
 
     def _split(self, data: memoryview) -> list[Parts]:
-        """The messages in `data`. An incomplete block at its end is kept."""
+        """The messages in `data`. An incomplete block at its end is buffered."""
         found: list[Parts] = []
         at, end = 0, len(data)
         while at < end:

@@ -98,8 +98,8 @@ class DealerMachine:
         where: str = "the other end",
         times: Timeouts | None = None,
     ) -> None:
-        """`kind`: DATA for a DEALER, REQUEST or BARE for a REQ. `UsageError` when `context` is not
-        a client's, or `server_name` is invalid."""
+        """`kind`: DATA for a DEALER, REQUEST or BARE for a REQ. Raises `UsageError` if `context` is
+        not a client's, or `server_name` is invalid."""
         check_context(context, server_name)
         self.inbox: deque[Parts] = deque()
         """Received messages."""
@@ -157,8 +157,8 @@ class DealerMachine:
 
     @property
     def bare(self) -> bool:
-        """Whether it uses the bare protocol, in which a late answer can't be told from the next
-        one."""
+        """Whether it uses the bare protocol, in which a late answer can't be distinguished from the
+        next one."""
         return self._kind is PacketKind.BARE
 
     @property
@@ -233,7 +233,7 @@ class DealerMachine:
         self.inbox.clear()
 
     def renew(self, context: ssl.SSLContext) -> None:
-        """Use `context` for new sessions; `UsageError` when it is not a client's."""
+        """Use `context` for new sessions. Raises `UsageError` if it is not a client's."""
         check_context(context, self._server_name)
         self._context = context
 

@@ -35,7 +35,7 @@ class SendQueue:
         self._large = False
 
     def put(self, parts: Sequence[Buffer]) -> int:
-        """Add a message. `UsageError` when it is invalid.
+        """Add a message. Raises `UsageError` if it is invalid.
 
         Returns the new size when the caller should consider sending: after the first message, and
         whenever `limits.ZMQ_COALESCE` more bytes are queued. Otherwise returns 0.
@@ -96,8 +96,8 @@ KiB."""
 
 
 def check_bare(parts: Sequence[Buffer]) -> None:
-    """`UsageError` for messages that the bare protocol can't carry: TLS has no empty message, and
-    each message is one frame."""
+    """Raises `UsageError` for messages that the bare protocol can't carry: TLS has no empty
+    message, and each message is one frame."""
     if len(parts) != 1:
         raise UsageError("the bare protocol has no parts: a message is one part")
     if not 0 < len(parts[0]) <= MAX_ZMQ_BARE:

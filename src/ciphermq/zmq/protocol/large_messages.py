@@ -80,8 +80,8 @@ def lazy_buffer(size: int) -> _LazyBuffer | _MappedBuffer:
 
 
 def index_size(start: Buffer) -> int:
-    """The size of the index that begins with `start`; `MalformedFrame` when the number of parts is
-    not allowed."""
+    """Return the size of the index that begins with `start`. Raises `MalformedFrame` if the number
+    of parts is not allowed."""
     (count,) = _COUNT.unpack_from(start)
     if not 1 <= count <= limits.MAX_PARTS:
         raise MalformedFrame(f"a large message of {count} parts: 1 to {limits.MAX_PARTS} may be")
@@ -95,7 +95,7 @@ class LargeReader:
 
     def __init__(self, index: Buffer, size: int) -> None:
         """`index`: the whole index; `size`: bytes of all parts, from the block's header.
-        `MalformedFrame` when the two don't agree."""
+        Raises `MalformedFrame` if the two don't agree."""
         count = (len(index) - COUNT_SIZE) // 4
         lengths = struct.unpack_from(f">{count}I", index, COUNT_SIZE)
         if sum(lengths) != size:

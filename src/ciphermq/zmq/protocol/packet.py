@@ -92,7 +92,7 @@ stores them before the client is authenticated."""
 
 
 def parse(frames: Sequence[Buffer]) -> Packet:
-    """Parse a message; `RemoteProtocolError` when it is invalid."""
+    """Parse a message. Raises `RemoteProtocolError` if it is invalid."""
     at = 0
     for frame in frames:
         if not len(frame):

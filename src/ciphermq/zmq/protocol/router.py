@@ -163,7 +163,7 @@ class RouterMachine:
         """`identify` returns the client id of a certificate (DER), or raises; `bare` admits clients
         of the bare protocol. `on_end` is called for every session that ends without being replaced,
         with its peer and the reason (None: graceful). It must return at once, raise nothing, and
-        not call the router, which is busy. `UsageError` when `context` is not a server's."""
+        not call the router, which is busy. Raises `UsageError` if `context` is not a server's."""
         check_context(context)
         self.inbox: deque[tuple[Peer, Parts]] = deque()
         """Received messages."""
@@ -230,7 +230,7 @@ class RouterMachine:
         return size
 
     def renew(self, context: ssl.SSLContext) -> None:
-        """Use `context` for new sessions; `UsageError` when it is not a server's."""
+        """Use `context` for new sessions. Raises `UsageError` if it is not a server's."""
         check_context(context)
         self._context = context
 
@@ -364,8 +364,8 @@ class RouterMachine:
             elif session.records >= 2 * self._times.tls_records:
                 self._leave(entry, ConnectionLost("it has used its TLS keys up"))
             elif not session.strict:
-                # Otherwise a client with nothing to send could not tell a quiet server from one
-                # that has lost the session.
+                # Otherwise a client with nothing to send could not distinguish a quiet server from
+                # one that has lost the session.
                 session.tell_soon()
                 if session.due:
                     self._dirty[entry] = None
@@ -464,8 +464,8 @@ class RouterMachine:
 
     def _switch_session(self, entry: _Entry, replaced: Replaced) -> None:
         """Let a session replace another of the same client: both must have the same certificate and
-        routing envelope. The client says so once, before anything else. `ConnectionLost` when the
-        last messages of the old session were lost."""
+        routing envelope. The client says so once, before anything else. Raises `ConnectionLost` if
+        the last messages of the old session were lost."""
         new = entry.peer
         old = self._entries.get((entry.key[0], replaced.token))
         if old is None or old is entry or old.peer is None or new is None:
@@ -488,7 +488,7 @@ class RouterMachine:
         self._drop(old)
 
     def _failed(self, entry: _Entry, head: PacketHeader, error: CipherMQError) -> None:
-        """A session has failed: tell its client by a TLS alert, or else by RESET."""
+        """A session has failed: notify its client by a TLS alert, or else by RESET."""
         session = entry.speaker.session
         if (alert := session.alert()) is not None:
             self._now.append(alert)

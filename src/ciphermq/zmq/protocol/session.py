@@ -34,7 +34,7 @@ _JOINED: Final = 16 * KIB
 them."""
 
 _REASON: Final = 200
-"""Maximum characters kept of a RESET's reason, which is unauthenticated."""
+"""A RESET's reason is unauthenticated, and is cut to this many characters."""
 
 
 def check_context(context: ssl.SSLContext, server_name: str | None = None) -> None:

@@ -1,6 +1,6 @@
 """`TlsDealer`, `TlsReq` and `TlsRouter` for threads, and their common part.
 
-Small messages share a TLS write. A message after a pause is sent at once. Those that follow wait
+Small messages share a TLS write. A message after a pause is sent at once. Later messages wait
 until there are 64 KiB, for `flush`, for the next `recv`, or for a millisecond, after which the
 background thread (`background`) sends them. That thread also reads messages while the application
 is busy.

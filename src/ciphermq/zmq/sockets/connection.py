@@ -1,7 +1,7 @@
 """A connection over ZeroMQ: a `FrameConnection` uses its `TlsSession` as it uses TCP.
 
 Written bytes wait here until the session's window has capacity, and count as sent once the peer has
-acknowledged them. Messages that a paused handler does not read are not acknowledged, which closes
+acknowledged them. A paused handler's unread messages are not acknowledged. That closes
 the peer's window, as in TCP.
 """
 

@@ -1,9 +1,9 @@
-"""A socket's lock, which a thread that waits for messages releases when another thread needs it.
+"""A socket's lock. A thread that waits for messages releases it when another thread needs it.
 
 A ZeroMQ socket is for one thread at a time, so the receiving thread holds the lock while it waits.
 It polls the socket and a pipe; a thread that wants to send writes to the pipe to request the lock.
-If several threads wait for messages, one has the lock and the others queue. These send no request
-before their timeout, or they would wake each other forever.
+If several threads wait for messages, one holds the lock and the others queue. The queued threads
+send no request before their timeout, or they would wake each other forever.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class SocketLock:
         """Make new locks: in a forked child, the parent's threads may have held the old ones."""
         self.lock = threading.Lock()
         self._asks = threading.Lock()
-        """Held by a thread from its request for the lock until it has it."""
+        """Held by a thread from its request for the lock until it gets the lock."""
         self._line = threading.Lock()
         """Held by the first thread in the queue of those that wait for messages."""
 
@@ -94,7 +94,7 @@ class SocketLock:
             if self._line.acquire(timeout=max_wait):
                 try:
                     with self._asks:
-                        pass  # the thread that requested the lock has it now
+                        pass  # the thread that requested the lock holds it now
                     taken = self.lock.acquire(timeout=max_wait)
                 finally:
                     self._line.release()

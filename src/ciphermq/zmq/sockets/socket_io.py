@@ -33,8 +33,8 @@ _MORE: Final = int(zmq.NOBLOCK | zmq.SNDMORE)
 _INPUT: Final = int(zmq.POLLIN)
 _EVENTS: Final = int(zmq.EVENTS)
 
-# These bypass pyzmq's Python methods, whose options are not needed here: for a small frame they
-# take a fifth of the time.
+# These functions bypass pyzmq's Python methods, whose options are not needed here: for a small
+# frame they take a fifth of the time.
 _send = zmq.backend.Socket.send
 _recv = zmq.backend.Socket.recv
 _get = zmq.backend.Socket.get

@@ -1,6 +1,6 @@
-"""What RabbitMQ has delivered to this server.
+"""Handles the messages that RabbitMQ has delivered to this server.
 
-`intake` puts it into the broker's queues, `delivered` keeps it until it is settled, `settlements`
-applies acks and nacks, and `returns` republishes or requeues what goes to another queue, or what no
-client has.
+`intake` puts them into the broker's queues, `delivered` tracks them until they are settled,
+`settlements` applies acks and nacks, and `returns` republishes or requeues those that go to another
+queue or that no client holds.
 """

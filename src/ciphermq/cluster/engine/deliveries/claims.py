@@ -1,15 +1,16 @@
-"""Tells the other servers which batches this one keeps after RabbitMQ's `consumer_timeout`.
+"""Reports to the other servers which batches this one retains after RabbitMQ's `consumer_timeout`.
 
 RabbitMQ may deliver such a batch to another server before this one has heard of the timeout. So:
 
 1. A server reports the queues in which it has held a delivery for a second or more: they are
    *slow*. Only there can a timeout come.
-2. A server to which a batch of a slow queue is delivered again asks those that have reported it.
-3. These wait for an answer of their node on each channel of that queue, so that they know of any
-   timeout. Then they report what they keep, and what their clients have settled since.
+2. A server that gets a redelivery from a slow queue asks the servers that reported the queue.
+3. Each server that is asked makes a round trip to its node on every channel of that queue, to learn
+   of any timeout. Then it reports the batches that it retains, and those settled since.
 
-Each report has the server's whole state, and is repeated every second, so a lost one does no harm.
-A server that stops reporting is forgotten. A failure here can duplicate messages, but loses none.
+Each report contains the server's whole state, and is repeated every second, so a lost one does no
+harm. A server that stops reporting is forgotten. A failure here can duplicate messages, but loses
+none.
 """
 
 from __future__ import annotations
@@ -42,13 +43,13 @@ _MAX_DONE: Final = 50_000
 
 
 class _Report(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What a server tells the others. Batches are named by their `Origin.key`."""
+    """A server's report to the others. Batches are named by their `Origin.key`."""
 
     server: str
     slow: frozenset[str] = frozenset()
     kept: frozenset[str] = frozenset()
     done: tuple[str, ...] = ()
-    """What was settled since the last report."""
+    """The batches settled since the last report."""
     question: int = 0
     """The number of its latest question."""
     about: frozenset[str] = frozenset()
@@ -72,10 +73,10 @@ class Claimant(Protocol):
         """Note which queues are slow. This is called once in each interval."""
 
     def claims(self) -> tuple[frozenset[str], frozenset[str]]:
-        """Return the slow queues, and the batches that are kept."""
+        """Return the slow queues, and the batches that are retained."""
 
     async def catch_up(self, queues: Collection[str]) -> None:
-        """Return when all timeouts are known that have happened in these queues."""
+        """Return once every timeout so far in these queues is known."""
 
     def review(self) -> None:
         """Act on what `ServerClaims` knows now."""
@@ -93,11 +94,11 @@ class ServerClaims:
         self._unreported: list[str] = []
         self._question = 0
         self._open: dict[int, tuple[str, asyncio.Event]] = {}
-        """This server's questions by number: the queue, and what is set when all have answered."""
+        """This server's questions by number: the queue, and an event set when all have answered."""
         self._due = asyncio.Event()
         self._sending = asyncio.Lock()
         self._reporting = False
-        """Whether the others have a report that is not empty."""
+        """Whether the last report sent to the other servers was non-empty."""
         self._destination: tuple[ClusterConnection, str] | None = None
         self._channel: Channel | None = None
 
@@ -216,8 +217,8 @@ class ServerClaims:
             if connection.blocked():
                 return
             with suppress(Refused, *FAILURES):  # the next interval tries again
-                # Without confirms: they wait for the node of each server, and the publisher would
-                # take that for a fault of its own node.
+                # Without confirms: a confirm waits for the node of each server, and the publisher
+                # would take that for a fault of its own node.
                 if self._channel is None or self._channel.is_closed:
                     self._channel = await connection.channel()
                 report = self._present_report()

@@ -1,4 +1,4 @@
-"""What RabbitMQ has delivered to this server, in memory, until it is acknowledged to RabbitMQ."""
+"""Holds RabbitMQ's deliveries to this server in memory, until they are acknowledged to RabbitMQ."""
 
 from __future__ import annotations
 
@@ -58,7 +58,8 @@ class Origin(NamedTuple):
 def delivery_key(queue: str, message_id: str | None, state: BatchState) -> str:
     """Return a key that is the same at all servers for each delivery of a message.
 
-    A batch's id is not enough: its sender chooses it, and the rest of a batch has it, too.
+    A batch's id is not enough: its sender chooses it, and the republished remainder of a batch has
+    the same id.
     """
     return hashlib.sha256(msgspec.json.encode((queue, message_id, state))).hexdigest()[:32]
 
@@ -82,13 +83,13 @@ class KeptBatch:
         self._on_ack(self)
 
     async def flush(self) -> None:
-        """Do nothing: no channel has the batch."""
+        """Do nothing: no channel holds the batch."""
 
 
 class V1Acks:
     """The readers that are about to acknowledge messages of 1.x.
 
-    A client of 1.x has no Inbox that would drop a message which comes again. So its ack is
+    A client of 1.x has no Inbox to drop a redelivered message. So its ack is
     confirmed when RabbitMQ has read it: then a crash of this server can't undo it.
     """
 
@@ -129,7 +130,7 @@ class V1Acks:
 class DeliveredBatches:
     """The broker's `JournalPort`, without a journal, and the dispatch's storage.
 
-    The broker's records need not be kept: whatever a server forgets, RabbitMQ delivers again.
+    The broker's records need not be stored: RabbitMQ redelivers any message that a server forgets.
     """
 
     def __init__(self, clock: Callable[[], int]) -> None:
@@ -180,7 +181,7 @@ class DeliveredBatches:
         return origin
 
     def disown_all(self, reader: Acknowledger) -> list[int]:
-        """Forget where all batches of a reader came from, whose channel is lost; return their
+        """Forget the origins of a reader's batches after its channel is lost; return their
         seqs."""
         seqs = list(self._by_reader.get(reader, ()))
         for seq in seqs:
@@ -232,7 +233,8 @@ class DeliveredBatches:
             self.v1_acks.add(origin.reader)
         elif batch.count == 1 and may_be_manifest(batch.id):
             self.on_manifest(batch, origin)
-            # A kept batch can't wait for the database: another server would deliver it meanwhile.
+            # A retained batch can't wait for the database: another server would deliver it
+            # meanwhile.
             if not isinstance(origin.reader, KeptBatch):
                 return
         origin.reader.ack(origin.tag)

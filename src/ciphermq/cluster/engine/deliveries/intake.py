@@ -101,7 +101,7 @@ class DeliveryIntake:
             return
         if not order.watched:
             self._hold_until(now + _REORDER_TIMEOUT, reader, order)
-        reader.adjust()  # what it waits for may not fit otherwise
+        reader.adjust()  # the awaited batch may not fit the prefetch otherwise
 
     def _hold_until(self, end: float, reader: QueueReader, order: ArrivalOrder[_Delivered]) -> None:
         order.watched = True
@@ -137,7 +137,7 @@ class DeliveryIntake:
                 timeout = _REORDER_TIMEOUT
                 await asyncio.sleep(_POLL_INTERVAL)
             if waits():
-                await reader.get()  # the consumers may have all that they can, so that none comes
+                await reader.get()  # if the consumers' prefetch is used up, nothing else arrives
                 await asyncio.sleep(timeout)
         if waits() and not reader.closed:
             self._stop_reordering(reader, order)
@@ -189,16 +189,16 @@ class DeliveryIntake:
         reader.ack_message(message)
 
     def lose_channel(self, reader: QueueReader) -> set[str]:
-        """Forget what a lost channel has delivered, or keep it if the channel has timed out.
+        """Forget a lost channel's batches, or retain them if the channel has timed out.
 
-        RabbitMQ delivers it again. Return the ids of the forgotten batches that no client had.
+        RabbitMQ redelivers them. Return the ids of the forgotten batches that no client held.
         """
         if reader.timed_out and reader.key not in (EXPIRED, DUE):
             self.timeouts.keep(reader)
         return self._drop(reader, self._store.disown_all(reader))
 
     def drop(self, reader: QueueReader) -> set[str]:
-        """Forget all batches of a reader that ends; return the ids of those that no client had."""
+        """Forget all batches of a reader that ends; return the ids of those that no client held."""
         return self._drop(reader, self._store.disown_all(reader) + self.timeouts.let_go(reader))
 
     def _drop(self, reader: QueueReader, seqs: list[int]) -> set[str]:
@@ -211,7 +211,7 @@ class DeliveryIntake:
         return unread
 
     def remove(self, entry: QueueEntry) -> None:
-        """Remove an entry, whoever has it."""
+        """Remove an entry, whoever holds it."""
         state = self._broker.state
         if entry.queue.unacked_in(entry):
             for held in [each for each in entry.queue.held.values() if each.entry is entry]:

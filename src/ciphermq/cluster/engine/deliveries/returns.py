@@ -1,10 +1,10 @@
-"""Republishes the messages that the broker has moved, and requeues those that no client has.
+"""Republishes the messages that the broker has moved, and requeues those that no client holds.
 
 When the broker moves messages to another queue, they wait there until RabbitMQ has confirmed a
 message with them. Only then is the original acknowledged.
 
-Such a message has the whole sealed batch. So dead letters wait for the rest of their batch to be
-settled, and then go as one message. That risks nothing: until then RabbitMQ has the original.
+Such a message contains the whole sealed batch. So dead letters wait for the rest of their batch to
+be settled, and then go as one message. That risks nothing: until then RabbitMQ holds the original.
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ class Returns:
         self._copies = 0
         self._sending_back: dict[QueueEntry, asyncio.Task[None]] = {}
         self._server = secrets.token_hex(4)
-        """Goes into the ids of copies, so that none is taken for the message that it replaces."""
+        """Part of the id of each copy, so that a copy isn't mistaken for its original."""
         self._moved = False
         """Whether the broker has moved messages that are not published yet."""
         self._partly_dead: dict[int, _PartlyDead] = {}
@@ -156,7 +156,8 @@ class Returns:
             await until_done(lambda: self._send_to(queue, entry))
         except (QueueFull, Unroutable, NotFound):
             # A dead-letter queue takes everything. It is missing only if somebody deleted it in
-            # RabbitMQ. It is the source's: the target's may be another client's.
+            # RabbitMQ. The source's dead-letter queue is used, since the target's may belong to
+            # another client.
             source = self._broker.state.queues.get(entry.dead.queue if entry.dead else "", queue)
             dead = source if source.is_dead else self._broker.topology.dead_queue(source)
             await until_done(lambda: self._topology.redeclare_dead(dead))
@@ -168,7 +169,7 @@ class Returns:
         try:
             await self._send(entry, queue.spec.name)
         except QueueFull as error:
-            if queue.is_dead:  # it has no limit, so it has no leader now
+            if queue.is_dead:  # it has no limit, so the cause is a missing leader
                 raise Unavailable(str(error)) from error
             raise
 
@@ -199,18 +200,18 @@ class Returns:
     # --- what no client has -------------------------------------------------------------------
 
     def has_waited(self, reader: QueueReader, since: int) -> bool:
-        """Whether the reader has a message from before `since` that no client has."""
+        """Whether the reader has a message from before `since` that no client holds."""
         origins = (self._store.origin(entry.batch) for entry in ready_entries(reader.queue))
         return any(origin is not None and origin.at_ms < since for origin in origins)
 
     async def requeue_ready(self, reader: QueueReader, *, sealed: bool = False) -> None:
-        """Requeue the messages that no client has; `sealed`: only those that are not of 1.x."""
+        """Requeue the messages that no client holds; `sealed`: all except 1.x messages."""
         if not sealed:
             # The original is acknowledged only after these, and the reader may be about to close.
             await asyncio.gather(*map(asyncio.shield, self.publish_waiting(reader.queue)))
         unchanged, channel = [], reader.channel
         for entry in ready_entries(reader.queue):
-            if reader.channel is not channel:  # the tags of kept batches are the new one's
+            if reader.channel is not channel:  # retained batches now have the new channel's tags
                 break
             if sealed and entry.batch.foreign:
                 continue
@@ -218,7 +219,7 @@ class Returns:
             if origin is None:
                 continue
             if messages.is_unchanged(entry, origin.state, self._clock.time_of_day()):
-                if origin.reader is reader:  # otherwise it is kept, and RabbitMQ has it back
+                if origin.reader is reader:  # else it is retained, and requeued already
                     unchanged.append(origin.tag)
                 self._store.disown(entry.batch.seq)
                 self._intake.remove(entry)
@@ -241,7 +242,7 @@ class Returns:
                 if entry.live and bits:
                     self._broker.state.put_back(entry, bits, self._clock.steady())
             else:
-                # A client may have it by now, when its back-off was over: then it comes twice.
+                # If its back-off has ended, a client may hold it by now, and then gets it twice.
                 if entry.live:
                     self._intake.remove(entry)
 
@@ -252,11 +253,11 @@ class Returns:
     # --- what RabbitMQ forgets ----------------------------------------------------------------
 
     def publish_forgotten(self, reader: QueueReader, forgotten: list[DeliveredMessage]) -> None:
-        """Publish copies of what cancelled consumers had when their channel was lost.
+        """Publish copies of the messages that cancelled consumers held when their channel was lost.
 
         If their node has crashed, RabbitMQ keeps these messages as unacknowledged until the queue
-        has another leader, which may be never. Nothing tells a crash from a lost connection, after
-        which they come twice.
+        has another leader, which may be never. A crash looks the same as a lost connection, and
+        after a lost connection the copies are duplicates.
         """
         if reader.key not in (EXPIRED, DUE):  # their consumers end only with the server
             self._tasks.track(self._publish_forgotten(reader.name, forgotten))

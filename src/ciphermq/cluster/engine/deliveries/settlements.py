@@ -1,4 +1,4 @@
-"""Applies the acks and nacks of clients, and says when RabbitMQ has their outcome."""
+"""Applies the acks and nacks of clients, and reports when RabbitMQ has stored their outcome."""
 
 from __future__ import annotations
 

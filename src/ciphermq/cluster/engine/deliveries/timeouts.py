@@ -4,14 +4,14 @@ RabbitMQ closes a channel on which a delivery has waited for that long, and deli
 messages again. A delivery is a whole batch, so slow clients reach the timeout although each message
 is quick. No server can know the value: a policy may set it.
 
-So the server *keeps* the batches of such a channel, and its clients go on with them. What RabbitMQ
-delivers again is recognised by its `Origin.key`:
+So the server *retains* the batches of such a channel (`KeptBatch`), and its clients go on with
+them. A redelivered batch is identified by its `Origin.key`:
 
-* The same reader gets a batch that it keeps: the new delivery takes the place of the former one.
-* Any other reader, at any server, gets it: that one *parks* it. It acknowledges the delivery when
+* If it goes to the reader that retains it, the new delivery replaces the former one.
+* Any other reader, at any server, *parks* it. That reader acknowledges the delivery when
   the batch is settled, and gives it to its own client if the first reader releases it or is gone.
 
-RabbitMQ has the batch all the time, so a crash loses nothing. `claims` informs the other servers.
+RabbitMQ holds the batch all the time, so a crash loses nothing. `claims` informs the other servers.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class _Arrival(NamedTuple):
 
 
 class ConsumerTimeouts:
-    """The batches that this server keeps, and those that it parks."""
+    """The batches that this server retains, and those that it parks."""
 
     def __init__(
         self,
@@ -72,7 +72,7 @@ class ConsumerTimeouts:
         self._by_key: dict[str, KeptBatch] = {}
         self._parked: dict[QueueReader, list[_Arrival]] = {}
         self._unchecked: dict[QueueReader, deque[_Arrival]] = {}
-        """What waits for the answers to a question, and all that came behind it."""
+        """Deliveries that wait for other servers' answers, and all deliveries behind them."""
         self._oldest: dict[QueueReader, object] = {}
         """Each reader's oldest delivery at the last report."""
         self._slow: dict[QueueReader, int] = {}
@@ -88,14 +88,14 @@ class ConsumerTimeouts:
         self._claims.hear(notice)
 
     async def stop(self) -> None:
-        """Tell the other servers that this one keeps nothing any more."""
+        """Notify the other servers that this one retains no batches any more."""
         self._readers, self._slow, self._kept, self._by_key = QueueReaders(), {}, {}, {}
         await self._claims.report()
 
     # --- when a channel is lost ---------------------------------------------------------------
 
     def keep(self, reader: QueueReader) -> None:
-        """Keep the batches of a channel that has timed out."""
+        """Retain the batches of a channel that has timed out."""
         kept = self._store.keep(reader, self._settled)
         self._kept.setdefault(reader, []).extend(kept)
         self._by_key.update((each.key, each) for each in kept)
@@ -111,7 +111,8 @@ class ConsumerTimeouts:
             self._tasks.start(self._fetch_again(reader, len(kept)))
 
     async def _fetch_again(self, reader: QueueReader, batches: int) -> None:
-        """Fetch what no consumer brings. Left in the queue, it would outlast what servers know."""
+        """Fetch the batches that no consumer gets. In the queue they would outlast the servers'
+        records."""
         with suppress(Refused):
             for _ in range(_POLLS):
                 await asyncio.sleep(_POLL_INTERVAL)
@@ -126,13 +127,13 @@ class ConsumerTimeouts:
         asyncio.get_running_loop().call_soon(self.review)
 
     def forget_arrivals(self, reader: QueueReader) -> set[str]:
-        """Forget what a lost channel has delivered and no client had; return the batches' ids."""
+        """Forget a lost channel's batches that no client held; return their ids."""
         reader.parked, reader.checking = 0, None
         arrivals = *self._parked.pop(reader, ()), *self._unchecked.pop(reader, ())
         return {each.state.id for each in arrivals}
 
     def let_go(self, reader: QueueReader) -> list[int]:
-        """Keep nothing for a reader that ends; return the batches' seqs."""
+        """Retain nothing for a reader that ends; return the batches' seqs."""
         return [seq for each in self._kept.pop(reader, ()) for seq in self._store.disown_all(each)]
 
     # --- what RabbitMQ delivers ---------------------------------------------------------------
@@ -141,7 +142,7 @@ class ConsumerTimeouts:
         self, reader: QueueReader, message: DeliveredMessage, state: BatchState, queue: str
     ) -> bool:
         """Return whether a delivery of a batch in `queue` goes on now; otherwise it is handled."""
-        # What has expired in its queue after a timeout comes as a new message.
+        # A batch that expired in its queue after a timeout arrives as a new message.
         again = message.redelivered or reader.key == EXPIRED
         if not (again and (self._slow or self._claims)) and reader.checking is None:
             return True
@@ -159,7 +160,7 @@ class ConsumerTimeouts:
         return False
 
     def _recognise(self, reader: QueueReader, arrival: _Arrival) -> bool:
-        """Handle a delivery if its batch is settled or kept anywhere; return whether it is."""
+        """Handle a delivery if its batch is settled or retained anywhere; return whether it is."""
         message, kept = arrival.message, self._kept_here(arrival.key)
         if kept is not None and kept.reader is reader:
             self._store.resume(kept, message.delivery_tag or 0)
@@ -201,7 +202,7 @@ class ConsumerTimeouts:
     # --- for `ServerClaims` -------------------------------------------------------------------
 
     def tick(self) -> None:
-        """Note which readers are slow, and forget the batches that are not kept any more."""
+        """Note which readers are slow, and forget the batches that are no longer retained."""
         self._kept = {
             reader: left
             for reader, kept in self._kept.items()
@@ -221,12 +222,12 @@ class ConsumerTimeouts:
         self._slow |= dict.fromkeys([*waiting, *self._kept], _SLOW_INTERVALS)
 
     def claims(self) -> tuple[frozenset[str], frozenset[str]]:
-        """Return the slow queues, and the batches that are kept."""
+        """Return the slow queues, and the batches that are retained."""
         kept = frozenset(filter(self._kept_here, self._by_key))
         return frozenset(reader.name for reader in self._slow), kept
 
     async def catch_up(self, queues: Collection[str], besides: QueueReader | None = None) -> None:
-        """Return when all timeouts are known that have happened in these queues."""
+        """Return once every timeout so far in these queues is known."""
         await asyncio.gather(*(reader.flush() for reader in self._slow_here(queues, besides)))
 
     def _slow_here(self, queues: Collection[str], besides: QueueReader | None) -> list[QueueReader]:
@@ -238,7 +239,7 @@ class ConsumerTimeouts:
         ]
 
     def review(self) -> None:
-        """Acknowledge parked batches that are settled, and hand over those that nobody keeps."""
+        """Acknowledge parked batches that are settled, and hand over those that nobody retains."""
         for reader, arrivals in list(self._parked.items()):
             del self._parked[reader]
             reader.parked = 0
