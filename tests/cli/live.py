@@ -16,6 +16,7 @@ from ciphermq.client import Client, Receiver
 from support.background import background_broker
 from support.broker import TIMEOUT, Broker
 from support.deployment import Deployment, make_deployment
+from support.nowhere import NOWHERE
 
 _TEMPLATES: dict[tuple[tuple[str, ...], int], Deployment] = {}
 """One deployment for each list of clients and port."""
@@ -38,7 +39,7 @@ def deployment(
     made = copied_deployment(tmp_path_factory, tmp_path, "alice", "bob")
     monkeypatch.setenv("CIPHERMQ_HOME", str(made.home))
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
-    monkeypatch.setenv("CIPHERMQ_URL", "cmq://127.0.0.1:1")  # where nothing listens
+    monkeypatch.setenv("CIPHERMQ_URL", f"cmq://{NOWHERE}")
     return made
 
 

@@ -16,6 +16,7 @@ from cli.live import copied_deployment
 from cli.stored import run_json
 from support.background import background_broker
 from support.deployment import Deployment, now_ms
+from support.nowhere import NOWHERE
 from support.terminal import Terminal
 
 Capture = pytest.CaptureFixture[str]
@@ -29,7 +30,7 @@ def deployment(
     monkeypatch.setenv("CIPHERMQ_HOME", str(made.home))
     monkeypatch.setenv("CIPHERMQ_IDENTITY", "alice")
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
-    monkeypatch.setenv("CIPHERMQ_URL", "cmq://127.0.0.1:1")  # where nothing listens
+    monkeypatch.setenv("CIPHERMQ_URL", f"cmq://{NOWHERE}")
     return made
 
 
@@ -93,7 +94,7 @@ def test_a_renewal_without_a_broker_is_kept_for_later(
     assert run(["keys", "renew"]) == 4
     out, err = capsys.readouterr()
     assert done["key_id"] in out
-    assert "127.0.0.1:1" in err
+    assert NOWHERE in err
     kept = keyrecord.parse(deployment.load("alice").key_record(now_ms())).record
     assert kept.version > done["version"]
 
@@ -121,11 +122,11 @@ def test_a_key_is_fetched_verified_and_remembered(
     assert shown["key_id"] == deployment.load("bob").current_key.key_id.hex()
     assert shown["certificate_key"] == key_of(deployment, "bob")
     assert shown["trusted"] == "on first sight"
-    monkeypatch.setenv("CIPHERMQ_URL", "cmq://127.0.0.1:1")
+    monkeypatch.setenv("CIPHERMQ_URL", f"cmq://{NOWHERE}")
     assert run(["keys", "show", "bob"]) == 0
     out, err = capsys.readouterr()
     assert "on first sight" in out
-    assert "127.0.0.1:1" in err
+    assert NOWHERE in err
     status, offline = run_json(capsys, "keys", "show", "bob", "--offline")
     assert (status, offline["version"]) == (0, shown["version"])
     status, (entry,) = run_json(capsys, "keys", "list")
@@ -145,7 +146,7 @@ def test_an_unknown_client_s_fingerprint_is_asked_for_once(
         "trusted": "on first sight",
     }
     assert run_json(capsys, "keys", "fingerprint", "bob") == (0, expected)
-    monkeypatch.setenv("CIPHERMQ_URL", "cmq://127.0.0.1:1")
+    monkeypatch.setenv("CIPHERMQ_URL", f"cmq://{NOWHERE}")
     assert run_json(capsys, "keys", "fingerprint", "bob") == (0, expected)
 
 

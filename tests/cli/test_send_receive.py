@@ -21,6 +21,7 @@ from cli.live import broker, deployment, receive, send
 from cli.stored import run_json
 from support.broker import Broker
 from support.deployment import make_deployment
+from support.nowhere import NOWHERE
 
 Capture = pytest.CaptureFixture[str]
 
@@ -314,8 +315,8 @@ def test_an_unavailable_broker_is_reported_at_once_and_at_the_end(
     assert run([word.replace("{in}", str(file)) for word in words]) == 4
     waiting, failed = capsys.readouterr().err.splitlines()
     assert f"{limit} s" in waiting
-    assert "127.0.0.1:1" in waiting
-    assert "127.0.0.1:1" in failed
+    assert NOWHERE in waiting
+    assert NOWHERE in failed
 
 
 @pytest.mark.parametrize(

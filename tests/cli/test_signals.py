@@ -20,6 +20,7 @@ from cli.live import broker, deployment, receive, send
 from cli.stored import run_json
 from support.broker import Broker
 from support.deployment import Deployment
+from support.nowhere import NOWHERE
 from support.parts import is_installed
 from support.terminal import Terminal
 
@@ -157,7 +158,7 @@ def test_a_receiver_that_waits_for_the_broker_can_be_stopped(
     receiver = Command("receive", identity="bob")
     commands.append(receiver)
     assert receiver.popen.stderr is not None
-    assert receiver.popen.stderr.readline().count(b"127.0.0.1:1") == 1
+    assert receiver.popen.stderr.readline().count(NOWHERE.encode()) == 1
     assert receiver.end(number) == (status, b"", b"")
 
 

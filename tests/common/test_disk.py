@@ -83,12 +83,12 @@ def test_modes_that_are_private_enough(tmp_path: Path, bits: int) -> None:
 
 
 def test_secrets_that_are_missing_or_too_large(tmp_path: Path) -> None:
-    with pytest.raises(IdentityError, match="missing"):
+    with pytest.raises(IdentityError, match="none is missing"):
         disk.read_private(tmp_path / "none", limit=10)
     disk.write_file(tmp_path / "large", b"x" * 11)
     with pytest.raises(IdentityError, match="10 bytes"):
         disk.read_private(tmp_path / "large", limit=10)
-    with pytest.raises(IdentityError, match="read"):
+    with pytest.raises(IdentityError, match="Is a directory"):
         disk.read_private(tmp_path, limit=10)
 
 

@@ -14,6 +14,7 @@ import pytest
 from ciphermq._common.extensions import Seam, registrations
 from ciphermq._common.installed import needing
 from ciphermq.errors import NotInstalled
+from support.nowhere import NOWHERE, NOWHERE_PORT
 from support.parts import BUILDS_ON, PACKAGE, TESTS
 from without import copy_without
 
@@ -91,9 +92,9 @@ def test_the_cores_tests_import_no_extension(core: Copy) -> None:
 
 RABBITMQ = {
     "CIPHERMQ_ENGINE__KIND": "rabbitmq",
-    "CIPHERMQ_ENGINE__ADDRESSES": '["127.0.0.1:1"]',
+    "CIPHERMQ_ENGINE__ADDRESSES": "[NOWHERE]",
     "CIPHERMQ_DATABASE__HOST": "127.0.0.1",
-    "CIPHERMQ_DATABASE__PORT": "1",
+    "CIPHERMQ_DATABASE__PORT": str(NOWHERE_PORT),
     "CIPHERMQ_DATABASE__USER": "nobody",
     "CIPHERMQ_DATABASE__DBNAME": "nothing",
 }
@@ -110,7 +111,7 @@ SERVING = {"CIPHERMQ_SERVER__ADDRESS": "127.0.0.1:0", "CIPHERMQ_HTTP__ADDRESS": 
         ("sender --help", {}, "v1"),
         ("keys make pair", {}, "v1"),
         ("server", {"CIPHERMQ_SERVER__ZMQ_ADDRESS": "127.0.0.1:0"}, "zmq"),
-        ("queues -i bob --url zmq+tls://127.0.0.1:1", {}, "zmq"),
+        ("queues -i bob", {"CIPHERMQ_URL": f"zmq+tls://{NOWHERE}"}, "zmq"),
         ("keys export keys -i bob", {}, "amqp"),
     ],
 )

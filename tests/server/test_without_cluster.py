@@ -13,6 +13,7 @@ from ciphermq.server.assembly import assemble
 from ciphermq.server.settings import load_server_settings
 from ciphermq.server.storage.move_note import EngineKind, MoveFile, MoveNote, MoveStep
 from support.deployment import make_deployment
+from support.nowhere import NOWHERE
 
 
 @pytest.fixture
@@ -41,9 +42,9 @@ def write_note(config: Path, note: MoveNote) -> MoveFile:
 
 def test_the_engine_rabbitmq_is_refused(config: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CIPHERMQ_ENGINE__KIND", "rabbitmq")
-    monkeypatch.setenv("CIPHERMQ_ENGINE__ADDRESSES", "127.0.0.1:1")
+    monkeypatch.setenv("CIPHERMQ_ENGINE__ADDRESSES", NOWHERE)
     monkeypatch.setenv("CIPHERMQ_ENGINE__PASSWORD", "x")
-    monkeypatch.setenv("CIPHERMQ_DATABASE__HOST", "127.0.0.1:1")
+    monkeypatch.setenv("CIPHERMQ_DATABASE__HOST", NOWHERE)
     assert "engine.kind" in refusal(config)
 
 
@@ -73,7 +74,7 @@ def test_a_setting_that_does_less_is_a_warning_of_the_start_and_of_the_check(
     variable: str,
     setting: str,
 ) -> None:
-    monkeypatch.setenv(f"CIPHERMQ_{variable}", "127.0.0.1:1")
+    monkeypatch.setenv(f"CIPHERMQ_{variable}", NOWHERE)
     assemble(load_server_settings(config), None, None)
     (record,) = [each for each in caplog.records if "ciphermq.cluster" in each.message]
     assert record.levelname == "WARNING"
@@ -85,7 +86,7 @@ def test_a_setting_that_does_less_is_a_warning_of_the_start_and_of_the_check(
 def test_the_check_refuses_zeromq_without_its_extension(
     config: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("CIPHERMQ_SERVER__ZMQ_ADDRESS", "127.0.0.1:1")
+    monkeypatch.setenv("CIPHERMQ_SERVER__ZMQ_ADDRESS", NOWHERE)
     with pytest.raises(NotInstalled) as caught:
         config_command.check(config)
     assert caught.value.name == "ciphermq.zmq"

@@ -9,8 +9,10 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from support.nowhere import NOWHERE
+
 ELSEWHERE = {
-    "CIPHERMQ_URL": "cmq://127.0.0.1:1",
+    "CIPHERMQ_URL": f"cmq://{NOWHERE}",
     "CIPHERMQ_IDENTITY": "nobody",
     "CIPHERMQ_STORAGE__DIRECTORY": "/nowhere",
     "CIPHERMQ_SERVER__ADDRESS": "192.0.2.1:1",

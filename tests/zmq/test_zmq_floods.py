@@ -29,7 +29,9 @@ from ciphermq.zmq.sockets.listener import ZmqListener
 from support.certificates import Certificates
 
 LONG = os.environ.get("LONG_TESTS") == "1"
-IDENTITIES = 100_000 if LONG else 4000
+IDENTITIES = 100_000 if LONG else 12_000
+"""So many that keeping their TLS state would take more than twice `MAX_GROWTH`."""
+
 SETTLED = 10_000 if LONG else 1500
 """Identities that fill every handshake slot; later ones can only displace others."""
 

@@ -23,6 +23,7 @@ from ciphermq.errors import (
 from ciphermq.protocol.topology import ExchangeSpec, QueueSpec
 from ciphermq.testing.processes import TemporaryDeployment, free_port
 from support.engine_kit import batch, consume, fetch, publish, until
+from support.nowhere import NOWHERE, NOWHERE_PORT
 from support.rabbitmq import Node, RabbitMQ, Vhost
 from support.rabbitmq_kit import options
 from support.servers_kit import running
@@ -74,7 +75,7 @@ def test_a_server_on_rabbitmq_does_not_start_without_a_database(tmp_path: Path) 
     [
         ({"password": "wrong"}, "user.*password"),
         ({"vhost": "nowhere"}, "'nowhere'.*add_vhost"),
-        ({"nodes": (("127.0.0.1", 1),)}, "127.0.0.1:1: .*refused"),
+        pytest.param({"nodes": (("127.0.0.1", NOWHERE_PORT),)}, f"{NOWHERE}: .*refused", id="down"),
     ],
 )
 async def test_the_start_says_what_is_wrong(

@@ -25,6 +25,7 @@ from ciphermq.errors import ClusterError, PreconditionFailed, Unfinished
 from ciphermq.server.settings import DatabaseSection
 from ciphermq.server.storage.move_note import MoveFile, MoveNote, MoveStep
 from ciphermq.testing.processes import CommandProcess, TemporaryDeployment, free_port
+from support.nowhere import NOWHERE
 from support.postgres import PASSWORD, USER
 from support.rabbitmq import Vhost, wait_until
 
@@ -332,7 +333,7 @@ async def test_an_obstacle_is_reported_before_anything_changes(server: MovingSer
         server.configure("rabbitmq", password="wrong")
         with pytest.raises(ClusterError, match="password"):
             await server.move()
-        server.configure("rabbitmq", addresses=["127.0.0.1:1"])
+        server.configure("rabbitmq", addresses=[NOWHERE])
         with pytest.raises(ClusterError, match=r"127\.0\.0\.1:1:"):
             await server.move()
         server.vhost.node.api("PUT", f"queues/{server.vhost.quoted}/work", {"durable": True})
@@ -353,10 +354,10 @@ async def test_a_server_that_cannot_start_with_the_other_engine_goes_on(
     async with server.client("bob") as bob, server.client("alice") as alice:
         await bob.register_key()
         await alice.sender("bob").send("before")
-        server.configure("rabbitmq", addresses=["127.0.0.1:1"])
+        server.configure("rabbitmq", addresses=[NOWHERE])
         server.note_file.write(MoveNote(target="rabbitmq"))
         await server.reaches(lambda note: note.step is MoveStep.REFUSED)
-        assert "127.0.0.1:1:" in server.note.reason
+        assert f"{NOWHERE}:" in server.note.reason
         await alice.sender("bob").send("after")
         async with asyncio.timeout(WAIT), bob.receiver(limit=2) as messages:
             assert [message.text async for message in messages] == ["before", "after"]

@@ -195,7 +195,7 @@ def test_it_counts_when_it_was_valid_as_it_signed() -> None:
     early = odd.authority(name="ours", start_ms=NOW_MS - 99 * DAY_MS, with_key=ISSUER.key)
     judge = ChainVerifier([odd.der(early.certificate)], CRL)
     assert judge.check_signer([der], NOW_MS - 2 * DAY_MS, NOW_MS).client_id == "alice"
-    with pytest.raises(SenderCertificateNotValid, match="from"):
+    with pytest.raises(SenderCertificateNotValid, match="valid from"):
         judge.check_signer([der], NOW_MS, NOW_MS)
 
 
