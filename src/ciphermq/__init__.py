@@ -87,7 +87,7 @@ _MODULES: Final = frozenset({"errors", "hsm", "sync"})
 
 
 def __getattr__(name: str) -> Any:
-    # Late, so that `import ciphermq` costs nothing, and a command only what it uses.
+    # Imported late, so that `import ciphermq` costs nothing and a command loads only what it uses.
     if name in _MODULES:
         return import_module(f"{__name__}.{name}")
     if name in _HOMES:

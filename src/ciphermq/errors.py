@@ -183,7 +183,7 @@ class SecretDamaged(PassphraseError):
 
 
 class CertificateError(IdentityError):
-    """A certificate is expired, not yet valid, of the wrong usage or of another name."""
+    """A certificate is expired, not yet valid, or has the wrong usage or name."""
 
 
 class AuthorityError(IdentityError):
@@ -367,7 +367,7 @@ class KeyRecordMalformed(KeyRecordError):
 
 
 class KeyRecordForged(KeyRecordError):
-    """Its signature or its certificate chain is wrong."""
+    """The record's signature or certificate chain is wrong."""
 
 
 class KeyRecordSwapped(KeyRecordError):
@@ -387,7 +387,7 @@ class KeyRecordRolledBack(KeyRecordError):
 
 
 class KeyRecordRevoked(KeyRecordError):
-    """Its owner's certificate is on the CRL."""
+    """The certificate of the record's owner is on the CRL."""
 
 
 class CertificateKeyChanged(KeyRecordError):
@@ -451,7 +451,7 @@ class TlsFailed(TransportError):
     """TLS was refused by one side; the message says which and why."""
 
     unfinished = False
-    """Whether the peer left during the handshake, as one does that is stopped."""
+    """Whether the peer left during the handshake, as a peer does when it is stopped."""
 
 
 class ProtocolNotOffered(TransportError):
@@ -563,7 +563,10 @@ class CatalogError(CipherMQError):
 
 
 class ClusterError(CipherMQError):
-    """The RabbitMQ cluster that has the queues can't be used. Names the address and the reason."""
+    """The RabbitMQ cluster that holds the queues can't be used.
+
+    Names the address and the reason.
+    """
 
 
 class AuditError(CipherMQError):
@@ -667,6 +670,6 @@ def refusal(code: str, message: str) -> Refused:
     Returns:
         An instance of the class with that code, or of `Refused` for an unknown code.
     """
-    # As `_common.escaping.printable` does; this module is the lowest layer and imports none.
+    # Like `_common.escaping.printable`, which this module, the lowest layer, can't import.
     escaped = "".join(each if each.isprintable() else repr(each)[1:-1] for each in message)
     return REFUSALS.get(code, Refused)(escaped)

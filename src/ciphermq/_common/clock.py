@@ -36,7 +36,8 @@ class RetentionClock:
     """Gives the time by which old records are deleted, in milliseconds since 1970.
 
     It is a `SteadyClock`, so a clock that is set forward deletes nothing early. It is never ahead
-    of the time of day, so neither does a clock that was ahead at the start and is corrected.
+    of the time of day either, which covers a clock that was ahead at the start and is then
+    corrected.
     """
 
     def __init__(self) -> None:

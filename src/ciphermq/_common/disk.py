@@ -67,7 +67,10 @@ def write_file(path: Path, data: bytes, *, mode: int = PRIVATE, replace: bool = 
 @contextmanager
 def new_directory(path: Path) -> Iterator[Path]:
     """Fill a new private directory, which appears at `path` complete when the block ends, or not at
-    all. `FileExistsError` when `path` exists and is not an empty directory."""
+    all.
+
+    Raises `FileExistsError` if `path` exists and is not an empty directory.
+    """
     if path.is_dir() and not any(path.iterdir()):
         path.rmdir()
     if path.exists() or path.is_symlink():
@@ -148,9 +151,11 @@ def read_private(path: Path, *, limit: int) -> bytes:
 
 
 def claim(path: Path) -> int:
-    """Lock `path` (made when missing) against other processes, and return its descriptor. The lock
-    ends when the descriptor is closed or this process ends. `BlockingIOError` when another process
-    has it."""
+    """Lock `path` (made when missing) against other processes, and return its descriptor.
+
+    The lock ends when the descriptor is closed or this process ends. Raises `BlockingIOError` if
+    another process holds it.
+    """
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, PRIVATE)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -164,8 +169,8 @@ def claim(path: Path) -> int:
 def locked(path: Path) -> Iterator[None]:
     """Hold the lock file `path` (made when missing) against other processes and threads.
 
-    Waits for the lock: its holders only read and write a few small files. `IdentityError` in a
-    directory that can't be written, such as a container's mounted secret.
+    Waits for the lock: its holders only read and write a few small files. Raises `IdentityError` in
+    a directory that can't be written, such as a container's mounted secret.
     """
     try:
         with _no_fork:
@@ -194,8 +199,11 @@ _no_fork = threading.RLock()
 
 
 def _close_inherited_locks() -> None:
-    """Close the locks of threads that a forked child doesn't have. Its copy of such a descriptor
-    would hold the lock for as long as it lives, against itself and every other process."""
+    """Close the locks of threads that a forked child doesn't have.
+
+    The child's copy of such a descriptor would hold the lock for as long as it lives, against
+    itself and every other process.
+    """
     for descriptor, thread in list(_lock_owners.items()):
         if thread != threading.get_ident():
             del _lock_owners[descriptor]

@@ -161,12 +161,17 @@ MAX_DEDUP_ENTRIES: Final = 1_000_000
 """1,600 batches a second over the whole window."""
 
 MAX_TRIES: Final = 20
-"""Default number of delivery attempts. With back-off they take about ten minutes, enough to restart
-a service that the receiver needs."""
+"""Default number of delivery attempts.
+
+With back-off the attempts take about ten minutes, enough to restart a service that the receiver
+needs.
+"""
 
 ACK_TIMEOUT: Final = 300.0
-"""How long a delivered batch waits for an ack before it is delivered again. Each ack of a part
-restarts it."""
+"""How long a delivered batch waits for an ack before it is delivered again.
+
+Each partial ack restarts the timeout.
+"""
 
 NACK_BACKOFF_INITIAL: Final = 1.0
 """Redelivery delay after a message's first failed delivery attempt. Each further attempt doubles
@@ -228,8 +233,9 @@ PAYLOAD_IN_MEMORY: Final = 64 * MIB
 files."""
 
 PAYLOAD_IDLE: Final = 7 * DAY
-"""How long the broker keeps a payload that its sender has not finished and doesn't continue: a
-machine may be off over a long weekend."""
+"""How long the broker retains an unfinished payload after its sender has stopped sending: a machine
+may be off over a long weekend.
+"""
 
 # --- the journal ------------------------------------------------------------------------------
 
@@ -251,7 +257,10 @@ from disk."""
 
 MAX_PENDING_METADATA: Final = 65_536
 """Batches whose metadata is not written yet, about 30 MB: a minute of a fast broker with a stalled
-disk. The metadata of more is lost and counted; the batches themselves are safe."""
+disk.
+
+The metadata of further batches is lost and counted; the batches themselves are safe.
+"""
 
 METADATA_FLUSH: Final = 0.25
 """How long metadata is collected, so that most batches take one write."""
@@ -284,7 +293,7 @@ AUDIT_BYTES: Final = 1024 * MIB
 """Total size of a trail's files: years of a quiet broker, months of a busy one."""
 
 AUDIT_DAYS: Final = 400.0
-"""How long entries are kept: a year, and a month to review it."""
+"""How long entries are retained: a year, and a month to review it."""
 
 AUDIT_DELAY: Final = 0.2
 """Seconds for which entries are collected into one sync, so that they cost the journal's disk

@@ -184,7 +184,7 @@ def _plain(character: str) -> str:
 
 
 def _bare_number(typed: str) -> float | None:
-    """The number that `typed` is, or None if it has more, such as a unit."""
+    """The number in `typed`, or None if `typed` contains anything else, such as a unit."""
     if re.search(r"[0-9],[0-9]", typed):
         raise UsageError(
             f"{typed!r} is ambiguous: a comma may mark decimals or thousands; write it like 1.5 or "

@@ -50,6 +50,6 @@ def allocate(descriptor: int, size: int) -> None:
 
 
 def drop_cache(descriptor: int, size: int) -> None:
-    """Let the system free its copy of a file's first `size` bytes, where it can be told to."""
+    """Let the system free its copy of a file's first `size` bytes, on systems that support this."""
     if hasattr(os, "posix_fadvise"):
         os.posix_fadvise(descriptor, 0, size, os.POSIX_FADV_DONTNEED)

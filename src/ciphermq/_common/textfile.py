@@ -34,7 +34,7 @@ def encoding_of(data: bytes) -> str:
 
 
 def decode(data: bytes) -> str:
-    """Decode a file's content, without its BOM. `UnicodeDecodeError` when it is not text."""
+    """Decode a file's content, without its BOM. Raises `UnicodeDecodeError` if it is not text."""
     return data.decode(encoding_of(data))
 
 
@@ -57,7 +57,10 @@ def why_none(error: UnicodeDecodeError) -> str:
 
 def toml_slip(text: str, error: ValueError) -> str:
     """Return a hint at the usual mistake in the faulty line of the TOML `text`, to end an error
-    message. It quotes nothing of the line, which may have a password."""
+    message.
+
+    It quotes nothing of the line, which may contain a password.
+    """
     if "twice" in str(error):
         return ": it is there already; put these keys into the first one"
     if "overwrite" in str(error):

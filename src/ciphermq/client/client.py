@@ -84,7 +84,7 @@ class Client(Administration):
         self._v1: V1Peers | None = None
         self.groups = self._made(Groups(context, self._key_cache.discard))
         """Names that messages are sealed for, and whose members share a queue."""
-        # What runs in the background must not refer to this object, or it is never collected.
+        # Background tasks must not refer to this object, or it is never collected.
         background, weak = Groups(context, self._key_cache.discard), proxy(self)
         context.on_start = partial(background.keep, starting=True)
         context.hourly.append(background.keep)
@@ -95,7 +95,7 @@ class Client(Administration):
             self._key_cache.speaks_for,
         )
         self._senders: WeakSet[Sender] = WeakSet()
-        """Those that the application still holds, or that have unconfirmed messages."""
+        """The senders that the application still holds, or that have unconfirmed messages."""
         self._receivers: list[Receiver] = []
         self._siblings: WeakValueDictionary[str, Siblings] = WeakValueDictionary()
         """The subscriptions of each queue."""
@@ -105,7 +105,9 @@ class Client(Administration):
         )
 
     def _made(self, made: T) -> T:
-        """`made`, which keeps this client open for as long as the program has it."""
+        """Return `made`, which now keeps this client open for as long as the program refers
+        to it.
+        """
         vars(made)["_client"] = self
         return made
 

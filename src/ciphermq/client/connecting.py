@@ -140,7 +140,9 @@ def _identity_of(who: Identity | str | Path | None, passphrase: str | None) -> I
 
 
 def load_identity(selector: str | Path | None, passphrase: str | None) -> Identity:
-    """The identity that `connect` selects by these two, open. Raises as `Identity.load` does.
+    """Open the identity that `connect` selects by these two arguments.
+
+    Raises as `Identity.load` does.
 
     It reads files and stretches a passphrase, which takes half a second.
     """

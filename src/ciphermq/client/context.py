@@ -82,7 +82,7 @@ class ClientContext:
         self.crls = CrlUpdates(identity, partial(self.connection.wait_connected, timeouts.request))
         self._hourly_checks: asyncio.Task[None] | None = None
         self.hourly: list[Callable[[], Awaitable[None]]] = []
-        """More to do in the hourly checks. They are called one after the other."""
+        """Further callbacks for the hourly checks. They are called one after the other."""
         self.on_start: Callable[[], Awaitable[None]] | None = None
         """What to do once the client is connected. `close` waits for it."""
         self.consumers: set[Callable[[float], Awaitable[None]]] = set()
@@ -273,8 +273,10 @@ class ClientContext:
         return record
 
     def _newest_record(self, record: bytes, known: bytes) -> bytes:
-        """The record that the broker should have: `record`, unless another machine with a copy of
-        this identity has registered `known` later.
+        """Return the record that the broker should have.
+
+        That is `record`, unless another machine with a copy of this identity has registered `known`
+        later.
 
         Raises `IdentityError` if that is for a key which isn't here.
         """

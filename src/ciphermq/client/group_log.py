@@ -2,7 +2,7 @@
 
 A record that has left the process counts as published: a hostile broker can answer with an error
 and still give the record to senders and members. So the owner stores each record before it sends
-it, and makes the next one from it. Two files in the identity's ``groups/`` hold that::
+it, and makes the next one from it. Two files in the identity's ``groups/`` store this::
 
     NAME.pem     the newest record that was signed here
     NAME.json    its `SigningState`; without this file the record counts as confirmed

@@ -9,10 +9,10 @@ the place of the one that the owner has last seen there, so an honest broker let
 another. When the records of two machines have diverged, the next one has the members of the
 broker's record without those that were removed here, and the keys of both.
 
-A new member gets the present secret. Whenever a member leaves, or a certificate is revoked that a
-member has had since the last new secret, the group gets a new secret for those who stay. If one of
-them has no valid key record at that moment, it stays a member and gets the secret with a later
-record. The client makes a new record every day.
+A new member gets the present secret. When a member leaves, the group gets a new secret for those
+who stay. It also gets one when a certificate is revoked that a member has had since the last new
+secret. If one of them has no valid key record at that moment, it stays a member and gets the secret
+with a later record. The client makes a new record every day.
 """
 
 from __future__ import annotations
@@ -85,7 +85,10 @@ class _Basis(NamedTuple):
     registered: int
     """The version that the broker has; 0: none."""
     diverged: GroupRecord | None = None
-    """A record of this machine that `record`, which is another machine's, may not follow from."""
+    """A record signed on this machine.
+
+    `record` is another machine's, and may not follow from it.
+    """
 
     @property
     def records(self) -> tuple[GroupRecord, ...]:
@@ -108,7 +111,7 @@ class _Basis(NamedTuple):
 
     @property
     def settled(self) -> bool:
-        """Whether the broker's record says all that was signed."""
+        """Whether the broker's record includes every change that was signed."""
         return (
             self.record is not None
             and self.registered == self.record.version
@@ -355,7 +358,7 @@ class Groups:
         identity = self._context.identity
         if record is None or record.certificate_sha256 != identity.signer.certificate_sha256:
             return True
-        # Each CRL may have a certificate that a member got after the last record.
+        # A new CRL may list a certificate that a member got after the last record.
         made_ms, lists = record.not_before_ms, identity.verifier.revocation_lists
         if any(crl.this_update_ms > made_ms for crl in lists):
             return True
@@ -377,7 +380,7 @@ class Groups:
         async with self._signed.locked(self._context.timeouts.send):
             try:
                 yield
-            except (CipherMQError, asyncio.CancelledError):  # a timeout of the caller's cancels
+            except (CipherMQError, asyncio.CancelledError):  # the caller's timeout cancels it
                 await in_thread(self._retire_former_key, name)
                 self._discard_key(name)
                 raise
@@ -502,7 +505,10 @@ class Groups:
     # --- the next record --------------------------------------------------------------------------
 
     async def _keys(self, clients: set[str], before: GroupRecord | None) -> MemberKeys:
-        """The present keys of these clients. Raises why one can't be used only for new members."""
+        """Return the present keys of these clients.
+
+        An unusable key raises only for a new member.
+        """
         known = {} if before is None else {member.client for member in before.members}
         for client in clients:
             ids.check_client_id(client)
@@ -568,7 +574,7 @@ class Groups:
             or not basis.holders <= keys.keys()
             or _is_holder_revoked(basis, keys)
             or before.suite is not identity.suite
-            or not earlier  # the record doesn't say who had it
+            or not earlier  # the record doesn't say who had the key
             or len(earlier | certificates) > MAX_GROUP_CERTIFICATES
             or self._has_revoked(earlier - certificates)
         ):
@@ -637,8 +643,10 @@ def _member(
     key: _MemberKey | KeyRecordError,
     before: GroupMember | None,
 ) -> GroupMember:
-    """A member with the `present` secret, as far as it has a key for it. `before`: the same member
-    with that secret in the last record."""
+    """A member, with the `present` secret if the member has a key to wrap it for.
+
+    `before`: the same member with that secret in the last record.
+    """
     if isinstance(key, KeyRecordError):
         if before is not None and before.secret is not None:
             return before

@@ -76,8 +76,9 @@ class Requests:
         self._receiver = receiver
         self._speaks_for = speaks_for
         self._senders: WeakValueDictionary[tuple[str, str | None], Sender] = WeakValueDictionary()
-        """One for each client and queue, while it is in use: messages sent at the same time share
-        batches."""
+        """One sender for each client and queue, while it is in use: messages sent at the same time
+        share batches.
+        """
         self._token = secrets.token_hex(12)
         self.queue = ids.reply_queue(context.name, self._token)
         self._numbers = itertools.count(1)
@@ -238,8 +239,9 @@ class Requests:
                 request.reply.set_exception(error)
 
     async def close(self, limit: float) -> None:
-        """Stop to wait for replies, and delete their queue if that takes at most `limit`
-        seconds."""
+        """Stop waiting for replies, and delete their queue if that takes at most `limit`
+        seconds.
+        """
         if self._taking is None:
             return
         self._taking.cancel()

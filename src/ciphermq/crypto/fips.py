@@ -1,8 +1,8 @@
 """FIPS 140 mode: approved algorithms only, computed by an OpenSSL that is in FIPS mode.
 
 There may be two copies of OpenSSL: Python's, which does TLS, and that of `cryptography`, which
-seals and signs. The mode is on when both are in FIPS mode, as on a system that is as a whole. With
-``CIPHERMQ_FIPS=1`` it is required: then nothing starts unless both are.
+seals and signs. The mode is on when both are in FIPS mode, as they are when the whole system is.
+With ``CIPHERMQ_FIPS=1`` it is required: then nothing starts unless both are.
 
 Without this module OpenSSL would refuse the same algorithms, with errors that name neither the
 algorithm nor a way out. 1.x's cryptography is libsodium's, which no setting of OpenSSL restricts.
@@ -73,7 +73,7 @@ def refuse(what: str) -> None:
 
 def _libraries() -> dict[str, bool]:
     """Whether each copy of OpenSSL is in FIPS mode."""
-    import _hashlib  # neither `ssl` nor `hashlib` tells
+    import _hashlib  # neither `ssl` nor `hashlib` reports it
 
     from cryptography.hazmat.backends.openssl import backend
 

@@ -50,8 +50,10 @@ class VerifiedGroup(GroupRecord, frozen=True):
 
 
 def make(signer: Signer, record: GroupRecord) -> bytes:
-    """Sign `record`, which names the signer's certificate. `UsageError` when every client would
-    refuse it."""
+    """Sign `record`, which names the signer's certificate.
+
+    Raises `UsageError` if every client would refuse it.
+    """
     body = grouprecord.encode_body(record)
     return grouprecord.build(body, signer.chain, signer.sign(grouprecord.signed_bytes(body)))
 
@@ -74,7 +76,7 @@ def verify(
     # 3. The record is signed with the certificate of the client that the group's name contains, so
     # neither the broker nor a member can have made or changed it.
     _check_signature(signed, signer)
-    # 4. The record is of the group that was asked for: a broker could serve another group's.
+    # 4. The record belongs to the requested group: a broker could serve another group's.
     if said.group != expected_group:
         raise KeyRecordSwapped(
             f"the broker answered a request for the group {expected_group!r} with {said.group!r}: "

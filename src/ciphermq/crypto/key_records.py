@@ -62,7 +62,7 @@ def make(
     not_before_ms: int,
     not_after_ms: int,
 ) -> bytes:
-    """Make a signed key record. `UsageError` when every client would refuse it."""
+    """Make a signed key record. Raises `UsageError` if every client would refuse it."""
     record = KeyRecord(
         client=client,
         suite=suite,
@@ -98,9 +98,9 @@ def verify(
     """Verify `record` at `now_ms` and return it; `expected_client` is the client that was asked
     for.
 
-    `highest_version` is the highest seen of that client, `pinned_key_sha256` the hash of the
-    certificate key it had (None: never seen). Raises a `KeyRecordError` for each kind of fault, and
-    `RevocationListStale` or `ClockWrong` when this machine can't check the record.
+    `highest_version` is the highest version seen from that client, `pinned_key_sha256` the hash of
+    the certificate key it had (None: never seen). Raises a `KeyRecordError` for each kind of fault,
+    and `RevocationListStale` or `ClockWrong` when this machine can't check the record.
     """
     # 1. The record is well formed, and its key id belongs to its key.
     signed = keyrecord.parse(record)
@@ -113,8 +113,8 @@ def verify(
     signer = _signer(signed, verifier, now_ms)
     # 3. The record is signed with that certificate, so nobody else can have made or changed it.
     _check_signature(signed, signer)
-    # 4. The record is of the client that was asked for: a broker could serve another client's
-    # genuine one.
+    # 4. The record belongs to the requested client: a broker could serve another client's genuine
+    # one.
     if said.client != expected_client:
         raise KeyRecordSwapped(
             f"the broker answered a request for the key of {expected_client!r} with that of "

@@ -71,12 +71,15 @@ _SWAP: Final = sys.byteorder == "little"
 
 
 class Body:
-    """A batch's plaintext, ready to be sealed. Its `data` can be kept, and sealed later."""
+    """A batch's plaintext, ready to be sealed. Its `data` can be stored, and sealed later."""
 
     __slots__ = ("count", "data")
 
     def __init__(self, data: bytes) -> None:
-        """Take the `data` of an earlier `Body`; `UsageError` when it is no batch's plaintext."""
+        """Take the `data` of an earlier `Body`.
+
+        Raises `UsageError` if it is no batch's plaintext.
+        """
         try:
             self.count = len(decode(data))
         except BodyRefused as error:
@@ -85,7 +88,7 @@ class Body:
 
     @classmethod
     def of(cls, messages: Sequence[OutgoingMessage], layout: int = LAYOUT) -> Body:
-        """Encode messages. `BatchTooLarge` names the limit that they exceed."""
+        """Encode messages. Raises `BatchTooLarge`, which names the limit that they exceed."""
         payloads, properties, sent = [], [], []
         for message in messages:
             payloads.append(message.payload)
@@ -202,7 +205,7 @@ class Messages:
     in_pieces = False
     """Whether the payload came in chunks, after the batch."""
     file: Path | None = None
-    """The file that has the payload; None: it is in memory."""
+    """The file that contains the payload; None: it is in memory."""
 
     def __init__(
         self,
@@ -234,7 +237,7 @@ class Messages:
 
     @property
     def plaintext(self) -> bytes:
-        """The bytes given to `decode`; an Inbox that stores payloads keeps them unchanged."""
+        """The bytes given to `decode`; an Inbox that stores payloads stores them unchanged."""
         return self._plaintext
 
     @property
@@ -269,7 +272,7 @@ class Messages:
 
 
 def decode(plaintext: bytes) -> Messages:
-    """Decode a batch's messages; `BodyRefused` when any part is not well formed."""
+    """Decode a batch's messages. Raises `BodyRefused` if any part is not well formed."""
     size = len(plaintext)
     if not HEAD_SIZE <= size <= limits.MAX_PLAINTEXT:
         raise BodyRefused(f"a batch's plaintext can't have {size} bytes")
@@ -296,8 +299,10 @@ def decode(plaintext: bytes) -> Messages:
 
 
 def encoded_size(message: OutgoingMessage, most: int = limits.MAX_PLAINTEXT) -> int:
-    """The bytes that `message` adds to a plaintext. `BatchTooLarge` when no plaintext of `most`
-    bytes could hold it."""
+    """The bytes that `message` adds to a plaintext.
+
+    Raises `BatchTooLarge` if no plaintext of `most` bytes could hold it.
+    """
     properties = b""
     if message.headers or message.content_type:
         properties = encode_properties(message.content_type, message.headers)
@@ -317,7 +322,8 @@ def encoded_size(message: OutgoingMessage, most: int = limits.MAX_PLAINTEXT) -> 
 def encode_properties(content_type: str | None, headers: Mapping[str, str]) -> bytes:
     """Encode content type and headers; no bytes at all when there are neither.
 
-    `BatchTooLarge` when they exceed a limit, `UsageError` when one is not text."""
+    Raises `BatchTooLarge` if they exceed a limit, and `UsageError` if one is not text.
+    """
     if not headers:
         return _encode_content_type(content_type) if content_type else b""
     return _encode_properties(content_type or "", headers)
@@ -354,7 +360,10 @@ def _encode_properties(content_type: str, headers: Mapping[str, str]) -> bytes:
 
 
 def decode_properties(data: bytes) -> Properties:
-    """Decode what `encode_properties` wrote; `BodyRefused` for anything that it would not write."""
+    """Decode what `encode_properties` wrote.
+
+    Raises `BodyRefused` for anything that it would not write.
+    """
     if not data:
         return NO_PROPERTIES
     if len(data) > limits.MAX_PROPERTIES:

@@ -205,7 +205,8 @@ def encode_header(header: Header) -> bytes:
 class HeaderTemplate:
     """Encodes the headers of batches that have the same sender, receivers and route.
 
-    These are encoded and checked once, and for each batch only what differs."""
+    The shared fields are encoded and checked once, and only the others for each batch.
+    """
 
     def __init__(
         self,
@@ -239,7 +240,10 @@ class HeaderTemplate:
     def encode(
         self, batch_id: bytes, created_ms: int, expires_ms: int, count: int, commitment: bytes
     ) -> bytes:
-        """The header of one batch. `UsageError` for an id or a time that no header can have."""
+        """The header of one batch.
+
+        Raises `UsageError` for an id or a time that no header can have.
+        """
         if not is_batch_id(batch_id):
             raise UsageError(f"{batch_id.hex()} is not a batch id (a UUIDv7, ten bits zero)")
         if not (0 <= created_ms <= MAX_TIME_MS and 0 <= expires_ms <= MAX_TIME_MS):
@@ -268,8 +272,9 @@ def decode_header(data: Buffer) -> Header:
 def _decode_header(p: bytes) -> tuple[Header, int]:
     """The header, and the total size of its receivers' wraps.
 
-    The last ones are cached: a receiver reads a header when the batch arrives, and again when it
-    opens the batch."""
+    The latest results are cached: a receiver reads a header when the batch arrives, and again when
+    it opens the batch.
+    """
     try:
         # The version is checked first, because another version may have other fields.
         if p[0] != FORMAT_VERSION:
@@ -400,7 +405,7 @@ def _count_error(what: str, number: int, most: int) -> BatchTooLarge | Malformed
 
 @lru_cache(maxsize=64)
 def encode_chain(certificates: tuple[bytes, ...]) -> bytes:
-    """Encode a certificate chain, leaf first. `UsageError` when it is empty or over 4 KiB."""
+    """Encode a certificate chain, leaf first. Raises `UsageError` if it is empty or over 4 KiB."""
     total = 1 + sum(2 + len(der) for der in certificates)
     if not certificates or not all(certificates) or total > limits.MAX_CHAIN:
         raise UsageError(
@@ -449,8 +454,10 @@ def build(
 def join(
     header_bytes: bytes, wraps: Buffer, body: Buffer, chain: tuple[bytes, ...], signature: bytes
 ) -> bytes:
-    """`build` for parts that were made for each other. `BatchTooLarge` when one exceeds its
-    limit."""
+    """Like `build`, for parts that were made for each other.
+
+    Raises `BatchTooLarge` if one exceeds its limit.
+    """
     parts = (header_bytes, wraps, body, encode_chain(chain), signature)
     head = _HEAD.pack(MAGIC, *map(len, parts))
     _check_parts(head, _HEAD.size + sum(map(len, parts)))

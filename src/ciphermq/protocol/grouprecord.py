@@ -46,12 +46,16 @@ MAX_GROUP_MEMBERS: Final = 256
 """The group's secret is encrypted for each member, 1.2 kB with ML-KEM."""
 
 MAX_FORMER_KEYS: Final = 1024
-"""Former keys in a group's record. Each removal of members adds one: with one a week these last for
-20 years."""
+"""Former keys in a group's record.
+
+Each removal of members adds one: at one removal a week, this limit lasts 20 years.
+"""
 
 MAX_GROUP_CERTIFICATES: Final = 1024
-"""Certificates in a group's record: those that its members have had since its last new key. With
-more, it gets a new key."""
+"""Certificates in a group's record: all that its members have had since the group's last new key.
+
+Above this number, the group gets a new key.
+"""
 
 
 BODY_VERSION: Final = 1
@@ -102,8 +106,10 @@ class GroupRecord(msgspec.Struct, frozen=True):
     former_keys: bytes
     """The group's former keys, encrypted."""
     certificates: tuple[int, ...]
-    """The serial numbers of all certificates that a member had while it had the present key. When
-    one of them is revoked, its thief may have that key."""
+    """The serial numbers of all certificates that members have had while they held the present key.
+
+    The thief of a revoked one may have that key.
+    """
 
     @property
     def clients(self) -> tuple[str, ...]:
@@ -116,7 +122,7 @@ class GroupRecord(msgspec.Struct, frozen=True):
 
 
 def encode_body(record: GroupRecord) -> bytes:
-    """Encode the body; `UsageError` for a record that `parse` would not return unchanged."""
+    """Encode the body. Raises `UsageError` for a record that `parse` would not return unchanged."""
     try:
         parts = [
             bytes([BODY_VERSION]),

@@ -20,8 +20,11 @@ from ciphermq.errors import UsageError
 INDEX_BITS: Final = 10
 _INDEX_MASK: Final = (1 << INDEX_BITS) - 1
 PAYLOAD_DIVISOR: Final = 4093
-"""The largest prime that leaves remainders of 12 bits. A batch is a large payload's manifest only
-if the first 12 free bits of its id are the remainder of the other 52."""
+"""The largest prime whose remainders fit in 12 bits.
+
+A batch is a large payload's manifest only if the first 12 free bits of its id equal the other 52
+modulo this prime.
+"""
 _CLIENT_ID: Final = re.compile(rf"[A-Za-z0-9._-]{{1,{limits.MAX_CLIENT_ID}}}")
 DEAD_PREFIX: Final = "dead."
 _GROUP: Final = re.compile(rf"({_CLIENT_ID.pattern})/(?!replies-|payload-){_CLIENT_ID.pattern}")
@@ -113,7 +116,7 @@ def message_id(batch_id: bytes, index: int) -> str:
 
 
 def parse_message_id(text: str) -> tuple[bytes, int]:
-    """Split a message id into batch id and index; `UsageError` when it is no message id."""
+    """Split a message id into batch id and index. Raises `UsageError` if it is no message id."""
     try:
         value = uuid.UUID(text).int
     except ValueError:

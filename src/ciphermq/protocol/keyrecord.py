@@ -56,7 +56,7 @@ class KeyRecord(msgspec.Struct, frozen=True):
 
 
 def encode_body(record: KeyRecord) -> bytes:
-    """Encode the body; `UsageError` for a record that `parse` would not return unchanged."""
+    """Encode the body. Raises `UsageError` for a record that `parse` would not return unchanged."""
     try:
         name = record.client.encode()
         body = b"".join(

@@ -69,7 +69,10 @@ class SignedRecordKind(Generic[RecordT]):
         return head + body + chain_bytes + signature
 
     def parse(self, data: Buffer) -> SignedRecord[RecordT]:
-        """Decode a record; `KeyRecordMalformed` when `data` is not exactly one of this kind."""
+        """Decode a record.
+
+        Raises `KeyRecordMalformed` if `data` is not exactly one of this kind.
+        """
         what = self._what
         if len(data) > self._most:
             raise KeyRecordMalformed(f"the {what} has {len(data)} bytes; {self._most} at most")

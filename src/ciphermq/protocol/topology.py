@@ -80,7 +80,7 @@ class QueueInfo(msgspec.Struct, frozen=True):
     bytes: int
     consumers: int
     messages_onex: int = 0
-    """How many of all these messages are of CipherMQ 1.x."""
+    """How many of all these messages are in the format of CipherMQ 1.x."""
     oldest_ms: int = 0
     """When the oldest message that can be delivered entered the queue; 0: there is none."""
     received: int = 0

@@ -1,7 +1,7 @@
 """What ``cmq/2`` and the stored formats say about messages of CipherMQ 1.x.
 
 A DELIVER frame or a journal record can hold such a message, TRACE takes its id, the catalog stores
-a hash of that id, and ``identity.toml`` names a dialect. The core therefore recognises all four.
+a hash of that id, and ``identity.toml`` names a dialect. The core therefore knows about all four.
 Parsing, sealing and opening are in the extension ``ciphermq.v1``.
 """
 
@@ -19,8 +19,9 @@ START: Final = b"{"
 """How every 1.x message begins, and no sealed batch."""
 
 MAX_V1_ID: Final = 255
-"""The id of a 1.x message, which PostgreSQL has in an index. 1.x clients make ids of about 40
-characters."""
+"""The id of a 1.x message, which PostgreSQL indexes. 1.x clients make ids of about 40
+characters.
+"""
 
 ID_LABEL: Final = b"CipherMQ/2 1.x message id\0"
 SURROGATE: Final = re.compile(r"[\ud800-\udfff]")
@@ -54,7 +55,7 @@ def is_v1(sealed: Buffer) -> bool:
 
 
 def check_message_id(text: str) -> str:
-    """Return `text` if it is valid; `MalformedBatch` with the broken rule otherwise.
+    """Return `text` if it is valid, or raise `MalformedBatch` with the rule that it breaks.
 
     The protocol sends ``Message: ID JSON``, so with a space or a line break in its id, a message
     could pass for another.

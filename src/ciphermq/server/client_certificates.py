@@ -55,7 +55,7 @@ _log = get_logger("server")
 
 
 class CertificateDates(NamedTuple):
-    """What is kept of a client's certificate."""
+    """What is remembered of a client's certificate."""
 
     der: bytes
     serial: int

@@ -59,7 +59,7 @@ class EngineMove(Protocol):
         """
 
     async def finish_queues(self) -> None:
-        """Finish the queues that are partly moved, so that the move can be turned round in order.
+        """Finish the queues that are partly moved, so that the move can be reversed cleanly.
 
         Called while clients go on; `stop` follows.
         """

@@ -104,7 +104,7 @@ class ConsumerHandler:
         return self._connection.writable and not (self._full or self.stopping or self._ended)
 
     def deliver(self, delivery: Delivery) -> None:
-        """Send a batch, or keep it until the client knows its consumer's number."""
+        """Send a batch, or buffer it until the client knows its consumer's number."""
         consumer = delivery.consumer
         if self._ended:
             return

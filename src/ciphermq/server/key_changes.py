@@ -1,4 +1,4 @@
-"""What other servers have changed in the key directory, and this one has not read yet.
+"""Tracks other servers' changes to the key directory that this server has not read yet.
 
 A server that is cut off from the database still hears the others' notices. What a notice names must
 not be answered from memory until it is read again: it may be a replaced key, or the removal of a

@@ -64,7 +64,7 @@ _log = get_logger("server")
 
 
 class _Registered(NamedTuple):
-    """What is kept in memory of a group's newest record."""
+    """What is cached of a group's newest record."""
 
     version: int
     members: frozenset[str]
@@ -170,7 +170,7 @@ class KeyDirectory:
                 self._missing_crl = max(self._missing_crl, number)
 
     def broadcast_crl_number(self) -> None:
-        """Tell the other servers of the CRL in use. Called whenever that may have changed."""
+        """Notify the other servers of the CRL in use. Called whenever that may have changed."""
         if self.crl_number >= self._missing_crl:
             self._missing_crl = 0
         self._engine.tell_servers(f"{_CRL_NOTICE}{self.crl_number}")
@@ -276,7 +276,7 @@ class KeyDirectory:
         registered = self._groups.get(spec.name)
         members = registered.members if registered is not None else frozenset[str]()
         if self.members_unknown(spec.name):
-            members &= {spec.owner}  # any other may have been removed
+            members &= {spec.owner}  # any other member may have been removed
         return Resource(ResourceKind.GROUP, spec.name, spec.owner, members)
 
     async def put_group(self, group: str, record: bytes, replaces: int, now_ms: int) -> bool:
@@ -294,7 +294,7 @@ class KeyDirectory:
             )
         async with self._registering:
             before = self._groups.get(group)
-            # Another server may have stored a removal that this one has not been told of yet.
+            # Another server may have stored a removal that this one has not been notified of yet.
             expected = await self._load_group(group)
             stored = self._groups.get(group)
             if verified.version != (stored.version if stored else 0):

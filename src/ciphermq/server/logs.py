@@ -212,7 +212,7 @@ def start_logging(settings: LoggingSection, *, console: TextIO | None = None) ->
     """Start logging as configured, with the text for people on `console` (by default standard
     error).
 
-    `ConfigError` when the directory can't be written.
+    Raises `ConfigError` if the directory can't be written.
     """
     level = logging.getLevelNamesMapping()[settings.level.upper()]
     handlers = _files(settings, level)

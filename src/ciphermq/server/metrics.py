@@ -1,6 +1,6 @@
 """The broker's metrics for Prometheus.
 
-Most are totals that the broker keeps anyway. Only the queues take time, as there may be many
+Most are totals that the broker counts anyway. Only the queues take time, as there may be many
 thousands. They are written in slices, and the event loop handles messages between the slices.
 
 `FAMILIES` and `QUEUE_FAMILIES` are also the source of the table in the docs.
@@ -32,14 +32,19 @@ from ciphermq.transport.acceptor import ConnectionAcceptor
 from ciphermq.version import __version__
 
 HTTP_METRIC_QUEUES: Final = 10_000  # limit
-"""Queues that have metrics by name: Prometheus keeps every series for weeks. The sums have all."""
+"""Maximum queues with metrics by name, since Prometheus retains every series for weeks.
+
+The sums include all queues.
+"""
 
 
 PREFIX: Final = "ciphermq_"
 
 MAX_NAMED_CLIENTS: Final = 1000
-"""Clients that have a series of their own, those whose certificates expire first: Prometheus keeps
-every series for weeks."""
+"""Maximum clients with a series of their own, since Prometheus retains every series for weeks.
+
+Those whose certificates expire first are chosen.
+"""
 
 FAMILIES: Final[tuple[Family, ...]] = (
     Family("info", "gauge", "1, labelled with the version that runs", ("version",)),

@@ -149,7 +149,7 @@ class PublishHandler:
             self._on_failure(error)
 
     def _note_stored(self, header: Header, sealed: Sealed, *, duplicate: bool) -> None:
-        """Note a stored batch in the log, if that has each message, and in the catalog."""
+        """Note a stored batch in the log, if each message is logged, and in the catalog."""
         context, client = self._context, self._client
         if context.v1 is not None and sealed[:1] == v1_format.START:
             context.v1.note_stored(context, client, header, sealed, duplicate=duplicate)

@@ -45,7 +45,7 @@ class ReplyQueues:
 
         Then delete the dead letters of reply queues that no longer exist.
         """
-        # Also those that were declared at another server, which may be gone for good.
+        # This includes queues that were declared at another server, which may be gone for good.
         for queue in engine.queue_names():
             self.note(queue)
         before, self._unused = self._unused, set()

@@ -235,7 +235,7 @@ class Server:
 
     def _follow_clock(self) -> None:
         for session in list(self.context.sessions):
-            if isinstance(session, Session):  # clients of 1.x are told no time
+            if isinstance(session, Session):  # clients of 1.x are sent no time
                 session.follow_clock()
 
     async def _start_parts(self) -> HostPort:

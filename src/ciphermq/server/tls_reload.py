@@ -10,10 +10,10 @@ because an `SSLContext` can't remove a CA.
 A newer CRL is the exception. It takes effect even if other files are wrong, since a revoked
 client must not stay connected because of them.
 
-A server that shares CRLs with others (`CrlSharing`) may use newer ones than `crl_path` has,
-which it can't write. It caches the CRLs in use (`crl_cache`), for the next start
-and for the context: OpenSSL reads CRLs from files only. While that fails, the verifier alone has
-them, and a revoked client is refused just after its handshake.
+A server that shares CRLs with others (`CrlSharing`) may use newer ones than those in `crl_path`, a
+file that it can't write. It caches the CRLs in use (`crl_cache`), for the next start and for the
+context: OpenSSL reads CRLs from files only. While that fails, the verifier alone has them, and a
+revoked client is refused just after its handshake.
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ class TlsReloader(Reloader):
         self._seen = self._stamps()
         state = load(files, tls_1_2=tls_1_2)
         self._of_files = state.verifier
-        """Has only the CRLs that came from `crl_path`."""
+        """A verifier with only the CRLs that came from `crl_path`."""
         self._cache = cache
         self._on_disk: tuple[RevocationList, ...] = ()
         self._cache_failure: str | None = None
@@ -106,7 +106,7 @@ class TlsReloader(Reloader):
         current = self.current
         current.check_client(certificate)
         # The handshake may have begun before the files were replaced and ended after the existing
-        # connections were checked again. Also, a newer CRL may be in use that no context has.
+        # connections were checked again. Also, a newer CRL may be in use that no context contains.
         current.recheck(certificate, issuer=context is not current.context)
 
     # --- CRLs from other servers and from clients ---------------------------------------------
@@ -145,7 +145,8 @@ class TlsReloader(Reloader):
             )
 
     def _with_crls_cached(self, state: TlsState, stamps: _Stamps) -> TlsState:
-        """Write the verifier's CRLs, and return `state` with a context that has them if possible.
+        """Write the verifier's CRLs, and return `state` with a context that contains them if
+        possible.
 
         `stamps`: those of the files that `state` was read from. A context is made of the files, so
         none is made if they have changed: nobody has checked the new ones.

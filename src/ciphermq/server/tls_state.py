@@ -36,7 +36,7 @@ class TlsState(NamedTuple):
     stray_key: str | None
     """A warning for the operator if the CA's private key is in the server's directory."""
     in_context: tuple[RevocationList, ...] = ()
-    """The CRLs that `context` has. The verifier may have newer ones."""
+    """The CRLs in `context`. The verifier may have newer ones."""
 
     def check_client(self, certificate: bytes) -> None:
         """Raise `CertificateError` if a client uses this server's own certificate (DER)."""

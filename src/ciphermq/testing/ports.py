@@ -61,7 +61,7 @@ class PortPool:
         os.register_at_fork(after_in_child=self._ports.clear)
 
     def take(self) -> int:
-        """Return an unused port, another one at each call; `Unfinished` if none is left."""
+        """Return an unused port, another one at each call. Raises `Unfinished` if none is left."""
         with self._lock:
             while True:
                 if not self._ports:

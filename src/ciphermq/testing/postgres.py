@@ -176,7 +176,8 @@ class PostgresServer:
             with contextlib.suppress(subprocess.TimeoutExpired):
                 process.wait(_END_TIMEOUT)
             if process.poll() is None:
-                # It waits a minute for a client that has connected just now and says nothing.
+                # The server waits a minute for a client that has connected just now and says
+                # nothing.
                 for pid in descendants(process.pid):
                     with contextlib.suppress(ProcessLookupError):
                         os.kill(pid, signal.SIGTERM)

@@ -83,17 +83,17 @@ class RabbitNode:
 
     @property
     def erlang_name(self) -> str:
-        """Its name in the cluster."""
+        """The node's name in the cluster."""
         return f"{self.name}@{'localhost' if self.place is HERE else self.place.address}"
 
     def url(self, vhost: str = "/", port: int | None = None) -> str:
-        """Its address, or that of a proxy in front of it at `port`."""
+        """The node's address, or that of a proxy in front of it at `port`."""
         login = f"{USER}:{self.password}"
         where = f"{self.place.address}:{port or self.port}"
         return f"amqp://{login}@{where}/{quote(vhost, safe='')}"
 
     def api(self, method: str, path: str, body: object = None) -> Any:
-        """Call its management API at ``/api/PATH``, and return the answer."""
+        """Call the node's management API at ``/api/PATH``, and return the answer."""
         connection = http.client.HTTPConnection(self.place.address, self.management, timeout=20)
         login = base64.b64encode(f"{USER}:{self.password}".encode()).decode()
         headers = {"Authorization": f"Basic {login}", "Content-Type": "application/json"}
@@ -106,7 +106,10 @@ class RabbitNode:
         return json.loads(data) if data else None
 
     def start(self) -> None:
-        """Run, and return when it serves. The kernel ends it with the thread that calls this."""
+        """Start the node, and return when it serves.
+
+        The kernel ends it with the thread that calls this.
+        """
         self.launch()
         self.wait_until_ready()
 
@@ -119,7 +122,7 @@ class RabbitNode:
         self._launch(str(own or SERVER))
 
     def wait_until_ready(self) -> None:
-        """Return when it serves."""
+        """Return when the node serves."""
         server = self._processes[-1]
         deadline = time.monotonic() + _START_TIMEOUT
         while not self._serves():
@@ -151,7 +154,7 @@ class RabbitNode:
 
     @property
     def running(self) -> bool:
-        """Whether its process is there. It may not serve yet, or not any more."""
+        """Whether the node's process exists. It may not serve yet, or not any more."""
         return bool(self._processes) and self._processes[-1].poll() is None
 
     @property

@@ -29,7 +29,7 @@ class SoftToken:
     """A token in `directory`, which this process and its child processes find."""
 
     def __init__(self, directory: Path, label: str = "CipherMQ") -> None:
-        """Make the token. `UsageError` when SoftHSM is not installed."""
+        """Make the token. Raises `UsageError` if SoftHSM is not installed."""
         module = next((path for path in library.KNOWN_MODULES if _is_softhsm(path)), None)
         if module is None or shutil.which(_TOOL) is None:
             raise UsageError(

@@ -185,7 +185,7 @@ class PendingHandshakes:
         self._start_soon()
 
     def _start(self, pending: _Pending) -> None:
-        if pending.has_left():  # it has given up waiting, and is not worth a signature
+        if pending.has_left():  # the peer has stopped waiting, and is not worth a signature
             self._fail(pending, EOFError(), probed=pending.data[:2] in HTTP_STARTS)
             return
         loop, context = asyncio.get_running_loop(), self._context()

@@ -71,7 +71,10 @@ class TcpListener:
         return self.acceptor.established
 
     def start(self) -> HostPort:
-        """Listen; returns the bound address. `ConfigError` with the address when that fails."""
+        """Listen; returns the bound address.
+
+        Raises `ConfigError` with the address if that fails.
+        """
         try:
             self._socket = _listen(self.where)
         except OSError as error:

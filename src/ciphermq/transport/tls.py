@@ -86,8 +86,9 @@ def client_context(
 
 
 def check_issuer(context: ssl.SSLContext, certificate: bytes) -> None:
-    """Raise `CertificateError` for a client's certificate (DER) whose issuer is neither one of the
-    CAs of `context`, a server's, nor an issuer of the server's own certificate.
+    """Raise `CertificateError` if a client's certificate (DER) has the wrong issuer.
+
+    The issuer must be a CA of the server's `context`, or an issuer of the server's own certificate.
 
     If a server trusts a company's root, TLS accepts the certificates of every department's CA. One
     department could then give its client the name of another's.

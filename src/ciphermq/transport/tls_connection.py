@@ -1,7 +1,7 @@
 """TLS with a peer, over TCP or another transport.
 
 A `TlsConnection` decrypts into the buffers of a `ProtocolHandler`. The TLS handshake decides the
-protocol (ALPN), so the handler is attached after it. `tcp_connection` has the subclass for TCP;
+protocol (ALPN), so the handler is attached after it. `tcp_connection` defines the subclass for TCP;
 other transports bring their own.
 """
 
@@ -44,8 +44,10 @@ class ProtocolHandler(Protocol):
 
 
 class ReadBuffers:
-    """Buffers for reading. All connections of an event loop can share them: nothing is kept in
-    them."""
+    """Buffers for reading.
+
+    All connections of an event loop can share them: nothing stays in them between reads.
+    """
 
     def __init__(self) -> None:
         keep_freed_memory()

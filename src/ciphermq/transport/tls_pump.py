@@ -8,7 +8,7 @@ are counted, and the transport need not be a socket::
                                      ├─ OpenSSL ─┤
     network ◄outgoing─ outgoing BIO ─┘           └─◄ write           ◄─ plaintext
 
-The caller has the transport and the clock, and drives the connection:
+The caller owns the transport and the clock, and drives the connection:
 
 1. A client calls `handshake` first, for its ClientHello; a server waits for that.
 2. Pass all received bytes to `receive`, then call `handshake` until it returns True, then `fill`.
@@ -72,10 +72,12 @@ class TlsPump:
         """Returns the bytes to send to the network now."""
         self._start = b""
         self.unread = NOTHING
-        """More bytes from the network, of any size, which `fill` takes as it needs them. That is
-        faster than `receive` for each `CHUNK`, after which OpenSSL fails at an incomplete record.
-        The caller calls `fill` until that no longer fills its buffer, and may then use their memory
-        again."""
+        """More bytes from the network, of any size, which `fill` takes as it needs them.
+
+        That is faster than `receive` for each `CHUNK`, after which OpenSSL fails at an incomplete
+        record. The caller calls `fill` until it returns less than a full buffer, and may then reuse
+        the memory of these bytes.
+        """
         self.established = False
         """Whether this side has finished its handshake. In TLS 1.3 a server may still refuse the
         client then: its alert comes with the first `fill`."""

@@ -8,14 +8,14 @@ in twelve digits. An entry is a line: one JSON object in ASCII, ended by a line 
 ``number``    from 1, rising by 1 through all files
 ``time``      when it happened, UTC; an entry may be written a little later than the next one's time
 ``previous``  SHA-256 of the line before, without its line feed, in hexadecimal; empty for number 1
-``event``     what happened; everything behind it says more
+``event``     what happened; the members after it are details
 
 An entry's hash therefore covers all entries before it. The hash of the last entry, the *head*,
 stands for the whole trail, and ``tail -n 1 FILE | tr -d '\\n' | sha256sum`` computes it.
 
-Each file begins with an entry that has the trail's id, ``trail``: 32 hexadecimal digits, generated
-at random when the trail is begun. When old files are removed, an entry ``files removed`` has the
-number (``last``) and the hash (``hash``) of the last removed entry.
+Each file begins with an entry that contains the trail's id, ``trail``: 32 hexadecimal digits,
+generated at random when the trail is begun. When old files are removed, an entry ``files removed``
+records the number (``last``) and the hash (``hash``) of the last removed entry.
 """
 
 from __future__ import annotations

@@ -190,8 +190,11 @@ def _write(end: _End, events: Sequence[Event]) -> _End:
 
 
 def _cut(path: Path, size: int, now_ms: int) -> tuple[Event, ...]:
-    """Truncate a file to its first `size` bytes, which are valid. If more than an incomplete line
-    is cut off, it is kept in another file, and the returned event records that."""
+    """Truncate a file to its first `size` bytes, which are valid.
+
+    If more than an incomplete line is cut off, it is saved in another file, and the returned event
+    records that.
+    """
     with path.open("r+b") as file:
         file.seek(size)
         rest = file.read()
@@ -242,7 +245,7 @@ def files_in(directory: Path) -> list[tuple[int, Path]]:
 
 
 def read_lines(path: Path) -> Iterator[Read]:
-    """Read every line of a file, valid or not. `OSError` when the file can't be read."""
+    """Read every line of a file, valid or not. Raises `OSError` if the file can't be read."""
     end = 0
     with path.open("rb") as file:
         while line := file.readline(2 * AUDIT_LINE):

@@ -3,8 +3,9 @@
 A broker sends each client the head of its trail and can't retract it: a trail that is shortened or
 rewritten later lacks that entry or has another one in its place. A client can't tell whether a
 later head follows from an earlier one, since it doesn't see the entries between them. So a later
-head must not erase an earlier one, which may be the only evidence of a rewrite. The file has the
-newest head of each trail whole, and the earlier ones in a `HeadRun`, at some 20 bytes each."""
+head must not erase an earlier one, which may be the only evidence of a rewrite. The file stores the
+newest head of each trail in full, and the earlier ones in a `HeadRun`, at some 20 bytes each.
+"""
 
 from __future__ import annotations
 
@@ -105,7 +106,10 @@ def mark(entry_hash: str) -> str:
 
 
 def read_witness(path: Path) -> HeadFile:
-    """Read a file of heads; an empty one when there is none. `AuditError` when it can't be read."""
+    """Read a file of heads; an empty one when there is none.
+
+    Raises `AuditError` if it can't be read.
+    """
     try:
         return msgspec.json.decode(path.read_bytes(), type=HeadFile)
     except FileNotFoundError:

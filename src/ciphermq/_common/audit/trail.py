@@ -42,7 +42,7 @@ AUDIT_SOURCES: Final = 1000  # limit
 
 _MINUTE: Final = 60.0
 _OTHERS: Final = "others"
-"""Stands for an address or a client when there are too many."""
+"""Stands for an address or a client when there are too many to count separately."""
 
 _log = get_logger("audit")
 

@@ -34,7 +34,7 @@ class Verdict(msgspec.Struct, kw_only=True):
     until: str = ""
     problems: list[str] = []
     proved: int = 0
-    """The last entry that a stored head proves; 0: no stored head is of this trail."""
+    """The last entry that a stored head proves; 0: no stored head belongs to this trail."""
     removed_by: int = 0
     """The entry that records the removal of those before `first`; 0: none were removed. If its
     number is greater than `proved`, it proves nothing: somebody else may have removed them and
@@ -56,9 +56,10 @@ class Verdict(msgspec.Struct, kw_only=True):
 
 
 def read_trail(directory: Path) -> Iterator[tuple[Path, Read]]:
-    """Read every line of the trail, in order. `AuditError` when there is none.
+    """Read every line of the trail, in order. Raises `AuditError` if there is none.
 
-    Only a line at the very end is `torn`: within the trail, an incomplete line is damage."""
+    Only a line at the very end is `torn`: within the trail, an incomplete line is damage.
+    """
     try:
         files = files_in(directory)
         if not files:

@@ -65,7 +65,7 @@ class Logins:
         return self._add(self._keys, login.client, HTTP_LOGIN_LIFETIME)
 
     def client(self, key: str) -> str | None:
-        """The client that has this key; None when the key is not valid."""
+        """The client that this key belongs to; None when the key is not valid."""
         login = self._keys.get(_digest(key))
         return login.client if login is not None and self._is_valid(login) else None
 

@@ -30,7 +30,7 @@ def check_reader(request: Request, names: Collection[str] = ()) -> None:
     """Check a request for metrics or health: only browsers must use a host name that is allowed
     here (`names` are allowed too).
 
-    Scrapers may know this machine by any name. They are told from browsers by the
+    Scrapers may know this machine by any name. They are distinguished from browsers by the
     ``Accept-Language`` header, which browsers always send.
     """
     if "accept-language" in request.headers or "origin" in request.headers:

@@ -79,7 +79,7 @@ Handler = Callable[[Request], Awaitable[Response]]
 
 
 class Refusal(Exception):
-    """A refused request; the client is told the reason."""
+    """A refused request; the response states the reason."""
 
     def __init__(self, status: HTTPStatus, sentence: str) -> None:
         super().__init__(sentence)
@@ -116,7 +116,7 @@ class HttpServer:
         """The tasks of the other connections, the oldest first."""
 
     async def start(self) -> None:
-        """Start to listen; `ListenFailed` when that is not possible."""
+        """Start to listen. Raises `ListenFailed` if that is not possible."""
         try:
             found = await asyncio.get_running_loop().getaddrinfo(
                 self.host or None, self._port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
@@ -237,7 +237,7 @@ def _listen(addresses: Mapping[Any, socket.AddressFamily]) -> list[socket.socket
 
 
 async def _read(connection: h11.Connection, sock: socket.socket, peer: str) -> Request:
-    """Read a whole request; `EOFError` when the client leaves before it is complete."""
+    """Read a whole request. Raises `EOFError` if the client leaves before it is complete."""
     head: h11.Request | None = None
     body = bytearray()
     while True:

@@ -58,7 +58,7 @@ class File(msgspec.Struct, frozen=True):
 
 
 class Manifest(msgspec.Struct, frozen=True):
-    """The contents of a backup. `files` has them by their path in it."""
+    """The contents of a backup. `files` lists them by their paths in the backup."""
 
     made: str
     software: str
@@ -86,7 +86,7 @@ class Summary(msgspec.Struct, frozen=True):
     """What is not in the backup: the PostgreSQL database with the catalog, and queues in
     RabbitMQ."""
     placed: list[str] = msgspec.field(default_factory=list)
-    """What a restore did with parts that the configuration has outside of its directory."""
+    """What a restore did with the parts that the configuration places outside of its directory."""
     warnings: list[str] = msgspec.field(default_factory=list)
     """What the operator must look at before a restored broker is started."""
 
@@ -95,9 +95,9 @@ def back_up(config: Path, target: Path, *, progress: Progress | None = None) -> 
     """Back up the broker with the configuration `config` to the new directory `target`, and check
     the copy.
 
-    The broker may be running. `target` only appears once it is complete. `UsageError` when `target`
-    exists and is not empty; `JournalError`, `CatalogError` or `StoreError` when a part is missing
-    or can't be copied.
+    The broker may be running. `target` only appears once it is complete. Raises `UsageError` if
+    `target` exists and is not empty, and `JournalError`, `CatalogError` or `StoreError` if a part
+    is missing or can't be copied.
     """
     settings = load_server_settings(config)
     storage = BrokerStorage(settings.storage.directory, settings, config)
@@ -135,10 +135,11 @@ def restore(
 ) -> Summary:
     """Restore `backup` to the server directory `target`, which must be new or empty.
 
-    What the configuration has outside of the server's directory goes back there if `in_place` is
-    set, or `target` is the directory that was backed up. Otherwise everything goes into `target`,
-    and the configuration is changed accordingly. Nothing is overwritten, and an interrupted restore
-    can be run again. `StoreError` when the backup is incomplete or damaged.
+    Parts that the configuration places outside of the server's directory go back there if
+    `in_place` is set, or `target` is the directory that was backed up. Otherwise everything goes
+    into `target`, and the configuration is changed accordingly. Nothing is overwritten, and an
+    interrupted restore can be run again. Raises `StoreError` if the backup is incomplete or
+    damaged.
     """
     manifest = _read_manifest(backup)
     with (

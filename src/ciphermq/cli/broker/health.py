@@ -82,8 +82,10 @@ def _configured(path: Path) -> tuple[str, Address | None]:
 
 
 def _ask(url: str, what: str, timeout: float, expected: Address | None) -> tuple[int, str]:
-    """Ask for the health and return HTTP status and text; `ConnectFailed` when nothing answers, or
-    another broker does."""
+    """Ask for the health and return HTTP status and text.
+
+    Raises `ConnectFailed` if nothing answers, or another broker does.
+    """
     from http.client import HTTPConnection, HTTPException, InvalidURL
 
     from ciphermq._common.http.origin import BROKER_HEADER

@@ -31,7 +31,7 @@ _SETTINGS: Final = {
     "rabbitmq-ca.crt": ("engine", "ca_cert_path"),
     _DATA: ("storage", "directory"),
 }
-"""The setting that has the path of each part, by the part's name in a backup."""
+"""The setting that contains the path of each part, by the part's name in a backup."""
 _LOGS: Final = {
     "logs": ("logging", "directory"),
     "logs/info.log": ("logging", "info_file_path"),

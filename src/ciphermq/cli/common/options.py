@@ -106,8 +106,10 @@ def home_directory(home: Path | None) -> Path:
 
 
 def confirm(question: str, *, yes: bool) -> None:
-    """Ask for confirmation of something that can't be undone; `UsageError` when there is no
-    terminal."""
+    """Ask for confirmation of something that can't be undone.
+
+    Raises `UsageError` if there is no terminal.
+    """
     if yes:
         return
     if not sys.stdin.isatty():

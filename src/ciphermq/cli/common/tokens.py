@@ -151,7 +151,7 @@ def plan(
     signing_key: str | None,
     pin_source: str,
 ) -> TokenPlan | None:
-    """Plan which keys of a new identity are kept on a token; None when no token is named."""
+    """Plan which keys of a new identity are stored on a token; None when no token is named."""
     from ciphermq.client.identity.tokens import TokenPlan
     from ciphermq.crypto.keystore.pkcs11 import discovery
     from ciphermq.crypto.keystore.pkcs11.pin import check_source

@@ -108,7 +108,7 @@ class DemoRun:
         console: Console,
         softhsm: bool = False,
     ) -> None:
-        """`softhsm`: keep the receiver's key on a SoftHSM token, which is made for the run."""
+        """`softhsm`: store the receiver's key on a SoftHSM token, which is made for the run."""
         self._softhsm = softhsm
         self._directory = directory
         self._messages = messages

@@ -56,7 +56,7 @@ def renderer(form: Form, *, terminal: bool = False, files: Path | None = None) -
 
 
 def file_of(batch: Batch) -> Path | None:
-    """The file that has the payload of the batch's only message, if one has."""
+    """The file that contains the payload of the batch's only message, if there is such a file."""
     return batch[0].file if len(batch) == 1 else None
 
 
@@ -101,7 +101,8 @@ def _keep_tabs(line: str) -> str:
 
 def describe(message: Message, file: Path | None = None) -> dict[str, Any]:
     """A message's members for JSON: ``payload`` as text, ``payload_base64`` if it is not UTF-8, or
-    the path of the ``file`` that has it."""
+    the path of the ``file`` that contains it.
+    """
     described: dict[str, Any] = {
         "id": message.id,
         "sender": message.sender,

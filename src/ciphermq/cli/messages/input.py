@@ -22,7 +22,7 @@ class Input:
     still reading would hold when the program wants to exit."""
 
     def __init__(self, name: str) -> None:
-        """`UsageError` when the file can't be opened."""
+        """Raises `UsageError` if the file can't be opened."""
         self._owned = name != STANDARD_INPUT
         try:
             self._fd = os.open(name, os.O_RDONLY | os.O_CLOEXEC) if self._owned else 0
@@ -44,8 +44,10 @@ class Input:
         return SourceReader(file, self.name if self._owned else "standard input")
 
     def read1(self, size: int, /) -> bytes:
-        """Return the bytes of one read; none at the end. `UsageError` if the file was truncated or
-        rewritten meanwhile."""
+        """Return the bytes of one read; none at the end.
+
+        Raises `UsageError` if the file was truncated or rewritten meanwhile.
+        """
         return self._reader.read_some(size)
 
     def read(self, size: int, /) -> bytes:

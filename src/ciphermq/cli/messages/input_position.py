@@ -60,7 +60,7 @@ class InputPosition:
     def find(self, source: Input) -> None:
         """Move `source` to where the last run stopped, if there was one.
 
-        `StoreError` when it is not the same input.
+        Raises `StoreError` if it is not the same input.
         """
         if self._stored is None:
             return

@@ -17,7 +17,7 @@ from typing import Final
 from ciphermq._common import system
 
 _SENDER: Final = "user.ciphermq.sender"
-"""The extended attribute that says whose message a file is, where the file system has them."""
+"""The extended attribute that names a file's sender, on file systems with such attributes."""
 
 
 def keep(file: Path, directory: Path, message_id: str, sender: str) -> Path:

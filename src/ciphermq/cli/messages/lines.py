@@ -46,8 +46,10 @@ class InputLines:
         self.count = count
 
     def read(self) -> list[bytes]:
-        """Return the next lines; none at the end. `BatchTooLarge` for a line that no message can
-        hold."""
+        """Return the next lines; none at the end.
+
+        Raises `BatchTooLarge` for a line that no message can hold.
+        """
         while not self._ended:
             chunk = self._source.read1(READ_SIZE)
             if not chunk:
@@ -98,8 +100,11 @@ def read_whole(
     most: int = LONGEST_PAYLOAD,
     instead: str = "send it in smaller parts, or each line as a message, without --whole",
 ) -> bytes:
-    """Read the whole source as one message. `BatchTooLarge`, which says what to do `instead`, as
-    soon as it has more than `most` bytes."""
+    """Read the whole source as one message.
+
+    Raises `BatchTooLarge`, which says what to do `instead`, as soon as it has more than `most`
+    bytes.
+    """
     whole = bytearray()
     while chunk := source.read1(READ_SIZE):
         whole += chunk

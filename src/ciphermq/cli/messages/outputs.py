@@ -1,13 +1,13 @@
 """The outputs for received batches, which decide when a batch may be acknowledged.
 
-`KeptFile` has each message exactly once. File and Inbox can't change in one step, so the Inbox is
-authoritative: its transaction stores the length of the file. The order is::
+`KeptFile` writes each message exactly once. File and Inbox can't change in one step, so the Inbox
+is authoritative: its transaction stores the length of the file. The order is::
 
     write at the known length  →  sync the file  →  commit "done" and the new length  →  ack
 
 A crash before the commit leaves bytes beyond the stored length. The next start cuts them off, and
-the batch is delivered again. After a crash behind the commit, the batch is delivered again too, but
-the Inbox knows it.
+the batch is delivered again. After a crash that follows the commit, the batch is delivered again
+too, but the Inbox knows it.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class Output(Protocol):
 
 
 class StreamOutput:
-    """Writes batches to standard output, a pipe or a device, which have no length to keep."""
+    """Writes batches to standard output, a pipe or a device, which have no length to store."""
 
     def __init__(self, path: Path | None, form: Form, files: Path | None) -> None:
         """`path`: None for standard output. `form`, `files`: see `renderer`."""
@@ -95,7 +95,7 @@ class AppendedFile:
     """Appends batches to a file. At least once: a redelivered batch is written again."""
 
     def __init__(self, path: Path, render: Renderer) -> None:
-        """Create the file if it is missing; `StoreError` when another run writes to it."""
+        """Create the file if it is missing. Raises `StoreError` if another run writes to it."""
         self._file = _LockedFile(path)
         self._render = render
         self._end = self._file.size
@@ -117,13 +117,14 @@ class AppendedFile:
 
 
 class KeptFile:
-    """A file whose length is stored in the Inbox's transactions, so that it has each message
-    exactly once."""
+    """A file whose length is stored in the Inbox's transactions, so that it contains each message
+    exactly once.
+    """
 
     def __init__(self, path: Path, render: Renderer, inbox: Inbox, inbox_path: Path) -> None:
         """Cut off what a killed run has left beyond the stored length.
 
-        `StoreError` when another run writes to the file, or when it is shorter than the stored
+        Raises `StoreError` if another run writes to the file, or if it is shorter than the stored
         length.
         """
         self._file = _LockedFile(path)
@@ -172,7 +173,7 @@ class KeptFile:
         except AlreadyDone:
             pass
         finally:
-            # The commit may have succeeded or not, and the Inbox has the length that counts.
+            # The commit may have succeeded or not, and the Inbox stores the length that counts.
             if database is not None:
                 self._length = self._known(database)
                 self._file.cut(self._length)

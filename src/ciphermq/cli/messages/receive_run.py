@@ -64,7 +64,7 @@ _LINGER: Final = 0.002
 async def receive_as_planned(
     access: ConnectionOptions, identity: Identity, plan: ReceivePlan
 ) -> None:
-    """Do one run. `Unfinished` when fewer messages came than were asked for."""
+    """Do one run. Raises `Unfinished` if fewer messages came than were asked for."""
     with ExitStack() as stack:
         inbox = stack.enter_context(Inbox(plan.inbox)) if plan.inbox is not None else None
         run = _ReceiveRun(plan, inbox, Command(plan.command or "", identity))

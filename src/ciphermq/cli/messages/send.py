@@ -188,7 +188,7 @@ def _show(run: DirectRun, seconds: float, *, as_json: bool) -> None:
 
 
 def parse_headers(given: list[str]) -> dict[str, str]:
-    """Parse the headers of ``--header NAME=VALUE``; `UsageError` for a wrong one."""
+    """Parse the headers of ``--header NAME=VALUE``. Raises `UsageError` for a wrong one."""
     headers: dict[str, str] = {}
     for text in given:
         name, equals, value = text.partition("=")

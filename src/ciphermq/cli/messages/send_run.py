@@ -152,9 +152,9 @@ class SendRun:
     async def send_through(self, outbox: Outbox, client: Client) -> None:
         """Add the new part of the input to `outbox`, and send everything in it.
 
-        `StoreError` when it is not the input that an earlier run began. `WaitTimeout`, or the
-        broker's refusal, when nothing is confirmed for too long. Unconfirmed messages stay in the
-        Outbox.
+        Raises `StoreError` if it is not the input that an earlier run began. Raises `WaitTimeout`,
+        or the broker's refusal, if nothing is confirmed for too long. Unconfirmed messages stay in
+        the Outbox.
         """
         async with client.relay(outbox, patient=False, progress=self._confirmed_so_far) as relay:
             # Only once the relay has locked the Outbox: until then another run could change the

@@ -1,1 +1,1 @@
-"""The client's connection to the broker: opened, kept, renewed."""
+"""The client's connection to the broker: opening it, keeping it alive and replacing it."""

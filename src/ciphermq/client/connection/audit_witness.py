@@ -1,4 +1,4 @@
-"""A client as a witness of its broker's audit trail: it keeps the heads that the broker sends."""
+"""A client as a witness of its broker's audit trail: it stores the heads that the broker sends."""
 
 from __future__ import annotations
 
@@ -22,16 +22,18 @@ _log = get_logger("client")
 
 
 class AuditWitness:
-    """Keeps heads in the file at `path`, and warns of a head that contradicts the newest one."""
+    """Stores heads in the file at `path`, and warns of a head that contradicts the newest one."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
         self._saving: dict[asyncio.Task[None], int] = {}
-        """Each with the process in which it began."""
+        """The running tasks, each with the process in which it began."""
 
     def note_hello(self, connection: BrokerConnection, asked_ms: int) -> None:
-        """Keep the head of a new connection's HELLO, in the background. `asked_ms`: a time before
-        the connection was opened."""
+        """Store the head of a new connection's HELLO, in the background.
+
+        `asked_ms`: a time before the connection was opened.
+        """
         head = connection.hello.audit_head
         if head is not None:
             saving = self._save(head, connection.url, asked_ms)
@@ -40,7 +42,7 @@ class AuditWitness:
             task.add_done_callback(self._saving.pop)
 
     async def refresh(self, connection: BrokerConnection) -> None:
-        """Ask for the present head, and keep it. Raises what the request raises."""
+        """Ask for the present head, and store it. Raises what the request raises."""
         if connection.hello.audit_head is not None:
             asked_ms = now_ms()
             found = await connection.request(frames.AuditHead)

@@ -106,7 +106,7 @@ class ConnectionOwner(Protocol):
 
 
 class BrokerConnection:
-    """An open connection. Made by `open_connection`; for the event loop's thread only."""
+    """An open connection. Made by `open_connection`. Only the event loop's thread may use it."""
 
     def __init__(self, owner: ConnectionOwner, request_timeout: float) -> None:
         self._owner = owner
@@ -321,8 +321,11 @@ class BrokerConnection:
         return self._acks_confirmed >= self._acks_sent and not self._nacks
 
     async def wait_settled(self, limit: float) -> None:
-        """Wait until `settled`; `WaitTimeout` after `limit` seconds, `ConnectionLost` when the
-        connection has ended."""
+        """Wait until `settled`.
+
+        Raises `WaitTimeout` after `limit` seconds, and `ConnectionLost` if the connection has
+        ended.
+        """
         try:
             async with asyncio.timeout(limit):
                 while not self.settled:

@@ -1,4 +1,4 @@
-"""Keeps a client's CRLs and its broker's at the newest that either has heard of.
+"""Updates the CRLs of a client and of its broker to the newest that either has seen.
 
 Neither the broker nor another client is trusted with this: a CRL is installed only if one of the
 identity's CAs has signed it, and it is newer than all that the identity has seen.
@@ -87,7 +87,10 @@ class CrlUpdates:
     # --- from senders -------------------------------------------------------------------------
 
     async def learn_from(self, messages: Messages, sender: str) -> None:
-        """Take up what an opened batch says about CRLs. Raises nothing: the batch is genuine."""
+        """Act on the CRL and the CRL numbers in an opened batch.
+
+        Raises nothing: the batch is genuine.
+        """
         if messages.revocation_list is not None:
             await self.install_forwarded(messages.revocation_list)
         numbers = messages.crl_numbers

@@ -26,7 +26,7 @@ class FetchCache(Generic[T]):
         self._lifetime = lifetime
         self._max_entries = max_entries
         self._entries: dict[str, tuple[T, float]] = {}
-        """Each with its end of life, by the loop's clock."""
+        """The entries, each with its expiry time by the loop's clock."""
         self._tasks: dict[str, asyncio.Task[T]] = {}
 
     def get(self, client: str) -> T | None:
@@ -44,7 +44,7 @@ class FetchCache(Generic[T]):
         return await asyncio.shield(task)
 
     def discard(self, client: str) -> None:
-        """Remove the entry for `client`, and don't keep what is being fetched."""
+        """Remove the entry for `client`, and don't cache what is being fetched."""
         self._entries.pop(client, None)
         self._tasks.pop(client, None)
 

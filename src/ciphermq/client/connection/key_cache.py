@@ -33,7 +33,7 @@ class _VerifiedKey(NamedTuple):
     members: tuple[str, ...] = ()
     """The members, if this is a group's key."""
     exposed: bool = False
-    """Whether a revoked certificate has had this key of a group."""
+    """Whether this is a group's key, and the holder of a revoked certificate has had it."""
 
 
 class KeyCache:
@@ -107,8 +107,8 @@ class KeyCache:
     async def speaks_for(self, client: str, name: str) -> bool:
         """Whether `client` is `name`, or a member in the record of the group `name`.
 
-        Raises as `keys` does when the record that was sealed to doesn't have it, and the newest one
-        is unavailable.
+        Raises as `keys` does if the record used for sealing doesn't list `client`, and the newest
+        record is unavailable.
         """
         if client == name:
             return True

@@ -49,7 +49,7 @@ def is_unreachable(error: BaseException) -> bool:
 
 
 class ConnectionListener(Protocol):
-    """A user of the connection, which is told when it changes."""
+    """A user of the connection, which is notified when the connection changes."""
 
     def attach(self, connection: BrokerConnection) -> None:
         """Use this connection from now on. The former may still be alive: finish on it."""
@@ -109,7 +109,10 @@ class ReconnectingConnection:
             raise UsageError("this client is closed")
 
     async def wait_connected(self, limit: float) -> BrokerConnection:
-        """The current connection; waits for one if needed. `WaitTimeout` after `limit` seconds."""
+        """The current connection; waits for one if needed.
+
+        Raises `WaitTimeout` after `limit` seconds.
+        """
         self.check_open()
         if (connection := self.current) is not None:
             return connection

@@ -27,8 +27,8 @@ async def client_record(
     """The newest key record of `client`, verified, and remembered as seen.
 
     `retry`: whether to ask again, within the timeout for sending, while the broker answers
-    `Unavailable`. Raises that, `UnknownReceiver` or another `KeyRecordError`; `WaitTimeout` without
-    a connection.
+    `Unavailable`. Raises `Unavailable`, `UnknownReceiver` or another `KeyRecordError`;
+    `WaitTimeout` without a connection.
     """
     unknown = (
         f"no client {client!r} has registered a key: a client does so when it first receives "
@@ -43,7 +43,9 @@ async def client_record(
 async def group_record(
     context: ClientContext, group: str, *, ended: bool = False, retry: bool = True
 ) -> VerifiedGroup:
-    """The newest record of `group`, as `client_record`; `ended`: see `group_records.verify`."""
+    """The newest record of `group`, fetched like `client_record`; `ended`: see
+    `group_records.verify`.
+    """
     owner = group.partition("/")[0]
     unknown = (
         f"there is no group {group!r}: {owner!r} can make it with `ciphermq groups create {group}`"

@@ -49,7 +49,7 @@ PUBLIC_PARTS: Final = {
     layout.CRL: 2 * limits.MAX_CRL,
     layout.TLS_CERTIFICATE: limits.MAX_KEY_FILE,
 }
-"""Parts that are not secret, each with its greatest size."""
+"""Parts that are not secret, each with its maximum size."""
 
 _SECRET_PARTS: Final = {
     layout.KEY: limits.MAX_KEY_FILE,
@@ -82,7 +82,7 @@ class Bundle(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def part_limit(name: str) -> int | None:
-    """Greatest size of the part called `name`; None when an identity has no such part."""
+    """Maximum size of the part called `name`; None when an identity has no such part."""
     if _SEALING_KEY.fullmatch(name):
         return limits.MAX_KEY_FILE
     if _GROUP.fullmatch(name):

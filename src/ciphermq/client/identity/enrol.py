@@ -237,8 +237,11 @@ def renew_with_new_key(
 
 
 def _rotate_sealing_key(path: Path, settings: IdentitySettings, secret: bytes | None) -> None:
-    """Make a new sealing key, too: who has stolen the certificate's key may have the present one.
-    Nobody can take one that is on a token."""
+    """Make a new sealing key, too: whoever has stolen the certificate's key may have the present
+    one.
+
+    Nobody can take one that is on a token.
+    """
     if settings.token is None:
         suite = Suite.P256 if fips.active() else Suite[settings.suite]
         SealingKeys(path / files.SEALING, secret).rotate(suite)
@@ -518,9 +521,10 @@ def _checked_companion(
     settings: IdentitySettings,
     authorities: Sequence[bytes],
 ) -> x509.Certificate | None:
-    """The answer's certificate for TLS alone, checked to be that and for our key.
+    """Return the answer's TLS-only certificate, after checking its usage and that it is for our
+    key.
 
-    None when none is needed; `CertificateError` when a needed one is missing.
+    None when none is needed. Raises `CertificateError` if a needed one is missing.
     """
     if not settings.signs_on_token:
         return None

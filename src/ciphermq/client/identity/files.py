@@ -131,8 +131,9 @@ class IdentitySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The name that the broker's certificate must have; empty: the host in `url`."""
     suite: str = DEFAULT_SUITE.name
     custody: str = FILES
-    """Where new sealing keys are kept: ``files``, or ``pkcs11``, the hardware token of
-    ``[token]``."""
+    """Where new sealing keys are stored: ``files``, or ``pkcs11``, the hardware token of
+    ``[token]``.
+    """
     token: TokenSettings | None = None
     one_x: V1IdentitySettings | None = None
     crl_number_in_batches: bool | None = None

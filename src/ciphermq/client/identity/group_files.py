@@ -1,8 +1,9 @@
 """The groups that an identity owns: the newest record of each, in the identity's directory.
 
-The owner changes a group by making the next record from the newest. It has that one here, so that
-a broker can't serve it an older one to start from, and a broker that has lost it gets it again.
-The records hold no secret in the clear: the owner is a member, and opens them as members do.
+The owner changes a group by making the next record from the newest. The owner stores that record
+here, so that a broker can't serve it an older one to start from, and a broker that has lost it gets
+it again. The records hold no secret in the clear: the owner is a member, and opens them as members
+do.
 """
 
 from __future__ import annotations

@@ -49,8 +49,10 @@ if TYPE_CHECKING:
     from ciphermq.crypto.keystore.pkcs11.token import Token
 
 KEY_RECORD_LIFETIME: Final = 365 * limits.DAY  # limit
-"""How long others can send to a client that is offline. A key record also ends with its
-certificate."""
+"""How long others can send to a client that is offline.
+
+A key record also expires with its certificate.
+"""
 
 
 def read_secret(path: Path, passphrase: str | None, token: Token | None) -> bytes | None:
@@ -424,8 +426,9 @@ class Identity:
     def _trust_itself(self, client: str, now_ms: int) -> None:
         """If `client` is this identity, trust its present certificate key, which may be new.
 
-        If it refused its own record, it could not tell a key that a sender invented from one that
-        it lost."""
+        If it refused its own record, it could not distinguish a key that a sender invented from one
+        that it lost.
+        """
         known = self.trust.known(client) if client == self.name else None
         if known is not None and known.pin != self._key_sha256.hex():
             self.trust.trust(client, self._key_sha256, now_ms)

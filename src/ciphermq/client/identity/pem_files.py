@@ -1,10 +1,9 @@
 """Reads certificates of other CAs (a company's own, Vault, step-ca), which come as PEM
 files.
 
-An answer of ``ciphermq ca sign`` has everything that an identity needs. Other CAs provide
-it in parts: a certificate with its chain, the CA's own certificate if that is not in the
-chain, its CRL, and the broker's address. Parts that an identity already has may be left
-out.
+An answer of ``ciphermq ca sign`` contains everything that an identity needs. Other CAs provide it
+in parts: a certificate with its chain, the CA's own certificate if that is not in the chain, its
+CRL, and the broker's address. Parts that an identity already has may be left out.
 
 The identity trusts the CA that issued the certificate, not the root above it: a root vouches
 for the clients of every department.

@@ -8,7 +8,7 @@
     sealing/record.pem      the newest key record, signed
 
 All processes of an identity share these under one lock. The state is on disk before a record is
-sent, so a version is never used twice. Former keys are kept until their owner deletes them:
+sent, so a version is never used twice. Former keys are retained until their owner deletes them:
 something sealed to one may wait for any time in a queue, among dead letters or in a sender's
 Outbox.
 """
@@ -63,8 +63,9 @@ class SealingKeysState(msgspec.Struct, forbid_unknown_fields=True):
     version: Annotated[int, msgspec.Meta(ge=0)] = 0
     """The version of the last record."""
     ends_ms: dict[_KeyId, int] = {}
-    """Until when honest senders seal to each key: the latest end of its records, or a moment after
-    another key was registered; 0: it has no record."""
+    """Until when honest senders seal to each key: the latest expiry of its records, or a moment
+    after another key was registered; 0: it has no record.
+    """
     format: int = _FORMAT
 
 
@@ -125,7 +126,9 @@ class SealingKeys:
         return [key_id for key_id in known if bytes.fromhex(key_id) not in self.keyring]
 
     def rotate(self, suite: Suite | None = None) -> Opener:
-        """Start to use a new key, of `suite` or else of the former one's; the former is kept."""
+        """Start to use a new key, of `suite` or else of the former one's; the former is
+        retained.
+        """
         with self._locked():
             state = read_state(self.directory)
             opener = self._make(suite or self._current.suite)
@@ -271,7 +274,7 @@ def read_state(directory: Path) -> SealingKeysState:
     """The state of the keys in `directory`. Raises `IdentityError` when it can't be used."""
     path = directory / STATE
     try:
-        # It has a line for every key that this identity ever had.
+        # The file has a line for every key that this identity ever had.
         text = disk.read_private(path, limit=limits.MAX_TRUST_FILE)
         state = msgspec.json.decode(text, type=SealingKeysState)
     except msgspec.DecodeError as error:

@@ -1,4 +1,4 @@
-"""Opens an identity's hardware token, and plans which keys of a new identity are kept there."""
+"""Opens an identity's hardware token, and plans which keys of a new identity are stored there."""
 
 from __future__ import annotations
 
@@ -62,13 +62,13 @@ class TokenPlan:
     token: Token
     pin_source: str = pins.PROMPT
     sealing: bool = True
-    """Whether the sealing key is there."""
+    """Whether the sealing key is on the token."""
     sealing_id: bytes | None = None
-    """The id of an existing sealing key there; None: one is made."""
+    """The id of an existing sealing key on the token; None: one is made."""
     signing: bool = False
-    """Whether the certificate's key is there."""
+    """Whether the certificate's key is on the token."""
     signing_id: bytes | None = None
-    """The id of an existing one; None: one is made."""
+    """The id of an existing certificate key on the token; None: one is made."""
     _made: list[bytes] = field(default_factory=list, repr=False)
 
     @contextmanager
@@ -170,8 +170,8 @@ def unwrap_identity(path: Path, token: Token, *, phrase: str | None, cost: Cost 
     """The reverse of `wrap_identity`: from now on `phrase` opens the key files; None: they are not
     encrypted.
 
-    If the token has nothing else of the identity, its settings are removed: it starts without a
-    PIN.
+    If the token holds no other key of the identity, the token's settings are removed, so the
+    identity starts without a PIN.
     """
     with disk.locked(path / files.LOCK):
         if not (path / files.HSM_WRAPPED).exists():

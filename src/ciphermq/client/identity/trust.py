@@ -1,9 +1,9 @@
 """The trust file: what one identity has seen of others, and must remember.
 
-It is one JSON file for an identity, shared by its processes under a lock. It has for each client
-the certificate key it was first seen with and the highest version of its key record, the same for
-each group, and for each CA the highest number of its CRLs. Without it a broker
-could return to an old key, or to a revoked certificate, after every restart.
+It is one JSON file for an identity, shared by its processes under a lock. It stores the first
+certificate key and the highest record version seen of each client and group, and the highest CRL
+number of each CA. Without it a broker could return to an old key, or to a revoked certificate,
+after every restart.
 
 A missing file means a new identity. A damaged one is an error: a new file would trust the next key
 seen of each client, which this file must prevent.
@@ -148,7 +148,7 @@ class TrustFile:
         return self._read().revocation_lists.get(authority_sha256.hex(), 0)
 
     def note_crl(self, crl: RevocationList) -> None:
-        """Remember the CRL's number; `RevocationListStale` when a higher one was seen."""
+        """Remember the CRL's number. Raises `RevocationListStale` if a higher one was seen."""
 
         def change(content: _TrustContent) -> None:
             issuer = crl.issuer_sha256.hex()
@@ -165,7 +165,7 @@ class TrustFile:
     def _change(self, change: Callable[[_TrustContent], T]) -> T:
         """Apply `change` to the newest content, and write it if it differs.
 
-        The changed content is kept even when `change` raises.
+        The changed content is written even when `change` raises.
         """
         with disk.locked(self._lock):
             content = self._read()

@@ -36,7 +36,9 @@ class V1Opener(Protocol):
         """The identity's 1.x key."""
 
     def open(self, sealed: Buffer, receiver: str, published_ms: int) -> tuple[Messages, bytes]:
-        """Return the one message in `sealed` and its internal id; `BatchError` if it is faulty.
+        """Return the one message in `sealed` and its internal id.
+
+        Raises `BatchError` if it is faulty.
 
         A message without a time of its own gets `published_ms`.
         """

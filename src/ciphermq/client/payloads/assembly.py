@@ -1,8 +1,8 @@
 """Puts the chunks of a received payload together, in memory or in a file.
 
-A file has its chunks in order, so its length says how many there are. After a lost connection or a
-kill the next delivery goes on behind them. A file that a crash or the application has changed is
-found out by the hash of the whole, and the payload is fetched again.
+A file contains its chunks in order, so its length says how many there are. After a lost connection
+or a kill the next delivery continues after them. A file that a crash or the application has changed
+is detected by the hash of the whole, and the payload is fetched again.
 
 A file is locked while it is written and until its message is settled: another receiver that gets
 the message meanwhile writes a file of its own.
@@ -37,11 +37,11 @@ class Assembly(Protocol):
     the event loop's."""
 
     quick: bool
-    """Whether it is in memory and has few bytes."""
+    """Whether the payload is small and in memory."""
     chunks: int
     """How many it has."""
     resumed: bool
-    """Whether some of them are from before this process or connection."""
+    """Whether some of the chunks are from before this process or connection."""
 
     def add(self, chunk: bytes) -> None: ...
     def finish(self) -> bytes | Path | None:
@@ -93,7 +93,9 @@ class FileAssembly:
     quick = False
 
     def __init__(self, directory: Path, sender: str, manifest: PayloadManifest) -> None:
-        """Open the file of that payload in `directory`, or make it. Reads what it has already.
+        """Open the file of that payload in `directory`, or make it.
+
+        Reads the chunks that it contains already.
 
         Raises `StoreError` when the directory can't be used.
         """
@@ -132,7 +134,7 @@ class FileAssembly:
         self._fd = disk.claim(self.path)
 
     def _read(self) -> None:
-        """Hash the whole chunks that the file has, and cut off the rest."""
+        """Hash the whole chunks that the file contains, and cut off the rest."""
         self._hash = sha256()
         self.chunks = 0
         manifest, at = self._manifest, 0
@@ -228,8 +230,9 @@ def prune_in_time(directory: Path) -> None:
 
 
 def prune(directory: Path) -> None:
-    """Delete the files of messages that have not come again for long: other receivers have got
-    them."""
+    """Delete the files of messages that were not redelivered for a long time: other receivers got
+    them.
+    """
     before = time.time() - limits.PAYLOAD_IDLE
     if directory.is_dir():
         for path in directory.iterdir():

@@ -37,7 +37,7 @@ class Content(Protocol):
         """The next `size` bytes; fewer only at the end."""
 
     def changed(self) -> bool:
-        """Whether it is not what it was at the beginning."""
+        """Whether the content has changed since reading began."""
 
     async def reading(self, read: Callable[[], T]) -> T:
         """Call `read`, which reads from this, in another thread if it may take long."""
@@ -67,7 +67,7 @@ class BytesContent:
 
 
 class StreamContent:
-    """What a file object gives, after what was read of it already."""
+    """The content of a file object, from its current position on."""
 
     def __init__(self, source: SourceReader, read_already: bytes = b"") -> None:
         self.size: int | None = None
@@ -107,7 +107,7 @@ class FileContent:
     """A regular file."""
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
-        """`UsageError` when it can't be read."""
+        """Raises `UsageError` if it can't be read."""
         self.path: Final = Path(os.path.realpath(path))
         try:
             self._fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
@@ -149,8 +149,11 @@ class FileContent:
         return self._written_to() or self._at != self.state.size or not self._ends_at_size()
 
     def has_size_above(self, size: int) -> bool:
-        """Whether the file states a size above `size` that can be relied on. Files under /proc and
-        /sys, and some on FUSE mounts, state a size that is not that of their content."""
+        """Whether the file states a size above `size` that can be relied on.
+
+        Files under /proc and /sys, and some on FUSE mounts, state a size that differs from their
+        content's.
+        """
         return self.state.size > size and (self._ends_at_size() or self._written_to())
 
     def _written_to(self) -> bool:

@@ -18,7 +18,7 @@ class FetchedPayload(Messages):
     in_pieces = True
 
     def __init__(self, manifest_messages: Messages, size: int, content: bytes | Path) -> None:
-        """`content`: the payload, or the file that has it."""
+        """`content`: the payload, or the file that contains it."""
         data = content if isinstance(content, bytes) else b""
         sent = array("Q", [manifest_messages.sent_ms(0)])
         super().__init__(
@@ -28,7 +28,7 @@ class FetchedPayload(Messages):
         self._size = size
 
     def payload(self, index: int) -> bytes:
-        """See `Messages`. `UsageError` for a payload in a file."""
+        """See `Messages`. Raises `UsageError` for a payload in a file."""
         if self.file is not None:
             raise UsageError(
                 f"the payload has {self._size} bytes, more than the receiver's max_payload: read "

@@ -46,8 +46,10 @@ class PayloadManifest(NamedTuple):
 
 
 def manifest_in(properties: Properties) -> PayloadManifest | None:
-    """The manifest in a message's properties; None when it has its content itself. `BodyRefused`
-    for a manifest that is not well formed."""
+    """The manifest in a message's properties; None if the message contains its own payload.
+
+    Raises `BodyRefused` for a manifest that is not well formed.
+    """
     if (value := properties.headers.get(PAYLOAD_HEADER)) is None:
         return None
     found = _MANIFEST.fullmatch(value)

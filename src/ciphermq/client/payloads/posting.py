@@ -37,7 +37,7 @@ class PayloadPoster:
     async def wait_for_capacity(self, size: int) -> None:
         """Wait until a payload of `size` bytes may be sent beside the others.
 
-        This has no timeout: those before have one for each chunk, and may take hours.
+        This has no timeout: the earlier payloads have one for each chunk, and may take hours.
         """
         async with self._lock:
             while self._under_way:

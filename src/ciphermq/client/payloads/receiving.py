@@ -1,8 +1,8 @@
 """Fetches large payloads before the application sees their messages.
 
-Arrivals go through `ArrivalQueue` in order. A message that has its content itself passes at once. A
-manifest's chunks are read from the broker, several at a time. Each is verified like any batch, and
-must have the message's sender, its payload's id and the next number.
+Arrivals go through `ArrivalQueue` in order. A message that contains its own payload passes at once.
+A manifest's chunks are read from the broker, several at a time. Each is verified like any batch,
+and must have the message's sender, its payload's id and the next number.
 
 When the connection ends, the message is redelivered, and fetching goes on where it was. A payload
 that is not what its manifest says makes the message a dead letter.
@@ -51,7 +51,7 @@ from ciphermq.protocol.bitmap import Bitmap
 _AT_ONCE: Final = 8
 """Chunks that are asked for at a time: 8 MB, which keeps broker and receiver busy."""
 _PAUSE: Final = 0.5
-"""Seconds before a payload is continued that the broker could not read."""
+"""Seconds until fetching resumes after the broker could not read a chunk."""
 
 _log = get_logger("client")
 
@@ -181,7 +181,7 @@ class ArrivalQueue:
             self._kept = None
 
     def _renew(self) -> None:
-        """Keep the batches that wait behind this payload."""
+        """Restart the ack timeout of the batches that wait behind this payload."""
         if self._source is not None:
             self._source.renew_in_time()
 
@@ -209,7 +209,7 @@ class ArrivalQueue:
                 raise PayloadIncomplete(
                     f"the payload of {manifest.size} bytes has another hash than its sender says"
                 )
-            # What an earlier process has left was not what it had written.
+            # The file of an earlier process no longer contains what that process wrote.
             await in_thread(parts.restart)
         self._kept = None
         messages = FetchedPayload(arrival.messages, manifest.size, content)
@@ -323,7 +323,7 @@ class FileDelivery:
         return self._delivery.lost
 
     def ack(self, bits: Bitmap) -> None:
-        """Done: the file goes, unless the message comes again."""
+        """Ack the message, and delete the file unless the message will be redelivered."""
         lost = self._delivery.lost
         self._delivery.ack(bits)
         if lost:

@@ -25,7 +25,10 @@ PAYLOAD_CHUNK: Final = limits.MIB  # limit
 CPU time, since each chunk is sealed and signed."""
 
 UPLOAD_RECORD: Final = 30 * limits.DAY  # limit
-"""How long a sender remembers a file that it has not finished. The broker has deleted it before."""
+"""How long a sender remembers a file that it has not finished.
+
+By then the broker has deleted the chunks.
+"""
 
 
 _DIRECTORY: Final = "uploads"
@@ -136,8 +139,11 @@ class FileRecord(UploadRecord):
 def open_record(
     identity: Path, content: FileContent, to: Sequence[str], route: Sequence[str]
 ) -> tuple[UploadRecord, int | None]:
-    """The record for sending `content` to the receivers `to`, and the id of an earlier payload that
-    can be deleted: its manifest was not sent, and the file has changed."""
+    """Return the record for sending `content` to `to`, and the id of an obsolete payload.
+
+    An earlier payload is obsolete, and can be deleted, if its manifest was not sent and the file
+    has changed.
+    """
     directory = identity / _DIRECTORY
     key = msgspec.json.encode([str(content.path), sorted(to), *route])
     path = directory / f"{sha256(key).hexdigest()[:32]}.json"

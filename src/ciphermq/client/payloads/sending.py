@@ -1,8 +1,9 @@
 """Sends a payload larger than a batch: its chunks first, then its manifest.
 
 The chunks are confirmed one by one, so a lost connection costs only what was in flight. A sender
-that was killed asks the broker how many chunks it has, and goes on behind them if the file is still
-the same (`record`). Each chunk is read and hashed in another thread while the one before is sealed.
+that was killed asks the broker how many chunks it has, and continues after them if the file is
+still the same (`record`). Each chunk is read and hashed in another thread while the one before is
+sealed.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ ByteProgress = Callable[[int, int | None], object]
 """Called with the bytes confirmed so far, and those of the whole, if they are known."""
 
 _CHANGES: Final = 3
-"""So often a file may change while it is sent."""
+"""How often a file may change while it is sent."""
 _PAUSE: Final = 0.5
 """Seconds before a request is sent again."""
 _CLEANING: Final = 2.0
@@ -141,8 +142,10 @@ class PayloadSender:
         due_ms: int = 0,
         after: Collection[asyncio.Task[str]] = (),
     ) -> str:
-        """Send what no other process could go on with, with the properties of `message`, which is
-        sent when the tasks in `after` have ended."""
+        """Send content that no other process could resume, with the properties of `message`.
+
+        The message is sent when the tasks in `after` have ended.
+        """
         await self._check_all(content, message, ttl)
         record = UploadRecord()
         return await self._send(
@@ -394,7 +397,7 @@ class _Upload:
         return number
 
     async def _read_next(self) -> bytes:
-        """The next chunk; empty behind the end, which needs no other thread if it is known."""
+        """The next chunk; empty after the end. A known end needs no other thread."""
         if self._read == self._content.size:
             return b""
         return await self._content.reading(self._next)

@@ -1,7 +1,8 @@
 """The timeout of everything that one sender's payloads wait for.
 
-They share a connection, so the answer to one chunk may come only after the chunks of the others.
-An answer to any of them shows that the broker is there, and gives all of them the whole time again.
+The payloads share a connection, so the answer to one chunk may come only after the chunks of the
+others. An answer to any of them shows that the broker is there, and gives all of them the whole
+time again.
 """
 
 from __future__ import annotations

@@ -36,19 +36,22 @@ class DeliveryHolder(Protocol):
         """Whether the batch will be redelivered, however this delivery is settled."""
 
     def ack(self, bits: Bitmap) -> None:
-        """Ack these. Messages that are already settled, or lost with their connection, are no
-        error."""
+        """Ack these messages.
+
+        Those that are already settled, or lost with their connection, are no error.
+        """
 
     def nack(self, bits: Bitmap, *, requeue: bool, reason: str, detail: str) -> None:
-        """Redeliver these later (`requeue`), or dead-letter them with the reason."""
+        """Redeliver these messages later (`requeue`), or dead-letter them with the reason."""
 
     def requeue_later(self, bits: Bitmap, *, delay: float | None, tried: bool) -> None:
-        """Redeliver these after `delay` seconds; None: after the usual time. Not `tried`: no
-        delivery attempt is counted."""
+        """Redeliver these messages after `delay` seconds; None: after the usual time.
+
+        Without `tried`, no delivery attempt is counted.
+        """
 
     def release(self, bits: Bitmap) -> None:
-        """The receiver stops before these are settled: they are redelivered without counting a
-        delivery attempt."""
+        """The receiver is stopping: requeue these messages without counting a delivery attempt."""
 
 
 Answer = Callable[[str, str, Payload, Mapping[str, str] | None, str | None], Any]
@@ -77,7 +80,7 @@ class BatchAcks:
         self.acked: Bitmap = 0
         """Acked by the application, and not flushed."""
         self.committed: Bitmap = 0
-        """Done, as the Inbox knows."""
+        """Messages that the Inbox has recorded as done."""
         self.delivery = delivery
         self._flusher = flusher
         flusher.hold(self)
@@ -93,7 +96,7 @@ class BatchAcks:
         return self._flusher.answer
 
     def ack(self, bits: Bitmap) -> None:
-        """The application has acked these."""
+        """The application has acked these messages."""
         with self._flusher.lock:
             bits &= self.open
             if bits:
@@ -102,7 +105,7 @@ class BatchAcks:
                 self._flusher.note(self)
 
     def nack(self, bits: Bitmap, *, requeue: bool, reason: str = "", detail: str = "") -> None:
-        """The application could not handle these now, or (not `requeue`) never will.
+        """The application could not handle these messages now, or (not `requeue`) never will.
 
         Messages whose effect is already committed are acked: otherwise they would be handled twice.
         """
@@ -115,7 +118,9 @@ class BatchAcks:
                 self._flusher.note(self)
 
     def requeue_later(self, bits: Bitmap, *, delay: float | None, tried: bool) -> None:
-        """The application wants these again after `delay` seconds; None: after the usual time."""
+        """The application wants these messages again after `delay` seconds; None: after the usual
+        time.
+        """
         if delay is not None and not 0 <= delay <= limits.MAX_REQUEUE_DELAY:
             raise UsageError(
                 f"a message can't be requeued with a delay of {delay} s; 0 to "
@@ -133,13 +138,13 @@ class BatchAcks:
                 self._flusher.note(self)
 
     def forget(self, bits: Bitmap) -> None:
-        """Another receiver that shares the Inbox has done these."""
+        """Another receiver that shares the Inbox has done these messages."""
         with self._flusher.lock:
             self.committed |= bits
             self.ack(bits)
 
     def drop(self, bits: Bitmap) -> None:
-        """The application has not got these, and they will be redelivered."""
+        """The application has not got these messages, and they will be redelivered."""
         with self._flusher.lock:
             self.open &= ~bits
             self._flusher.note(self)
@@ -165,9 +170,12 @@ class AckFlusher:
         answer: Answer | None = None,
         on_done: Callable[[int], None] | None = None,
     ) -> None:
-        """`on_unflushed` is called when the first ack waits to be flushed. `on_done` is called with
-        the number of messages that are done and only wait for the Inbox's commit: when another
-        batch is, and with those that are left before the broker gets the acks."""
+        """`on_unflushed` is called when the first ack waits to be flushed.
+
+        `on_done` is called with the number of messages that are done and only wait for the Inbox's
+        commit. It is called when another batch is done, and with the remaining number before the
+        broker gets the acks.
+        """
         self.lock = threading.RLock()
         """Held during every change: several threads may settle a receiver's messages."""
         self.memory = memory
@@ -286,7 +294,7 @@ def _batch_of(origin: DeliveryInfo) -> tuple[str | None, bytes]:
 
 
 class DeliveryInfo(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Where a batch comes from. An Inbox that stores payloads keeps this with them."""
+    """Where a batch comes from. An Inbox that stores payloads stores this with them."""
 
     queue: str
     sender: str | None

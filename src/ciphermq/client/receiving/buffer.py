@@ -40,8 +40,9 @@ class ReceiveBuffer:
         on_over: Callable[[], None] = lambda: None,
     ) -> None:
         """`limit`: how many messages to deliver in all; then `on_over` is called.
-        `on_unflushed`, `answer`: see `AckFlusher`.
-        `on_done`: as there, unless the Inbox stores payloads: then the broker has its acks already.
+
+        `on_unflushed`, `answer`: see `AckFlusher`. `on_done`: see `AckFlusher` too, unless the
+        Inbox stores payloads: then the broker has its acks already.
         """
         self._queue = queue
         self._inbox = inbox
@@ -120,7 +121,10 @@ class ReceiveBuffer:
         return nullcontext() if self._inbox is None else self._inbox.waiting(self._queue, wake)
 
     def admit(self, arrivals: Sequence[UnsealedBatch]) -> None:
-        """Add opened batches. What an Inbox can't admit now is tried again at the next look."""
+        """Add opened batches.
+
+        Batches that an Inbox can't admit now are retried at the next call.
+        """
         self._opened += arrivals
         arrivals = self._opened
         if self._inbox is None:
@@ -165,11 +169,11 @@ class ReceiveBuffer:
     # --- current --------------------------------------------------------------------------------
 
     def hold(self, current: Message | Batch) -> None:
-        """A loop starts to work on this."""
+        """Note that a loop starts to work on this message or batch."""
         self._current = current
 
     def finish(self) -> None:
-        """The loop asks for the next one: ack this one."""
+        """Ack this message or batch, because the loop asks for the next one."""
         current, self._current = self._current, None
         if current is not None:
             current.ack()

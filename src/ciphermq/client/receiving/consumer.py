@@ -102,14 +102,17 @@ class QueueSubscription:
         )
 
     def withdraw(self) -> None:
-        """The receiver will take no more deliveries. That matters only where others could."""
+        """The receiver will take no more deliveries.
+
+        This matters only if siblings could take them.
+        """
 
     def take(self) -> BrokerDelivery | None:
         """The oldest delivery in the buffer."""
         return self._buffer.popleft() if self._buffer else None
 
     def put_back(self, deliveries: list[BrokerDelivery]) -> None:
-        """Return the unsettled ones of the deliveries taken last to the buffer."""
+        """Return the deliveries that were taken last to the buffer, unless they are settled."""
         self._buffer.extendleft(
             # A lost one is redelivered on another connection.
             each

@@ -19,8 +19,11 @@ FIRST_CREDIT: Final = 64  # limit
 _SMOOTHING: float = 7 / 8
 """Weight of the old average in the new one: a few batches are enough to adapt."""
 _LARGE: Final = limits.SEND_BATCH // 2
-"""Bytes beside which a frame with credit costs little. A prefetch is only four full batches, so a
-receiver that asked when three are done would wait for the next."""
+"""Delivered bytes from which an extra frame with credit costs little in comparison.
+
+A prefetch is only four full batches, so a receiver that asked when three are done would wait for
+the next.
+"""
 
 
 class CreditWindow:

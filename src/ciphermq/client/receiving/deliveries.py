@@ -1,4 +1,4 @@
-"""Deliveries from the broker, kept here until they are settled.
+"""Deliveries from the broker, held here until they are settled.
 
 A delivery can be settled only on its own connection. When that has ended, the broker redelivers the
 messages, so settling them does nothing.
@@ -63,7 +63,9 @@ class ConsumerDeliveries:
         self._acked: dict[bytes, Bitmap] = {}
         """Recently acked messages, by batch."""
         self._acked_before: dict[bytes, Bitmap] = {}
-        """The older half of them, so that the oldest are dropped without a search."""
+        """The older half of the recently acked messages, so that they are dropped without a
+        search.
+        """
         self._credit = credit
         self._on_delivery = on_delivery
         self._on_cancelled = on_cancelled
@@ -178,7 +180,7 @@ class BrokerDelivery:
         """The batch's key, empty if it can't be read, the number of messages in the whole batch,
         its receivers, and its exchange and routing key. None of these is verified."""
         self.reader: object = None
-        """The subscription that has it, where several share their deliveries."""
+        """The subscription that holds this delivery, where several share their deliveries."""
         self.live = bitmap.decode(frame.bitmap, self.count)
         """The messages that are still unacked at the broker."""
 
@@ -225,7 +227,7 @@ class BrokerDelivery:
             consumer.settled(self, bits.bit_count())
 
     def nack(self, bits: Bitmap, *, requeue: bool, reason: str = "", detail: str = "") -> None:
-        """Return these to the queue, or dead-letter them."""
+        """Return these messages to the queue, or dead-letter them."""
         bits &= self.live
         if bits:
             self.live ^= bits
@@ -235,7 +237,10 @@ class BrokerDelivery:
             self._consumer.settled(self, bits.bit_count())
 
     def requeue_later(self, bits: Bitmap, *, delay: float | None, tried: bool) -> None:
-        """Return these to the queue. A broker without delays handles it as a plain nack."""
+        """Return these messages to the queue.
+
+        A broker without delays handles it as a plain nack.
+        """
         bits &= self.live
         if bits:
             self.live ^= bits

@@ -18,7 +18,10 @@ _MEMBERS_CACHED: Final = 10.0
 accepted for so long after an honest broker has the new record."""
 
 _MAX_WARNINGS: Final = 1000
-"""Routes that one client warns of. Senders choose routes, and must not fill its memory."""
+"""Maximum number of routes that one client warns of.
+
+Senders choose routes, and must not fill its memory.
+"""
 
 _log = get_logger("client")
 
@@ -30,7 +33,7 @@ class SenderGate:
         self._context = context
         self._members = FetchCache(self._fetch_members, _MEMBERS_CACHED)
         self._unavailable: set[str] = set()
-        """Groups whose record could not be had at the last attempt."""
+        """Groups whose record could not be fetched at the last attempt."""
         self._warned: set[tuple[str, str]] = set()
 
     async def admits(self, header: Header, queue: str, acceptance: Acceptance) -> bool:
@@ -79,8 +82,11 @@ class SenderGate:
         return frozenset(record.clients)
 
     def _warn_of_detour(self, header: Header, queue: str) -> None:
-        """Warn once of a direct route that doesn't name `queue`. An Inbox deduplicates by queue,
-        so a broker that repeats a batch in another queue would have it handled twice."""
+        """Warn once of a direct route that doesn't name `queue`.
+
+        An Inbox deduplicates by queue, so a broker that duplicates a batch in another queue would
+        have it handled twice.
+        """
         named = named_queues(header)
         if not named or queue in named or queue.removeprefix(ids.DEAD_PREFIX) in named:
             return

@@ -1,9 +1,9 @@
 """The keys of the groups that a client is a member of, and what to do with a batch without its key.
 
 A member gets a group's keys from the newest record, which it fetches when a batch names a key that
-it doesn't have. A record that was made after the batch has every key that the group ever had, so it
-proves that a key which it lacks was invented by the batch's sender. In all other cases the batch
-is requeued with a delay: another member may have the key, or this one will get it with the next
+it doesn't have. A record that is newer than the batch contains every key that the group ever had.
+If the batch's key is not among them, the sender has invented it. In all other cases the batch is
+requeued with a delay: another member may have the key, or this one will get it with the next
 record.
 
 In the group's own queue that counts no delivery attempt. In any other queue it does, and the batch
@@ -38,8 +38,10 @@ from ciphermq.errors import (
 from ciphermq.protocol.envelope import Header, ReceiverRef
 
 GROUP_RECORD_FRESH: Final = 1.0  # limit
-"""How long a member doesn't ask again for the record of a group whose key it lacks, and how long
-the message waits in its queue after the first time. Each further time doubles that."""
+"""How long a member that lacks a group's key waits before it fetches the record again.
+
+This is also the message's first requeue delay, which doubles each further time.
+"""
 
 
 _CLOCKS_MS: Final = 2 * limits.CLOCK_SKEW * 1000
@@ -49,7 +51,7 @@ _log = get_logger("client")
 
 
 class Addressee(NamedTuple):
-    """The receiver in a batch's header as which this client opens it."""
+    """The receiver in a batch's header under whose name this client opens the batch."""
 
     name: str
     """This client's id, or a group's name."""
@@ -84,8 +86,10 @@ class GroupKeys:
         """Groups for which it was logged that a key is missing."""
 
     def addressee(self, receivers: Sequence[ReceiverRef]) -> Addressee | None:
-        """As whom this client opens a batch with these receivers, by the keys that are here. None:
-        `find` may know."""
+        """Choose among a batch's receivers the one whose key this client already has.
+
+        None: `find` may know.
+        """
         identity = self._context.identity
         groups = _groups(receivers)
         if not groups or any(ref.client == identity.name for ref in receivers):
@@ -98,7 +102,7 @@ class GroupKeys:
         return None
 
     async def find(self, header: Header, queue: str) -> Addressee | Postponed:
-        """As whom this client opens a genuine batch from `queue`, by the groups' newest records.
+        """Choose the addressee of a genuine batch from `queue`, by the groups' newest records.
 
         Raises `NotForThisReceiver` when this client is in none of the groups, unless it is the
         group's own queue; `UnknownKey` when the sender has invented the key; `TokenAway`.
@@ -139,7 +143,7 @@ class GroupKeys:
     async def _fetch(self, group: str) -> _Membership:
         identity = self._context.identity
         try:
-            # Also an ended record: what was sealed while it counted may still wait.
+            # Accept an expired record too: batches sealed while it was valid may still wait.
             record = await group_record(self._context, group, ended=True, retry=False)
             member = record.member(identity.name)
             if member is None:

@@ -1,8 +1,8 @@
 """An Inbox's tables: which batches are done, and which messages of those in progress.
 
-A done batch is a row of some 40 bytes in a table without a further index, so that it can be kept
-forever: the number of its queue and sender, its id, and a part of its digest. Ids begin with the
-time, so the rows of one sender are written in sequence. Every other batch has a row in
+A done batch is a row of some 40 bytes in a table without a further index, so that it can be
+retained forever: the number of its queue and sender, its id, and a part of its digest. Ids begin
+with the time, so the rows of one sender are written in sequence. Every other batch has a row in
 `ciphermq_inbox_batch`, with a bitmap of its messages.
 
 A batch that an exchange routed to several queues is done once for each of them, even if they share
@@ -89,7 +89,9 @@ _SECOND: Final = """
 SCHEMA: Final = (_FIRST, _SECOND)
 
 _SHORT_DIGEST: Final = 8
-"""Bytes kept of a done batch's digest: it only tells a sender's mistake from a duplicate."""
+"""Bytes stored of a done batch's digest, which only distinguishes a sender's mistake from a
+duplicate.
+"""
 _DIGEST: Final = 16
 _TOGETHER: Final = 10_000
 """Rows deleted in one transaction: other processes may be waiting to write."""
@@ -169,8 +171,10 @@ class InboxTables:
         return self._find(origin).done
 
     def admitted(self, origin: DeliveryInfo) -> Bitmap:
-        """As `done`, for a batch that has just arrived; `BatchTooOld` when it may have been
-        forgotten."""
+        """Like `done`, for a batch that has just arrived.
+
+        Raises `BatchTooOld` if it may have been forgotten.
+        """
         known = self._find(origin)
         # In this order: `prune` writes its time before it deletes batches.
         if known is _UNKNOWN and origin.sender is not None:
@@ -184,8 +188,10 @@ class InboxTables:
         return known.done
 
     def mark(self, origin: DeliveryInfo, bits: Bitmap) -> int | None:
-        """Note that these are done too. Returns the number of the batch's row; None when all of it
-        is done."""
+        """Note that these messages are done too.
+
+        Returns the number of the batch's row; None when all of it is done.
+        """
         known = self._find(origin)
         done, seq = known.done | bits, known.seq
         whole = done == bitmap.full(origin.count)

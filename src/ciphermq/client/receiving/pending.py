@@ -1,8 +1,8 @@
 """Opened batches that an Inbox stores, so that the broker may delete them at once.
 
-Stored messages that are not done are pending. A receiver has them, or they wait in a heap for their
-time: at once after a crash, later after a nack. A batch that is delivered on arrival is never read
-back.
+Stored messages that are not done are pending. A receiver holds them, or they wait in a heap for
+their time: at once after a crash, later after a nack. A batch that is delivered on arrival is never
+read back.
 """
 
 from __future__ import annotations
@@ -93,7 +93,7 @@ class Rejected(msgspec.Struct, frozen=True):
 
 
 class _Due(NamedTuple):
-    """Pending messages that no receiver has."""
+    """Pending messages that no receiver holds."""
 
     at: float
     seq: int
@@ -209,7 +209,7 @@ class PendingMessages:
         return self._passing()
 
     def deliver_at(self, at: float, seq: int, queue: str, bits: Bitmap) -> None:
-        """No receiver has these any more: deliver them at `at`."""
+        """Deliver these messages at `at`: no receiver holds them any more."""
         heapq.heappush(self._due[queue], _Due(at, seq, bits))
         for wake in self._wakers[queue]:
             wake()
@@ -228,8 +228,9 @@ class PendingMessages:
     def again(
         self, seq: int, origin: DeliveryInfo, bits: Bitmap, delay: float | None = None
     ) -> None:
-        """Deliver these again after `delay` seconds, by default after a backoff; after too many
-        attempts reject them."""
+        """Deliver these messages again after `delay` seconds, by default after a backoff; after too
+        many attempts reject them.
+        """
         with self._store.transaction():
             levels = self._tries(seq, origin.count)
             bitmap.raise_levels(levels, bits)
@@ -249,7 +250,7 @@ class PendingMessages:
     def reject(
         self, seq: int, origin: DeliveryInfo, bits: Bitmap, reason: str, detail: str
     ) -> None:
-        """Never deliver these again; keep them for the operator."""
+        """Never deliver these messages again, but retain them for the operator."""
         now_ms = int(self._clock() * 1000)
         with self._store.transaction():
             plaintext = self._store.ask(
@@ -305,14 +306,14 @@ class PendingDelivery:
         """Does nothing: the Inbox has already committed them as done."""
 
     def nack(self, bits: Bitmap, *, requeue: bool, reason: str, detail: str) -> None:
-        """Deliver these again later, or keep them for the operator."""
+        """Deliver these messages again later, or retain them for the operator."""
         if requeue:
             self._kept.again(self._seq, self._origin, bits)
         else:
             self._kept.reject(self._seq, self._origin, bits, reason, detail)
 
     def requeue_later(self, bits: Bitmap, *, delay: float | None, tried: bool) -> None:
-        """Deliver these again later, with or without counting a delivery attempt."""
+        """Deliver these messages again later, with or without counting a delivery attempt."""
         if tried:
             self._kept.again(self._seq, self._origin, bits, delay)
         else:
@@ -320,5 +321,5 @@ class PendingDelivery:
             self._kept.deliver_at(at, self._seq, self._origin.queue, bits)
 
     def release(self, bits: Bitmap) -> None:
-        """Leave these to the next receiver."""
+        """Leave these messages to the next receiver."""
         self._kept.deliver_at(0.0, self._seq, self._origin.queue, bits)

@@ -70,7 +70,8 @@ class Receiver:
     ) -> None:
         self.queue = queue
         self._context = context
-        # Weakly: the connection holds it, and would keep a dropped client from being collected.
+        # A weak reference: the connection holds this callback, and would keep a dropped client from
+        # being collected.
         on_ending = partial(_call_if_alive, WeakMethod(self._flush_acks))
         self._source = Subscription(context, unsealer, queue, name, prefetch, on_ending, acceptance)
         self._arrivals = ArrivalQueue(

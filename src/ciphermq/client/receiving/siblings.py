@@ -2,7 +2,7 @@
 
 The broker shares a queue's messages among its consumers, whatever binding brought them. So while
 several subscriptions of one queue are being read, a delivery goes to the one whose binding fits its
-route best, on whichever consumer it came. A delivery that fits none stays where it came.
+route best, whichever consumer it arrived on. A delivery that fits none stays where it came.
 
 A delivery is settled, renewed and counted as credit on the consumer that it came on. That consumer
 therefore outlives its subscription, without credit, until the others have settled what it brought.
@@ -72,7 +72,9 @@ class SiblingSubscription(QueueSubscription):
         self._siblings = siblings
         self._withdrawn = False
         self._lent = 0
-        """Messages that came on this one's consumers, and that withdrawn siblings have."""
+        """Messages that arrived on this subscription's consumers and are held by withdrawn
+        siblings.
+        """
 
     def start(self) -> None:
         """Begin to consume, and take over what waits for this subscription in the others."""
@@ -87,8 +89,8 @@ class SiblingSubscription(QueueSubscription):
         self._withdrawn = True
         self._siblings.ended.add(self._route)
         self._redistribute()
-        # What this one has opened stays with it until it is closed, and must not use up the credit
-        # of the consumers that it came on.
+        # Batches that this subscription has opened stay with it until it is closed. They must not
+        # use up the credit of the consumers that they arrived on.
         for other in self._siblings.reading:
             held = [each for consumer in other._consumers for each in consumer.held.values()]
             if other is not self and (lent := [each for each in held if each.reader is self]):
@@ -97,7 +99,7 @@ class SiblingSubscription(QueueSubscription):
                 other.set_prefetch(prefetch)
 
     def set_prefetch(self, prefetch: int) -> None:
-        """Allow `prefetch` unacked messages, beside those that withdrawn siblings have."""
+        """Allow `prefetch` unacked messages, beside those that withdrawn siblings hold."""
         super().set_prefetch(prefetch + self._lent)
 
     def _redistribute(self) -> None:

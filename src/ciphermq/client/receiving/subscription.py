@@ -140,7 +140,7 @@ class Subscription:
             self._feed.put_back(taken[-1:])
             self._wait_for_token(away)
         except CipherMQError:
-            # Those before can be delivered. The next call raises the error again.
+            # The earlier batches can be delivered. The next call raises the error again.
             self._feed.put_back(taken[-1:])
             if not arrivals:
                 raise

@@ -49,15 +49,22 @@ from ciphermq.protocol.topology import DeadInfo
 from ciphermq.protocol.v1_format import is_v1
 
 TOKEN_SESSION_KEYS: Final = 64  # limit
-"""Session keys that a client with a token keeps in memory for redeliveries. Each one more is a
-secret outside the token."""
+"""Session keys that a client with a token caches in memory for redeliveries.
+
+Each one more is a secret outside the token.
+"""
 
 TOKEN_SESSION_KEY_LIFETIME: Final = 120.0  # limit
-"""How long it keeps them. A redelivery after a lost connection or a nack comes within
-`NACK_BACKOFF_MAX`."""
+"""How long session keys are cached.
+
+A redelivery after a lost connection or a nack comes within `NACK_BACKOFF_MAX`.
+"""
 
 GROUP_KEY_PAUSE: Final = 10.0  # limit
-"""The longest such wait. A sender that invents keys costs the members little."""
+"""The longest requeue delay of a batch that waits for a group's key.
+
+A sender that invents keys costs the members little.
+"""
 
 
 _log = get_logger("client")
@@ -109,8 +116,8 @@ class Unsealer:
     async def open_chunk(self, delivery: BrokerDelivery, sealed: bytes, queue: str) -> OpenedBatch:
         """Open a chunk of the payload whose manifest is in a delivery.
 
-        Raises a `BatchError` when the chunk is faulty, `PreconditionFailed` when the message
-        waits for another member of a group, otherwise as `open`.
+        Raises a `BatchError` when the chunk is faulty, `PreconditionFailed` when the message waits
+        for another member of a group, and otherwise the errors of `open`.
         """
         opened = await self._open_with_retries(delivery.with_chunk(sealed), queue, None)
         if isinstance(opened, Postponed):
@@ -163,8 +170,10 @@ class Unsealer:
     async def _open_with_retries(
         self, delivery: BrokerDelivery, queue: str, acceptance: Acceptance | None
     ) -> OpenedBatch | Postponed:
-        """Open it; try again if a newer key or CRL is available. No `acceptance`: it is
-        a chunk, which must be from the sender of its accepted message."""
+        """Open the batch; try again if a newer key or CRL is available.
+
+        No `acceptance`: it is a chunk, which must be from the sender of its accepted message.
+        """
         try:
             return await self._open(delivery, queue, acceptance)
         except KeyMissing:
@@ -183,7 +192,7 @@ class Unsealer:
     async def _open_or_explain(
         self, delivery: BrokerDelivery, queue: str, acceptance: Acceptance | None
     ) -> OpenedBatch | Postponed:
-        """Open it, or find out why a key is missing.
+        """Open the batch, or find out why a key is missing.
 
         If this machine has the key of its newest record and has lost no former one, it has every
         key that an honest sender could use. Then the sender invented the key, and must not be able
@@ -225,7 +234,7 @@ class Unsealer:
         keyring = addressee.keyring
         if not verified.blocks(keyring):
             return verified.open(verified.unwrap(keyring))
-        # A token is slow: its answers are kept for redeliveries, and it must not block the event
+        # A token is slow: its answers are cached for redeliveries, and it must not block the event
         # loop. One lookup only: if the key expired between two, this thread would call the token.
         if (known := verified.known(session_keys)) is not None:
             return verified.open(known)

@@ -122,7 +122,7 @@ class Batcher(Generic[T]):
             if group is not None:
                 self._full.append(group)
             group = self._open = BatchGroup(item)
-        if item.size * 2 > self._max_bytes:  # others could save it little
+        if item.size * 2 > self._max_bytes:  # sharing a batch would save this message little
             self._full.append(group)
             self._open = None
         item.group = group

@@ -29,7 +29,7 @@ from ciphermq.protocol.message import OutgoingMessage, Payload
 
 Messages = Iterable[Payload | OutgoingMessage] | AsyncIterable[Payload | OutgoingMessage]
 Chunk = list[Payload | OutgoingMessage]
-"""Some messages together."""
+"""A list of messages that are handled together."""
 
 Progress = Callable[[int], object]
 """Called with the number of messages confirmed so far."""

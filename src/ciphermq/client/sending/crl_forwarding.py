@@ -3,7 +3,7 @@
 A hostile broker can withhold a newer CRL, and with it a revocation. So a sender adds its CRL to the
 first batch for each receiver. That batch is visibly larger, and the broker can drop it, so the CRL
 goes again after 1, 2, 4 … batches, and on each day on which the client sends. A broker that drops
-all larger batches is found out by the CRL's number, which every batch carries where that is on.
+all larger batches is detected by the CRL's number, which every batch carries if that setting is on.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class _Forwarded:
 
     number: int
     batches: int = 0
-    """Batches for that receiver since the client has this CRL."""
+    """Batches for that receiver since the client got this CRL."""
     last_ms: int = 0
 
     def is_due(self, now_ms: int) -> bool:

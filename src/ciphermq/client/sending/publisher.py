@@ -105,7 +105,7 @@ class OrderedPublisher:
         self._current: BrokerConnection | None = None
         """The connection of the window's unconfirmed batches."""
         self._next: BrokerConnection | None = None
-        """The connection to use once those are answered."""
+        """The connection to use once those batches are answered."""
         self._timer: asyncio.TimerHandle | None = None
         connection.add_listener(self)
 

@@ -54,8 +54,11 @@ OUTBOX_POLL: Final = 0.05  # limit
 """How often an idle relay looks into its Outbox, which any process can write to."""
 
 OUTBOX_HOLD: Final = 10.0  # limit
-"""How long a patient relay waits before it tries a refused receiver, key or exchange again. A
-person has to correct the cause."""
+"""How long a relay that retries forever waits before it tries a refused receiver, key or exchange
+again.
+
+A person has to correct the cause.
+"""
 
 OUTBOX_WIPE: Final = 1.0  # limit
 """How long a relay is idle before it removes sent messages from the Outbox's log."""
@@ -318,7 +321,10 @@ class Relay:
     async def _commit(
         self, sealed: Sequence[BatchToStore] = (), lost: Sequence[ExpiredMessages] = ()
     ) -> list[SealedRow]:
-        """Commit these, with what the broker has confirmed or refused. Returns the new rows."""
+        """Commit these batches, with what the broker has confirmed or refused.
+
+        Returns the new rows.
+        """
         confirmed, failed = self._confirmed.copy(), self._failed.copy()
         rows = await self._in_thread(
             self._rows.move, sealed=sealed, confirmed=confirmed, failed=failed, lost=lost

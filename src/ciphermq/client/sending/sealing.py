@@ -64,7 +64,7 @@ class Route:
         if queue is not None and (exchange or routing_key):
             raise UsageError("messages go to a queue, or to an exchange with a key, not to both")
         route = cls(to, exchange, routing_key) if queue is None else cls(to, "", queue)
-        # Not in the constructor: an Outbox that has such a route must still open.
+        # Not in the constructor: an Outbox that contains such a route must still open.
         check_header_size(
             route.to, sender=sender, exchange=route.exchange, routing_key=route.routing_key
         )
@@ -102,7 +102,7 @@ class _PreparedRoute:
         )
 
     def holds(self, identity: Identity, keys: list[ReceiverKey], now_ms: int) -> bool:
-        """Whether all is still as it was."""
+        """Whether nothing has changed since the route was prepared."""
         return (
             now_ms in self._valid_ms
             and self._keys == keys

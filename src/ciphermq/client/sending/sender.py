@@ -325,7 +325,7 @@ class Sender:
         batch.done(batch_id, error)
 
     def _take(self) -> BatchGroup[_UnconfirmedMessage] | None:
-        # Those of `send_many` don't count: there may always be some.
+        # Batches of `send_many` don't count: there may always be some.
         group = self._batcher.take(self._unconfirmed)
         if group is not None:
             self._message_left.set()
@@ -607,7 +607,7 @@ class Sender:
             state += ", but it may still arrive"  # its batch is still sent, for the others
         reason = f"the message ({state}) was not confirmed within {self._timeout:g} s"
         error = self._timeout_error(reason, uncertain=sent or shared)
-        # What is not shared is withdrawn at once, so that the error stays true.
+        # A batch that is not shared is withdrawn at once, so that the error stays true.
         if batch is None:
             self._batcher.discard(item)
         if batch is None or shared:

@@ -46,7 +46,7 @@ class BatchSplitter:
 
     @property
     def waiting(self) -> int:
-        """Messages that no body has yet."""
+        """Messages that are not in any body yet."""
         return len(self._waiting)
 
     def feed(self, messages: list[Payload | OutgoingMessage]) -> Iterator[Body]:
@@ -79,7 +79,9 @@ class BatchSplitter:
     def _measured(
         self, messages: list[Payload | OutgoingMessage]
     ) -> tuple[list[bytes | OutgoingMessage], list[int], bool]:
-        """The messages as they are kept, the size of each, and whether all are payloads only."""
+        """The messages as they are buffered, the size of each, and whether all are payloads
+        only.
+        """
         if self._span_headers:
             messages = [self._with_span(message) for message in messages]
         if set(map(type, messages)) == {bytes}:

@@ -93,7 +93,7 @@ class PublishWindow:
         self._limit = 0
         """0: there is no connection to send on."""
         self.waiting: list[InFlightBatch] = []
-        """Those that are not on the connection, by order."""
+        """The batches that are not on the connection, by order."""
         self._sent: dict[int, InFlightBatch] = {}
         """By number, ascending."""
         self._next_seq = 1
@@ -156,7 +156,10 @@ class PublishWindow:
         self._delays, self._max_plaintext = delays, max_plaintext
 
     def obstacle(self, batch: InFlightBatch) -> tuple[type[CipherMQError], str] | None:
-        """The error for a batch that the server is too old for, and why; it is not sent then."""
+        """The error, and its reason, if the server is too old for a batch.
+
+        Such a batch is not sent.
+        """
         if batch.due_ms and not self._delays:
             return Unavailable, "can't delay messages: upgrade it, or send without a delay"
         if has_more_than(batch.sealed, self._max_plaintext):

@@ -28,7 +28,7 @@ class _LoopThread:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
         self.users = 1
-        """Clients that have not stopped it."""
+        """The number of clients that have not stopped the loop."""
         self.process = os.getpid()
         self.ended = False
         # Reentrant: a signal handler may call `Loop.start` while it runs.
@@ -148,7 +148,7 @@ def _close_dropped(loop: Loop, close: Callable[[], Coroutine[Any, Any, object]])
 
 
 def _new_loop() -> asyncio.AbstractEventLoop:
-    """uvloop's, if that is installed."""
+    """Create an event loop: uvloop's, if that is installed."""
     try:
         import uvloop
     except ModuleNotFoundError:

@@ -83,7 +83,7 @@ class Receiver:
         return self
 
     def __next__(self) -> Message:
-        """The next message. Acks this thread's message before."""
+        """The next message. Acks this thread's previous message."""
         self._finish()
         message = self.next()
         if message is None:
@@ -229,9 +229,11 @@ class Receiver:
         self._loop.loop.call_later(self._source.ack_interval, self._flush_committed)
 
     def _flush_committed(self) -> None:
-        """Flush the acks while the application's threads are at work. Runs in the client's thread,
-        which must not wait for the lock: who has it may be waiting for that thread, or for another
-        process that uses the Inbox."""
+        """Flush the acks while the application's threads are at work.
+
+        Runs in the client's thread, which must not wait for the lock: its holder may be waiting for
+        that thread, or for another process that uses the Inbox.
+        """
         waiting = True
         if self._buffer.lock.acquire(blocking=False):
             try:

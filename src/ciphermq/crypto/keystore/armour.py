@@ -37,7 +37,10 @@ def label_of(text: bytes) -> str | None:
 
 
 def strip_armour(label: str, text: bytes) -> bytes:
-    """The data that `armour` encoded; `ValueError` when `text` is anything but one whole block."""
+    """The data that `armour` encoded.
+
+    Raises `ValueError` if `text` is anything but one whole block.
+    """
     begin, end = f"-----BEGIN {label}-----".encode(), f"-----END {label}-----".encode()
     lines = without_mark(text).split()
     # Splitting on white space also splits the two marker lines: join them again.

@@ -41,7 +41,7 @@ class FileOpener:
     blocking: Final = False
 
     def __init__(self, suite: Suite, private_key: bytes) -> None:
-        """`IdentityError` when `private_key` is not a key of `suite`."""
+        """Raises `IdentityError` if `private_key` is not a key of `suite`."""
         self._key = keys.load_private(suite, private_key)
         self._bytes = private_key
         self.suite = suite
@@ -120,7 +120,10 @@ def is_wrapped(data: bytes) -> bool:
 
 
 def is_encrypted(data: bytes, what: str) -> bool:
-    """Whether a key file's content needs a passphrase; `IdentityError` when it is no key file."""
+    """Whether a key file's content needs a passphrase.
+
+    Raises `IdentityError` if it is no key file.
+    """
     label = label_of(data)
     if label not in (_PLAIN, _ENCRYPTED):
         raise IdentityError(f"{what} is not a CipherMQ private key file")

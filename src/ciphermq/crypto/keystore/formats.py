@@ -1,4 +1,4 @@
-"""Recognises files in other formats than PEM, and says how to convert them.
+"""Detects files in other formats than PEM, and says how to convert them.
 
 OpenSSL reads certificates, CRLs and keys as PEM here. CAs and operating systems also hand them out
 in other formats, for which OpenSSL only reports that it found nothing.

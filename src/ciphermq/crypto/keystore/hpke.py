@@ -30,7 +30,7 @@ _MODE_BASE: Final = b"\x00"
 
 
 def check_point(point: bytes) -> bytes:
-    """`point`, if it is on the curve; else `WrapRefused`.
+    """Return `point` if it is on the curve, or raise `WrapRefused`.
 
     Checked before the token gets the point: a token that does not check it reveals its key to an
     attacker who sends points on other curves.

@@ -25,7 +25,10 @@ class Keyring:
         self._openers.pop(key_id, None)
 
     def find(self, key_id: bytes) -> Opener:
-        """The opener for that key; `KeyMissing`, which stops a receiver, when it is not here."""
+        """Return the opener for that key.
+
+        Raises `KeyMissing`, which stops a receiver, if there is none.
+        """
         opener = self._openers.get(key_id)
         if opener is None:
             raise KeyMissing(

@@ -64,7 +64,7 @@ def generate(suite: Suite) -> bytes:
 
 
 def load_private(suite: Suite, data: bytes) -> PrivateKey:
-    """Decode a private key; `IdentityError` when `data` is no private key of `suite`."""
+    """Decode a private key. Raises `IdentityError` if `data` is no private key of `suite`."""
     fips.check_suite(suite)
     if len(data) != suite.private_key_size:
         raise IdentityError(
@@ -85,7 +85,7 @@ def load_private(suite: Suite, data: bytes) -> PrivateKey:
 
 
 def public_bytes(suite: Suite, private_key: bytes) -> bytes:
-    """The public half of a private key's bytes; `IdentityError` as in `load_private`."""
+    """The public half of a private key's bytes. Raises `IdentityError` as in `load_private`."""
     key = load_private(suite, private_key)
     if isinstance(key, ec.EllipticCurvePrivateKey):
         return key.public_key().public_bytes(Encoding.X962, PublicFormat.UncompressedPoint)
@@ -98,8 +98,11 @@ def public_bytes(suite: Suite, private_key: bytes) -> bytes:
 
 @lru_cache(maxsize=1024)
 def load_public(suite: Suite, data: bytes) -> PublicKey:
-    """Decode a public key; `KeyRecordMalformed` when `data` is no public key of `suite`. Cached,
-    because a sender seals to the same few keys again and again."""
+    """Decode a public key.
+
+    Raises `KeyRecordMalformed` if `data` is no public key of `suite`. Cached, because a sender
+    seals to the same few keys again and again.
+    """
     fips.check_suite(suite)
     if len(data) != suite.public_key_size:
         raise KeyRecordMalformed(
@@ -130,7 +133,7 @@ def wrap(suite: Suite, public_key: bytes, session_key: bytes, info: bytes) -> by
 
 
 def unwrap(suite: Suite, private_key: PrivateKey, wrapped: bytes, info: bytes) -> bytes:
-    """The session key that `wrap` sealed; `WrapRefused` when it does not open."""
+    """The session key that `wrap` sealed. Raises `WrapRefused` if it does not open."""
     try:
         session_key = _HPKE[suite].decrypt(wrapped, private_key, info)
     except (InvalidTag, ValueError):

@@ -53,7 +53,7 @@ def verifies(key: ec.EllipticCurvePublicKey, signature: bytes, data: bytes) -> b
 
 
 def canonical(signature: bytes, curve: ec.EllipticCurve) -> bytes:
-    """`signature` with the lower `s`. `ValueError` when it is not DER."""
+    """`signature` with the lower `s`. Raises `ValueError` if it is not DER."""
     r, s = decode_dss_signature(signature)
     return encode_dss_signature(r, min(s, curve.group_order - s))
 
@@ -64,8 +64,9 @@ class FileSigner:
     blocking: Final = False
 
     def __init__(self, private_key: ec.EllipticCurvePrivateKey, chain: tuple[bytes, ...]) -> None:
-        """`CertificateError` when the key does not match the chain's first certificate, or is on an
-        unsupported curve."""
+        """Raises `CertificateError` if the key does not match the chain's first certificate, or is
+        on an unsupported curve.
+        """
         if not chain:
             raise CertificateError("a signer needs its certificate")
         if private_key.curve.name not in CURVES:

@@ -1,1 +1,1 @@
-"""The certificate authority, the certificates and CRLs that it issues, and their checks."""
+"""The certificate authority (CA), the certificates and CRLs that it issues, and their checks."""

@@ -1,5 +1,5 @@
-"""The certificate authority: a directory that is only needed to issue certificates, and best kept
-offline.
+"""The certificate authority (CA): a directory that is only needed to issue certificates, and best
+kept offline.
 
 ::
 
@@ -58,8 +58,10 @@ MOST_DAYS: Final = limits.CA_LIFETIME // limits.DAY
 
 
 class Policy(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The owner's choices for everything that a CA issues. Unknown members are ignored: they are of
-    a later version."""
+    """The owner's choices for everything that a CA issues.
+
+    Unknown members are ignored: they come from a later version.
+    """
 
     list_days: Annotated[int, msgspec.Meta(ge=0, le=MOST_DAYS)] = 0
     """The days that a CRL is valid; 0: as long as the issued certificates."""
@@ -69,7 +71,7 @@ class Policy(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @classmethod
     def read(cls, authority: Path) -> Policy:
-        """Read the policy of the CA in this directory; `AuthorityError` when that fails."""
+        """Read the policy of the CA in this directory. Raises `AuthorityError` if that fails."""
         path = authority / POLICY
         try:
             return msgspec.json.decode(path.read_bytes(), type=cls)
@@ -112,7 +114,7 @@ class CaDirectory:
         return (self.path / _WRAPPED).exists()
 
     def revocation_list(self) -> RevocationList:
-        """The newest CRL; `AuthorityError` when it is missing or not this CA's."""
+        """The newest CRL. Raises `AuthorityError` if it is missing or not this CA's."""
         path = self.path / REVOCATION_LIST
         try:
             text = path.read_bytes()
@@ -270,7 +272,7 @@ class Authority(CaDirectory):
 
         `only_connects`: issue a second certificate for the same name, which is only for TLS and
         can't sign. It is for clients whose signing key is where TLS can't use it. The last key of a
-        name is kept separately for each kind.
+        name is tracked separately for each kind.
 
         Raises `AuthorityError` when the last certificate of `name`, even an expired one, is for
         another key and is not revoked: otherwise another client could take over the name. `replace`
@@ -433,7 +435,10 @@ class Authority(CaDirectory):
 
 
 def load_request(data: bytes) -> x509.CertificateSigningRequest:
-    """Read the certificate request in `data`, PEM or DER; `CertificateError` when there is none."""
+    """Read the certificate request in `data`, PEM or DER.
+
+    Raises `CertificateError` if there is none.
+    """
     data = without_mark(data)
     try:
         if data.lstrip().startswith(b"-----BEGIN"):
@@ -487,8 +492,11 @@ def key_digest(key: _PublicKey) -> str:
 
 
 def request_key(request: x509.CertificateSigningRequest) -> _PublicKey:
-    """The public key of `request`. `CertificateError` when the request is not signed with it, or
-    when such a key may not sign batches."""
+    """The public key of `request`.
+
+    Raises `CertificateError` if the request is not signed with it, or if such a key may not sign
+    batches.
+    """
     try:
         key, proven = request.public_key(), request.is_signature_valid
     except names.UNREADABLE as error:

@@ -1,8 +1,8 @@
 """The certificates that a CA has issued, and an index of their names.
 
-The directory ``issued/`` has a file for each certificate, which never changes. To read ten thousand
-of them takes seconds, and the CA must know which certificates a name has before it issues another.
-So ``issued.index`` has a line of JSON for each: file name, client, and expiry.
+The directory ``issued/`` contains a file for each certificate, which never changes. To read ten
+thousand of them takes seconds, and the CA must know which certificates a name has before it issues
+another. So ``issued.index`` contains a line of JSON for each: file name, client, and expiry.
 
 The index is only a cache. A file that has no line, because an older release wrote it or the machine
 failed, is read itself, and gets its line with the next certificate. A line without its file is
@@ -82,7 +82,10 @@ class IssuedCertificates:
         self._seen: tuple[int, int] | None = None
 
     def all(self) -> list[Issued]:
-        """Every certificate, oldest first. `AuthorityError` for a file that can't be read."""
+        """Every certificate, oldest first.
+
+        Raises `AuthorityError` for a file that can't be read.
+        """
         return [self._read(name) for name in _certificates(self._directory)]
 
     def of(self, client: str) -> list[Issued]:
@@ -96,7 +99,7 @@ class IssuedCertificates:
         return max((entry.not_after_ms for entry in self._entries.values()), default=0)
 
     def add(self, certificate: x509.Certificate) -> None:
-        """Keep a new certificate: its file is synced when this returns."""
+        """Store a new certificate: its file is synced when this returns."""
         self._refresh()
         name = f"{self._last + 1:06}-{certificate.serial_number:x}.crt"
         text = certificate.public_bytes(Encoding.PEM)
@@ -115,8 +118,9 @@ class IssuedCertificates:
 
     def _refresh(self) -> None:
         """Learn what other processes have issued since the last call."""
-        # The index grows with each certificate, so its size tells of every one that this release
-        # has issued, however quickly. The directory's time tells of those of older releases.
+        # The index grows with each certificate, so its size reveals every one that this release has
+        # issued, however quickly. The directory's time reveals those that older releases have
+        # issued.
         state = self._state()
         if state is not None and state == self._seen:
             return

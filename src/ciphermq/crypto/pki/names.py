@@ -3,8 +3,9 @@
 A client's certificate has one CN, the client id. If it also has a URI ``ciphermq:NAME`` among its
 alternative names, both must agree. Certificates of other CAs may have another kind of name as CN,
 or none. Then the id is that URI's NAME, or derived from a SPIFFE id or an e-mail address, or a
-single DNS name: see `client_id_of`. The extended key usage has clientAuth, and also `SIGNING_USAGE`
-when the key may sign batches and key records: a key that is only for TLS can't sign.
+single DNS name: see `client_id_of`. The extended key usage contains clientAuth, and also
+`SIGNING_USAGE` when the key may sign batches and key records: a key that is only for TLS can't
+sign.
 """
 
 from __future__ import annotations
@@ -62,7 +63,7 @@ when the faulty part is read."""
 
 
 def load(der: bytes) -> x509.Certificate:
-    """Read the certificate in `der`; `CertificateError` when there is none."""
+    """Read the certificate in `der`. Raises `CertificateError` if there is none."""
     try:
         return x509.load_der_x509_certificate(der)
     except UNREADABLE as error:

@@ -29,7 +29,7 @@ long as its certificates."""
 
 
 SERVER_COMMON_NAME: Final = "CipherMQ server"
-"""Has a space, so that it can't be a client id."""
+"""Contains a space, so that it can't be a client id."""
 
 _SKEW: Final = timedelta(seconds=limits.CLOCK_SKEW)
 _HASH: Final = hashes.SHA384()

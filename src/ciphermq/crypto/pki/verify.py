@@ -164,8 +164,9 @@ class ChainVerifier:
         self.revocation_lists = tuple(self._crls.values())
 
     def use_newer(self, crls: Iterable[RevocationList]) -> bool:
-        """Use those of `crls` that are of these CAs and have a higher number than the one in use;
-        return whether there were any."""
+        """Use those of `crls` that these CAs have issued and have a higher number than the one in
+        use; return whether there were any.
+        """
         before = self.revocation_lists
         for new in crls:
             old = self._crls.get(new.issuer)

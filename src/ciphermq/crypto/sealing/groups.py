@@ -17,8 +17,8 @@ A wrap doesn't name the record's version: so the owner can renew a record althou
 key of some member. It is the owner's signature that binds wraps and record. The nonce can be zero
 because each secret encrypts one list: a later list has a new secret.
 
-Whoever has the present secret has all former ones, and so can open everything that was ever sealed
-to the group. Nobody gets from a former secret to a later one.
+Whoever has the present secret can decrypt all former ones, and so can open everything that was ever
+sealed to the group. Nobody gets from a former secret to a later one.
 """
 
 from __future__ import annotations
@@ -78,8 +78,10 @@ class GroupKey(NamedTuple):
 
 
 def wrap(group: str, key: GroupKey, member: ReceiverKey) -> GroupMember:
-    """A member with the group's secret. `KeyRecordMalformed` when the member's key can't be
-    used."""
+    """A member with the group's secret.
+
+    Raises `KeyRecordMalformed` if the member's key can't be used.
+    """
     info = _wrap_info(group, key.opener().key_id, member.client, member.key_id)
     wrapped = keys.wrap(member.suite, member.public_key, key.secret, info)
     return GroupMember(member.client, WrappedSecret(member.suite, member.key_id, wrapped))
@@ -98,8 +100,8 @@ def open_keys(
     """All keys of the group, the present one first, from the `secret` of its member `client`;
     `opener` is the key that it is wrapped for.
 
-    Raises `KeyRecordMalformed` when the owner has made the record wrongly, `TokenAway`. It may wait
-    for a token.
+    Raises `KeyRecordMalformed` when the owner has made the record wrongly, and `TokenAway` if the
+    token is unavailable. It may wait for a token.
     """
     group = record.group
     group_key_id = keys.key_id(record.suite, record.public_key)

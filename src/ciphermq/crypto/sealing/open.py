@@ -34,8 +34,10 @@ class OpenedBatch(msgspec.Struct, frozen=True):
     signer: SignerInfo
     """The sender's certificate; ``signer.client_id`` equals ``header.sender``."""
     digest: bytes
-    """32 bytes, the same for equal batches only. It tells a redelivery from another batch to which
-    a faulty sender gave the same id."""
+    """32 bytes, the same for equal batches only.
+
+    It distinguishes a redelivery from another batch to which a faulty sender gave the same id.
+    """
 
 
 class SessionKeys:
@@ -50,8 +52,9 @@ class SessionKeys:
         lifetime: float | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """Keep the latest `size` keys, each for `lifetime` seconds of `clock`; None: without a time
-        limit."""
+        """Cache the latest `size` keys, each for `lifetime` seconds of `clock`; None: without a
+        time limit.
+        """
         self._size = size
         self._lifetime = lifetime
         self._clock = clock

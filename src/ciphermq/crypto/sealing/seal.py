@@ -30,7 +30,8 @@ class ReceiverKey(msgspec.Struct, frozen=True):
 class BatchSealer:
     """Seals the batches that one sender sends to the same receivers by the same route.
 
-    All that these have in common is encoded and checked once."""
+    All that these batches have in common is encoded and checked once.
+    """
 
     def __init__(
         self,
@@ -103,7 +104,10 @@ def seal(
     session_key: bytes | None = None,
     label: bytes = derivation.SIGNATURE_LABEL,
 ) -> bytes:
-    """Seal messages into a single batch; see `BatchSealer`. `BatchTooLarge` when they don't fit."""
+    """Seal messages into a single batch; see `BatchSealer`.
+
+    Raises `BatchTooLarge` if they don't fit.
+    """
     sealer = BatchSealer(
         sender=sender,
         signer=signer,

@@ -62,7 +62,7 @@ def verify(
     # in this receiver's queue.
     index = _own_index(header, receiver)
     # 5. The batch has not expired and is not from the future. Its age alone is no reason to refuse
-    # it: the Inbox tells new batches from duplicates, and knows how far back it remembers.
+    # it: the Inbox distinguishes new batches from duplicates, and knows how far back it remembers.
     _check_times(header, now_ms)
     # 6. The signature covers every byte of header, wraps and body. It is checked last because it is
     # the only expensive check.

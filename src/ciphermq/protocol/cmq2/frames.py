@@ -149,7 +149,7 @@ class Hello(Packed, frozen=True):
     takes_updates: bool = False
     """Server only: whether it knows UPDATE."""
     takes_repeats: bool = False
-    """Client only: whether a DELIVER may leave out a sealed batch that it has just been sent."""
+    """Client only: whether a DELIVER may omit a sealed batch that the client has just received."""
 
 
 class Ok(Packed, frozen=True):
@@ -312,7 +312,10 @@ class Fetch(Packed, frozen=True):
 
 
 class ReadPiece(Packed, frozen=True):
-    """OK: a chunk (a sealed batch) of the payload that a manifest describes. It stays stored."""
+    """OK: a chunk (a sealed batch) of the payload that a manifest describes.
+
+    The chunk stays stored.
+    """
 
     TYPE: ClassVar = FrameType.READ_PIECE
     request: int

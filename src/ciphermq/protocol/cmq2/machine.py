@@ -67,7 +67,7 @@ class Cmq2Machine:
     idle connections hold no buffer. Machines of one loop can share the scratch buffer, since none
     keeps anything in it between calls.
 
-    If the peer breaks the protocol, `fault` has the error, after the valid frames before it. No
+    If the peer breaks the protocol, `fault` holds the error, after the valid frames before it. No
     frame follows.
     """
 

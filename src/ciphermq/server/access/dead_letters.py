@@ -52,7 +52,7 @@ class DeadLetterPolicy:
         client = source.owner
         if not client or self._may(client, target):
             return True
-        if target.name == DEAD_PREFIX + source.name:  # they have no other place
+        if target.name == DEAD_PREFIX + source.name:  # the dead letters have no other place
             self._report_once(_LEFT_OVER, client, source.name, _resource(target))
             return True
         refuses = self._access.refuses_foreign_dead_letters

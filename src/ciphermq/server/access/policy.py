@@ -66,7 +66,7 @@ class ResourceKind(Enum):
     PAYLOAD = "payload"
     """The queue for the chunks of a large payload."""
     DELIVERY = "the payload of a delivery"
-    """Its owner is the client that has the delivery unacked on this connection."""
+    """A delivery's owner is the client that has the delivery unacked on this connection."""
     GROUP = "the queue of the group"
     BATCH = "batch"
     CLIENT = "client"

@@ -32,8 +32,10 @@ from ciphermq.server.broker.queues import Consumer, Queue, QueueEntry, Unacked
 from ciphermq.server.broker.state import BrokerState
 
 SHARED_BYTES: Final = 1 * limits.MIB  # limit
-"""When consumers with little credit share a batch, each delivery has the whole batch. All of these
-deliveries together have at most this many bytes; otherwise the parts are larger."""
+"""When consumers with little credit share a batch, each delivery carries the whole batch.
+
+All of these deliveries together have at most this many bytes; otherwise the parts are larger.
+"""
 
 CANDIDATE_GROUP_SIZE: Final = 32  # limit
 """Poison-message candidates that are first delivered together, before they go one by one. So a

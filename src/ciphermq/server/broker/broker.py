@@ -480,7 +480,7 @@ class Broker:
         state.dedup.set_offset(times.day_offset)
         if times.day_offset >= before.day_offset:
             return
-        # Delay again what only a wrong clock has made due, unless a consumer has had it.
+        # Delay messages again that only a wrong clock made due, unless they were already delivered.
         for batch in state.batches.values():
             for entry in batch.all_entries():
                 early = entry.due_ms > times.of_day(now)
@@ -616,7 +616,7 @@ class Broker:
         history: DeliveryHistory | None,
         sealed: Sealed,
     ) -> tuple[int, QueueEntry]:
-        """Write a batch as another engine has it to the journal; return the record's lsn.
+        """Write a batch from another engine to the journal unchanged; return the record's lsn.
 
         The batch is not delivered until the record is durable and `taken_in` is called.
 

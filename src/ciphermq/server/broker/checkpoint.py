@@ -52,7 +52,7 @@ class SavedState(msgspec.Struct, frozen=True, array_like=True):
     pages: list[tuple[int, list[PageSummary]]]
     """By the queue's id."""
     batches: list[bytes]
-    """All others, see `unpack_batches`."""
+    """The batches that are in no page, see `unpack_batches`."""
     ended: list[tuple[str, int]]
     """Payloads whose queue is about to be deleted."""
     seen: list[SavedSlice]
@@ -152,7 +152,7 @@ class Collector:
             self._pager.store.free(page.ref)
             yield
         pages.sort(key=itemgetter(0))
-        # The others lie within the range of a page.
+        # The other batches lie within the range of a page.
         self._batches += [(seq, _copy_of_row(queue, row)) for seq, row in left.items()]
 
     def saved(self) -> SavedState:

@@ -1,19 +1,19 @@
 """Deduplicates publishes.
 
 Batches are remembered by (client, batch id) for a time window, with a fingerprint of their bytes.
-The fingerprint distinguishes a duplicate from another batch with the same id. Batches are kept in
+The fingerprint distinguishes a duplicate from another batch with the same id. Batches are stored in
 *slices* of up to a second or two. A slice expires as a whole, and is written to the journal again
 as a whole when the segment with its records is dropped.
 
-A slice has its batches in rows of equal size, and an index leads to them::
+A slice stores its batches in rows of equal size, and an index leads to them::
 
     index   a bucket for each value of some bits of an id's hash, with an entry for each id: 16
             other bits, the row, and the number of the slice
     row     id, fingerprint, client
 
 A checkpoint stores the slices, and they leave memory then. What stays is the index, with some ten
-bytes for each batch. It tells nearly all new ids from known ones, so rows are read again only for a
-duplicate, and for one new id in 2,000.
+bytes for each batch. It distinguishes nearly all new ids from known ones, so rows are read again
+only for a duplicate, and for one new id in 2,000.
 
 An expired slice leaves its entries in the index. They lead nowhere, and the next entry of the same
 bucket removes them. Clients choose the ids, so the hash is Python's own for bytes, which has a
@@ -44,7 +44,7 @@ _ROW: Final = _WHOLE + 2
 _NOBODY: Final = b"\xff\xff"
 """The client of a row that was forgotten."""
 _MAX_ROWS: Final = 0xFFFF
-"""How many rows an index entry can tell apart, and so how many clients a row can."""
+"""How many rows an index entry can address, and so how many clients a row can name."""
 
 _INDEX: Final = Struct(">HHI")
 """An index entry: bits of the hash, row, number of the slice."""
@@ -62,7 +62,7 @@ Ref = tuple[int, int, int, int]
 
 
 class SliceStore(Protocol):
-    """Where complete slices are: the store of the pages."""
+    """The store for complete slices, which also stores the pages."""
 
     def write(self, data: bytes) -> Ref:
         """Store a slice. Never fails: what the disk doesn't take stays in memory."""
@@ -89,9 +89,12 @@ class Slice:
         """The end of each client's rows: a number from 0."""
         self.rows = bytearray()
         self.count = 0
-        """How many batches it has, without forgotten ones."""
+        """How many batches the slice contains, without forgotten ones."""
         self.ref: Ref | None = None
-        """Where it is stored. Then `clients` and `rows` are empty here. None: it is here only."""
+        """Where the slice is stored; `clients` and `rows` are empty then.
+
+        None: it is in memory only.
+        """
 
 
 class Dedup:
@@ -108,7 +111,7 @@ class Dedup:
         self._mask = (1 << max(4, (most // _IN_A_BUCKET).bit_length())) - 1
         self._index = [b""] * (self._mask + 1)
         self.store: SliceStore | None = None
-        """Without one, all slices stay in memory."""
+        """Without a store, all slices stay in memory."""
         self._last_read: tuple[Ref | None, list[str], bytes] = (None, [], b"")
         """The slice read last. A client that resends its unconfirmed batches needs it many
         times."""
@@ -166,7 +169,7 @@ class Dedup:
     def _contents(self, slice_: Slice) -> tuple[dict[str, bytes] | list[str], bytes | bytearray]:
         """Return the clients and the rows of a slice, wherever they are.
 
-        A stored one has its clients in a list, in the order of their numbers: with a thousand
+        A stored slice keeps its clients in a list, in the order of their numbers: with a thousand
         clients, a dict would take longer than all else.
         """
         if slice_.ref is None or self.store is None:
@@ -253,7 +256,7 @@ class Dedup:
             self.entries -= 1
 
     def _expire(self) -> int:
-        """Forget the oldest slice; return how many batches it had."""
+        """Forget the oldest slice; return how many batches it contained."""
         slice_ = self._slices.popleft()
         del self._numbered[slice_.number]
         self.entries -= slice_.count
@@ -345,7 +348,7 @@ class Dedup:
         return slice_.ref
 
     def restore(self, slice_: SavedSlice, data: bytes) -> None:
-        """Restore a stored slice, which has this `data`."""
+        """Restore a stored slice, whose content is `data`."""
         stored = _decode(data)
         restored = self._begin(slice_.lsn, slice_.oldest_ms)
         restored.newest_ms, restored.ref = slice_.newest_ms, slice_.ref

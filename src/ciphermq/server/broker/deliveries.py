@@ -19,8 +19,10 @@ from ciphermq.server.broker.queues import Consumer, ConsumerSink, Queue, QueueEn
 from ciphermq.server.broker.timers import TimerWheel
 
 LATE_DELIVERIES: Final = 4096  # limit
-"""Deliveries of a connection that have timed out and can still be acknowledged, as long as no other
-consumer got them."""
+"""Maximum timed-out deliveries remembered for a connection.
+
+They can still be acknowledged, as long as no other consumer got them.
+"""
 
 CANDIDATE_ISOLATION: Final = 10.0  # limit
 """How long a consumer gets no other delivery beside a poison-message candidate. Most crashes come

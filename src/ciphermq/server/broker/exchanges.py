@@ -5,7 +5,7 @@ bindings. The bindings of a *topic* exchange are patterns of words separated by 
 0.9.1: ``*`` matches one word, ``#`` matches any number of words, including none. The empty key has
 no words.
 
-The patterns are kept in a trie. A key is matched word by word, following all possible nodes at
+The patterns are stored in a trie. A key is matched word by word, following all possible nodes at
 once, so the work is at most words times nodes, whatever patterns untrusted clients bind.
 """
 

@@ -1,4 +1,4 @@
-"""Joins the messages of a batch again that have left their queue one by one.
+"""Rejoins the messages of a batch after they have left their queue one by one.
 
 Each rejection makes an entry of its own among the dead letters, and a redrive one in the queue. A
 delivery carries the whole sealed batch, as does a message in RabbitMQ, however few of its messages
@@ -33,7 +33,8 @@ _PART_BYTES: Final = 32
 def merge_siblings(state: BrokerState, entry: QueueEntry) -> None:
     """Let an entry take over the messages of its batch's other entries in the same queue.
 
-    Only those that were never delivered from there: the others have a history of their own.
+    This applies only to entries that were never delivered from that queue: the others have a
+    history of their own.
     """
     dead = entry.dead
     if not _is_untouched(entry) or (dead is not None and dead.parts):

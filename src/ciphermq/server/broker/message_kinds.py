@@ -1,8 +1,8 @@
 """The seam at which an extension adds a kind of message besides sealed batches.
 
 The broker calls such messages *foreign*. It stores, routes and dead-letters each like a batch of
-one, and tells it from a sealed batch by its id: a UUID of version 8 instead of 7. A consumer takes
-either all messages, or only those of the foreign kind.
+one, and distinguishes it from a sealed batch by its id: a UUID of version 8 instead of 7. A
+consumer takes either all messages, or only those of the foreign kind.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class MessageKind(msgspec.Struct, frozen=True, kw_only=True):
     """A foreign kind of message, and how to serve the consumers that take nothing else."""
 
     protocol: str
-    """What these consumers speak, as operators are told."""
+    """The protocol of these consumers, as it is shown to operators."""
     has_ack_timeout: bool
     """Whether the queue's ack timeout applies to these consumers."""
     redelivery_takes_credit: bool

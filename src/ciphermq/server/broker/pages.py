@@ -66,7 +66,7 @@ class PageStore(Protocol):
         """Whether a page should be written again, because it alone takes much of the disk."""
 
     def segment_of(self, place: int) -> int:
-        """Return the segment of the journal that has the bytes at `place`."""
+        """Return the segment of the journal that contains the bytes at `place`."""
 
     def released(self, segment: int, batches: int, size: int) -> None:
         """Note that `batches` batches with `size` bytes in a segment are no longer needed."""
@@ -279,7 +279,7 @@ class Pager:
     # --- single rows --------------------------------------------------------------------------
 
     def take(self, queue: Queue, pos: int) -> QueueEntry | None:
-        """Take the entry at `pos` out of its page; None if no page of the queue has it.
+        """Take the entry at `pos` out of its page; None if no page of the queue contains it.
 
         The entry is in the table of batches then, but not in the ready queue.
         """
@@ -293,7 +293,7 @@ class Pager:
         return self._take_out(page, rows, row)
 
     def read_at(self, queue: Queue, pos: int) -> list[QueueEntry]:
-        """Bring the page that reaches over `pos` back into memory, if there is one.
+        """Bring the page whose range includes `pos` back into memory, if there is one.
 
         Its entries are not in the ready queue then.
         """
@@ -338,7 +338,9 @@ class Pager:
         return self._revive(page.queue, (rows[row],))[0]
 
     def expired(self, until_ms: int, most: int) -> list[QueueEntry]:
-        """Take up to `most` entries that expire until then out of the next page with any."""
+        """Take up to `most` entries that have expired by then out of the next page that contains
+        any.
+        """
         found: list[QueueEntry] = []
         for page in self.expiries.due(until_ms, 1):
             rows, ttl_ms, next_ms = self._rows(page), page.queue.spec.ttl_ms, 0
@@ -373,7 +375,9 @@ class Pager:
     # --- compaction ---------------------------------------------------------------------------
 
     def in_segment(self, segment: int) -> tuple[int, QueuePage | None]:
-        """Return how many batches in pages have their bytes in a segment, and a page with any."""
+        """Return how many paged batches have their bytes in a segment, and one page with such
+        batches.
+        """
         found, some = 0, None
         for queue in self._queues:
             for page in queue.sealed.pages:
@@ -403,7 +407,7 @@ class Pager:
     # --- checkpoints --------------------------------------------------------------------------
 
     def gather(self, most: int) -> None:
-        """Write up to `most` pages again that keep whole files from being deleted."""
+        """Rewrite up to `most` pages that keep whole files from being deleted."""
         store = self.store
         sparse = [
             page
@@ -438,7 +442,7 @@ class Pager:
 
 
 def _page_at(queue: Queue, pos: int) -> QueuePage | None:
-    """Return the stored page of a queue that reaches over `pos`."""
+    """Return the stored page of a queue whose range includes `pos`."""
     pages = queue.sealed.pages
     at = bisect_right(pages, pos, key=_first) - 1
     if at < 0 or pos > pages[at].last or pages[at].entries is not None:

@@ -6,7 +6,7 @@ broker treats the manifest like any other. A consumer that has it unacked may re
 number, and they stay where they are.
 
 The ids of the batches show what belongs together, see `ciphermq.protocol.payload`. So the journal
-needs no record for it, and a replay finds it out again.
+needs no record for it, and a replay derives it again.
 
 A payload's queue is deleted in two cases: no queue holds the manifest any more, or the sender has
 sent neither a chunk nor the manifest for a long time. Both happen in `sweep`. A queue may have a
@@ -57,7 +57,7 @@ def no_payload() -> NotFound:
 
 
 def no_such_chunk(have: int, number: int) -> NotFound:
-    """Return the answer to a reader that asks for a chunk too many."""
+    """Return the answer to a reader that asks for a chunk beyond the last."""
     return NotFound(f"the payload has {have} chunks here, and none of number {number}")
 
 
@@ -123,7 +123,7 @@ class Payloads:
         self._ended: dict[tuple[str, int], _Payload] = {}
         """Payloads whose manifest is in no queue any more."""
         self._held: Counter[tuple[str, int]] = Counter()
-        """Payloads that are kept although they may have ended, see `hold`."""
+        """Payloads that are retained although they may have ended, see `hold`."""
         self._leaving: list[list[StoredBatch]] = []
         """The chunks of deleted queues."""
         self.left: Sequence[object] = self._leaving
@@ -193,8 +193,9 @@ class Payloads:
         """Return what the broker has already instead of this batch: that chunk, or the seq of the
         payload's manifest. None: the batch is new, or no part of a payload.
 
-        A sender that was killed may seal a chunk again that had arrived. Raises `BadRequest` for a
-        chunk that is out of order, and `ResourceLimit` when the payload becomes too large.
+        A sender that was killed may seal and send a chunk again although it had arrived. Raises
+        `BadRequest` for a chunk that is out of order, and `ResourceLimit` when the payload becomes
+        too large.
         """
         name = naming.parse_queue(routing_key)
         if name is None:
@@ -258,7 +259,7 @@ class Payloads:
             self._ended[payload.name] = payload
 
     def hold(self, queue: str) -> None:
-        """Keep a payload even without a manifest here, because another engine still has one."""
+        """Retain a payload even without a manifest here, because another engine still has one."""
         if (name := naming.parse_queue(queue)) is not None:
             self._held[name] += 1
 

@@ -351,18 +351,20 @@ class QueuePage:
         """The `pos` of its first batch. The pages of a queue don't overlap."""
         self.last = last
         self.batches = self.messages = self.size = 0
-        """What is left in it; `size` is that of the sealed batches in bytes."""
+        """What is left in the page; `size` counts the bytes of the sealed batches."""
         self.gone = 0
         """A bitmap of the rows that were taken out one by one."""
         self.since_ms = 0
-        """When the first of them came into the queue."""
+        """When the first of the page's batches came into the queue."""
         self.expires_ms = 0
-        """When the next of them expires; 0: none does."""
+        """When the next of the page's batches expires; 0: none does."""
         self.places: dict[int, tuple[int, int]] = {}
-        """How many batches, and how many bytes of them, each segment of the journal has."""
+        """How many of the page's batches, and how many of their bytes, each journal segment
+        contains.
+        """
         self.ref: PageRef = (0, 0, 0, 0)
         self.rows: list[PageRow] | None = None
-        """Its content, for a while after one of them was taken out."""
+        """The page's content, cached for a while after one of its batches was taken out."""
         self.entries: list[QueueEntry] | None = None
         """The entries while they are in memory, and the page only keeps their place."""
         self.summary: PageSummary | None = None
@@ -426,7 +428,7 @@ FOREIGN_VERSION: Final = 8
 
 
 class StoredBatch(msgspec.Struct, gc=False, eq=False, weakref=False):
-    """What the broker keeps of a batch while any queue holds any of its messages."""
+    """What the broker remembers of a batch while any queue holds any of its messages."""
 
     seq: int
     """The lsn of the record that published it."""

@@ -81,8 +81,8 @@ class BatchRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class DelayedBatchRecord(BatchRecord, frozen=True, array_like=True, gc=False):
     """A batch that is not delivered before a certain time.
 
-    It is of kind BATCH: a version that doesn't know `due_ms`, such as 2.0.0a1, delivers the
-    batch at once.
+    Its kind is BATCH: a version that doesn't know `due_ms`, such as 2.0.0a1, delivers the batch at
+    once.
     """
 
     due_ms: int = 0
@@ -108,7 +108,7 @@ class AttemptRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class CrashRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """How often consumers crashed while they had these messages unacked.
 
-    It is of kind ATTEMPT: a version that doesn't know `crashes`, such as 2.0.0a1, counts a failed
+    Its kind is ATTEMPT: a version that doesn't know `crashes`, such as 2.0.0a1, counts a failed
     attempt.
     """
 

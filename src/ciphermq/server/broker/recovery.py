@@ -53,7 +53,7 @@ class Recovery:
         self._entries: dict[int, dict[int, QueueEntry]] = {}
         """By queue and pos; used only during a replay."""
         self._crowded: list[Queue] = []
-        """Queues of which some entries should go into pages after this record."""
+        """Queues with entries that should go into pages after this record."""
         self._most_replayed = sys.maxsize
         self._most: dict[int, int] = {}
         """Paging thresholds by queue id, where they have grown above `_most_replayed`."""

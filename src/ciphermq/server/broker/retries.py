@@ -36,8 +36,10 @@ from ciphermq.server.broker.recovery import crash_record
 from ciphermq.server.broker.state import BrokerState
 
 MISSING_DELIVERIES: Final = 1024 * limits.BLAMED_DELIVERIES  # limit
-"""Deliveries of disconnected consumers that are remembered in case they reconnect. Beyond that
-number, the oldest disconnections stay counted as crashes."""
+"""Maximum deliveries remembered for disconnected consumers, in case they reconnect.
+
+Beyond that number, the oldest disconnections stay counted as crashes.
+"""
 
 CRASHES_BEFORE_PAUSE: Final = 6  # limit
 """From this many consumer crashes on, later messages can overtake a poison-message candidate.
@@ -184,7 +186,7 @@ class Retries:
     def _count_attempt(
         self, held: Unacked, bits: Bitmap, reason: str, detail: str, now: int
     ) -> Bitmap:
-        """Count a failed attempt; dead-letter messages whose last it was, and return the rest."""
+        """Count a failed attempt; dead-letter messages that have none left, and return the rest."""
         entry = held.entry
         queue = entry.queue
         self._state.deliveries.take_back(held, bits)

@@ -245,7 +245,7 @@ class BrokerState:
         self.delays.add(entry.due_ms, entry)
 
     def end_delay(self, entry: QueueEntry, now: int) -> None:
-        """Make the messages of an entry ready that is due."""
+        """Make the messages of an entry ready, because it is due."""
         bits = entry.queue.parked[entry][UNTIL_DUE]
         # While the clock may be wrong, the time is kept for `Broker.set_times`.
         if entry.history is not None and self.times.confirmed:

@@ -90,8 +90,9 @@ class Topology:
         return self.add_queue(self._state.append(RecordKind.DECLARE_QUEUE, spec), spec)
 
     def adopt_queue(self, spec: QueueSpec) -> Queue:
-        """Return the queue with exactly these settings and this owner, which another engine has
-        had; create it if necessary, regardless of limits."""
+        """Return the queue with exactly these settings and this owner, as another engine had it;
+        create it if necessary, regardless of limits.
+        """
         queue = self._state.queues.get(spec.name)
         if queue is None:
             return self._make_queue(spec)
@@ -124,7 +125,10 @@ class Topology:
         return queue
 
     def change_queue(self, queue: Queue, spec: QueueSpec, entries: Iterable[QueueEntry]) -> None:
-        """Apply an UPDATE_QUEUE record. `entries`: all of the queue that are in memory."""
+        """Apply an UPDATE_QUEUE record.
+
+        `entries`: all of the queue's entries that are in memory.
+        """
         state = self._state
         before, queue.spec = queue.spec, spec
         if spec.ack_timeout_ms != before.ack_timeout_ms:

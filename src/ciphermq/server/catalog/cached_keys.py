@@ -8,7 +8,9 @@ from typing import Final, NamedTuple
 from ciphermq._common import limits
 
 _MAX_RECORDS: Final = 10_000
-"""All are compared with the database in one statement, which takes some milliseconds."""
+"""All cached records are compared with the database in one statement, which takes some
+milliseconds.
+"""
 _MAX_BYTES: Final = 32 * limits.MIB
 """A client's record has about 3 KiB, a group's up to `limits.MAX_GROUP_RECORD`."""
 
@@ -19,7 +21,7 @@ class CachedKey(NamedTuple):
     version: int
     record: bytes
     checked: float
-    """When the database last had no newer one."""
+    """When the database last confirmed that it has no newer record."""
 
 
 class CachedKeys:
@@ -51,7 +53,7 @@ class CachedKeys:
         return {name: found.version for name, found in self._records.items()}
 
     def put(self, name: str, version: int, record: bytes) -> None:
-        """Keep a record that the database has now, unless a newer one is known."""
+        """Cache a record that the database has now, unless a newer one is known."""
         before = self._records.get(name)
         if before is not None and before.version > version:
             return

@@ -46,7 +46,10 @@ def check_catalog(path: Path) -> int:
 
 
 def find_damage(path: Path) -> str:
-    """Read a whole catalog; return what is damaged, or nothing. `CatalogError` if that fails."""
+    """Read a whole catalog; return what is damaged, or nothing.
+
+    Raises `CatalogError` if that fails.
+    """
     try:
         with contextlib.closing(_open_read_only(path)) as connection:
             (found,) = connection.execute("PRAGMA integrity_check(1)").fetchone()

@@ -1,8 +1,8 @@
 """A catalog's identity, which is read without creating or changing the catalog.
 
 Each catalog has had a random value from its first start on: the check of its at-rest key. Its name
-is derived from that, so dumps and backups of any age have it, too. When a derived key changes and
-the check with it, the first one is kept as ``first_check``.
+is derived from that, so dumps and backups of any age contain it, too. When a derived key changes
+and the check with it, the first check is retained as ``first_check``.
 """
 
 from __future__ import annotations

@@ -164,7 +164,7 @@ class PendingMetadata:
 
 
 class MetadataNotes:
-    """The base of all catalogs: it buffers metadata, unless that is kept for 0 days."""
+    """The base of all catalogs: it buffers metadata, unless its retention is 0 days."""
 
     extension: CatalogExtension | None
 

@@ -56,9 +56,9 @@ POSTGRES_EXTENSIONS: Final = Seam[
 class PostgresCatalog(MetadataNotes):
     """Implements `ciphermq.server.catalog.interface.Catalog` with a PostgreSQL database.
 
-    `metadata_days` is how long rows of batches are kept; with 0, no metadata is kept at all.
+    `metadata_days` is how long rows of batches are retained; with 0, no metadata is stored at all.
     `clock` returns seconds since the epoch. The extension encrypts the keys of 1.x clients with
-    `aes_key`, and keeps its buffered rows in files whose names begin with `spool`.
+    `aes_key`, and stores its buffered rows in files whose names begin with `spool`.
     """
 
     def __init__(
@@ -261,7 +261,7 @@ class PostgresCatalog(MetadataNotes):
         return await self._ask(lambda connection: connection.fetchrow(query, name))
 
     async def _ask(self, work: Callable[[Connection], Awaitable[T]]) -> T:
-        """Run `work`, which must be safe to repeat; `CatalogError` if the database fails."""
+        """Run `work`, which must be safe to repeat. Raises `CatalogError` if the database fails."""
         return await self.pool.ask(work, retry=True)
 
     def _now_ms(self) -> int:

@@ -149,7 +149,7 @@ class PostgresPool:
                 yield connection
         except BaseException as error:
             if isinstance(error, asyncpg.ReadOnlySQLTransactionError):
-                self._drop_connections()  # the others lead to the same host
+                self._drop_connections()  # the other connections lead to the same host
             elif not isinstance(error, asyncpg.PostgresError):
                 # The connection's state is unknown, so it must not be used again.
                 with contextlib.suppress(asyncpg.InterfaceError):  # it is closed already

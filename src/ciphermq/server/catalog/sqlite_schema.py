@@ -109,7 +109,10 @@ PRUNE: Final = tuple(
 
 
 def migrate(connection: sqlite3.Connection) -> None:
-    """Migrate an open catalog (or an empty file) to `VERSION`; `CatalogError` if it is newer."""
+    """Migrate an open catalog (or an empty file) to `VERSION`.
+
+    Raises `CatalogError` if it is newer.
+    """
     (found,) = connection.execute("PRAGMA user_version").fetchone()
     if found > VERSION:
         raise CatalogError(

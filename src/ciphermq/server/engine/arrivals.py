@@ -33,7 +33,9 @@ class _HeldPublish:
 
 
 class Arrivals:
-    """What other engines still have of this one's queues, and the publishes that wait for it."""
+    """The messages that other engines still hold for this one's queues, and the publishes that
+    wait.
+    """
 
     def __init__(self) -> None:
         self.expected = False
@@ -56,7 +58,7 @@ class Arrivals:
         self._left[queue] = messages
 
     def arrived(self, queue: str, messages: int) -> None:
-        """Note how many of them have arrived."""
+        """Note how many of the expected messages have arrived."""
         if queue in self._left:
             self._left[queue] = max(0, self._left[queue] - messages)
 

@@ -73,7 +73,7 @@ class Dispatch:
         self.delivered = 0
         """Messages delivered since the start."""
         self.redelivered = 0
-        """How many of these may have been delivered before."""
+        """How many of the delivered messages may have been delivered before."""
         self.damaged = 0
         """Deliveries that failed because their bytes were damaged."""
         clock.on_change(self._follow_clock)

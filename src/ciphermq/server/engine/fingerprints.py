@@ -1,4 +1,4 @@
-"""Fingerprints of sealed bytes, which tell a duplicate from another batch with the same id.
+"""Fingerprints of sealed bytes, which distinguish a duplicate from another batch with the same id.
 
 Fingerprints only distinguish an honest duplicate from another batch with the same id, for ten
 minutes, and never leave the broker. So a cryptographic hash is not needed. This is GMAC (NIST SP
@@ -21,7 +21,7 @@ _NONCE: Final = bytes(12)
 
 
 def new_key() -> bytes:
-    """Return a new key, which must be kept as long as the fingerprints."""
+    """Return a new key, which must be retained as long as the fingerprints."""
     return secrets.token_bytes(_KEY_SIZE)
 
 

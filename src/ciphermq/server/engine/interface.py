@@ -159,7 +159,7 @@ class Engine(Protocol):
     def guarantees(self) -> Guarantees: ...
     @property
     def clock(self) -> BrokerClock:
-        """The engine's clock. The server watches it, and tells it the clients' times."""
+        """The engine's clock. The server watches it, and reports the clients' times to it."""
 
     @property
     def pending_bytes(self) -> int:
@@ -170,7 +170,10 @@ class Engine(Protocol):
         """Write everything accepted, then close. Unacked deliveries stay unsettled."""
 
     async def declare_queue(self, spec: QueueSpec) -> QueueInfo:
-        """Create a durable queue; `PreconditionFailed` if it exists with other properties."""
+        """Create a durable queue.
+
+        Raises `PreconditionFailed` if it exists with other properties.
+        """
 
     async def update_queue(self, name: str, changes: Mapping[str, Any]) -> None:
         """Change some of a queue's `QUEUE_PROPERTIES`, durably.
@@ -336,7 +339,7 @@ class Engine(Protocol):
         """
 
     def tell_servers(self, group: str) -> None:
-        """Tell the other servers of these queues that a group has changed, if there are any."""
+        """Notify the other servers of these queues that a group has changed, if there are any."""
 
     def on_group_change(self, callback: Callable[[str], None]) -> None:
         """Call `callback` with the name of a group that has changed at another server.

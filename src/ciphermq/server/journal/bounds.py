@@ -1,7 +1,7 @@
 """The bounds of a log: which segments it begins and ends with.
 
 Segments are numbered, so one that is missing in the middle leaves a gap. One that is missing at
-either end leaves a log that looks whole. The file ``bounds`` shows that it is not. Big-endian::
+either end leaves a log that looks whole. The file ``bounds`` reveals that loss. Big-endian::
 
     file = slot at 0 | slot at 512          the valid slot of the higher generation counts
     slot = 8s "CMQBNDS1" | u64 generation | 16s journal id | u64 first segment | u64 last segment
@@ -55,7 +55,7 @@ class Bounds(NamedTuple):
     """Whether the log was closed after that group."""
 
     def outgrown(self, end: ScannedGroup | None) -> bool:
-        """Whether a log that ends with `end` was written by a broker that keeps no bounds."""
+        """Whether a log that ends with `end` was written by a broker that records no bounds."""
         if end is None or end.segment < self.last:
             return False
         if self.closed:
@@ -94,7 +94,10 @@ class BoundsFile:
         return self.bounds or Bounds(os.urandom(16))
 
     def write(self, bounds: Bounds) -> None:
-        """Replace the bounds, durably. After an `OSError` the file has the old or the new ones."""
+        """Replace the bounds, durably.
+
+        After an `OSError` the file contains the old or the new ones.
+        """
         generation = self._generation + 1
         slot = _SLOT.pack(_MAGIC, generation, *bounds)
         slot = (slot + crc32(slot).to_bytes(4, "big")).ljust(_SLOT_SIZE, b"\0")

@@ -1,8 +1,8 @@
 """CRC-32 with zlib's polynomial, by the fastest implementation that is installed.
 
 Each payload is checked when it is written and when it is read, which takes a tenth of the broker's
-time with zlib. ISA-L has the same function for the processor's own instructions (the extra `fast`).
-The checksums are equal, so a journal can be read with and without it.
+time with zlib. ISA-L implements the same function with the processor's own instructions (the extra
+`fast`). The checksums are equal, so a journal can be read with and without it.
 """
 
 from __future__ import annotations

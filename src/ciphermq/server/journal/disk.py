@@ -45,7 +45,7 @@ class Files(Protocol):
         """Whether the open file still has a name, that is, was not deleted meanwhile."""
 
     def stamp(self, path: Path) -> tuple[int, ...]:
-        """Return numbers that are others after the file was changed or replaced."""
+        """Return numbers that change when the file is modified or replaced."""
 
     def pread(self, fd: int, length: int, offset: int) -> bytes:
         """Return `length` bytes at `offset`; fewer only at the end of the file."""

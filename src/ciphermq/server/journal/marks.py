@@ -24,11 +24,13 @@ from ciphermq.server.journal.scan import SegmentScan
 from ciphermq.server.journal.segments import ClosedSegment, list_segments, segment_path
 
 CACHE: Final = "index"
-"""The directory, in that of the log, of the pages and the checkpoint. All follows from the log."""
+"""The subdirectory of the log for the pages and the checkpoint, which can be rebuilt from
+the log.
+"""
 CHECKPOINT: Final = "checkpoint"
 """The file in it that holds a mark."""
 _TAIL: Final = 1 * limits.MIB
-"""Bytes that are compared: enough to have a batch among them, whose id is unique."""
+"""Bytes that are compared: enough to include a batch, whose id is unique."""
 
 
 class WrittenGroup(NamedTuple):
@@ -55,7 +57,7 @@ class Mark(msgspec.Struct, frozen=True, array_like=True):
     lsn: int
     """The last record before it."""
     first: int
-    """The segment that a start reads first. It has earlier records, too."""
+    """The segment that a start reads first. It contains earlier records, too."""
     proof: WrittenGroup
     """A group that ends with this record or a later one, which shows that the log reaches it."""
     tail: int

@@ -1,4 +1,4 @@
-"""Repairs a damaged log: good records are copied to new files, the damaged files are kept aside.
+"""Repairs a damaged log: good records are copied to new files, the damaged files are set aside.
 
 A repair can be interrupted at any time and run again. Its steps::
 
@@ -52,7 +52,7 @@ class Repaired(msgspec.Struct, frozen=True):
     changed: bool
     """False if nothing was damaged and nothing was changed."""
     records: int
-    """How many records were kept."""
+    """How many records were salvaged."""
     lost: list[Problem]
     """Each place in the old files that could not be salvaged.
 
@@ -183,7 +183,7 @@ def _finish(files: Files, directory: Path, name: str) -> Path:
 
 
 class _Salvage:
-    """Step 1: writes a new segment for each old one that has any good records."""
+    """Step 1: writes a new segment for each old one that contains any good records."""
 
     def __init__(self, files: Files, directory: Path, work: Path, first: int) -> None:
         self.records = 0

@@ -98,7 +98,7 @@ class Reserve:
         return True
 
     def lend(self) -> bool:
-        """Release a little for the catalog; return False if that has had its share."""
+        """Release a little for the catalog; return False if the catalog has had its share."""
         if self._lent * _LENT_FRACTION >= self.size:
             return False
         self._lent += _FOR_OTHERS
@@ -132,7 +132,7 @@ class Reserve:
 def free_space_for_start(files: Files, directory: Path) -> Iterator[None]:
     """Release a little of the reserve of the log in `directory` if its disk is full.
 
-    The journal takes back what is left of that when it is opened. So does this, if the block
+    The journal takes back the unused part when it is opened. This function does so too if the block
     fails: a service manager repeats a refused start until the reserve would be gone. It raises
     nothing itself, since the start reports a journal that is missing, in use or unreadable.
     """

@@ -73,7 +73,7 @@ class ActiveSegment:
         """The offset after its last good group; any bytes beyond it are invalid."""
         self._written = 0
         self.uncached = 0
-        """The offset up to which the kernel was told to keep no copy."""
+        """The offset up to which the kernel was asked to drop its cached copy."""
 
     def uncache(self) -> None:
         """Let the kernel free all but the last page, which the next write would have to read."""
@@ -243,7 +243,9 @@ class Written(NamedTuple):
     overhead: int
     """Headers and metas of the records with a payload."""
     carried: int = 0
-    """What compaction wrote, and would write again, although it is no payload's record."""
+    """Bytes that compaction wrote and would write again, although they belong to no payload's
+    record.
+    """
 
 
 class ClosedSegment(NamedTuple):

@@ -133,7 +133,7 @@ def stats(directory: Path, *, files: Files | None = None) -> list[SegmentStats]:
 
 
 def has_log(files: Files, directory: Path) -> bool:
-    """Whether a directory has segments, or bounds by which it should have some."""
+    """Whether a directory contains segments, or bounds that say it should."""
     try:
         if list_segments(files, directory):
             return True

@@ -18,8 +18,10 @@ MAX_QUEUES: Final = 10_000
 """Queues that are sampled without being asked for: sampling them all takes about 1 % of a core."""
 
 MAX_OPENED: Final = 100
-"""Further queues that are sampled since somebody has opened their page; the max_samples recently
-opened are kept."""
+"""Maximum further queues that are sampled because somebody has opened their page.
+
+The most recently opened ones are retained.
+"""
 
 MAX_SAMPLES: Final = 360_000
 """Samples of all queues together, 20 MB: an hour of 1,000 busy queues. With more busy queues, each

@@ -149,7 +149,7 @@ def _dead_letter_route(spec: QueueSpec) -> tuple[str | None, str | None]:
 
 def _check_new_route(context: ServerContext, client: str, spec: QueueSpec) -> None:
     """Check that the client may change where a queue's dead letters go."""
-    # They go with the rights of the queue's owner, which nobody else may borrow.
+    # Dead letters go with the rights of the queue's owner, which nobody else may borrow.
     if client != spec.owner and not context.access.is_administrator(client):
         raise AccessRefused(
             f"{client!r} may not change where the dead letters of {spec.name!r} go: only its "

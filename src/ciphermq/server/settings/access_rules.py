@@ -64,7 +64,7 @@ def parse_object(text: str) -> ObjectPattern:
 
 
 def parse_question(action: str, text: str) -> ObjectPattern:
-    """Parse an object as `parse_object` does; `ValueError` also if it has no such action."""
+    """Parse an object as `parse_object` does. Raises `ValueError` also if it has no such action."""
     wanted = parse_object(text)
     possible = [each for each in ACTIONS if each in APPLICABLE[wanted.kind]]
     if action not in possible:

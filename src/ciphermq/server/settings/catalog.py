@@ -137,7 +137,7 @@ def format_host(address: Address) -> str:
 
 
 class EncryptionSection(Section):
-    """``[encryption]``: how CipherMQ 1.x keeps public keys in its database."""
+    """``[encryption]``: how CipherMQ 1.x stores public keys in its database."""
 
     algorithm: str = Field(
         default="x25519_chacha20_poly1305",

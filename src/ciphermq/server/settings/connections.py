@@ -14,8 +14,10 @@ from ciphermq.server.settings.server import ServerSettings
 from ciphermq.server.settings.values import is_loopback
 
 _LIBPQ_VARIABLES: Final = ("PGSSLMODE", "PGSSLROOTCERT", "PGREQUIRESSL")
-"""Variables with which other PostgreSQL clients are told to use TLS. The server passes its own TLS
-settings to the driver, so these change nothing."""
+"""Variables that make other PostgreSQL clients use TLS.
+
+The server passes its own TLS settings to the driver, so these change nothing.
+"""
 
 
 def rabbitmq_warnings(settings: ServerSettings) -> Iterator[str]:

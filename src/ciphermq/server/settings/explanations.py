@@ -168,7 +168,7 @@ def no_section(name: str) -> str:
 
 
 def _sections_with(key: str) -> str:
-    """Return a hint that names the sections which have `key`; empty if none has it."""
+    """Return a hint that names the sections which contain `key`; empty if none does."""
     found = [f"[{name}]" for name, section in sections().items() if key in section.model_fields]
     return f"; {key!r} is a key of {' and '.join(found)}" if found else ""
 

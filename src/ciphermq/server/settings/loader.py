@@ -33,7 +33,7 @@ _WRITTEN: Final = "logging"
 """The section whose files the server creates itself."""
 
 V1_MARK: Final = "connection_type"
-"""The key that only a file of 1.x has: in ``[server]``, or outside any section up to 1.2."""
+"""The key that only a file of 1.x contains: in ``[server]``, or outside any section up to 1.2."""
 
 SettingsConverter = Callable[[dict[str, Any]], tuple[str, ...]]
 """Converts a parsed file in place, and returns a sentence for each setting that it has left out."""
@@ -158,7 +158,7 @@ def _parse(path: Path, text: str) -> dict[str, Any]:
     try:
         return tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
-        # The error's text already has the line: "Invalid value (at line 2, column 11)".
+        # The error's text already names the line: "Invalid value (at line 2, column 11)".
         raise ConfigError(f"{path}: not TOML: {error}{textfile.toml_slip(text, error)}") from None
 
 

@@ -41,8 +41,10 @@ class Marker(msgspec.Struct, frozen=True):
     restoring: bool = False
     """Whether a restore into the data directory has begun and not ended."""
     copies: list[int] | None = None
-    """Set by `start-empty`: the copies' modification times, which every start changes. If they
-    differ, a broker has run with its volume since, and this marker lay hidden beneath the mount.
+    """Set by `start-empty`: the copies' modification times, which every start changes.
+
+    If they differ, a broker has run with its volume since, and this marker was hidden beneath the
+    mount.
     """
 
     def overrules(self, paths: list[Path]) -> bool:

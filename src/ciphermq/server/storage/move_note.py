@@ -24,7 +24,7 @@ class MoveStep(StrEnum):
     """The stage of a move."""
 
     ASKED = "asked"
-    """No server has noticed it."""
+    """No server has noticed the request for the move."""
     STOPPING = "stopping"
     """The server ends its sessions, to start again with the new engine. Nothing has moved."""
     MOVING = "moving"
@@ -51,9 +51,9 @@ class MoveNote(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     roomy: list[str] = []
     """Partly moved queues that have capacity for all of their remaining messages."""
     reason: str = ""
-    """Why it was refused or interrupted, or what it waits for."""
+    """Why the move was refused or interrupted, or what it waits for."""
     interrupted: bool = False
-    """Whether it had begun, and the server has gone back to the former engine."""
+    """Whether the move had begun, and the server has gone back to the former engine."""
     turns: MoveNote | None = None
     """The move in the other direction, which resumes if this one can't begin."""
     not_turned: str = ""
@@ -61,7 +61,7 @@ class MoveNote(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def under_way(self) -> bool:
-        """Whether a server of the new configuration has to resume it."""
+        """Whether a server of the new configuration has to resume the move."""
         return self.begins or self.step is MoveStep.MOVING
 
     @property
@@ -76,7 +76,7 @@ class MoveNote(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def begins(self) -> bool:
-        """Whether it is to begin, and nothing has moved."""
+        """Whether the move is to begin, and nothing has moved."""
         return self.step in {MoveStep.ASKED, MoveStep.STOPPING}
 
 

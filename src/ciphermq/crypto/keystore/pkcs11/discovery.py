@@ -186,8 +186,10 @@ def key_id(text: str) -> bytes:
 
 
 def find_module(path: str | None) -> str:
-    """The module at `path`, or else the only one installed; `UsageError` when there is none or
-    several."""
+    """The module at `path`, or else the only one installed.
+
+    Raises `UsageError` if there is none or several.
+    """
     if path is not None:
         return path
     found = library.known()
@@ -243,7 +245,7 @@ def find_for(module: str | None, wrapped: Wrapped) -> TokenAddress:
 
 
 def _module_with(token: str | None) -> str:
-    """The only module that has the token; `UsageError` when there is none or several."""
+    """The only module that finds the token. Raises `UsageError` if there is none or several."""
     found = library.known()
     if len(found) > 1:
         found = [

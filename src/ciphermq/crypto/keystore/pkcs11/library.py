@@ -94,7 +94,7 @@ class Stale(Exception):
 
 
 def load(path: str) -> Any:
-    """The module at `path`, initialised for this process; `TokenError` when there is none.
+    """The module at `path`, initialised for this process. Raises `TokenError` if there is none.
 
     A PKCS#11 module has one state for the whole process. If the application used the same module,
     the second of the two could not initialise it, and each could log the other out or finalise it.

@@ -18,8 +18,10 @@ _LABEL_HASH: Final = hashlib.sha1(b"", usedforsecurity=False).digest()
 
 
 def unpadded(block: bytes) -> bytes:
-    """The message in `block`, which is as long as the modulus. `ValueError` when the padding is
-    wrong."""
+    """The message in `block`, which is as long as the modulus.
+
+    Raises `ValueError` if the padding is wrong.
+    """
     seed_at, data_at = 1, 1 + _HASH_SIZE
     masked = block[data_at:]
     seed = _xor(block[seed_at:data_at], _mask(masked, _HASH_SIZE))

@@ -42,7 +42,10 @@ def how_to_add(key_id: str) -> str:
 
 
 def of_public_object(key: Any, name: str) -> PublicKey:
-    """The public key in the object `key`; `TokenError`, with `name`, when it can't be used."""
+    """The public key in the object `key`.
+
+    Raises `TokenError`, naming `name`, if it can't be used.
+    """
     if key.key_type is KeyType.RSA:
         try:
             return _rsa(key[Attribute.PUBLIC_EXPONENT], key[Attribute.MODULUS])
@@ -58,8 +61,7 @@ def of_public_object(key: Any, name: str) -> PublicKey:
 
 
 def of_certificates(certificates: Iterable[Any]) -> PublicKey | None:
-    """The one key that all of these certificate objects are for; None when there is none, or
-    several."""
+    """The one key that all these certificate objects certify; None if there is none, or several."""
     found: list[PublicKey] = []
     for each in certificates:
         try:
@@ -72,7 +74,7 @@ def of_certificates(certificates: Iterable[Any]) -> PublicKey | None:
 
 
 def of_private_object(key: Any) -> PublicKey | None:
-    """The public half, if the private object `key` has it."""
+    """The public half, if the private object `key` contains it."""
     try:
         told = load_der_public_key(get(key, PUBLIC_KEY_INFO, b""))
     except (ValueError, UnsupportedAlgorithm):

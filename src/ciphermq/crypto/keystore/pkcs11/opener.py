@@ -15,8 +15,10 @@ from ciphermq.protocol.suites import SESSION_KEY_SIZE, Suite
 
 
 def receiving_point(public: PublicKey, name: str) -> bytes:
-    """The uncompressed point of a P-256 key, to which senders seal. `TokenError`, with `name`, for
-    a key of another kind."""
+    """The uncompressed point of a P-256 key, to which senders seal.
+
+    Raises `TokenError`, naming `name`, for a key of another kind.
+    """
     if not isinstance(public, ec.EllipticCurvePublicKey) or public.curve.name != "secp256r1":
         raise TokenError(f"{name} can't be a receiver's: that must be on P-256")
     return public.public_bytes(Encoding.X962, PublicFormat.UncompressedPoint)
@@ -57,7 +59,7 @@ class TokenOpener:
         return cls.find(token, token.make_p256(label, may=("derive",)))
 
     def check(self) -> None:
-        """Open a test value sealed to the public half; `TokenError` when the token can't."""
+        """Open a test value sealed to the public half. Raises `TokenError` if the token can't."""
         probe = bytes(SESSION_KEY_SIZE)
         try:
             opened = self.unwrap(keys.wrap(self.suite, self.public_key, probe, b""), b"")

@@ -31,7 +31,10 @@ class Pin:
 
     def __init__(self, value: str) -> None:
         """Strips the white space that files and secret stores add: a token locks itself after a few
-        wrong PINs. `PinError` for a value that no token accepts."""
+        wrong PINs.
+
+        Raises `PinError` for a value that no token accepts.
+        """
         value = value.removeprefix(textfile.MARK).strip()
         if not 0 < len(value.encode()) <= MAX_PIN or not value.isprintable():
             raise PinError(f"a PIN has 1 to {MAX_PIN} bytes, all of them printable")

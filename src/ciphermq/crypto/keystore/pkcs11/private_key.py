@@ -77,8 +77,11 @@ class PrivateKey:
         return shared.rjust(_P256_BYTES, b"\0")
 
     def decrypt_oaep(self, ciphertext: bytes, pin: str | None) -> bytes:
-        """Decrypt with the RSA key and OAEP with SHA-1. Where the token lacks OAEP, its padding is
-        removed here. `WrapRefused` when the padding is wrong."""
+        """Decrypt with the RSA key and OAEP with SHA-1.
+
+        Where the token lacks OAEP, its padding is removed here. Raises `WrapRefused` if the padding
+        is wrong.
+        """
         self._check_right("decrypt", "CKA_DECRYPT", "--usage-decrypt")
         try:
             plaintext: bytes = self._key.decrypt(

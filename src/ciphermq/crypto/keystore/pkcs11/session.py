@@ -55,7 +55,7 @@ class _Job(Generic[T]):
 
     def run(self, owner: ModuleThread) -> None:
         """Run the job. Called in the module's thread."""
-        if self._abandoned:  # the caller has given up
+        if self._abandoned:  # the caller has stopped waiting
             return
         try:
             self._result = self._work(owner)
@@ -95,7 +95,7 @@ class ModuleThread:
     def do(self, work: Callable[[ModuleThread], T], *, timeout: float = TOKEN_TIMEOUT) -> T:
         """Run `work` in the module's thread, and return its result or raise its error.
 
-        `TokenAway` when that takes longer than `timeout` seconds, waiting for earlier jobs
+        Raises `TokenAway` if that takes longer than `timeout` seconds, waiting for earlier jobs
         included.
         """
         job = _Job(work)
@@ -205,7 +205,7 @@ class TokenSession:
         return self._private[key_id]
 
     def public(self, key_id: bytes) -> PublicKey:
-        """The public half of the key of that id, from any object that has it."""
+        """The public half of the key of that id, from any object that contains it."""
         with self.calling("find"):
             alone = not self._find(ObjectClass.PUBLIC_KEY, key_id) and (
                 self._find(ObjectClass.PRIVATE_KEY, key_id)
@@ -416,7 +416,10 @@ def open_session(owner: ModuleThread, address: TokenAddress, pin: Pin | None) ->
 
 
 def find_token(owner: ModuleThread, address: TokenAddress) -> Any:
-    """The one token that matches. `TokenAway` when none does, `TokenError` when several do."""
+    """The one token that matches.
+
+    Raises `TokenAway` if none does, and `TokenError` if several do.
+    """
     try:
         found = [token for token in tokens(owner) if _fits(address, token)]
         if not found:

@@ -38,8 +38,11 @@ class TokenSigner:
         return f"<signer with {self._key!r}>"
 
     def sign(self, data: bytes) -> bytes:
-        """See `ciphermq.crypto.keystore.interface.Signer`. Verifies the signature before returning
-        it: `TokenError` when the key is not the certificate's, or the device is faulty."""
+        """See `ciphermq.crypto.keystore.interface.Signer`.
+
+        Verifies the signature before returning it, and raises `TokenError` if the key is not the
+        certificate's, or the device is faulty.
+        """
         signature = signatures.sign(self._key, data)
         if not signatures.verifies(self._public_key, signature, data):
             raise TokenError(

@@ -89,7 +89,9 @@ class Token:
 
     def decrypt(self, key_id: bytes, ciphertext: bytes, *, oaep: bool) -> bytes:
         """Decrypt with the RSA key: OAEP with SHA-1, which every device has, or PKCS#1 v1.5.
-        `WrapRefused` when `ciphertext` does not decrypt, whatever error the device reports."""
+
+        Raises `WrapRefused` if `ciphertext` does not decrypt, whatever error the device reports.
+        """
 
         def use(key: PrivateKey, pin: str | None) -> bytes:
             decrypt = key.decrypt_oaep if oaep else key.decrypt_pkcs1
@@ -234,8 +236,10 @@ class Token:
 
     @contextmanager
     def _offering_pin(self, pin: Pin) -> Iterator[None]:
-        """The block sends the PIN to the token. `PinError` at once if the token has refused it
-        before."""
+        """The block sends the PIN to the token.
+
+        Raises `PinError` at once if the token has refused it before.
+        """
         known = (self.address, pin)
         with _refused.lock() as refused:
             said = refused.get(known)

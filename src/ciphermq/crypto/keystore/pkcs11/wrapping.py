@@ -76,8 +76,11 @@ class Wrapped(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return armour(HSM_WRAPPED, msgspec.msgpack.encode(self))
 
     def open(self, token: Token, purpose: str, what: str) -> bytes:
-        """Decrypt the secret. Raises `TokenAway` or a kind of `TokenError`; `IdentityError`, naming
-        the file as `what`, when it has another purpose or does not decrypt."""
+        """Decrypt the secret.
+
+        Raises `TokenAway` or a kind of `TokenError`. Raises `IdentityError`, naming the file as
+        `what`, when it has another purpose or does not decrypt.
+        """
         if self.purpose != purpose:
             raise IdentityError(f"{what} holds {self.purpose!r}, not {purpose!r}")
         try:
@@ -162,7 +165,7 @@ def wrap(
 
 
 def decode(data: bytes, what: str) -> Wrapped:
-    """The reverse of `Wrapped.encode`; `IdentityError` naming the file as `what`."""
+    """The reverse of `Wrapped.encode`. Raises `IdentityError` naming the file as `what`."""
     try:
         found = msgspec.msgpack.decode(strip_armour(HSM_WRAPPED, data), type=Wrapped)
     except (ValueError, msgspec.DecodeError) as error:

@@ -45,7 +45,7 @@ _log = get_logger("engine")
 
 
 class Checkpoint(msgspec.Struct, frozen=True, array_like=True):
-    """The content of the file."""
+    """The content of the checkpoint file."""
 
     mark: Mark
     state: SavedState

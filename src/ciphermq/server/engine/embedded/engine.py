@@ -88,7 +88,7 @@ class EmbeddedOptions(msgspec.Struct, frozen=True):
     broker: BrokerLimits = BrokerLimits()
     store: StoreOptions = StoreOptions()
     fresh_payloads: int = limits.RECENT_PAYLOAD_CACHE
-    """How many bytes of payloads are kept in memory."""
+    """How many bytes of payloads are cached in memory."""
     paging: PagingOptions = PagingOptions()
     checkpoint: int = CHECKPOINT_RECORDS
     """How many records are written between two checkpoints."""
@@ -115,7 +115,7 @@ class EmbeddedEngine:
         self._on_failure: list[Callable[[Exception], None]] = []
         self._on_published: list[Event] = []
         self.arrivals = Arrivals()
-        """What is to come from another engine."""
+        """The messages that are still to come from another engine."""
         self._running = False
         self._published = self._duplicates = 0
 
@@ -355,7 +355,7 @@ class EmbeddedEngine:
         else:
             self._published += 1
             payload = parse_queue(header.routing_key)
-            # Most chunks are read much later, and would drive out what is read at once.
+            # Most chunks are read much later, and would evict batches that are read at once.
             if payload is None or _is_early(payload[1], header.batch_id):
                 self._payloads.keep(seq, sealed)
         stored = store.waiters.wait(self._loop, lsn, seq=seq, result=Published(duplicate, queues))
@@ -611,7 +611,10 @@ class EmbeddedEngine:
 
 
 def _is_early(payload: int, batch_id: bytes) -> bool:
-    """Whether a chunk is among the first few. A payload without more is read soon."""
+    """Whether a chunk is among the first few.
+
+    A payload with no more chunks than that is read soon.
+    """
     return number_of(payload, int.from_bytes(batch_id, "big")) <= _EARLY_CHUNKS
 
 

@@ -25,7 +25,7 @@ class MovedBatch(NamedTuple):
 
 
 class JournalIntake:
-    """Declares what the other engine has had, and stores its messages as they were there."""
+    """Declares the other engine's queues and exchanges, and stores its messages unchanged."""
 
     def __init__(
         self,
@@ -37,7 +37,7 @@ class JournalIntake:
         now: Callable[[], int],
         wake: Callable[[], None],
     ) -> None:
-        """`copies`: the store's, to note which record has which batch; `wake`: deliver."""
+        """`copies`: the store's, to note which record contains which batch; `wake`: deliver."""
         self._broker = broker
         self._copies = copies
         self._synced = synced
@@ -85,7 +85,7 @@ class JournalIntake:
         self._wake()
 
     def hold_payload(self, queue: str) -> None:
-        """Keep a payload whose manifest is about to arrive, even if no queue here needs it."""
+        """Retain a payload whose manifest is about to arrive, even if no queue here needs it."""
         self._broker.state.payloads.hold(queue)
 
     def release_payload(self, queue: str) -> None:

@@ -43,9 +43,12 @@ from ciphermq.server.journal import Files, Journal, Location, OsFiles, RecoveryR
 from ciphermq.server.journal.marks import CACHE, Mark, beginnings, misfit
 
 ACK_WAIT: Final = 0.01  # limit
-"""How long the broker keeps an ack to write it together with a new batch: longer than large batches
-take to follow each other. A sync for each ack would delay the batches. Acks that a receiver waits
-for are written at once: when it is closed, or if `MessageKind.acks_linger` is false."""
+"""How long the broker defers an ack to write it together with a new batch: longer than large
+batches take to follow each other.
+
+A sync for each ack would delay the batches. Acks that a receiver waits for are written at once:
+when it is closed, or if `MessageKind.acks_linger` is false.
+"""
 
 PAGE_FILE: Final = 64 * limits.MIB  # limit
 """A file with pages, about a thousand. It can be deleted when none of them is needed any more."""
@@ -313,7 +316,7 @@ class JournalStore:
         self.space.refused(len(lsns), error)
         self._broker.durable(self.waiters.group_refused(lsns, lambda: NoSpace(str(error))))
         self._after_group(True)
-        # Resume after the publishers have been told, so that none sends more without knowing.
+        # Resume after the publishers have been notified, so that none sends more without knowing.
         self._loop.call_soon(self._resume, lsns[-1])
 
     def _on_failed(self, error: CipherMQError) -> None:
@@ -324,7 +327,7 @@ class JournalStore:
             self._on_failure(error)
 
     def _on_page_lost(self, error: Exception) -> None:
-        """Stop: only a start can read the journal again, which has all that was in the page."""
+        """Stop, because only a restart can rebuild the lost page from the journal."""
         if self.failure is None:
             self.failure = error
             self._loop.call_soon(self.waiters.fail, self.unavailable)

@@ -184,11 +184,13 @@ class PageFiles:
         self._freed.clear()
 
     def is_sparse(self, ref: PageRef) -> bool:
-        """Whether a page keeps a file that has little else, so that it should be written again."""
+        """Whether a page keeps a nearly empty file from being deleted, and so should be
+        rewritten.
+        """
         return ref[0] < self._last and self._live[ref[0]] * _SPARSE < self._file_size
 
     def segment_of(self, place: int) -> int:
-        """Return the segment of the journal that has the bytes at `place`."""
+        """Return the segment of the journal that contains the bytes at `place`."""
         return segment_of(place)
 
     def released(self, segment: int, batches: int, size: int) -> None:

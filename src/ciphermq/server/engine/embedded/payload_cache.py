@@ -24,7 +24,7 @@ _THREADS: Final = 4
 _JOB_PAYLOADS: Final = 64
 _JOB_BYTES: Final = limits.MIB
 _GAP: Final = 64 * limits.KIB
-"""Bytes between two payloads that are read, too, rather than reading twice: a group's index."""
+"""Maximum gap between two payloads that is read too, to save a second read: a group's index."""
 _TOGETHER: Final = 256 * limits.KIB
 _OVERHEAD: Final = 200
 """Memory in bytes that a cached payload takes in addition to its own size."""
@@ -81,7 +81,7 @@ class PayloadCache:
     # --- in memory ----------------------------------------------------------------------------
 
     def keep(self, seq: int, sealed: Sealed) -> None:
-        """Keep a batch that was just published in memory, dropping the oldest ones if necessary."""
+        """Cache a batch that was just published, evicting the oldest ones if necessary."""
         self._fresh[seq] = sealed
         self._fresh_bytes += len(sealed) + _OVERHEAD
         while self._fresh_bytes > self._most:
