@@ -105,9 +105,7 @@ class Client(Administration):
         )
 
     def _made(self, made: T) -> T:
-        """Return `made`, which now keeps this client open for as long as the program refers
-        to it.
-        """
+        """Return `made`, which keeps this client open for as long as the program holds it."""
         vars(made)["_client"] = self
         return made
 

@@ -495,8 +495,9 @@ class Groups:
         return _Basis(theirs, state, registered, diverged)
 
     def _may_diverge(self, own: GroupRecord, theirs: GroupRecord) -> bool:
-        """False if `theirs` has replaced the key of `own`, or is of a group that was made after
-        this one was deleted."""
+        """False if `theirs` has replaced the key of `own`, or belongs to a group that was made
+        after this one was deleted.
+        """
         if own.public_key == theirs.public_key:
             return True
         own_keys, their_keys = self._open(own), self._open(theirs)

@@ -11,8 +11,10 @@ from itertools import islice
 
 Bitmap = int
 Levels = dict[int, Bitmap]
-"""Messages grouped by a count, such as their delivery count. Those with a count of zero are left
-out."""
+"""Messages grouped by a count, such as their delivery count.
+
+Messages with a count of zero are left out.
+"""
 
 
 def full(count: int) -> Bitmap:

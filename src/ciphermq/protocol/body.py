@@ -246,7 +246,7 @@ class Messages:
         return self._sizes
 
     def payload(self, index: int) -> bytes:
-        """The payload of message `index`, from 0; `IndexError` beyond the batch."""
+        """The payload of message `index`, from 0. Raises `IndexError` beyond the batch."""
         if index < 0:
             raise IndexError(f"no message has the index {index}")
         bounds = self._bounds

@@ -441,8 +441,10 @@ def decode_chain(data: bytes) -> tuple[bytes, ...]:
 def build(
     header_bytes: bytes, wraps: Buffer, body: Buffer, chain: tuple[bytes, ...], signature: bytes
 ) -> bytes:
-    """Build a batch from its parts. `UsageError` or `BatchTooLarge` when they don't fit
-    together."""
+    """Build a batch from its parts.
+
+    Raises `UsageError` or `BatchTooLarge` if they don't fit together.
+    """
     try:
         data = join(header_bytes, wraps, body, chain, signature)
         _check_fit(*_decode_header(header_bytes), len(wraps), len(body))

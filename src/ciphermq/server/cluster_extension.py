@@ -98,7 +98,7 @@ def wants_shared_crls(settings: ServerSettings) -> bool:
 def missing_cluster_warnings(settings: ServerSettings) -> list[str]:
     """Return a sentence for each setting that does less because the extension is missing.
 
-    These don't refuse the start: a single broker may have its catalog in PostgreSQL.
+    Such settings don't prevent the start: a single broker may have its catalog in PostgreSQL.
     """
     if has_cluster_extension():
         return []

@@ -43,7 +43,7 @@ PREFIX: Final = "ciphermq_"
 MAX_NAMED_CLIENTS: Final = 1000
 """Maximum clients with a series of their own, since Prometheus retains every series for weeks.
 
-Those whose certificates expire first are chosen.
+The clients whose certificates expire first are chosen.
 """
 
 FAMILIES: Final[tuple[Family, ...]] = (

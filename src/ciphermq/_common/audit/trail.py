@@ -3,7 +3,7 @@
 To record something, callers use `Trail.note`, `note_client` or `note_unauthenticated`, which add it
 to a list and return. A thread of the trail chains the waiting events, writes them and syncs them,
 so neither a slow disk nor a full one delays anything else. Events that can't be written wait in
-bounded memory. Those that don't fit are counted, and the count becomes an entry once the disk can
+bounded memory. Events that don't fit are counted, and the count becomes an entry once the disk can
 be written again.
 
 Each administrator's command has an entry. Other events are rate-limited, since they could fill the

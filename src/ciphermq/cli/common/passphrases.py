@@ -172,8 +172,9 @@ def _ask_optional(what: str) -> str | None:
 def _check_no_typeahead(prompt: str) -> None:
     """Raise `PassphraseError` when lines were typed before the prompt.
 
-    These are usually commands that were pasted together with this one. The prompt would drop them
-    or take them as the answer, so they are left to the shell."""
+    Such lines are usually commands that were pasted together with this one. The prompt would drop
+    them or take them as the answer, so they are left to the shell.
+    """
     global _asked
     if not sys.stdin.isatty():
         return

@@ -252,7 +252,7 @@ class BrokerConnection:
     async def fetch(self, queue: str, messages: int) -> list[DeliverFrame]:
         """About `messages` messages of the queue at most, without waiting for more. They return to
         the queue if the caller is cancelled or the answer comes too late."""
-        # One at a time, until the answer: deliveries of two fetches could not be told apart.
+        # One at a time, until the answer: deliveries of two fetches could not be distinguished.
         await self._in_time(self._fetching.acquire(), frames.Fetch)
         try:
             number = self._send_request(frames.Fetch, {"queue": queue, "messages": messages})

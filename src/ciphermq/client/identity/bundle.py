@@ -123,8 +123,11 @@ def needs_passphrase(text: bytes) -> bool:
 
 
 def unpack(text: bytes, phrase: str | None = None) -> Bundle:
-    """Decode what `pack` encoded. Raises `PassphraseError`, or `IdentityError` when the file is of
-    another kind, is damaged, or has parts that an identity does not have."""
+    """Decode what `pack` encoded.
+
+    Raises `PassphraseError`, or `IdentityError` when the file is of another kind, is damaged, or
+    contains parts that an identity does not have.
+    """
     if len(text) > MAX_IDENTITY_FILE:
         raise IdentityError(
             f"the file has {len(text)} bytes, an identity at most {MAX_IDENTITY_FILE}"

@@ -38,7 +38,7 @@ class DeliveryHolder(Protocol):
     def ack(self, bits: Bitmap) -> None:
         """Ack these messages.
 
-        Those that are already settled, or lost with their connection, are no error.
+        Messages that are already settled, or lost with their connection, are no error.
         """
 
     def nack(self, bits: Bitmap, *, requeue: bool, reason: str, detail: str) -> None:

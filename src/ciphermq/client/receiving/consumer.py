@@ -133,7 +133,7 @@ class QueueSubscription:
             self._consumers[-1].set_prefetch(prefetch)
 
     async def end(self, limit: float) -> None:
-        """Ask for no more deliveries. Those that have come can still be settled."""
+        """Ask for no more deliveries. Deliveries that have arrived can still be settled."""
         self._stopping = True
         self._changed.set()
         try:

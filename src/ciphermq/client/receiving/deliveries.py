@@ -130,7 +130,7 @@ class ConsumerDeliveries:
             self._on_cancelled(self, error)
 
     def acked(self, batch: bytes, bits: Bitmap) -> None:
-        """These messages of a batch were acked."""
+        """Note that these messages of a batch were acked."""
         if len(self._acked) >= _REMEMBERED:
             self._acked_before, self._acked = self._acked, {}
         if batch:

@@ -146,7 +146,7 @@ class PendingMessages:
         return fresh
 
     def finish(self, seq: int, count: int, bits: Bitmap) -> None:
-        """These messages are done."""
+        """Note that these messages are done."""
         known = self._open(seq, count)
         if known & bits:
             self._set_open(seq, count, known & ~bits)

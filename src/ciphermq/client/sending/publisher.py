@@ -166,8 +166,8 @@ class OrderedPublisher:
     ) -> CipherMQError:
         """The error after a timeout: `reason`, and what the caller waited for.
 
-        It is the broker's refusal if that is the cause; otherwise, or if it is `uncertain` whether
-        the message is or will be stored, `WaitTimeout`.
+        It is the broker's refusal if that is the cause; otherwise it is `WaitTimeout`. It is also
+        `WaitTimeout` if it is `uncertain` whether the message is or will be stored.
         """
         connection, refusal = self._connection.current, self.refusal(stream)
         if connection is None:

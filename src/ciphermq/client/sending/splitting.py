@@ -50,7 +50,10 @@ class BatchSplitter:
         return len(self._waiting)
 
     def feed(self, messages: list[Payload | OutgoingMessage]) -> Iterator[Body]:
-        """The bodies that these messages complete. `BatchTooLarge` names the message."""
+        """The bodies that these messages complete.
+
+        Raises `BatchTooLarge`, which names the message.
+        """
         added, sizes, plain = self._measured(messages)
         self._plain = plain and (self._plain or not self._waiting)
         self._waiting += added

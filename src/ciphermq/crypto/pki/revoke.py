@@ -34,8 +34,11 @@ REASONS: Final[Mapping[str, x509.ReasonFlags]] = {
         x509.ReasonFlags.privilege_withdrawn,
     )
 }
-"""The reasons by their names in RFC 5280, section 5.3.1. Those for CAs are left out, and
-certificateHold, which can be undone: here a revocation is permanent."""
+"""The reasons by their names in RFC 5280, section 5.3.1.
+
+The reasons for CAs are left out, and so is certificateHold, which can be undone: here a revocation
+is permanent.
+"""
 
 _SERIAL: Final = re.compile(r"(0x)?[0-9a-f]{1,40}")
 _LONGEST_FILE: Final = limits.MAX_KEY_FILE
@@ -67,8 +70,10 @@ class CertificateStatus(NamedTuple):
 
 
 def reason_named(name: str) -> x509.ReasonFlags:
-    """The reason with that name, in any case; `UsageError`, which lists the names, for another
-    one."""
+    """The reason with that name, in any case.
+
+    Raises `UsageError`, which lists the names, for an unknown one.
+    """
     for known, flag in REASONS.items():
         if known.lower() == name.lower():
             return flag

@@ -5,10 +5,10 @@ right depends on the action and on the client's relation to the resource: its ow
 administrator, or anyone. Only the client itself may consume its inbox. Not even an administrator
 may, because acking messages that one can't decrypt destroys them.
 
-For clients with rules in ``[access]``, the rules replace ownership: such a client may only do with
-queues and exchanges what a rule grants. It keeps its inbox, its reply queues, its key, its groups
-and the batches that it published. No rule restricts administrators, and a rule that only grants
-``dead-letter`` restricts nobody.
+Rules in ``[access]`` replace ownership for the clients that they name: such a client may only do
+with queues and exchanges what a rule grants. It keeps its inbox, its reply queues, its key, its
+groups and the batches that it published. No rule restricts administrators, and a rule that only
+grants ``dead-letter`` restricts nobody.
 
 The queue of a group is an inbox with several clients: the members in the newest record that the
 group's owner has signed. Rules neither add nor remove members.

@@ -535,9 +535,9 @@ class QueueEntry(msgspec.Struct, gc=False, eq=False, weakref=False):
     def expires_ms(self) -> int:
         """When its messages expire; 0: never.
 
-        For a dead letter, the publisher's expiry is ignored and only the queue's TTL counts.
-        Otherwise an expired message would expire again in every queue it is moved to. In
-        ``dead.<queue>`` nothing expires.
+        A dead letter ignores the publisher's expiry, and only the queue's TTL counts. Otherwise an
+        expired message would expire again in every queue it is moved to. In ``dead.<queue>``
+        nothing expires.
         """
         ttl_ms, own = self.queue.spec.ttl_ms, self.batch.expires_ms
         if not (ttl_ms or own) or self.queue.is_dead:

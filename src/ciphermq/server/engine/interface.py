@@ -1,8 +1,8 @@
 """The interface of an engine, which holds the queues.
 
-All methods are called on the event loop's thread. Those that return an awaitable submit their work
-before they return, so calls take effect in order; the awaitable only reports the outcome. Refusals
-are raised as subclasses of `ciphermq.errors.Refused`.
+All methods are called on the event loop's thread. Methods that return an awaitable submit their
+work before they return, so calls take effect in order; the awaitable only reports the outcome.
+Refusals are raised as subclasses of `ciphermq.errors.Refused`.
 """
 
 from __future__ import annotations

@@ -48,7 +48,10 @@ class ObjectPattern(NamedTuple):
 
 
 def parse_object(text: str) -> ObjectPattern:
-    """Parse ``queue:NAME``, ``exchange:NAME`` or ``broker``; `ValueError` says what is wrong."""
+    """Parse ``queue:NAME``, ``exchange:NAME`` or ``broker``.
+
+    Raises `ValueError`, which says what is wrong.
+    """
     kind, colon, name = text.partition(":")
     if text == "broker":
         return ObjectPattern("broker", "")
@@ -64,7 +67,10 @@ def parse_object(text: str) -> ObjectPattern:
 
 
 def parse_question(action: str, text: str) -> ObjectPattern:
-    """Parse an object as `parse_object` does. Raises `ValueError` also if it has no such action."""
+    """Parse an object as `parse_object` does.
+
+    Raises `ValueError` if that fails, or if the object has no such action.
+    """
     wanted = parse_object(text)
     possible = [each for each in ACTIONS if each in APPLICABLE[wanted.kind]]
     if action not in possible:

@@ -36,7 +36,10 @@ class Address(NamedTuple):
 
 
 def parse_address(value: Any, default_port: int = DEFAULT_PORT) -> Address:
-    """Parse ``HOST:PORT``, ``[IPV6]:PORT`` or ``HOST``; `ValueError` says which part is wrong."""
+    """Parse ``HOST:PORT``, ``[IPV6]:PORT`` or ``HOST``.
+
+    Raises `ValueError`, which says which part is wrong.
+    """
     if isinstance(value, Address):
         return value
     if not isinstance(value, str):
