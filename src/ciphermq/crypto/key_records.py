@@ -210,7 +210,7 @@ def _signer(signed: SignedRecord[KeyRecord], verifier: ChainVerifier, now_ms: in
     except UntrustedSender as error:
         raise KeyRecordForged(
             f"the key record of {client!r} is not signed by a trusted client ({error}): nothing "
-            "was sealed. Somebody tampers with the key directory, or the client is of another CA"
+            "was sealed. Somebody tampers with the key directory, or the client has another CA"
         ) from error
 
 

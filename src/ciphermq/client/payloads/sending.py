@@ -206,7 +206,7 @@ class PayloadSender:
         hello = connection.hello
         if not hello.guarantees.get("payloads"):
             raise BatchTooLarge(
-                f"the broker ({connection.peer}) is of an older version, which takes "
+                f"the broker ({connection.peer}) runs an older version, which takes "
                 f"{limits.COMMON_PLAINTEXT} bytes at most with headers and framing: upgrade it, or "
                 "send less at a time"
             )

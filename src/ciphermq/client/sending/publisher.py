@@ -276,5 +276,5 @@ class OrderedPublisher:
         for batch in list(self._waiting):
             if (obstacle := self._window.obstacle(batch)) is not None:
                 kind, reason = obstacle
-                which = f"the broker ({connection.peer}) is of an older version, which {reason}"
+                which = f"the broker ({connection.peer}) runs an older version, which {reason}"
                 self.abandon(batch, kind(which))

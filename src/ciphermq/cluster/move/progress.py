@@ -97,8 +97,8 @@ class MoveProgress:
                 moved, since = (self.moved, self.chunks), loop.time()
             elif loop.time() - since > _STALL_TIMEOUT:
                 _log.warning(
-                    "queues are partly moved and don't move on: when they come back, what had "
-                    "moved comes after what had not",
+                    "queues are partly moved and have stalled: if they move back, their order "
+                    "changes, with the moved messages last",
                     queues=sorted(self._partly_moved),
                     reason=self.problem,
                 )

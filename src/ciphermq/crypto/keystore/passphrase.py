@@ -87,7 +87,7 @@ def open_box(passphrase: bytes, box: bytes, label: bytes, what: str) -> bytes:
         raise SecretDamaged(f"{what} is cut short: copy it again from where it was made")
     magic, version, log_n, r, p, salt, nonce = _HEAD.unpack_from(box)
     if magic != _MAGIC or version not in (_SCRYPT, _PBKDF2):
-        raise SecretDamaged(f"{what} is of a kind this program doesn't know")
+        raise SecretDamaged(f"{what} has a format this program doesn't know")
     _check_not_empty(passphrase)
     if version == _PBKDF2:
         if log_n > MAX_PBKDF2_LOG:

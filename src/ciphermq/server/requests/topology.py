@@ -29,7 +29,7 @@ from ciphermq.server.context import ServerContext, exchange_resource
 async def declare(context: ServerContext, client: str, frame: Declare) -> None:
     """Create a queue or an exchange, which the client will own."""
     if (frame.queue is None) == (frame.exchange is None):
-        raise BadRequest("a declaration is of one queue or of one exchange")
+        raise BadRequest("a declaration must name one queue or one exchange")
     if frame.queue is not None:
         if frame.route is not None:
             await _check_route(context, client, frame.route)
@@ -162,7 +162,7 @@ def _check_new_route(context: ServerContext, client: str, spec: QueueSpec) -> No
 async def delete(context: ServerContext, client: str, frame: Delete) -> int:
     """Delete a queue or an exchange; return how many messages were in it."""
     if (frame.queue is None) == (frame.exchange is None):
-        raise BadRequest("a deletion is of one queue or of one exchange")
+        raise BadRequest("a deletion must name one queue or one exchange")
     if frame.queue is not None:
         context.access.require(client, Action.DELETE, context.queue(frame.queue))
         # A group's record goes first: if the broker ends in between, the client can repeat this.
