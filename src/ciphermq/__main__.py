@@ -1,9 +1,16 @@
-"""The command ``ciphermq``, also as ``python -m ciphermq`` where it is not on the path."""
+"""The command ``ciphermq``, also as ``python -m ciphermq`` where it is not on the path, and the
+entry points of the extensions' programs."""
 
 import sys
+from collections.abc import Callable
+from typing import Final
 
+from ciphermq._common.extensions import Seam
 from ciphermq._common.installed import needing
 from ciphermq.errors import NotInstalled
+
+PROGRAMS: Final = Seam[Callable[[], None]]("programs")
+"""A program's main function. Its script outlasts a deleted extension, and must then say so."""
 
 
 def main() -> None:
@@ -13,6 +20,25 @@ def main() -> None:
             from ciphermq.cli.main import main as run
     except NotInstalled as error:
         sys.stderr.write(f"ciphermq: {error}\n")
+        sys.exit(2)
+    run()
+
+
+def proxy() -> None:
+    """Run ``ciphermq-proxy``."""
+    _run_program("ciphermq-proxy", extension="proxy")
+
+
+def amqpprox() -> None:
+    """Run the proxy under the name ``amqpprox``."""
+    _run_program("amqpprox", extension="proxy")
+
+
+def _run_program(name: str, *, extension: str) -> None:
+    try:
+        run = PROGRAMS.get(name, needed_by=name, extension=extension)
+    except NotInstalled as error:
+        sys.stderr.write(f"{name}: {error}\n")
         sys.exit(2)
     run()
 

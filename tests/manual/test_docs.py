@@ -71,14 +71,15 @@ def test_pages_named_outside_of_the_documentation_exist() -> None:
 
 
 def test_the_map_has_every_package() -> None:
-    (_, drawing), *_ = FENCE.findall((ROOT / "docs/internals/design.md").read_text())
+    text = (ROOT / "docs/internals/design.md").read_text()
     packages = {path.parent.name for path in (ROOT / "src/ciphermq").glob("*/__init__.py")}
-    assert packages - set(re.findall(r"(\w+)/", drawing)) == set()
+    assert packages - set(re.findall(r"^\| `(\w+)/`", text, re.MULTILINE)) == set()
 
 
 def test_the_map_of_the_code_is_right() -> None:
     text = FENCE.sub("", (ROOT / "docs/internals/design.md").read_text())
     named = set(re.findall(r"`((?:\w+/)+(?:\w+\.py)?|\w+\.py)`", text))
+    named -= {"src/ciphermq/", "tests/"}
     assert len(named) > 30
     assert {one for one in named if not (ROOT / "src/ciphermq" / one).exists()} == set()
 

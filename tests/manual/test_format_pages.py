@@ -65,7 +65,7 @@ def test_the_size_of_a_header() -> None:
 def test_every_header_of_our_own() -> None:
     in_code = {
         name
-        for folder in ("model", "sealing", "client")
+        for folder in ("protocol", "crypto", "client")
         for path in (ROOT / "src/ciphermq" / folder).rglob("*.py")
         for name in re.findall(r'HEADER: Final = "(ciphermq-[a-z-]+)"', path.read_text())
     }

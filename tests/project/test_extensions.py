@@ -93,6 +93,7 @@ def test_the_cores_tests_import_no_extension(core: Copy) -> None:
 RABBITMQ = {
     "CIPHERMQ_ENGINE__KIND": "rabbitmq",
     "CIPHERMQ_ENGINE__ADDRESSES": "[NOWHERE]",
+    "CIPHERMQ_ENGINE__PASSWORD": "secret",
     "CIPHERMQ_DATABASE__HOST": "127.0.0.1",
     "CIPHERMQ_DATABASE__PORT": str(NOWHERE_PORT),
     "CIPHERMQ_DATABASE__USER": "nobody",
@@ -121,6 +122,14 @@ def test_a_command_or_setting_names_the_extension_that_it_needs(
     done = core.command(line, **SERVING, **variables)
     assert done.returncode == 2, done.stdout + done.stderr
     assert f"ciphermq.{extension}" in done.stderr
+    assert "Traceback" not in done.stderr
+
+
+@pytest.mark.parametrize("program", ["ciphermq-proxy", "amqpprox"])
+def test_the_script_of_a_deleted_program_names_its_extension(core: Copy, program: str) -> None:
+    done = core.run(str(Path(sys.executable).with_name(program)), "--version")
+    assert done.returncode == 2, done.stderr
+    assert "ciphermq.proxy" in done.stderr
     assert "Traceback" not in done.stderr
 
 

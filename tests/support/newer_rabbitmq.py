@@ -11,7 +11,7 @@ If `micromamba` is installed, a specific version can come from conda-forge. All 
 can use it instead of the installed one::
 
     python -m support.newer_rabbitmq ~/4.2 4.2.5  # ten seconds, 330 MB, without NATS
-    TESTED_RABBITMQ=~/4.2 make test ARGS='tests/server/engine tests/proxy/migration'
+    TESTED_RABBITMQ=~/4.2 make test ARGS='tests/cluster tests/proxy/migration'
 """
 
 from __future__ import annotations
