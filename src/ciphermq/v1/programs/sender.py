@@ -181,7 +181,8 @@ class V1Sender:
         deadline = time.monotonic() + limit
         while True:
             try:
-                return await self._open(purpose, deadline - time.monotonic())
+                # A pause can end late. The last attempt still needs the time to learn its error.
+                return await self._open(purpose, max(deadline - time.monotonic(), min(limit, 1.0)))
             except _UNAVAILABLE as error:
                 if time.monotonic() + RETRY_PAUSE >= deadline:
                     raise
