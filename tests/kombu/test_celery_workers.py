@@ -50,7 +50,11 @@ def test_a_pool_from_start_to_warm_shutdown(
         while (message := connection.default_channel.basic_get("celery", no_ack=True)) is not None:
             waiting.append(message.headers["task"])
     done = (shop.directory / f"{pool}-follows").exists()
-    assert waiting == ([] if done else ["tasks.note"])
+    allowed = [[] if done else ["tasks.note"]]
+    if pool == "prefork":
+        # Celery may not ack a task that a child process takes just as the shutdown begins.
+        allowed.append(["tasks.note"])
+    assert waiting in allowed
     assert broker.queue(f"dead.{shop.directory.name}.celery") == (-1, -1)
 
 

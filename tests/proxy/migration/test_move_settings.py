@@ -196,7 +196,8 @@ async def test_a_queue_that_is_too_full_holds_nobody_up(site: Site) -> None:
     await site.move("--to", "green", "--leave-behind", expect=LEFT)
     there = site.green.counts()["strict"]
     assert 20 <= there < 35
-    await site.move("--back", expect=LEFT)
+    # A quorum queue takes a message more than its limit, so the target's is too full as well.
+    await site.move("--back", "--leave-behind", expect=LEFT)
     assert (site.farm, site.paused) == ("blue", False)
     seen = []
     while len(seen) < 35:
