@@ -38,6 +38,11 @@ def test_a_pool_from_start_to_warm_shutdown(
 
     held = app.send_task("tasks.hold", [pool])
     wait_until((shop.directory / f"{pool}-begun").exists, lambda: shop.log("w"))
+    if pool == "prefork":
+        # A task that a child took just as the shutdown began could run and stay unacked. After
+        # the ping, the main process knows that the child has taken it.
+        wait_until((shop.directory / "prefork-follows").exists, lambda: shop.log("w"))
+        wait_until(lambda: app.control.ping(timeout=1, limit=1))
     worker.terminate()
     shop.wait_for("w", "Warm shutdown")
     (shop.directory / f"{pool}-may-end").touch()
@@ -50,11 +55,7 @@ def test_a_pool_from_start_to_warm_shutdown(
         while (message := connection.default_channel.basic_get("celery", no_ack=True)) is not None:
             waiting.append(message.headers["task"])
     done = (shop.directory / f"{pool}-follows").exists()
-    allowed = [[] if done else ["tasks.note"]]
-    if pool == "prefork":
-        # Celery may not ack a task that a child process takes just as the shutdown begins.
-        allowed.append(["tasks.note"])
-    assert waiting in allowed
+    assert waiting == ([] if done else ["tasks.note"])
     assert broker.queue(f"dead.{shop.directory.name}.celery") == (-1, -1)
 
 
