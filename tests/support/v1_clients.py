@@ -16,7 +16,7 @@ import hashlib
 import json
 import secrets
 import ssl
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
 from pathlib import Path
@@ -206,6 +206,8 @@ class Sender:
     failed: list[str] = field(default_factory=list)
     replies: list[str] = field(default_factory=list)
     """The replies that were not an ACK."""
+    must_wait: Callable[[], bool] = lambda: False
+    """A test's backpressure, which the programs of 1.x don't have."""
     _lines: Lines | None = None
 
     async def run(self, texts: Iterable[str]) -> None:
@@ -242,6 +244,8 @@ class Sender:
 
     async def _publish(self, messages: Sequence[dict[str, str]]) -> list[str]:
         """Publish all messages before reading the first reply. Return the ids that got an ACK."""
+        while self.must_wait():
+            await asyncio.sleep(0.005)
         try:
             if self._lines is None:
                 self._lines = await connect(self.place)

@@ -95,6 +95,9 @@ class Pair:
         self.receiver = self.new_receiver()
         self.texts: list[str] = []
 
+    def limit_backlog(self, most: int) -> None:
+        self.sender.must_wait = lambda: len(self.sender.sent) - len(self.receiver.received) > most
+
     def source(self, is_done: Callable[[], bool]) -> Iterator[str]:
         while not is_done():
             self.texts.append(f"message {len(self.texts)}: 21.5 °C")
@@ -154,6 +157,9 @@ async def send_through_kills(
 @pytest.mark.sample
 async def test_no_version_loses_or_duplicates_a_message(server: Server) -> None:
     pairs = [Pair(server, number, *client) for number, client in enumerate(CLIENTS)]
+    for pair in pairs:
+        # Each kill waits for the whole backlog, which a faster sender would multiply every time.
+        pair.limit_backlog(300)
     await send_through_kills(server, pairs, kills=2 * len(pairs), between_kills=3)
 
 
