@@ -43,7 +43,7 @@ def test_nothing_is_lost_by_a_cut_network_a_full_disk_and_restarts(tmp_path: Pat
         kinds = kinds[-2:]
     logs = tmp_path / "logs"
     words = ("--kinds", ",".join(kinds), "--faults", "4", "--seed", "1", "--logs", str(logs))
-    made = run(*words, "--pause", "0.02", "--json")
+    made = run(*words, "--json")
     assert made.returncode == 0, made.stderr
     found: dict[str, Any] = json.loads(made.stdout)
     assert found["faults"] == 4
