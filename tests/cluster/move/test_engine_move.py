@@ -334,7 +334,7 @@ async def test_an_obstacle_is_reported_before_anything_changes(server: MovingSer
         with pytest.raises(ClusterError, match="password"):
             await server.move()
         server.configure("rabbitmq", addresses=[NOWHERE])
-        with pytest.raises(ClusterError, match=r"127\.0\.0\.1:1:"):
+        with pytest.raises(ClusterError, match=f"{NOWHERE}:"):
             await server.move()
         server.vhost.node.api("PUT", f"queues/{server.vhost.quoted}/work", {"durable": True})
         server.configure("rabbitmq")
