@@ -197,9 +197,14 @@ def test_a_message_is_traced(tmp_path: Path, capsys: Capture) -> None:
 @pytest.mark.parametrize(
     ("message", "status", "code"),
     [
-        ("01a3185c-5000-7cf9-b03b-5f5863745400", 3, "not-found"),
-        ("sender_1-1a2b3c4d-receiver_1", 3, "not-found"),
-        ("00000000-0000-4000-8000-000000000000", 3, "not-found"),
+        # An id that names no batch may be a 1.x message's, so the broker needs that extension.
+        pytest.param(
+            "01a3185c-5000-7cf9-b03b-5f5863745400", 3, "not-found", marks=pytest.mark.needs("v1")
+        ),
+        pytest.param("sender_1-1a2b3c4d-receiver_1", 3, "not-found", marks=pytest.mark.needs("v1")),
+        pytest.param(
+            "00000000-0000-4000-8000-000000000000", 3, "not-found", marks=pytest.mark.needs("v1")
+        ),
         ("two words", 2, "usage"),
     ],
 )
