@@ -120,6 +120,41 @@ async def test_credit_that_comes_before_the_acks_brings_more(engine: RabbitEngin
     assert consumer.ids() == [each.header.batch_id for each in sent]
 
 
+# --- consumers that leave -----------------------------------------------------------------------
+
+
+async def leave(engine: RabbitEngine, consumer: Consumer) -> None:
+    engine.release(consumer)
+    await until(lambda: not engine._readers.of("q"), "the end of its reader")
+
+
+async def test_a_requeue_goes_before_what_is_left_of_an_earlier_one(engine: RabbitEngine) -> None:
+    await engine.declare_queue(QueueSpec("q"))
+    await publish(engine, *(sent := [batch() for _ in range(30)]))
+    for credit in (20, 2):
+        _, consumer = await consume(engine, credit=credit)
+        await until(lambda: len(consumer.got) == credit, "as many as it takes")  # noqa: B023
+        await leave(engine, consumer)
+    assert (await receive(engine, 30)).ids() == [each.header.batch_id for each in sent]
+
+
+async def test_a_batch_on_its_way_to_a_consumer_that_leaves_overtakes_nothing(
+    engine: RabbitEngine,
+) -> None:
+    """RabbitMQ requeues such a batch by itself. Here a nack stands in for that race."""
+    await engine.declare_queue(QueueSpec("q"))
+    await publish(engine, *(sent := [batch() for _ in range(5)]))
+    _, consumer = await consume(engine, credit=100)
+    await until(lambda: len(consumer.got) == 5, "the first ones")
+    (reader,) = engine._readers.of("q")
+    await reader.stop()
+    await publish(engine, late := batch())
+    found = await reader.channel.basic_get("q")
+    await reader.channel.basic_nack(found.delivery_tag, requeue=True)
+    await leave(engine, consumer)
+    assert (await receive(engine, 6)).ids() == [each.header.batch_id for each in (*sent, late)]
+
+
 # --- consumers of lost channels -----------------------------------------------------------------
 
 

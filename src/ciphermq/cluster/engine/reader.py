@@ -42,6 +42,8 @@ _RETRY_DELAY: Final = 0.5
 _CLOSE_TIMEOUT: Final = 5.0
 _REQUEUE_GROUP: Final = 16
 """How many messages are requeued at once. RabbitMQ loses the order of more than 32."""
+_MAX_TAKEN_BACK: Final = 2 * _MAX_PREFETCH
+"""How many requeued messages a reader takes back. More are those of several consumers."""
 _IDLE_TIMEOUT: Final = 20.0
 """Seconds without a delivery after which a reader checks that its node delivers."""
 _MAX_IDLE_TIMEOUT: Final = 640.0
@@ -423,6 +425,31 @@ class QueueReader:
         if self.closed:
             raise Unavailable(f"queue {self.name!r} is not read any more; try again")
         return self._taken > before
+
+    async def take_requeued(self) -> None:
+        """Take the messages that RabbitMQ has requeued and not delivered again.
+
+        RabbitMQ puts a requeued message behind those, even if it is older. They are the rest of an
+        earlier requeue, and what was on its way to a consumer when that was cancelled.
+        """
+        channel, size = self._channel, 0
+        if channel is None:
+            return
+        try:
+            for _ in range(_MAX_TAKEN_BACK):
+                async with self._busy:
+                    if channel is not self._channel or size > 2 * _MAX_PREFETCH_BYTES:
+                        break
+                    message = await channel.basic_get(self.name)
+                    if message.delivery_tag is not None:
+                        self._take(message)
+                if not message.redelivered:
+                    break
+                size += len(message.body)
+        except FAILURES:
+            await self._failed(channel)
+        if self.checking is not None:
+            await self.checking.wait()
 
     # --- for `SilentNodes` --------------------------------------------------------------------
 

@@ -209,6 +209,8 @@ class Returns:
         if not sealed:
             # The original is acknowledged only after these, and the reader may be about to close.
             await asyncio.gather(*map(asyncio.shield, self.publish_waiting(reader.queue)))
+            if ready_entries(reader.queue):
+                await reader.take_requeued()
         unchanged, channel = [], reader.channel
         for entry in ready_entries(reader.queue):
             if reader.channel is not channel:  # retained batches now have the new channel's tags
