@@ -235,6 +235,8 @@ def _connect(path: Path, timeout: float, *, guest: bool) -> sqlite3.Connection:
         connection.execute("PRAGMA synchronous = FULL")
         # Plaintext must not remain in free pages after its row is deleted.
         connection.execute("PRAGMA secure_delete = ON")
+        # Nor may it reach SQLite's temporary files, which are in another directory.
+        connection.execute("PRAGMA temp_store = MEMORY")
     except BaseException:
         connection.close()
         raise

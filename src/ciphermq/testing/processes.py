@@ -234,7 +234,11 @@ class TemporaryDeployment:
     ) -> CommandProcess:
         """Start `ciphermq` with the arguments `words`, as `identity` if given; `settings` are
         environment variables. `module`: another one that runs the command."""
-        environment = {HOME_VARIABLE: str(self.deployment.home), **(settings or {})}
+        environment = {
+            HOME_VARIABLE: str(self.deployment.home),
+            "SQLITE_TMPDIR": str(self.directory),  # a kill can leave a file of SQLite behind
+            **(settings or {}),
+        }
         if identity is not None:
             environment["CIPHERMQ_IDENTITY"] = str(self.deployment.identity(identity))
         log = self.directory / f"{name}.log"
