@@ -1,8 +1,9 @@
 # Everything a developer types. `make help` lists it.
 #
-# Two stamps in the virtual environment say what is installed there, so that nothing is done twice:
+# Stamps in the virtual environment say what is installed there, so that nothing is done twice:
 #   .run  the project and what it needs to run      .dev  what tests and linters need besides
-# Both come from the locked files under requirements/, every package checked against its hash. That
+#   .fuzz atheris, which only `make fuzz` needs and which has wheels for few platforms
+# All come from the locked files under requirements/, every package checked against its hash. That
 # includes what builds the project: pip would take its newest version, and check no hash.
 
 PYTHON ?= python3
@@ -17,7 +18,7 @@ LOCK   := $(VENV)/lock/bin/pip-compile --quiet --strip-extras --generate-hashes 
 SHELL       := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-without test-versions test-pythons test-lowest test-fips faults simulate services lint format bench docs lock clean
+.PHONY: help demo test test-without test-versions test-pythons test-lowest test-fips faults simulate fuzz services lint format bench docs lock clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -53,6 +54,9 @@ faults: $(VENV)/.dev services ## random kills, cuts, full disks and restarts in 
 simulate: $(VENV)/.dev ## the queue under seeded faults, on virtual time, until Ctrl-C (ARGS='--replay 17')
 	@PYTHONPATH=tests $(BIN)/python -m simulation $(ARGS)
 
+fuzz: $(VENV)/.fuzz ## our parsers under a coverage-guided fuzzer, ten CPU-minutes each (ARGS='cmq2 --minutes 1')
+	@PYTHONPATH=tests $(BIN)/python -m fuzz $(ARGS)
+
 services: ## what tests start for themselves: PostgreSQL, PgBouncer, RabbitMQ, NATS, HAProxy, SoftHSM, Chromium, Prometheus
 	@tests/services
 
@@ -79,10 +83,11 @@ lock: pyproject.toml | $(BIN)/python ## choose versions anew and lock them
 	@$(LOCK) --upgrade --only-build-deps --build-deps-for editable --output-file requirements/build.txt pyproject.toml
 	@$(LOCK) --upgrade --extra fast --extra rabbitmq --constraint requirements/build.txt --output-file requirements/run.txt pyproject.toml
 	@$(LOCK) --upgrade --extra dev --constraint requirements/build.txt --constraint requirements/run.txt --output-file requirements/dev.txt pyproject.toml
+	@echo atheris | $(LOCK) --upgrade --no-annotate --output-file requirements/fuzz.txt -
 	@$(BIN)/python tests/versions.py requirements | $(LOCK) --upgrade --constraint requirements/build.txt --output-file requirements/lowest.txt -
 
 clean: ## remove all that make made
-	@rm -rf $(VENV) .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis dist build
+	@rm -rf $(VENV) .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis .fuzz dist build
 	@find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
 # A system Python may lack the part that makes virtual environments; Debian has it in a package.
@@ -110,4 +115,9 @@ $(VENV)/.run: requirements/build.txt requirements/run.txt pyproject.toml hatch_b
 $(VENV)/.dev: requirements/dev.txt $(VENV)/.run
 	@echo "Installing what its tests need"
 	@$(PIP) install --require-hashes -r requirements/dev.txt
+	@touch $@
+
+$(VENV)/.fuzz: requirements/fuzz.txt $(VENV)/.dev
+	@echo "Installing the fuzzer"
+	@$(PIP) install --require-hashes -r requirements/fuzz.txt
 	@touch $@
