@@ -1,24 +1,45 @@
-"""A thread pool for work that waits for a disk, a name look-up or a device.
+"""Threads, and a pool for work that waits for a disk, a name look-up or a device.
 
 The standard library's pool, which `asyncio.to_thread` uses, refuses all work once the main thread
 has ended, although other threads go on. In a forked child it relies on the parent's threads, and
 waits for ever. This pool avoids both.
+
+The core also takes from here whatever starts a thread or waits for one, as ``threads.Thread`` and
+so on, so a simulation runs all threads in one by replacing these names. Locks are not among them,
+since a simulated thread is not interrupted between two statements.
 """
 
 from __future__ import annotations
 
 import asyncio
 import atexit
+import concurrent.futures
 import contextvars
 import os
 import threading
-import time
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from functools import partial
 from queue import Empty, SimpleQueue
+from threading import Condition, Event, Thread
 from typing import Any, Final, ParamSpec, TypeVar
 from weakref import WeakSet
+
+from ciphermq._common import clock
+
+__all__ = [
+    "Condition",
+    "Event",
+    "Future",
+    "SimpleQueue",
+    "Thread",
+    "Threads",
+    "in_background",
+    "in_daemon_thread",
+    "in_thread",
+    "shared",
+    "standard_pool",
+]
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -45,7 +66,7 @@ class Threads(Executor):
         """Start again without threads: those of a forked child's parent are missing."""
         self._jobs: SimpleQueue[_Job | None] = SimpleQueue()
         self._idle = threading.Semaphore(0)
-        self._threads: list[threading.Thread] = []
+        self._threads: list[Thread] = []
         self._starting = threading.Lock()
         self._under_way: set[Future[Any]] = set()
 
@@ -73,14 +94,14 @@ class Threads(Executor):
 
     def wait(self, deadline: float) -> None:
         """Wait until all work is done, or until `deadline` on the monotonic clock."""
-        while self._under_way and time.monotonic() < deadline:
-            time.sleep(0.01)
+        while self._under_way and clock.source.monotonic() < deadline:
+            clock.source.sleep(0.01)
 
     def _start(self) -> None:
         with self._starting:
             if len(self._threads) >= self._most:
                 return
-            thread = threading.Thread(target=self._work, name=self._name, daemon=True)
+            thread = Thread(target=self._work, name=self._name, daemon=True)
             try:
                 thread.start()
             except RuntimeError:
@@ -113,6 +134,14 @@ class Threads(Executor):
             del job  # the variable would keep the job, and its data, during the next wait
 
 
+def standard_pool(most: int, name: str) -> Executor:
+    """A pool of the standard library, with `most` threads at most, whose names begin with `name`.
+
+    It is imported only now, since that fails once the main thread has ended.
+    """
+    return concurrent.futures.ThreadPoolExecutor(most, name)
+
+
 def _settle(future: Future[T], call: Callable[[], T]) -> None:
     if not future.set_running_or_notify_cancel():
         return
@@ -128,7 +157,7 @@ async def in_thread(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwar
     """Run `function` in another thread, and return its result; as `asyncio.to_thread`."""
     context = contextvars.copy_context()
     call = partial(context.run, function, *args, **kwargs)
-    return await asyncio.get_running_loop().run_in_executor(_shared, call)
+    return await asyncio.get_running_loop().run_in_executor(shared, call)
 
 
 async def in_daemon_thread(call: Callable[[], T]) -> T:
@@ -158,17 +187,18 @@ async def in_daemon_thread(call: Callable[[], T]) -> T:
         if not loop.is_closed():
             loop.call_soon_threadsafe(settle, result, error)
 
-    threading.Thread(target=work, name="ciphermq input", daemon=True).start()
+    Thread(target=work, name="ciphermq input", daemon=True).start()
     return await future
 
 
 def in_background(function: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> None:
     """Run `function` in another thread, and don't wait for it."""
-    _shared.submit(function, *args, **kwargs)
+    shared.submit(function, *args, **kwargs)
 
 
 _pools: WeakSet[Threads] = WeakSet()
-_shared: Final = Threads(_MOST, "ciphermq work")
+shared: Executor = Threads(_MOST, "ciphermq work")
+"""The pool of `in_thread` and `in_background`."""
 
 
 def _after_fork() -> None:
@@ -178,7 +208,7 @@ def _after_fork() -> None:
 
 def _before_end() -> None:
     # The process may crash if the interpreter ends threads that run other libraries' code.
-    deadline = time.monotonic() + _LAST_WORK
+    deadline = clock.source.monotonic() + _LAST_WORK
     for pool in list(_pools):
         pool.wait(deadline)
 

@@ -18,7 +18,7 @@ from contextlib import AsyncExitStack, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Self, TypeVar
-from weakref import WeakSet, WeakValueDictionary, proxy
+from weakref import WeakKeyDictionary, WeakValueDictionary, proxy
 
 from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
@@ -94,7 +94,7 @@ class Client(Administration):
             partial(Client.receiver, weak),
             self._key_cache.speaks_for,
         )
-        self._senders: WeakSet[Sender] = WeakSet()
+        self._senders: WeakKeyDictionary[Sender, None] = WeakKeyDictionary()
         """The senders that the application still holds, or that have unconfirmed messages."""
         self._receivers: list[Receiver] = []
         self._siblings: WeakValueDictionary[str, Siblings] = WeakValueDictionary()
@@ -193,7 +193,7 @@ class Client(Administration):
                 self._context, self._publisher, self._sealer, route, timeout=timeout, window=window
             ),
         )
-        self._senders.add(sender)
+        self._senders[sender] = None
         return self._made(sender)
 
     @property

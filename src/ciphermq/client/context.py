@@ -85,7 +85,7 @@ class ClientContext:
         """Further callbacks for the hourly checks. They are called one after the other."""
         self.on_start: Callable[[], Awaitable[None]] | None = None
         """What to do once the client is connected. `close` waits for it."""
-        self.consumers: set[Callable[[float], Awaitable[None]]] = set()
+        self.consumers: dict[Callable[[float], Awaitable[None]], None] = {}
         """Each stops a running consumer within the given seconds; `close` calls those left."""
         self._starting: asyncio.Task[None] | None = None
         self._process = os.getpid()

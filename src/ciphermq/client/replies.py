@@ -80,6 +80,7 @@ class Requests:
         share batches.
         """
         self._token = secrets.token_hex(12)
+        """Unpredictable: whoever knows it can send to the reply queue."""
         self.queue = ids.reply_queue(context.name, self._token)
         self._numbers = itertools.count(1)
         self._open: dict[str, _Request] = {}

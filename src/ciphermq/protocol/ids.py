@@ -10,11 +10,10 @@ batch's id with the message's index in those bits, so an id leads to its batch w
 from __future__ import annotations
 
 import re
-import secrets
 import uuid
 from typing import Final
 
-from ciphermq._common import limits
+from ciphermq._common import chance, limits
 from ciphermq.errors import UsageError
 
 INDEX_BITS: Final = 10
@@ -94,7 +93,7 @@ def new_batch_id(now_ms: int) -> bytes:
     (see `payload`)."""
     high = low = 0
     while high == low % PAYLOAD_DIVISOR:
-        high, low = divmod(secrets.randbits(64), 1 << 52)
+        high, low = divmod(chance.ids.getrandbits(64), 1 << 52)
     value = (now_ms & (1 << 48) - 1) << 80 | 0x7 << 76 | high << 64 | 0b10 << 62 | low << INDEX_BITS
     return value.to_bytes(16, "big")
 

@@ -10,10 +10,10 @@ that does not know all payloads can tell which batches may be manifests.
 from __future__ import annotations
 
 import re
-import secrets
 from functools import lru_cache
 from typing import Final
 
+from ciphermq._common import chance
 from ciphermq.protocol import ids
 
 _QUEUE: Final = re.compile(r"([A-Za-z0-9._-]+)/payload-([0-9a-f]{16})")
@@ -27,7 +27,7 @@ _HIGH: Final = 0xFFF
 
 def new_id() -> int:
     """Generate the id of a payload."""
-    low = secrets.randbits(_NUMBER_BITS)
+    low = chance.ids.getrandbits(_NUMBER_BITS)
     return low % ids.PAYLOAD_DIVISOR << _NUMBER_BITS | low
 
 

@@ -43,7 +43,7 @@ class Backpressure:
     def __init__(self, engine: Engine, high_water: int = MAX_PENDING_BYTES) -> None:
         self._engine = engine
         self._high_water = high_water
-        self._held: set[ReadPause] = set()
+        self._held: dict[ReadPause, None] = {}
         self.stops = 0
         """How often a publisher was paused."""
 
@@ -53,15 +53,15 @@ class Backpressure:
             return
         if not self._held:
             self._engine.on_low_water(self._resume_all)
-        self._held.add(read_pause)
+        self._held[read_pause] = None
         self.stops += 1
         read_pause.hold(self._REASON)
 
     def forget(self, read_pause: ReadPause) -> None:
         """Forget a connection that has ended."""
-        self._held.discard(read_pause)
+        self._held.pop(read_pause, None)
 
     def _resume_all(self) -> None:
-        held, self._held = self._held, set()
+        held, self._held = self._held, {}
         for read_pause in held:
             read_pause.release(self._REASON)

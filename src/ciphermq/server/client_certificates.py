@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import time
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
@@ -18,7 +17,7 @@ from typing import Final, NamedTuple
 
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-from ciphermq._common import limits
+from ciphermq._common import clock, limits
 from ciphermq._common.telemetry import get_logger
 from ciphermq.crypto.pki import dates, names
 from ciphermq.crypto.pki.dates import CERTIFICATE_WARNING
@@ -302,8 +301,8 @@ class ClientCertificates:
         while True:
             await self.refresh()
             expiring = {client.name for client in self.expiring()}
-            if expiring - logged or time.monotonic() - logged_at >= limits.DAY:
-                logged, logged_at = expiring, time.monotonic()
+            if expiring - logged or clock.source.monotonic() - logged_at >= limits.DAY:
+                logged, logged_at = expiring, clock.source.monotonic()
                 for warning in self.warnings():
                     _log.warning(warning)
             await asyncio.sleep(_CHECK_SECONDS)

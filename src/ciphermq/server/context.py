@@ -97,7 +97,7 @@ class ServerContext:
     refusals: Refusals = field(default_factory=lambda: Refusals(lambda: 0))
     audit: AuditTrail = field(default_factory=NoTrail)
     """Records who did what."""
-    sessions: set[ClientSession] = field(default_factory=set)
+    sessions: dict[ClientSession, None] = field(default_factory=dict)
     reply_queues: ReplyQueues = field(default_factory=ReplyQueues)
     crls: CrlIntake | None = None
     """None: the server takes no CRLs from clients."""

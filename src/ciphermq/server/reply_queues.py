@@ -22,14 +22,14 @@ class ReplyQueues:
     def __init__(self, audit: AuditTrail | None = None) -> None:
         """`audit`: the audit trail that records deletions."""
         self._audit = audit or NoTrail()
-        self._names: set[str] = set()
+        self._names: dict[str, None] = {}
         self._unused: set[str] = set()
 
     def note(self, queue: str) -> None:
         """Remember an existing queue if it is a reply queue or the dead-letter queue of one."""
         source = queue.removeprefix(DEAD_PREFIX)
         if reply_queue_owner(source) is not None:
-            self._names.add(source)
+            self._names[source] = None
 
     async def watch(self, engine: Engine, seconds: float) -> None:
         """Delete reply queues that had no consumer for `seconds` to twice that.
@@ -53,7 +53,7 @@ class ReplyQueues:
             info = engine.queue(name)
             if info is None:
                 if await _delete(engine, DEAD_PREFIX + name):
-                    self._names.discard(name)
+                    self._names.pop(name, None)
             elif info.consumers:
                 continue
             elif name not in before:

@@ -96,7 +96,7 @@ class Session:
             FrameType.READ_PIECE: self.consuming.read,
             **{kind: partial(handler, context, client) for kind, handler in HANDLERS.items()},
         }
-        context.sessions.add(self)
+        context.sessions[self] = None
         connection.attach(self._on_frame, self._on_lost, self._on_writable)
 
     @property
@@ -280,7 +280,7 @@ class Session:
 
     def _on_lost(self, reason: CipherMQError | None) -> None:
         context = self._context
-        context.sessions.discard(self)
+        context.sessions.pop(self, None)
         context.backpressure.forget(self._read_pause)
         self._let_requests_go_on()
         self.consuming.end(lost=reason is not None)

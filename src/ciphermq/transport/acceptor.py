@@ -7,7 +7,6 @@ it. One acceptor serves all listeners of a server, so that a client's connection
 from __future__ import annotations
 
 import ssl
-import time
 from collections import Counter
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -131,7 +130,7 @@ class ConnectionAcceptor:
         self.refusals.count(ResourceLimit.code)
         self._audit.note_unauthenticated("handshake displaced", _host(peer))
         self._displaced += 1
-        if (now := time.monotonic()) - self._displaced_logged >= 1:
+        if (now := clock.source.monotonic()) - self._displaced_logged >= 1:
             _log.warning(
                 "the oldest handshakes are ended for newer ones", peer=peer, number=self._displaced
             )

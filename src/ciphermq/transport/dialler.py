@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import errno
-import os
-import random
 import socket
 import ssl
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
-from ciphermq._common.threads import in_thread
+from ciphermq._common import chance
 from ciphermq.errors import (
     CipherMQError,
     ConnectFailed,
@@ -24,12 +21,10 @@ from ciphermq.errors import (
 )
 from ciphermq.protocol.cmq2.frames import Close, Frame, Hello
 from ciphermq.protocol.cmq2.rules import Role
-from ciphermq.transport import tls_errors
+from ciphermq.transport import keepalive_thread, sockets, tls_errors
 from ciphermq.transport.address import SCHEME, HostPort, format_address, parse_address, split_url
 from ciphermq.transport.extensions import TRANSPORTS, TransportExtension
-from ciphermq.transport.forking import keep_from_children
 from ciphermq.transport.frame_connection import FrameConnection, OnFrame
-from ciphermq.transport.keepalive_thread import keep_alive
 from ciphermq.transport.message_connection import OnLost
 from ciphermq.transport.options import LinkOptions
 from ciphermq.transport.tcp_connection import TcpTlsConnection
@@ -63,7 +58,7 @@ async def dial(
     """
     servers = [(each, parse_address(each)) for each in split_url(url)]
     options = options or LinkOptions()
-    random.shuffle(servers)
+    chance.jitter.shuffle(servers)
     while True:
         server, (scheme, where) = servers.pop()
         transport = None
@@ -138,7 +133,7 @@ async def connect_tcp(where: HostPort, limit: float) -> socket.socket:
     Raises `ConnectFailed` or `HostUnknown`."""
     try:
         async with asyncio.timeout(limit):
-            return await _connect_any(where)
+            return await sockets.connect(where)
     except TimeoutError as error:
         raise ConnectFailed(f"{format_address(where)} did not answer within {limit:g} s") from error
     except socket.gaierror as error:
@@ -152,44 +147,6 @@ async def connect_tcp(where: HostPort, limit: float) -> socket.socket:
         raise ConnectFailed(
             f"{format_address(where)} can't be reached: {error.strerror or error}"
         ) from error
-
-
-async def _connect_any(where: HostPort) -> socket.socket:
-    last: OSError | None = None
-    # The event loops' own look-ups fail once the main thread has ended (asyncio), or leave threads
-    # that crash a forked child when it exits (uvloop, whose `sock_connect` also looks up names).
-    addresses = await in_thread(socket.getaddrinfo, *where, type=socket.SOCK_STREAM)
-    for family, kind, number, _, name in addresses:
-        sock = socket.socket(family, kind, number)
-        keep_from_children(sock)
-        try:
-            sock.setblocking(False)
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            await _connect_socket(sock, name)
-        except OSError as error:
-            sock.close()
-            last = error
-        except BaseException:
-            sock.close()
-            raise
-        else:
-            return sock
-    raise last or OSError("the name has no address")
-
-
-async def _connect_socket(sock: socket.socket, name: Any) -> None:
-    """Connect a non-blocking socket to an address that needs no look-up."""
-    error = sock.connect_ex(name)
-    if error == errno.EINPROGRESS:
-        loop, writable = asyncio.get_running_loop(), asyncio.Event()
-        loop.add_writer(sock.fileno(), writable.set)
-        try:
-            await writable.wait()
-        finally:
-            loop.remove_writer(sock.fileno())
-        error = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
-    if error:
-        raise OSError(error, os.strerror(error))
 
 
 class _Greeting:
@@ -229,7 +186,7 @@ class _Greeting:
     def _first_frame(self, connection: FrameConnection, frame: Frame) -> None:
         if isinstance(frame, Hello) and not self.done.done():
             connection.attach(*self._callers)
-            keep_alive(connection)
+            keepalive_thread.keep_alive(connection)
             self.done.set_result(connection)
         elif isinstance(frame, Close):  # a refusal: the connection keeps it as its reason
             connection.abort()

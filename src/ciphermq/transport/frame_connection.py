@@ -9,10 +9,10 @@ It ends in one of these ways, and `on_lost` gets the reason:
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from typing import Final
 
+from ciphermq._common import clock
 from ciphermq.errors import CipherMQError, ConnectionLost, refusal
 from ciphermq.protocol.cmq2.codec import encode
 from ciphermq.protocol.cmq2.frames import Close, Error, Frame, Hello, Ok, Ping, Reconnect
@@ -54,7 +54,7 @@ class FrameConnection(MessageConnection):
         self.owed: Callable[[], bool] = lambda: False
         """Whether the peer owes answers; called regularly."""
         self._replacing = False
-        self._ticked = time.monotonic()
+        self._ticked = clock.source.monotonic()
         tls.attach(self)
 
     def attach(
@@ -175,7 +175,7 @@ class FrameConnection(MessageConnection):
     def send_if_blocked(self) -> None:
         """From another thread: if the event loop has been blocked for long, send a PING, so that
         the server does not take this side for dead."""
-        late = time.monotonic() - self._ticked - self.options.tick
+        late = clock.source.monotonic() - self._ticked - self.options.tick
         if self.open and late > self.options.heartbeat * _BLOCKED:
             self._send_from_thread(_KEEPALIVE_PING)
 
@@ -195,7 +195,7 @@ class FrameConnection(MessageConnection):
         return ConnectionLost(f"{peer_name} ended the connection{where}{cause}")
 
     def _tick(self) -> None:
-        self._ticked = time.monotonic()
+        self._ticked = clock.source.monotonic()
         self._keepalive.owed(self._loop.time(), answers=self.owed())
         if not self._check_timeouts(hello_received=self.hello is not None):
             return

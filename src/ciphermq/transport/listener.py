@@ -10,10 +10,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
-from ciphermq._common import limits
 from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import ConfigError
-from ciphermq.transport import address
+from ciphermq.transport import address, sockets
 from ciphermq.transport.acceptor import ConnectionAcceptor, StartSession
 from ciphermq.transport.address import HostPort
 from ciphermq.transport.handshakes import PendingHandshakes
@@ -76,7 +75,7 @@ class TcpListener:
         Raises `ConfigError` with the address if that fails.
         """
         try:
-            self._socket = _listen(self.where)
+            self._socket = sockets.listen(self.where)
         except OSError as error:
             raise ConfigError(_cannot_listen(self.where, error)) from error
         self.where = self._socket.getsockname()[:2]
@@ -147,19 +146,6 @@ class TcpListener:
     def _try_again(self) -> None:
         self._accepting(True)
         self._accept()  # clears `accept_failure` even if no peer waits any more
-
-
-def _listen(where: HostPort) -> socket.socket:
-    """A listening socket; with ``::`` it accepts IPv4 as well."""
-    family = socket.getaddrinfo(*where, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)[0][0]
-    sock = socket.create_server(
-        where,
-        family=family,
-        backlog=limits.LISTEN_BACKLOG,
-        dualstack_ipv6=where[0] == "::" and socket.has_dualstack_ipv6(),
-    )
-    sock.setblocking(False)
-    return sock
 
 
 def _keep_alive(sock: socket.socket) -> None:

@@ -48,7 +48,7 @@ class Watched:
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     clock = Clock()
-    monkeypatch.setattr(module, "time", clock)
+    monkeypatch.setattr(module, "clock", SimpleNamespace(source=clock))
     return clock
 
 

@@ -13,14 +13,13 @@ count for each minute. Events of unauthenticated peers are always aggregated, by
 
 from __future__ import annotations
 
-import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
-from ciphermq._common import clock, limits
+from ciphermq._common import clock, limits, threads
 from ciphermq._common.audit.entries import Event, TrailHead, format_time
 from ciphermq._common.audit.files import TrailFiles
 from ciphermq._common.telemetry import get_logger
@@ -96,19 +95,19 @@ class Trail:
         `keep_days`."""
         self._directory = directory
         self._files = TrailFiles(directory, most_bytes=most_bytes, keep_days=keep_days)
-        self._now_ms, self._monotonic = now_ms, monotonic
-        self._changed = threading.Condition()
+        self._now_ms, self._monotonic = now_ms, clock.from_source(monotonic)
+        self._changed = threads.Condition()
         self._waiting: list[Event] = []
         self._lost = self._lost_recorded = 0
         self._tallies: dict[tuple[str, str], _Tally] = {}
         self._tallies_since = 0.0
         self._clients: dict[str, Allowance] = {}
-        self._anonymous = Allowance(monotonic())
+        self._anonymous = Allowance(self._monotonic())
         self._closing = False
         self._failure = ""
         self.head: TrailHead | None = None
         """The last entry that is synced to the disk."""
-        self._thread = threading.Thread(target=self._work, name="audit trail", daemon=True)
+        self._thread = threads.Thread(target=self._work, name="audit trail", daemon=True)
 
     def open(self) -> None:
         """Read the head before anything is written, so that even the first client receives one.

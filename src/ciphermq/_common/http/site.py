@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping
 from functools import cache
@@ -134,19 +133,19 @@ class _CachedView:
 
     def __init__(self, make: Coroutine[Any, Any, PageView]) -> None:
         self.now_ms = clock.now_ms()
-        self._began = time.monotonic()
+        self._began = clock.source.monotonic()
         self._until = math.inf
         self.view = asyncio.get_running_loop().create_task(make)
         self.view.add_done_callback(self._set_expiry)
 
     def _set_expiry(self, _: object) -> None:
-        now = time.monotonic()
+        now = clock.source.monotonic()
         self._until = max(self._began + 1, now + _CACHE_FACTOR * (now - self._began))
 
     @property
     def current(self) -> bool:
         """Whether the cached view is still valid."""
-        return time.monotonic() < self._until
+        return clock.source.monotonic() < self._until
 
 
 class Site:

@@ -15,6 +15,8 @@ from typing import ClassVar, Final
 
 import msgspec
 
+from ciphermq._common import clock
+
 LOG_CHUNK: Final = 1024  # limit
 """Log lines about messages that the logging thread gets at a time: a millisecond of its work."""
 
@@ -145,7 +147,7 @@ class MessageLog:
         """Note an event that happens now. `members`: those that `kind` adds, in their order."""
         if self._take is None:
             return
-        ms = int(time.time() * 1000)
+        ms = int(clock.source.time() * 1000)
         if ms != self._ms:
             self._ms, self._moment = ms, format_event(ms)
         before, after, end = kind.words

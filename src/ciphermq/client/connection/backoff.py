@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from ciphermq._common import limits
+from ciphermq._common import chance, limits
 
 
 class Backoff:
@@ -18,7 +18,7 @@ class Backoff:
     ) -> None:
         self._first = first
         self._most = most
-        self._random = rng or random.Random()  # noqa: S311 - spreads load, guards no secret
+        self._random = rng or chance.jitter
         self.attempts = 0
         """Delays given since the last `reset`."""
 

@@ -10,7 +10,7 @@ import time
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Final
 
-from ciphermq._common.clock import now_ms
+from ciphermq._common.clock import from_source, now_ms
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_thread
 from ciphermq.client.connection.broker_connection import BrokerConnection
@@ -38,7 +38,7 @@ class CrlUpdates:
         """`connected` waits for the client's connection."""
         self._identity = identity
         self._connected = connected
-        self._clock = clock
+        self._clock = from_source(clock)
         self._next_fetch = 0.0
 
     # --- with the broker ----------------------------------------------------------------------

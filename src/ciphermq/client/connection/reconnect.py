@@ -87,7 +87,7 @@ class ReconnectingConnection:
         self._current: BrokerConnection | None = None
         self._retiring: dict[BrokerConnection, asyncio.Task[None]] = {}
         self._changed = asyncio.Event()
-        self._waiting: set[asyncio.Future[BrokerConnection]] = set()
+        self._waiting: dict[asyncio.Future[BrokerConnection], None] = {}
         self._reconnect_task: asyncio.Task[None] | None = None
         self._loop_end = self._wait_for_loop_end()
         self._closed = False
@@ -117,14 +117,14 @@ class ReconnectingConnection:
         if (connection := self.current) is not None:
             return connection
         waiting: asyncio.Future[BrokerConnection] = self._loop.create_future()
-        self._waiting.add(waiting)
+        self._waiting[waiting] = None
         try:
             async with asyncio.timeout(limit):
                 return await waiting
         except TimeoutError:
             raise WaitTimeout(f"waited {limit:.3g} s for a connection: {self.describe()}") from None
         finally:
-            self._waiting.discard(waiting)
+            self._waiting.pop(waiting, None)
 
     def describe(self) -> str:
         """The state of the connection, for error messages."""

@@ -13,13 +13,12 @@ from __future__ import annotations
 import os
 import re
 import secrets
-import time
 from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
 from typing import Final, Protocol
 
-from ciphermq._common import disk, limits
+from ciphermq._common import clock, disk, limits
 from ciphermq._common.threads import in_background
 from ciphermq.client.payloads.content import FEW_BYTES
 from ciphermq.client.payloads.headers import PayloadManifest
@@ -223,7 +222,7 @@ _next_pruning: Final[dict[Path, float]] = {}
 
 def prune_in_time(directory: Path) -> None:
     """Call `prune` in another thread, unless this process did so within the hour."""
-    now = time.monotonic()
+    now = clock.source.monotonic()
     if now >= _next_pruning.get(directory, now):
         _next_pruning[directory] = now + _PRUNED_EVERY
         in_background(prune, directory)
@@ -233,7 +232,7 @@ def prune(directory: Path) -> None:
     """Delete the files of messages that were not redelivered for a long time: other receivers got
     them.
     """
-    before = time.time() - limits.PAYLOAD_IDLE
+    before = clock.source.time() - limits.PAYLOAD_IDLE
     if directory.is_dir():
         for path in directory.iterdir():
             with suppress(OSError):

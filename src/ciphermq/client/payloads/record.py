@@ -7,7 +7,6 @@ receivers. It is locked while a process sends the file; a second one sends a pay
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Sequence
 from contextlib import suppress
 from hashlib import sha256
@@ -16,7 +15,7 @@ from typing import Any, Final
 
 import msgspec
 
-from ciphermq._common import disk, limits, system
+from ciphermq._common import clock, disk, limits, system
 from ciphermq.client.payloads.content import FileContent, FileState
 from ciphermq.protocol import payload as naming
 
@@ -107,7 +106,7 @@ class FileRecord(UploadRecord):
         """See `UploadRecord`. Runs in the thread that reads the file."""
         if offset == self._expected[0] and digest.hexdigest() != self._expected[1]:
             return False
-        if offset > self._saved.read and time.monotonic() - self._written > _SAVED_EVERY:
+        if offset > self._saved.read and clock.source.monotonic() - self._written > _SAVED_EVERY:
             self._saved.read, self._saved.sha256 = offset, digest.copy().hexdigest()
             self._write()
         return True
@@ -119,7 +118,7 @@ class FileRecord(UploadRecord):
         self._write()
 
     def _write(self) -> None:
-        self._written = time.monotonic()
+        self._written = clock.source.monotonic()
         # Without a record a killed sender starts again from the beginning, and that is all.
         with suppress(OSError):
             data = msgspec.json.encode(self._saved)
@@ -174,7 +173,7 @@ def _read(descriptor: int) -> _Saved | None:
 
 def _prune(directory: Path) -> None:
     """Delete the records of files that nobody sends any more."""
-    before = time.time() - UPLOAD_RECORD
+    before = clock.source.time() - UPLOAD_RECORD
     for path in directory.glob("*.json"):
         with suppress(OSError):
             if path.stat().st_mtime < before:

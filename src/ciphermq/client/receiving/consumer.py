@@ -9,12 +9,11 @@ cancelled before the new one starts; its deliveries can still be settled on the 
 from __future__ import annotations
 
 import asyncio
-import secrets
 from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from ciphermq._common import limits
+from ciphermq._common import chance, limits
 from ciphermq._common.clock import now_ms
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.connection.backoff import Backoff
@@ -57,9 +56,9 @@ class QueueSubscription:
         """`on_ending` is called when a connection is about to end, and acks can still be sent on
         it."""
         self.queue = queue
-        self.name = name or f"receiver-{secrets.token_hex(6)}"
+        self.name = name or f"receiver-{chance.ids.randbytes(6).hex()}"
         """The consumer's name: unique to the receiver, and constant across connections."""
-        self._instance = secrets.token_hex(8)
+        self._instance = chance.ids.randbytes(8).hex()
         """Tells the broker that this receiver has survived its last connection."""
         self.arrived = asyncio.Event()
         """Set when something has happened that a waiting receiver must look at."""
@@ -94,7 +93,7 @@ class QueueSubscription:
         """Begin to consume, as soon as there is a connection."""
         self._begin_to_serve()
         self._context.connection.add_listener(self)
-        self._context.consumers.add(self.stop)
+        self._context.consumers[self.stop] = None
 
     def _begin_to_serve(self) -> None:
         self._serving = asyncio.get_running_loop().create_task(
@@ -168,7 +167,7 @@ class QueueSubscription:
             if self._serving is not None:
                 self._serving.cancel()
             self._context.connection.remove_listener(self)
-            self._context.consumers.discard(self.stop)
+            self._context.consumers.pop(self.stop, None)
             self._buffer.clear()
             self._consumers.clear()
 

@@ -7,13 +7,12 @@ messages, so settling them does nothing.
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Callable
 from typing import Final
 
 from msgspec.structs import replace
 
-from ciphermq._common import limits
+from ciphermq._common import clock, limits
 from ciphermq.client.connection.broker_connection import BrokerConnection
 from ciphermq.client.receiving.credit import CreditWindow
 from ciphermq.errors import BatchError, Refused, RemoteProtocolError
@@ -57,7 +56,7 @@ class ConsumerDeliveries:
         """The queue's limit of delivery attempts; None: not known."""
         self._ack_timeout_ms: int | None = None
         self._settled_tag = 0
-        self._renewed = time.monotonic()
+        self._renewed = clock.source.monotonic()
         self._latest: dict[bytes, BrokerDelivery] = {}
         """The last delivery of each batch in `held`."""
         self._acked: dict[bytes, Bitmap] = {}
@@ -147,12 +146,12 @@ class ConsumerDeliveries:
             self._give(self._credit.settled(messages))
         # The application is at work, so it still wants its unacked messages, even if it asks for no
         # more.
-        if time.monotonic() - self._renewed > renewal_of(self.ack_timeout):
+        if clock.source.monotonic() - self._renewed > renewal_of(self.ack_timeout):
             self.renew()
 
     def renew(self) -> None:
         """Tell the broker that all unacked messages are still wanted."""
-        self._renewed = time.monotonic()
+        self._renewed = clock.source.monotonic()
         for delivery in self.held.values():
             self.connection.ack(delivery.tag, _NOTHING)
             if self._ack_timeout_ms is not None and delivery.tag > self._settled_tag:

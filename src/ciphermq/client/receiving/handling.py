@@ -10,11 +10,11 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import time
 from collections.abc import Callable
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Final
 
+from ciphermq._common import clock
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.connection.backoff import Backoff
 from ciphermq.client.receiving.messages import Message
@@ -96,7 +96,7 @@ class Handling:
             message.nack()
 
     def _pause(self, error: BaseException) -> None:
-        now = time.monotonic()
+        now = clock.source.monotonic()
         if now < self._until:
             return  # this handler was already at work when the pause began
         pause = self._backoff.next()
@@ -106,7 +106,7 @@ class Handling:
     @property
     def paused(self) -> bool:
         """Whether no handler may be called now."""
-        return time.monotonic() < self._until
+        return clock.source.monotonic() < self._until
 
     async def resumed(self) -> bool:
         """Wait until the pause is over; False when the receiver is stopped before. Runs in the
@@ -114,5 +114,5 @@ class Handling:
         while self.paused and not self._source.stopping:
             # Prefetched messages are still wanted, however long this takes.
             self._source.renew_in_time()
-            await asyncio.sleep(min(_LOOK, max(0.0, self._until - time.monotonic())))
+            await asyncio.sleep(min(_LOOK, max(0.0, self._until - clock.source.monotonic())))
         return not self.paused

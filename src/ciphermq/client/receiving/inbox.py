@@ -35,6 +35,7 @@ from pathlib import Path
 from typing import Final, NamedTuple, Self
 
 from ciphermq._common import disk, limits
+from ciphermq._common.clock import from_source
 from ciphermq._common.quantities import Seconds, to_seconds
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.receiving import inbox_store
@@ -108,7 +109,7 @@ class Inbox:
         self.store_payloads = store_payloads
         self.duplicates = 0
         """Messages that were filtered out as duplicates."""
-        self._clock = clock
+        self._clock = from_source(clock)
         self._lock: int | None = None
         try:
             self._store = SqliteStore(
@@ -123,10 +124,12 @@ class Inbox:
             self._unclaim()
             raise
         # Delays must not depend on changes of the clock.
-        self._passing = time.monotonic if clock is time.time else clock
-        self._kept = PendingMessages(self._store, clock, self._passing, self._mark)
+        self._passing = from_source(time.monotonic if clock is time.time else clock)
+        self._kept = PendingMessages(self._store, self._clock, self._passing, self._mark)
         try:
-            self._rows = InboxTables(self._store, clock, to_seconds(remember), self._kept.finish)
+            self._rows = InboxTables(
+                self._store, self._clock, to_seconds(remember), self._kept.finish
+            )
             if store_payloads:
                 self._kept.restore()
             self.prune()

@@ -49,7 +49,7 @@ class Siblings:
     reading: list[SiblingSubscription] = field(default_factory=list)
     orphans: list[ConsumerDeliveries] = field(default_factory=list)
     """Consumers of closed subscriptions, with deliveries that others have not settled."""
-    ended: set[SubscribedRoute] = field(default_factory=set)
+    ended: dict[SubscribedRoute, None] = field(default_factory=dict)
     """The bindings of subscriptions that were read and have ended, until a warning names them."""
 
 
@@ -87,7 +87,7 @@ class SiblingSubscription(QueueSubscription):
         if self._withdrawn:
             return
         self._withdrawn = True
-        self._siblings.ended.add(self._route)
+        self._siblings.ended[self._route] = None
         self._redistribute()
         # Batches that this subscription has opened stay with it until it is closed. They must not
         # use up the credit of the consumers that they arrived on.
@@ -119,7 +119,7 @@ class SiblingSubscription(QueueSubscription):
         delivery.reader = reader
         fit = reader._route.fit(delivery)
         for route in [each for each in self._siblings.ended if each.fit(delivery) > fit]:
-            self._siblings.ended.remove(route)
+            del self._siblings.ended[route]
             _log.warning(
                 "a subscription has ended, and another of its queue now gets its messages: give "
                 "each subscription a queue of its own, or unsubscribe",
@@ -154,7 +154,7 @@ class SiblingSubscription(QueueSubscription):
         if self in self._siblings.reading:
             self._siblings.reading.remove(self)
             if not self._withdrawn:
-                self._siblings.ended.add(self._route)
+                self._siblings.ended[self._route] = None
         consumers = self._all_consumers()
         if any(consumer not in self._consumers for consumer in consumers):
             try:

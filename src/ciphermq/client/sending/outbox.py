@@ -36,6 +36,7 @@ from typing import Self
 import msgspec
 
 from ciphermq._common import limits
+from ciphermq._common.clock import from_source
 from ciphermq._common.quantities import Seconds, to_seconds
 from ciphermq.client.sending.outbox_tables import (
     SCHEMA,
@@ -94,7 +95,7 @@ class Outbox:
         timeout: Seconds = limits.STORE_TIMEOUT,
         clock: Callable[[], float] = time.time,
     ) -> None:
-        self._clock = clock
+        self._clock = from_source(clock)
         self._store = SqliteStore(
             where, name="outbox", schema=SCHEMA, failure=StoreError, timeout=to_seconds(timeout)
         )

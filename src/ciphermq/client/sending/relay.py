@@ -21,10 +21,9 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple, ParamSpec, Self, TypeVar
 
-from ciphermq._common import disk
+from ciphermq._common import disk, threads
 from ciphermq._common.quantities import Seconds, to_seconds
 from ciphermq._common.telemetry import get_logger
-from ciphermq._common.threads import Threads
 from ciphermq.client.sending.outbox_tables import (
     BatchToStore,
     ExpiredMessages,
@@ -123,7 +122,7 @@ class Relay:
         self._close_timeout = to_seconds(close_timeout)
         self._progress = progress
         self._loop = asyncio.get_running_loop()
-        self._thread = Threads(1, "ciphermq outbox")
+        self._thread = threads.Threads(1, "ciphermq outbox")
         self._store: OutboxTables | None = None
         self._lock: int | None = None
         self._routes: dict[int, Route] = {}

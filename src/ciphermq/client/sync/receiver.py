@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Self, TypeVar
 
+from ciphermq._common import clock
 from ciphermq._common.quantities import Seconds, to_seconds
 from ciphermq.client import tracing
 from ciphermq.client.payloads.receiving import ArrivalQueue
@@ -66,7 +66,7 @@ class Receiver:
             partial(loop.call, source.withdraw),
         )
         self._timeout = to_seconds(timeout)
-        self._flushed_at = time.monotonic()
+        self._flushed_at = clock.source.monotonic()
         self._timed = False
         """Whether `_flush_committed` will run."""
         self._idle = False
@@ -177,7 +177,7 @@ class Receiver:
         if self._closed:
             raise UsageError("this receiver is closed")
         self._loop.check()
-        deadline = None if self._timeout is None else time.monotonic() + self._timeout
+        deadline = None if self._timeout is None else clock.source.monotonic() + self._timeout
         with self._asking:
             self._flush_acks_in_time()
             while not self._source.stopping and not self._buffer.over:
@@ -199,7 +199,9 @@ class Receiver:
                 self._idle = True
                 try:
                     self._flush_acks()
-                    left = None if deadline is None else max(0.0, deadline - time.monotonic())
+                    left = (
+                        None if deadline is None else max(0.0, deadline - clock.source.monotonic())
+                    )
                     self._loop.run(self._source.wait(self._buffer.next_due(), left, self._timeout))
                 finally:
                     self._idle = False
@@ -208,11 +210,11 @@ class Receiver:
     # --- acks -----------------------------------------------------------------------------------
 
     def _flush_acks_in_time(self) -> None:
-        if time.monotonic() - self._flushed_at > self._source.ack_interval:
+        if clock.source.monotonic() - self._flushed_at > self._source.ack_interval:
             self._flush_acks()
 
     def _flush_acks(self) -> None:
-        self._flushed_at = time.monotonic()
+        self._flushed_at = clock.source.monotonic()
         with self._buffer.lock:
             self._buffer.flush_acks()
 

@@ -11,6 +11,7 @@ import msgspec
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
+from ciphermq._common.clock import from_source
 from ciphermq.crypto.keystore.guarded import Guarded
 from ciphermq.crypto.keystore.keyring import Keyring
 from ciphermq.crypto.pki.verify import ChainVerifier, SignerInfo
@@ -57,7 +58,7 @@ class SessionKeys:
         """
         self._size = size
         self._lifetime = lifetime
-        self._clock = clock
+        self._clock = from_source(clock)
         self._keys: Guarded[bytes, tuple[float, bytes]] = Guarded()
         """By the time they were added, the oldest first."""
 

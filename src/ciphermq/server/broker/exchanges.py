@@ -122,10 +122,10 @@ class TopicMatcher:
 
     def match(self, key: str) -> Iterable[str]:
         """Return the queues of all patterns that match `key`."""
-        at: set[_Node] = set()
+        at: dict[_Node, None] = {}
         _enter(self._root, at)
         for word in _words(key):
-            after: set[_Node] = set()
+            after: dict[_Node, None] = {}
             for node in at:
                 if node.stays:
                     _enter(node, after)
@@ -136,10 +136,10 @@ class TopicMatcher:
         return {queue: None for node in at for queue in node.queues}
 
 
-def _enter(node: _Node | None, nodes: set[_Node]) -> None:
+def _enter(node: _Node | None, nodes: dict[_Node, None]) -> None:
     """Add `node`, and the nodes that "#" reaches from it without a word."""
     while node is not None and node not in nodes:
-        nodes.add(node)
+        nodes[node] = None
         node = node.words.get(_ANY)
 
 

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Final, Protocol, TypeVar
 
 from ciphermq._common import limits
-from ciphermq._common.clock import RetentionClock
+from ciphermq._common.clock import RetentionClock, from_source
 from ciphermq._common.extensions import Seam
 from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import CatalogError
@@ -79,7 +79,7 @@ class PostgresCatalog(MetadataNotes):
         """Extensions use it for their own tables. The catalog starts and stops it."""
         self._key = key
         self._keys = PostgresKeys(self.pool, key, self._now_ms, database.key_cache_seconds)
-        self._clock = clock
+        self._clock = from_source(clock)
         extend = POSTGRES_EXTENSIONS.find("v1", needed_by="the catalog")
         self.extension: PostgresExtension | None = (
             None if extend is None else extend(self, aes_key, spool)

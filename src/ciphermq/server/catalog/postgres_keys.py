@@ -11,10 +11,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import time
 from collections.abc import Callable
 from typing import Any, Final
 
+from ciphermq._common import clock
 from ciphermq._common.telemetry import Counters, get_logger
 from ciphermq.errors import CatalogError, KeyRecordRolledBack
 from ciphermq.server.catalog import postgres_schema as schema
@@ -40,7 +40,7 @@ class PostgresKeys:
         self._pool = pool
         self._key = key
         self._now_ms = now_ms
-        self._cache = CachedKeys(max_age, time.monotonic)
+        self._cache = CachedKeys(max_age, clock.source.monotonic)
         self._task: asyncio.Task[None] | None = None
         self.counters = Counters("keys_from_cache", "keys_restored")
 

@@ -12,7 +12,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import secrets
-import time
 from collections import deque
 from collections.abc import Callable
 from typing import Any, Final, Protocol
@@ -20,7 +19,7 @@ from typing import Any, Final, Protocol
 import asyncpg
 import msgspec
 
-from ciphermq._common import limits
+from ciphermq._common import clock, limits
 from ciphermq._common.telemetry import Counters, get_logger
 from ciphermq.server.catalog import postgres_schema as schema
 from ciphermq.server.catalog.pending import PendingMetadata, PendingRows
@@ -217,7 +216,7 @@ class MetadataWriter:
             return await self._messages.write(connection, group.messages, committed=committed)
 
     async def _prune(self) -> None:
-        now = time.monotonic()
+        now = clock.source.monotonic()
         if now < self._next_prune:
             return
         before = self._retention_clock() - self._retention_ms

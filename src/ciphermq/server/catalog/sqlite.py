@@ -11,7 +11,6 @@ import asyncio
 import contextlib
 import os
 import sqlite3
-import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -22,8 +21,8 @@ from typing import Any, Final, Protocol, TypeVar
 
 import msgspec
 
-from ciphermq._common import limits
-from ciphermq._common.clock import RetentionClock
+from ciphermq._common import clock, limits, threads
+from ciphermq._common.clock import RetentionClock, from_source
 from ciphermq._common.extensions import Seam
 from ciphermq._common.telemetry import Counters, get_logger
 from ciphermq.errors import CatalogError, KeyRecordRolledBack
@@ -86,15 +85,15 @@ class SqliteCatalog(MetadataNotes):
         self._free_space = free_space
         self._path = path
         self.key = key
-        self._clock = clock
+        self._clock = from_source(clock)
         self._retention_clock = RetentionClock() if clock is time.time else self.now_ms
         self._counters = Counters(
             "metadata_rows_written", "metadata_rows_failed", "metadata_rows_pruned"
         )
         self._jobs: deque[Callable[[sqlite3.Connection], None]] = deque()
-        self._wake = threading.Event()
+        self._wake = threads.Event()
         self._stopping = False
-        self._thread: threading.Thread | None = None
+        self._thread: threads.Thread | None = None
         self._failing = False
         extend = SQLITE_EXTENSIONS.find("v1", needed_by="the catalog")
         self.extension: SqliteExtension | None = None if extend is None else extend(self)
@@ -103,8 +102,8 @@ class SqliteCatalog(MetadataNotes):
 
     async def start(self) -> None:
         """Open and migrate the file, on the catalog's own thread."""
-        opened: Future[None] = Future()
-        self._thread = threading.Thread(
+        opened: Future[None] = threads.Future()
+        self._thread = threads.Thread(
             target=self._run, args=(opened,), name="ciphermq-catalog", daemon=True
         )
         self._thread.start()
@@ -252,7 +251,7 @@ class SqliteCatalog(MetadataNotes):
         """Run `work` on the catalog's thread; SQLite's errors become `CatalogError`."""
         if self._thread is None or self._stopping:
             raise CatalogError("the catalog is not open")
-        future: Future[T] = Future()
+        future: Future[T] = threads.Future()
 
         def job(connection: sqlite3.Connection) -> None:
             if not future.set_running_or_notify_cancel():
@@ -322,12 +321,12 @@ class SqliteCatalog(MetadataNotes):
                 )
 
     def _serve(self, connection: sqlite3.Connection) -> None:
-        next_flush = next_prune = time.monotonic()
+        next_flush = next_prune = clock.source.monotonic()
         while True:
             # Read this before running the jobs, so that jobs from before `stop` are still run.
             stopping = self._stopping
             self._run_jobs(connection)
-            now = time.monotonic()
+            now = clock.source.monotonic()
             if stopping or now >= next_flush:
                 self._flush(connection)
                 next_flush = now + limits.METADATA_FLUSH

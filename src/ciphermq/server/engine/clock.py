@@ -17,11 +17,10 @@ opinion. A clock can be as wrong at the start, so nothing expires before the fir
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Callable
 from typing import Final
 
-from ciphermq._common import limits
+from ciphermq._common import clock, limits
 from ciphermq._common.clock import SteadyClock, now_ms
 from ciphermq._common.telemetry import get_logger
 from ciphermq.server.broker.times import Times
@@ -40,7 +39,7 @@ _log = get_logger("engine")
 
 def _awake_ms() -> int:
     """The clock of the event loop's timers, which stands still while the machine is suspended."""
-    return time.monotonic_ns() // 1_000_000
+    return clock.source.monotonic_ns() // 1_000_000
 
 
 class BrokerClock:

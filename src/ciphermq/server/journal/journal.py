@@ -18,7 +18,6 @@ has appended its live records again. The modules:
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from pathlib import Path
@@ -26,7 +25,7 @@ from typing import Final
 
 import msgspec
 
-from ciphermq._common import limits
+from ciphermq._common import limits, threads
 from ciphermq._common.telemetry import Histogram
 from ciphermq.errors import JournalFailed, UsageError
 from ciphermq.server.journal.bounds import BoundsFile
@@ -115,7 +114,7 @@ class Journal:
         self._readers = Readers(self._files, directory)
         self._reserve = Reserve(self._files, directory, reserve)
         self._writer: JournalWriter | None = None
-        self._thread: threading.Thread | None = None
+        self._thread: threads.Thread | None = None
         self._snapshot: Snapshot | None = None
         self._lock_fd = -1
         self._space_left = 0  # bytes left in the last segment that was begun
@@ -200,8 +199,8 @@ class Journal:
         writer.on_failed = on_failed
         self._thread = self._start_thread(writer)
 
-    def _start_thread(self, writer: JournalWriter) -> threading.Thread | None:
-        thread = threading.Thread(target=writer.run, name="ciphermq-journal", daemon=True)
+    def _start_thread(self, writer: JournalWriter) -> threads.Thread | None:
+        thread = threads.Thread(target=writer.run, name="ciphermq-journal", daemon=True)
         thread.start()
         return thread
 

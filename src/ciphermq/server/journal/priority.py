@@ -15,8 +15,9 @@ from __future__ import annotations
 
 import math
 import threading
-import time
 from typing import Final
+
+from ciphermq._common import clock
 
 _YIELD_AFTER: Final = 0.000_5
 """Seconds that the writer may spend in a system call before the owner yields to it."""
@@ -51,7 +52,7 @@ class WriterPriority:
 
     def in_system_call(self) -> None:
         """Note that the writer is about to make a system call."""
-        self._left = time.monotonic()
+        self._left = clock.source.monotonic()
         if self._moved.locked():
             self._moved.release()
 
@@ -66,12 +67,12 @@ class WriterPriority:
 
     def yield_to_writer(self) -> None:
         """Block for a moment if the writer seems to be waiting for the GIL."""
-        now = time.monotonic()
+        now = clock.source.monotonic()
         if now - self._left < _YIELD_AFTER or now < self._next:
             return
         self._moved.acquire(blocking=False)  # clear an old signal
         if self._moved.acquire(timeout=_MOMENT):
             self._pause = _FIRST_PAUSE
         else:
-            self._next = time.monotonic() + self._pause
+            self._next = clock.source.monotonic() + self._pause
             self._pause = min(2 * self._pause, _LONGEST_PAUSE)

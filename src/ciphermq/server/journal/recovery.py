@@ -19,13 +19,13 @@ synced, before any message is served. (Everything before it was synced, or it wo
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
+from ciphermq._common import clock
 from ciphermq.errors import JournalDamaged
 from ciphermq.server.journal.bounds import BoundsFile
 from ciphermq.server.journal.disk import Files, write_all
@@ -168,7 +168,7 @@ class _Recovery:
         self._overhead = 0
 
     def run(self, reserve: Reserve) -> Recovered:
-        begun = time.monotonic()
+        begun = clock.source.monotonic()
         before: _Last | None = None
         last: _Last | None = None
         first = 0
@@ -198,7 +198,7 @@ class _Recovery:
             groups=self._groups,
             records=self._records,
             size=size,
-            seconds=time.monotonic() - begun,
+            seconds=clock.source.monotonic() - begun,
             cut=self._cut,
             since=self._since,
             unchecked=end is not None and (bounds is None or bounds.outgrown(end)),

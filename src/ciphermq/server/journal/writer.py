@@ -12,7 +12,6 @@ any more.
 from __future__ import annotations
 
 import contextlib
-import time
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -20,7 +19,7 @@ from pathlib import Path
 from queue import SimpleQueue
 from typing import Final
 
-from ciphermq._common import limits
+from ciphermq._common import clock, limits, threads
 from ciphermq._common.telemetry import Histogram
 from ciphermq.errors import CipherMQError, JournalError, JournalFailed, JournalFull
 from ciphermq.server.journal.bounds import FILE_SIZE, Bounds, BoundsFile
@@ -75,7 +74,7 @@ class Drop:
 
     def __init__(self, segment: int) -> None:
         self.segment = segment
-        self.done: Future[None] = Future()
+        self.done: Future[None] = threads.Future()
 
 
 class Probe:
@@ -86,7 +85,7 @@ class Lend:
     """A queue item: release a little of the reserve for the catalog."""
 
     def __init__(self) -> None:
-        self.done: Future[bool] = Future()
+        self.done: Future[bool] = threads.Future()
 
 
 class Stop:
@@ -113,7 +112,7 @@ class JournalWriter:
         readers: Readers,
         max_group: int,
     ) -> None:
-        self.queue: SimpleQueue[Item] = SimpleQueue()
+        self.queue: SimpleQueue[Item] = threads.SimpleQueue()
         self.failure: JournalFailed | None = None
         self.priority = WriterPriority()
         self.settled_bytes = 0
@@ -263,9 +262,9 @@ class JournalWriter:
 
     def _sync(self, tail: ActiveSegment) -> None:
         self.priority.in_system_call()
-        begun = time.monotonic()
+        begun = clock.source.monotonic()
         tail.sync()
-        ended = time.monotonic()
+        ended = clock.source.monotonic()
         self.priority.running()
         self.sync_seconds.append(ended - begun)
         self.sync_times.add(ended - begun)
@@ -381,7 +380,7 @@ class JournalWriter:
         tail.cut()
         self._full = True
         self.free = 0
-        self._next_remake = time.monotonic() + _CHECK_EVERY
+        self._next_remake = clock.source.monotonic() + _CHECK_EVERY
         rest = self._refuse(group)
         if len(rest) == len(group):
             self._use_reserve(size)
@@ -439,7 +438,7 @@ class JournalWriter:
             return False
         if self._reserve.whole and not self._full:
             return True
-        now = time.monotonic()
+        now = clock.source.monotonic()
         if now < self._next_remake:  # check the disk once a second at most
             return False
         self._next_remake = now + _CHECK_EVERY

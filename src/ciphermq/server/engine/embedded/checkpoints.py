@@ -121,7 +121,7 @@ class CheckpointFile:
         """Delete the checkpoint, because its pages are about to be deleted."""
         directory = self._directory
         if directory.name in self._files.names(directory.parent):
-            for name in {_NAME, _NEW} & set(self._files.names(directory)):
+            for name in sorted({_NAME, _NEW} & set(self._files.names(directory))):
                 self._files.unlink(directory / name)
             self._files.sync_directory(directory)
 

@@ -14,11 +14,12 @@ from __future__ import annotations
 import re
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Executor, Future
 from pathlib import Path
 from typing import Final, TypeVar
 from zlib import crc32
 
+from ciphermq._common import threads
 from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import Unavailable
 from ciphermq.server.broker.page_format import PageRef
@@ -60,7 +61,7 @@ class PageFiles:
         self._freed: list[tuple[int, int]] = []
         """Unwritten pages that only a checkpoint may still need."""
         self._readers: OrderedDict[int, int] = OrderedDict()
-        self._executor: ThreadPoolExecutor | None = None
+        self._executor: Executor | None = None
         self._writers: dict[int, int] = {}
         """Files that are not synced yet; only the writing thread uses them."""
         self._failed = False
@@ -91,7 +92,7 @@ class PageFiles:
         try:
             for number in sorted({ref[0] for ref in wanted}):
                 fds[number] = self._files.open(self._path(number), write=False)
-            with ThreadPoolExecutor(_CHECKERS) as checkers:
+            with threads.standard_pool(_CHECKERS, "ciphermq-page-check") as checkers:
                 parts = [wanted[first::_CHECKERS] for first in range(_CHECKERS)]
                 return next(filter(None, checkers.map(problem, parts)), None)
         except OSError as error:
@@ -102,7 +103,7 @@ class PageFiles:
 
     def start(self) -> None:
         """Write in a thread from now on."""
-        self._executor = ThreadPoolExecutor(1, thread_name_prefix="ciphermq-pages")
+        self._executor = threads.standard_pool(1, "ciphermq-pages")
 
     def submit(self, work: Callable[[], T]) -> Future[T]:
         """Do something in the thread, after all pages so far were written."""

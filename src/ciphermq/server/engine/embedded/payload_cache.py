@@ -8,12 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import time
 from collections import OrderedDict
-from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
-from ciphermq._common import limits
+from ciphermq._common import clock, limits, threads
 from ciphermq.errors import PayloadDamaged, SegmentDropped, Unavailable
 from ciphermq.server.broker.queues import StoredBatch
 from ciphermq.server.engine.delivery_queue import Callback
@@ -68,7 +66,7 @@ class PayloadCache:
         """By seq, oldest first. A plain dict would scan deleted entries to find its first key."""
         self._fresh_bytes = 0
         self._wanted: list[tuple[StoredBatch, Callback]] = []
-        self._executor = ThreadPoolExecutor(_THREADS, thread_name_prefix="ciphermq-read")
+        self._executor = threads.standard_pool(_THREADS, "ciphermq-read")
         self._closed = False
         self.reads = 0
         """Payloads read from disk."""
@@ -192,7 +190,7 @@ class PayloadCache:
                 cause = error.__cause__
                 if not isinstance(cause, OSError) or cause.errno not in _TRANSIENT:
                     break
-            time.sleep(_TRANSIENT_PAUSE)
+            clock.source.sleep(_TRANSIENT_PAUSE)
         return problem
 
     def _end_job(

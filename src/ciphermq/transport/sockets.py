@@ -1,0 +1,70 @@
+"""Makes the TCP sockets of clients and servers.
+
+All else uses the sockets that it gets from here, and the event loop. So a simulation puts its own
+network in place by replacing `listen` and `connect`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import socket
+from typing import Any
+
+from ciphermq._common import limits
+from ciphermq._common.threads import in_thread
+from ciphermq.transport.address import HostPort
+from ciphermq.transport.forking import keep_from_children
+
+
+def listen(where: HostPort) -> socket.socket:
+    """A listening socket; with ``::`` it accepts IPv4 as well."""
+    family = socket.getaddrinfo(*where, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)[0][0]
+    sock = socket.create_server(
+        where,
+        family=family,
+        backlog=limits.LISTEN_BACKLOG,
+        dualstack_ipv6=where[0] == "::" and socket.has_dualstack_ipv6(),
+    )
+    sock.setblocking(False)
+    return sock
+
+
+async def connect(where: HostPort) -> socket.socket:
+    """A connection to the first of the host's addresses that answers. Raises `OSError`."""
+    last: OSError | None = None
+    # The event loops' own look-ups fail once the main thread has ended (asyncio), or leave threads
+    # that crash a forked child when it exits (uvloop, whose `sock_connect` also looks up names).
+    addresses = await in_thread(socket.getaddrinfo, *where, type=socket.SOCK_STREAM)
+    for family, kind, number, _, name in addresses:
+        sock = socket.socket(family, kind, number)
+        keep_from_children(sock)
+        try:
+            sock.setblocking(False)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            await _connect_socket(sock, name)
+        except OSError as error:
+            sock.close()
+            last = error
+        except BaseException:
+            sock.close()
+            raise
+        else:
+            return sock
+    raise last or OSError("the name has no address")
+
+
+async def _connect_socket(sock: socket.socket, name: Any) -> None:
+    """Connect a non-blocking socket to an address that needs no look-up."""
+    error = sock.connect_ex(name)
+    if error == errno.EINPROGRESS:
+        loop, writable = asyncio.get_running_loop(), asyncio.Event()
+        loop.add_writer(sock.fileno(), writable.set)
+        try:
+            await writable.wait()
+        finally:
+            loop.remove_writer(sock.fileno())
+        error = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+    if error:
+        raise OSError(error, os.strerror(error))
