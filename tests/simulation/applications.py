@@ -6,6 +6,7 @@ import asyncio
 import math
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from typing import Any
 
 import ciphermq
 from ciphermq.errors import CipherMQError
@@ -16,9 +17,11 @@ from simulation.world import World
 class Application:
     """A client's program through all its lives."""
 
-    def __init__(self, world: World, name: str) -> None:
+    def __init__(self, world: World, name: str, identity: str | None = None) -> None:
+        """`name` is its machine's, and by default its identity's."""
         self.world = world
         self.name = name
+        self.identity = identity or name
         self.settings = world.plan.settings
         self.choices = world.scheduler.random(f"workload of {name}")
 
@@ -27,8 +30,11 @@ class Application:
         try:
             await self.work()
         except* CipherMQError as errors:
-            error = errors.exceptions[0]
-            self.world.timeline.note(f"gives up after {type(error).__name__}", str(error))
+            error: BaseException = errors
+            while isinstance(error, BaseExceptionGroup):
+                error = error.exceptions[0]
+            self.world.ledger.fatal.append((self.name, error))
+            self.world.happened(f"gives up after {type(error).__name__}", str(error))
 
     async def work(self) -> None:
         """What the program does; by default nothing."""
@@ -38,27 +44,36 @@ class Application:
         """What it still has to do, if anything."""
         return None
 
-    def uses(self, feature: str, share: float = 1.0) -> bool:
-        """Whether the plan has a feature, and it is to be used this time."""
-        return feature in self.world.plan.features and self.choices.random() < share
-
-    async def pause(self) -> None:
-        """Wait until the next piece of work."""
-        await asyncio.sleep(self.world.plan.seconds * self.choices.expovariate(25))
+    async def pause(self, messages: int = 1) -> None:
+        """Wait for as long as so many messages take at the plan's rate."""
+        plan = self.world.plan
+        mean = messages * max(1, len(plan.senders)) * plan.seconds / plan.messages
+        await asyncio.sleep(mean * min(3, self.choices.expovariate(1)))
 
     @asynccontextmanager
     async def connected(self) -> AsyncIterator[ciphermq.Client]:
         """A client of this identity."""
-        async with ciphermq.connect(
-            f"cmq://{ADDRESS[0]}:{ADDRESS[1]}",
-            identity=self.world.deployment.identity(self.name),
-            wait=math.inf,
-            request_timeout=5,
-            close_timeout=2,
-            send_timeout=self.settings.send_timeout,
-            send_window=self.settings.send_window,
-            options=self.settings.link,
-        ) as client:
+        options: dict[str, Any] = {
+            "url": f"cmq://{ADDRESS[0]}:{ADDRESS[1]}",
+            "identity": self.world.deployment.identity(self.identity),
+            "wait": math.inf,
+            "request_timeout": 5,
+            "close_timeout": 2,
+            "send_timeout": self.settings.send_timeout,
+            "send_window": self.settings.send_window,
+            "options": self.settings.link,
+        }
+        for feature in self.world.features:
+            feature.connect_options(self, options)
+        async with ciphermq.connect(**options) as client:
+            yield client
+
+    @asynccontextmanager
+    async def with_features(self) -> AsyncIterator[ciphermq.Client]:
+        """A client that the features use too. Leaving the block waits for their work."""
+        async with self.connected() as client, asyncio.TaskGroup() as tasks:
+            for feature in self.world.features:
+                tasks.create_task(feature.beside(self, client))
             yield client
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -19,11 +18,9 @@ from ciphermq.server.engine.embedded import EmbeddedEngine, EmbeddedOptions, Sto
 from ciphermq.server.engine.interface import Disk
 from ciphermq.server.server import Server
 from ciphermq.server.session import Session
-from ciphermq.server.settings import load_server_settings
+from ciphermq.server.settings import ServerSettings, load_server_settings
 from ciphermq.transport.frame_connection import FrameConnection, OnFrame
 from ciphermq.transport.tls_connection import TlsConnection
-from simulation.authority import RELOAD
-from simulation.hostile import Tampering
 from simulation.runtime.ordering import OrderedSet
 from simulation.runtime.process import current
 from simulation.world import World
@@ -42,17 +39,24 @@ class BrokerProgram:
 
     def __init__(self, world: World) -> None:
         self._world = world
-        self.tampering = Tampering(world) if world.plan.hostile else None
+        self.reads_access_rules = False
+        """Whether it takes and reloads them from its file. Otherwise it allows everything."""
         self._serving: tuple[Any, EmbeddedEngine] | None = None
         self._stop = asyncio.Event()
-        settings = load_server_settings(world.deployment.config)
+
+    def _settings(self) -> ServerSettings:
+        """The settings of a new life: those of the file, with changes."""
+        settings = load_server_settings(self._world.deployment.config)
         changes: dict[str, dict[str, object]] = {
             "http": {"address": None},
             "server": {"drain_seconds": 0.5, "max_connections": 100},
-            "tls": {"reload_seconds": RELOAD},
-            "access": {"allow_all": True},
         }
-        self._settings = settings.model_copy(
+        if not self.reads_access_rules:
+            changes["access"] = {"allow_all": True}
+        for feature in self._world.features:
+            for section, values in feature.server_settings().items():
+                changes.setdefault(section, {}).update(values)
+        return settings.model_copy(
             update={
                 name: getattr(settings, name).model_copy(update=values)
                 for name, values in changes.items()
@@ -70,7 +74,8 @@ class BrokerProgram:
 
     async def main(self) -> None:
         """One life of the broker."""
-        world, storage = self._world, self._settings.storage
+        world, settings = self._world, self._settings()
+        storage = settings.storage
         process, chosen = current(world.scheduler), world.plan.settings
         store = StoreOptions(
             segment_size=chosen.segment_size,
@@ -85,20 +90,29 @@ class BrokerProgram:
             paging=chosen.paging,
             checkpoint=chosen.checkpoint,
         )
+        for feature in world.features:
+            options = feature.engine_options(options)
         engine = _SimulatedEngine(options, world.drive.free)
         storage.directory.mkdir(parents=True, exist_ok=True)
         assert storage.at_rest_key_path is not None
         catalog = SqliteCatalog(storage.catalog_path, AtRestKey.load(storage.at_rest_key_path))
         server = _TappedServer(
-            self._settings, engine, catalog, options=chosen.link, takes_crls=True
+            settings,
+            engine,
+            catalog,
+            options=chosen.link,
+            takes_crls=True,
+            config=world.deployment.config if self.reads_access_rules else None,
         )
-        server.tap = partial(_TappedConnection, world, self.tampering)
+        server.tap = partial(TappedConnection, world)
         object.__setattr__(server.context, "sessions", OrderedSet())
         self._stop = asyncio.Event()
 
         def ready(_where: object) -> None:
             self._serving = process, engine
             process.on_kill.append(lambda _power_cut: self._count(engine))
+            for feature in world.features:
+                feature.broker_started(server, engine)
 
         try:
             await server.run(ready=ready, stop=self._stop)
@@ -132,15 +146,13 @@ class _TappedServer(Server):
         Session(self.context, self.tap(connection, client), client)
 
 
-class _TappedConnection(FrameConnection):
-    """Records the frames of a connection, and lets a hostile broker change those that it sends."""
+class TappedConnection(FrameConnection):
+    """The broker's end of a connection. It records the frames, and lets features change them."""
 
-    def __init__(
-        self, world: World, tampering: Tampering | None, tls: TlsConnection, client: str
-    ) -> None:
+    def __init__(self, world: World, tls: TlsConnection, client: str) -> None:
         super().__init__(tls)
+        self.client = client
         self._world = world
-        self._tampering = tampering
         self._name = f"{client}:{tls.peer.rpartition(':')[2]}"
         self._published: dict[int, bytes] = {}
 
@@ -153,27 +165,37 @@ class _TappedConnection(FrameConnection):
                 ledger.batches.append(bytes(frame.sealed))
                 self._published[frame.seq] = batch_id = read_header(frame.sealed).batch_id
                 ledger.unreturned[batch_id] += 1
-            on_frame(frame)
+            frames = [frame]
+            for feature in self._world.features:
+                frames = [new for each in frames for new in feature.from_client(self, each)]
+            for each in frames:
+                on_frame(each)
 
         super().attach(received, *others, **more)
 
     def send(self, frame: Frame, *, linger: float = 0.0) -> None:
         ledger = self._world.ledger
-        if isinstance(frame, Return):
+        if isinstance(frame, Return) and frame.seq in self._published:
             ledger.unreturned[self._published[frame.seq]] -= 1
         elif isinstance(frame, DeliverFrame):
             batch_id = read_header(frame.sealed).batch_id
             if not ledger.unreturned[batch_id]:
                 ledger.delivered_though_returned.append(batch_id)
-        if self._tampering is None:
-            self._note("to", frame)
+        frames = [frame]
+        for feature in self._world.features:
+            frames = [new for each in frames for new in feature.to_client(self, each)]
+        for each in frames:
+            self.send_unchanged(each, linger=linger)
+
+    def send_unchanged(self, frame: Frame, *, linger: float = 0.0) -> None:
+        """Send a frame past the features, such as one that a feature has held back."""
+        self._note("to", frame)
+        try:
             super().send(frame, linger=linger)
-            return
-        for each in self._tampering.instead_of(frame):
-            self._note("to", each)
+        except LocalProtocolError:
             # The connection refuses to answer what a forged CONFIRM has answered already.
-            with suppress(LocalProtocolError):
-                super().send(each, linger=linger)
+            if not self._world.plan.hostile:
+                raise
 
     def _note(self, direction: str, frame: Frame) -> None:
         shown = [f"{name}={value}" for name in _SHOWN if (value := getattr(frame, name, None))]

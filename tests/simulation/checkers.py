@@ -1,17 +1,23 @@
-"""The promises of the README, SECURITY.md and the guides. Each yields the ways it was broken."""
+"""The promises that every run can break. Those of a feature are in its module."""
 
 from __future__ import annotations
 
 import hashlib
 from collections import Counter
-from collections.abc import Callable, Iterator
-from typing import Final, NamedTuple
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import NamedTuple
 
-from ciphermq.protocol import envelope
-from simulation.ledger import MARK, Handled, Ledger, Sent, reply_to
-from simulation.plan import REVOKED
-
-Checker = Callable[[Ledger], Iterator[str]]
+from simulation import features
+from simulation.ledger import MARK, Handled, Ledger, Sent
+from simulation.promises import (
+    WITH_AN_HONEST_BROKER,
+    WITH_ANY_BROKER,
+    Checker,
+    breach_of,
+    with_an_honest_broker,
+    with_any_broker,
+)
 
 
 class Violation(NamedTuple):
@@ -21,36 +27,56 @@ class Violation(NamedTuple):
     how: str
 
 
-def _arrivals(ledger: Ledger) -> Iterator[tuple[Sent, Handled]]:
+def violations(ledger: Ledger, *, hostile: bool) -> list[Violation]:
+    """The first violation of each promise that holds with such a broker."""
+    features.modules()  # they declare their checkers
+    excused = {each.promise for each in ledger.excuses}
+    checkers = {*WITH_ANY_BROKER, *(() if hostile else WITH_AN_HONEST_BROKER)} - excused
+    found = ((checker.__name__, next(checker(ledger), None)) for checker in checkers)
+    broken = [Violation(promise, how) for promise, how in found if how is not None]
+    # An unexpected error ends a run, and so is the cause of the other violations.
+    first = only_documented_errors_are_raised.__name__
+    return sorted(broken, key=lambda each: (each.promise != first, each.promise))
+
+
+def arrivals(ledger: Ledger, promise: Checker | None = None) -> Iterator[tuple[Sent, Handled]]:
+    """What was handled, in order, with its origin; without what is excused from `promise`."""
     for handled in ledger.handled:
-        if (sent := ledger.origin(handled.payload)) is not None:
+        sent = ledger.origin(handled.payload)
+        if sent is not None and not (promise and sent.is_excused(promise, handled.queue)):
             yield sent, handled
 
 
+@with_an_honest_broker
 def a_confirmed_message_is_not_lost(ledger: Ledger) -> Iterator[str]:
     """A message that was confirmed, or committed to an Outbox, is handled in each of its queues."""
     if ledger.left_over:
         return  # it may still be on its way
-    arrived = {(sent.number, handled.queue) for sent, handled in _arrivals(ledger)}
+    arrived = {(sent.number, handled.queue) for sent, handled in arrivals(ledger)}
     for sent in ledger.sent:
-        # A receiver that has the CRL refuses the earlier messages of the revoked client, too.
-        for queue in sent.queues if sent.sender != REVOKED else ():
-            if sent.outcome == "confirmed" and (sent.number, queue) not in arrived:
+        for queue in sent.queues if sent.outcome == "confirmed" else ():
+            excused = sent.is_excused(a_confirmed_message_is_not_lost, queue)
+            if not excused and (sent.number, queue) not in arrived:
                 yield f"{sent} was never handled from {queue}"
 
 
+@with_any_broker
 def each_effect_happens_once_with_an_inbox(ledger: Ledger) -> Iterator[str]:
     """That holds for each Inbox and queue, whatever the broker does."""
-    counts = Counter((sent.number, each.receiver, each.queue) for sent, each in _arrivals(ledger))
+    counts = Counter(
+        (sent.number, each.receiver, each.queue)
+        for sent, each in arrivals(ledger, each_effect_happens_once_with_an_inbox)
+    )
     for (number, receiver, _), count in counts.items():
         if count > 1:
             yield f"{ledger.sent[number]} had its effect {count} times at {receiver}"
 
 
+@with_an_honest_broker
 def order_holds_for_one_sender_queue_and_consumer(ledger: Ledger) -> Iterator[str]:
     """No confirmed message overtakes another, unless one is nacked, delayed or large."""
     latest: dict[tuple[str, str], int] = {}
-    for sent, handled in _arrivals(ledger):
+    for sent, handled in arrivals(ledger, order_holds_for_one_sender_queue_and_consumer):
         if sent.stream is not None and sent.outcome == "confirmed":
             key = sent.stream, handled.queue
             if sent.number < latest.get(key, -1):
@@ -58,6 +84,7 @@ def order_holds_for_one_sender_queue_and_consumer(ledger: Ledger) -> Iterator[st
             latest[key] = max(sent.number, latest.get(key, -1))
 
 
+@with_any_broker
 def only_what_was_sent_there_is_delivered(ledger: Ledger) -> Iterator[str]:
     """Nobody can forge or change a message, or put it under another sender or in another queue."""
     for handled in ledger.handled:
@@ -66,10 +93,13 @@ def only_what_was_sent_there_is_delivered(ledger: Ledger) -> Iterator[str]:
             yield f"{handled.receiver} handled {handled.payload[:40]!r}, which nobody has sent"
         elif (handled.sender, handled.headers) != (sent.sender, sent.headers):
             yield f"{sent} arrived from {handled.sender} with the headers {handled.headers}"
-        elif handled.queue not in sent.queues:
+        elif handled.queue not in sent.queues and not sent.is_excused(
+            only_what_was_sent_there_is_delivered, handled.queue
+        ):
             yield f"{sent} was handled from {handled.queue}"
 
 
+@with_any_broker
 def the_broker_sees_no_plaintext(ledger: Ledger) -> Iterator[str]:
     """No frame and no file of the broker has a payload, a header or a payload's SHA-256."""
     seen = b"".join(ledger.seen_by_broker)
@@ -80,83 +110,86 @@ def the_broker_sees_no_plaintext(ledger: Ledger) -> Iterator[str]:
             yield f"the broker has seen the hash of {sent}"
 
 
+@with_an_honest_broker
 def a_message_that_was_not_stored_never_arrives(ledger: Ledger) -> Iterator[str]:
     """An error that the guide lists under "was not stored" is true."""
-    for sent, handled in _arrivals(ledger):
+    for sent, handled in arrivals(ledger, a_message_that_was_not_stored_never_arrives):
         if sent.outcome == "not stored":
             yield f"{sent} was reported as not stored, and {handled.receiver} handled it"
 
 
+@with_an_honest_broker
 def a_returned_batch_is_in_no_queue(ledger: Ledger) -> Iterator[str]:
     """RETURN means "stored in no queue". A client's "was not stored" rests on that."""
     for batch_id in ledger.delivered_though_returned:
         yield f"batch {batch_id.hex()} was delivered, although each publish of it was returned"
 
 
-def a_delayed_message_is_not_early(ledger: Ledger) -> Iterator[str]:
-    """The broker keeps a message until it is due."""
-    for sent, handled in _arrivals(ledger):
-        if handled.at < sent.due:
-            yield f"{sent} was handled {sent.due - handled.at:.3f} s before it was due"
-
-
-def a_reply_answers_its_request(ledger: Ledger) -> Iterator[str]:
-    """A reply counts only if the client that was asked has signed it for that request."""
-    for request, sender, payload in ledger.replies:
-        if (sender,) != request.queues or payload != reply_to(request.payload):
-            yield f"{request} got the reply {payload[:24]!r} from {sender}"
-
-
-def a_removed_member_opens_nothing_new(ledger: Ledger) -> Iterator[str]:
-    """After a removal the owner seals to no key that the member has, which handles nothing new."""
-    later = {ledger.batch_ids.get(sent.number): sent for sent in ledger.sent if sent.excluded}
-    for sealed in ledger.batches if later else ():
-        header = envelope.parse(sealed).header
-        if header.batch_id in later and header.receivers[0].key_id in ledger.removed_keys:
-            yield f"{later[header.batch_id]} was sealed to a key that the removed member has"
-    for sent, handled in _arrivals(ledger):
-        if handled.receiver == sent.excluded:
-            yield f"{sent} was handled by {handled.receiver}, which had been removed"
-
-
-def a_revoked_client_is_shut_out(ledger: Ledger) -> Iterator[str]:
-    """The broker ends its connections within seconds, and takes no new ones."""
-    for sent in ledger.sent:
-        if sent.after_revocation and sent.number in ledger.batch_ids:
-            yield f"{sent} was confirmed after its sender's revocation"
-
-
+@with_an_honest_broker
 def everything_drains_once_the_faults_stop(ledger: Ledger) -> Iterator[str]:
     """The broker serves again, every send ends, and the Outbox and all queues become empty."""
     yield from ledger.left_over
 
 
+@with_any_broker
 def only_documented_errors_are_raised(ledger: Ledger) -> Iterator[str]:
     """Calls raise our own errors, no callback or thread fails, and the journal always opens."""
     yield from ledger.errors
 
 
-WITH_ANY_BROKER: Final[tuple[Checker, ...]] = (
-    only_documented_errors_are_raised,
-    each_effect_happens_once_with_an_inbox,
-    only_what_was_sent_there_is_delivered,
-    the_broker_sees_no_plaintext,
-    a_reply_answers_its_request,
-    a_removed_member_opens_nothing_new,
-)
-WITH_AN_HONEST_BROKER: Final[tuple[Checker, ...]] = (
-    a_confirmed_message_is_not_lost,
-    order_holds_for_one_sender_queue_and_consumer,
-    a_message_that_was_not_stored_never_arrives,
-    a_returned_batch_is_in_no_queue,
-    a_delayed_message_is_not_early,
-    a_revoked_client_is_shut_out,
-    everything_drains_once_the_faults_stop,
-)
+# --- a run that breaks each ---------------------------------------------------------------------
 
 
-def violations(ledger: Ledger, *, hostile: bool) -> list[Violation]:
-    """The first violation of each promise that holds with such a broker."""
-    checkers = WITH_ANY_BROKER + (() if hostile else WITH_AN_HONEST_BROKER)
-    found = ((checker.__name__, next(checker(ledger), None)) for checker in checkers)
-    return [Violation(promise, how) for promise, how in found if how is not None]
+@breach_of(a_confirmed_message_is_not_lost)
+def _lost(ledger: Ledger) -> None:
+    ledger.handled.pop()
+
+
+@breach_of(each_effect_happens_once_with_an_inbox)
+def _twice(ledger: Ledger) -> None:
+    ledger.handled.append(ledger.handled[1])
+
+
+@breach_of(order_holds_for_one_sender_queue_and_consumer)
+def _overtaken(ledger: Ledger) -> None:
+    ledger.handled.reverse()
+
+
+@breach_of(only_what_was_sent_there_is_delivered)
+def _forged(ledger: Ledger) -> None:
+    ledger.handled.append(replace(ledger.handled[1], payload=b"forged"))
+
+
+@breach_of(only_what_was_sent_there_is_delivered)
+def _rerouted(ledger: Ledger) -> None:
+    ledger.handled.append(replace(ledger.handled[1], queue="dave"))
+
+
+@breach_of(only_what_was_sent_there_is_delivered)
+def _under_another_sender(ledger: Ledger) -> None:
+    ledger.handled.append(replace(ledger.handled[1], receiver="dave", sender="eve"))
+
+
+@breach_of(the_broker_sees_no_plaintext)
+def _in_the_clear(ledger: Ledger) -> None:
+    ledger.seen_by_broker.append(ledger.sent[0].payload)
+
+
+@breach_of(a_message_that_was_not_stored_never_arrives)
+def _stored_after_all(ledger: Ledger) -> None:
+    ledger.sent[0].outcome = "not stored"
+
+
+@breach_of(a_returned_batch_is_in_no_queue)
+def _returned_and_delivered(ledger: Ledger) -> None:
+    ledger.delivered_though_returned.append(bytes(16))
+
+
+@breach_of(everything_drains_once_the_faults_stop)
+def _stuck(ledger: Ledger) -> None:
+    ledger.left_over.append("bob has 1 ready message")
+
+
+@breach_of(only_documented_errors_are_raised)
+def _foreign_error(ledger: Ledger) -> None:
+    ledger.errors.append("KeyError")

@@ -6,7 +6,6 @@ import random
 from functools import partial
 
 from ciphermq._common.limits import KIB
-from simulation.broker import BrokerProgram
 from simulation.plan import BROKER, Fault
 from simulation.runtime.network import Endpoint
 from simulation.runtime.process import Process
@@ -16,9 +15,8 @@ from simulation.world import Program, World
 class FaultInjector:
     """Has a method for each of the plan's `FAULT_KINDS`."""
 
-    def __init__(self, world: World, broker: BrokerProgram) -> None:
+    def __init__(self, world: World) -> None:
         self._world = world
-        self._broker = broker
 
     def schedule(self) -> None:
         """Let each fault happen at its time, counted from now."""
@@ -30,10 +28,18 @@ class FaultInjector:
         self._world.drive.repair()
         for program in self._world.programs.values():
             program.machine.clock_error = 0
+        for feature in self._world.features:
+            feature.repair()
 
     def _inject(self, fault: Fault) -> None:
-        choices = random.Random(f"{self._world.plan.seed}/fault {fault.number}")
-        getattr(self, "_" + fault.kind.replace("-", "_"))(choices)
+        if not self._world.busy:
+            return
+        choices = random.Random(f"{self._world.plan.seed}/fault at {fault.at}")
+        if fault.feature is None:
+            getattr(self, "_" + fault.kind.replace("-", "_"))(choices)
+        for feature in self._world.features:
+            if feature.name == fault.feature:
+                feature.inject(fault.kind, choices)
 
     def _note(self, kind: str, detail: str = "") -> None:
         self._world.happened(f"FAULT {kind}", detail)
@@ -87,7 +93,7 @@ class FaultInjector:
 
     def _restart_broker(self, _choices: random.Random) -> None:
         self._note("restart-broker")
-        self._world.programs[BROKER].process.after(0, self._broker.stop)
+        self._world.programs[BROKER].process.after(0, self._world.broker.stop)
 
     def _client(self, choices: random.Random) -> Program:
         programs = self._world.programs

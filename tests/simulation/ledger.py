@@ -5,12 +5,16 @@ from __future__ import annotations
 import hashlib
 from collections import Counter
 from dataclasses import dataclass, field
-from typing import Final, Literal
+from typing import Any, Final, Literal, TypeVar, cast
+
+import ciphermq
+from simulation.promises import Checker, Excuse
 
 MARK: Final = b"plaintext:"
 """Begins every payload and is in every header."""
 
 Outcome = Literal["unknown", "confirmed", "not stored"]
+_Record = TypeVar("_Record")
 
 
 @dataclass
@@ -28,10 +32,24 @@ class Sent:
     """The earliest time for its delivery."""
     outcome: Outcome = "unknown"
     """An Outbox's commit counts as a confirmation."""
-    excluded: str | None = None
-    """A member whose removal from the group was complete before this was sent."""
-    after_revocation: bool = False
-    """Whether the broker had had time to notice that its sender is revoked."""
+    options: dict[str, Any] = field(default_factory=dict)
+    """More arguments of `Sender.post` or `Outbox.add`."""
+    excuses: list[tuple[Excuse, str | None]] = field(default_factory=list)
+
+    def excuse(self, excuse: Excuse, queue: str | None = None) -> None:
+        """Exempt it from a promise, in one queue or in all."""
+        self.excuses.append((excuse, queue))
+
+    def is_excused(self, promise: Checker, queue: str | None = None) -> bool:
+        """Whether it is exempt from a promise, in that queue."""
+        return any(
+            each.promise is promise and where in (None, queue) for each, where in self.excuses
+        )
+
+    def resize(self, size: int) -> None:
+        """Give it a payload of about `size` bytes."""
+        filling = hashlib.shake_128(b"%d" % self.number).digest(size)
+        self.payload = b"%s%d:%s" % (MARK, self.number, filling)
 
     @property
     def headers(self) -> dict[str, str]:
@@ -53,6 +71,12 @@ class Handled:
     headers: dict[str, str]
     at: float
 
+    @classmethod
+    def of(cls, receiver: str, message: ciphermq.Message, at: float) -> Handled:
+        """The record of `message`, without the headers that the product adds."""
+        headers = {k: v for k, v in message.headers.items() if not k.startswith("ciphermq-")}
+        return cls(receiver, message.queue, message.sender, bytes(message.payload), headers, at)
+
 
 @dataclass
 class Ledger:
@@ -70,21 +94,33 @@ class Ledger:
     """By batch id, how many of its publishes the broker has not answered with RETURN."""
     delivered_though_returned: list[bytes] = field(default_factory=list)
     """The ids of batches that the broker delivered while that number was 0."""
-    removed_keys: set[bytes] = field(default_factory=set)
-    """The ids of the group's keys that its removed member has."""
     batch_ids: dict[int, bytes] = field(default_factory=dict)
     """The batch of each message that a `send` has confirmed, by the message's number."""
     errors: list[str] = field(default_factory=list)
     """Exceptions that no documentation allows, with their tracebacks."""
+    fatal: list[tuple[str, BaseException]] = field(default_factory=list)
+    """The product's errors that have ended a life of an application, with its name."""
     left_over: list[str] = field(default_factory=list)
     """What had not drained at the end."""
+    excuses: list[Excuse] = field(default_factory=list)
+    _records: dict[type, object] = field(default_factory=dict)
+
+    def record(self, kind: type[_Record]) -> _Record:
+        """A feature's own record. It is made, without arguments, when it is first asked for."""
+        if kind not in self._records:
+            self._records[kind] = kind()
+        return cast("_Record", self._records[kind])
+
+    def excuse(self, excuse: Excuse) -> None:
+        """Exempt the whole run from a promise. Prefer `Sent.excuse`."""
+        self.excuses.append(excuse)
 
     def new(self, sender: str, queues: tuple[str, ...], size: int, stream: str | None) -> Sent:
         """Record the next message, with about `size` bytes."""
-        number = len(self.sent)
-        payload = b"%s%d:" % (MARK, number) + hashlib.shake_128(b"%d" % number).digest(size)
-        self.sent.append(Sent(number, sender, queues, payload, stream))
-        return self.sent[-1]
+        sent = Sent(len(self.sent), sender, queues, b"", stream)
+        sent.resize(size)
+        self.sent.append(sent)
+        return sent
 
     def origin(self, payload: bytes) -> Sent | None:
         """The message that was sent with exactly this payload."""
@@ -93,6 +129,16 @@ class Ledger:
             sent = self.sent[int(number)]
             return sent if sent.payload == payload else None
         return None
+
+
+def sound_ledger() -> Ledger:
+    """The record of a run that keeps all promises: bob has handled two messages from alice."""
+    ledger = Ledger()
+    for _ in range(2):
+        sent = ledger.new("alice", ("bob",), 8, "one stream")
+        sent.outcome = "confirmed"
+        ledger.handled.append(Handled("bob", "bob", "alice", sent.payload, sent.headers, at=1))
+    return ledger
 
 
 def reply_to(payload: bytes) -> bytes:

@@ -3,33 +3,29 @@
 from __future__ import annotations
 
 import random
-from dataclasses import dataclass
-from typing import Final
+from collections.abc import Collection
+from dataclasses import dataclass, replace
+from typing import Any, Final
 
 from ciphermq._common.limits import KIB, MIB
 from ciphermq.server.broker.pages import PagingOptions
 from ciphermq.transport.options import LinkOptions
+from simulation import features
 
 BROKER: Final = "broker"
 OUTBOX_SENDER: Final = "alice"
 DIRECT_SENDER: Final = "carol"
+SENDERS: Final = (OUTBOX_SENDER, DIRECT_SENDER)
 RECEIVERS: Final = ("bob", "dave")
-OWNER: Final = "erin"
-"""Owns the group, and sends to it."""
-REVOKED: Final = "frank"
-CLIENTS: Final = (OUTBOX_SENDER, DIRECT_SENDER, *RECEIVERS, OWNER, REVOKED)
-GROUP: Final = f"{OWNER}/team"
-EXCHANGE: Final = f"{OWNER}/news"
+EXCHANGE: Final = "news"
+"""A fanout exchange, bound to the inbox queue of each receiver."""
 
 FAULT_KINDS: Final = (
     *("cut", "stall", "half-open"),
     *("kill-broker", "power-cut", "restart-broker", "kill-client", "cancel-client"),
     *("full-disk", "io-error", "clock-step"),
 )
-FEATURES: Final = (
-    *("cancels", "nacks", "delays", "large", "requests"),
-    *("group", "new-keys", "renewals", "revocation"),
-)
+"""The faults that any seed may have. Features bring their own."""
 
 
 @dataclass(frozen=True)
@@ -37,10 +33,12 @@ class Fault:
     """Something that goes wrong."""
 
     number: int
-    """Its place in the seed's whole plan, which also seeds its details."""
+    """Its place in the seed's whole plan, by which it can be left out."""
     at: float
     """Seconds after the workload has begun."""
     kind: str
+    feature: str | None = None
+    """The feature that makes it happen, if any."""
 
 
 @dataclass(frozen=True)
@@ -73,23 +71,76 @@ class Plan:
     """Whether the broker tampers with what it sends."""
     seconds: float
     """How long messages are sent and faults happen."""
+    messages: int
+    """About how many the senders send in that time."""
+    senders: tuple[str, ...]
+    receivers: tuple[str, ...]
     features: tuple[str, ...]
     faults: tuple[Fault, ...]
     settings: Settings
 
+    @property
+    def actors(self) -> tuple[str, ...]:
+        """The senders and the receivers."""
+        return self.senders + self.receivers
 
-def plan_of(seed: int) -> Plan:
-    """The plan of a seed. Each has only some kinds of faults, so that none hides the others."""
+    def with_actors(self, *names: str) -> Plan:
+        """This plan with these of `SENDERS` and `RECEIVERS`, too."""
+        wanted = {*self.actors, *names}
+        return replace(
+            self,
+            senders=tuple(each for each in SENDERS if each in wanted),
+            receivers=tuple(each for each in RECEIVERS if each in wanted),
+        )
+
+    def with_settings(self, **changes: Any) -> Plan:
+        """This plan with other `Settings`."""
+        return replace(self, settings=replace(self.settings, **changes))
+
+    def adjusted(self) -> Plan:
+        """This plan as its features change it, without the faults of those that it has lost."""
+        names = features.complete(self.features)
+        faults = tuple(each for each in self.faults if each.feature in (None, *names))
+        plan = replace(self, features=names, faults=faults)
+        for name in names:
+            choices = random.Random(f"{self.seed}/plan of {name}")
+            plan = features.available()[name].adjust(plan, choices)
+        return plan
+
+
+def plan_of(seed: int, forced: Collection[str] = ()) -> Plan:
+    """The plan of a seed. Each has only some kinds of faults, so that none hides the others.
+
+    Most plans are small: many short runs find more than a few long ones, and are easier to read.
+    It has the `forced` features in any case, and a broker that fits them.
+    """
     choices = random.Random(f"{seed}/plan")
-    seconds = choices.choice((3.0, 6.0, 12.0))
-    kinds = choices.sample(FAULT_KINDS, choices.randint(1, 6))
-    times = sorted(choices.uniform(0, seconds) for _ in range(choices.randint(2, 14)))
+    hostile, large = seed % 5 == 4, choices.random() < 0.03
+    brokers = {features.available()[name].broker for name in forced}
+    hostile = "hostile" in brokers or (hostile and "honest" not in brokers)
+    seconds = choices.choice((6.0, 12.0) if large else (1.0, 2.0, 4.0))
+    kinds = choices.sample(FAULT_KINDS, choices.randint(1, 6 if large else 4))
+    count = choices.randint(6, 16) if large else choices.randint(1, 5)
+    faults = [(choices.uniform(0, seconds), choices.choice(kinds), "") for _ in range(count)]
+    names = features.chosen_by(seed, hostile=hostile, forced=forced)
+    for name in names:
+        if own := features.available()[name].faults:
+            its = random.Random(f"{seed}/faults of {name}")
+            faults += [
+                (its.uniform(0, seconds), its.choice(own), name) for _ in range(its.randint(1, 4))
+            ]
     return Plan(
         seed=seed,
-        hostile=seed % 5 == 4,
+        hostile=hostile,
         seconds=seconds,
-        features=tuple(each for each in FEATURES if choices.random() < 0.35),
-        faults=tuple(Fault(number, at, choices.choice(kinds)) for number, at in enumerate(times)),
+        messages=choices.randint(100, 300) if large else choices.randint(10, 40),
+        senders=SENDERS if large or choices.random() < 0.1 else (choices.choice(SENDERS),),
+        receivers=RECEIVERS if large or choices.random() < 0.15 else RECEIVERS[:1],
+        features=names,
+        faults=tuple(
+            Fault(number, at, kind, name or None)
+            for number, (at, kind, name) in enumerate(sorted(faults))
+        ),
         settings=_settings(choices),
     )
 

@@ -6,17 +6,22 @@ import asyncio
 import traceback
 from collections.abc import Callable, Coroutine
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+from simulation.features import available
 from simulation.ledger import Ledger
 from simulation.plan import Plan
 from simulation.runtime.disk import Drive
 from simulation.runtime.network import Network
 from simulation.runtime.process import Machine, Process
-from simulation.runtime.scheduler import Scheduler
+from simulation.runtime.scheduler import SECOND, Scheduler
 from simulation.runtime.threads import SimulatedPool
 from simulation.timeline import Timeline
 from support.deployment import Deployment
+
+if TYPE_CHECKING:
+    from simulation.applications import Application
+    from simulation.broker import BrokerProgram
 
 Main = Callable[[], Coroutine[Any, Any, None]]
 
@@ -26,8 +31,8 @@ class World:
 
     def __init__(self, plan: Plan, directory: Path, descriptor: int) -> None:
         """`directory` takes the real files; `descriptor` is any open one."""
+        self.plan = plan = plan.adjusted()
         settings = plan.settings
-        self.plan = plan
         self.directory = directory
         self.scheduler = Scheduler(plan.seed)
         self.network = Network(
@@ -37,12 +42,27 @@ class World:
         self.timeline = Timeline(self.scheduler)
         self.ledger = Ledger()
         self.deployment: Deployment
+        self.broker: BrokerProgram
+        self.operator: Process
+        self.applications: dict[str, Application] = {}
         self.programs: dict[str, Program] = {}
         self.processes: list[Process] = []
         self.busy = False
         """Whether messages are being sent and faults happen."""
-        self.revoked = False
-        """Whether the broker must have shut the revoked client out by now."""
+        self.queues = list(plan.receivers)
+        """The queues that must be empty at the end."""
+        self.skipped = 0.0
+        """The seconds that `skip` has let pass."""
+        self.features = [available()[name](self) for name in plan.features]
+
+    def skip(self, seconds: float) -> None:
+        """Let time pass at once, as if all machines were suspended: their timers fire late.
+
+        Programs that are to be down meanwhile are held first (`Program.hold`).
+        """
+        self.happened("time passes", f"{seconds:.0f} s")
+        self.skipped += seconds
+        self.scheduler.now_ns += round(seconds * SECOND)
 
     def new_process(self, machine: Machine) -> Process:
         """A process that runs nothing yet."""
@@ -56,8 +76,17 @@ class World:
         self.programs[name] = Program(self, Machine(name), main)
 
     def unexpected(self, error: BaseException) -> None:
-        """Record an exception that should not have happened."""
-        if not self.timeline.ended:
+        """Record an exception that should not have happened, unless a feature allows it."""
+        if self.timeline.ended:
+            return
+        actor = self.scheduler.actor
+        machine = actor.machine.name if isinstance(actor, Process) else ""
+        if isinstance(error, BaseExceptionGroup):
+            for each in error.exceptions:
+                self.unexpected(each)
+        elif any(feature.allows(error, machine) for feature in self.features):
+            self.happened(f"allowed {type(error).__name__}", str(error))
+        else:
             self.timeline.note(f"UNEXPECTED {type(error).__name__}", str(error))
             self.ledger.errors.append("".join(traceback.format_exception(error)))
 
@@ -76,9 +105,23 @@ class Program:
         self.task: asyncio.Task[None]
         self._world = world
         self._main = main
-        self._start()
+        self._held = False
+        self._launch()
+
+    def hold(self) -> None:
+        """Keep it down once its process has ended. The caller kills, cancels or stops that."""
+        self._held = True
+
+    def release(self) -> None:
+        """Let it run again."""
+        self._held = False
+        self._world.scheduler.after(0, self._start)
 
     def _start(self) -> None:
+        if not self._held and not self.process.alive:
+            self._launch()
+
+    def _launch(self) -> None:
         self.process = self._world.new_process(self.machine)
         self.process.on_kill.append(self._start_later)
         self.task = self.process.loop.create_task(self._run())
