@@ -18,10 +18,10 @@ LOCK   := $(VENV)/lock/bin/pip-compile --quiet --strip-extras --generate-hashes 
 SHELL       := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-without test-versions test-pythons test-lowest test-fips faults simulate fuzz services lint format bench docs lock clean
+.PHONY: help demo test test-without test-versions test-pythons test-lowest test-fips faults simulate simulate-history simulate-branches fuzz services lint format bench docs lock clean
 
 help: ## this list
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-17s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 demo: $(VENV)/.run ## 100,000 messages through a broker that is killed on the way
 	@$(BIN)/ciphermq demo $(ARGS)
@@ -53,6 +53,12 @@ faults: $(VENV)/.dev services ## random kills, cuts, full disks and restarts in 
 
 simulate: $(VENV)/.dev ## the queue under seeded faults, on virtual time, until Ctrl-C (ARGS='--replay 17')
 	@PYTHONPATH=tests $(BIN)/python -m simulation $(ARGS)
+
+simulate-history: $(VENV)/.dev ## put back faults of the past, one at a time, and count the seeds until each is found
+	@PYTHONPATH=tests $(BIN)/python -m simulation.history $(ARGS)
+
+simulate-branches: $(VENV)/.dev ## the branches of client and server that no seed reaches (ARGS='--seeds 0-99')
+	@PYTHONPATH=tests $(BIN)/python -m simulation.branches $(ARGS)
 
 fuzz: $(VENV)/.fuzz ## our parsers under a coverage-guided fuzzer, ten CPU-minutes each (ARGS='cmq2 --minutes 1')
 	@PYTHONPATH=tests $(BIN)/python -m fuzz $(ARGS)

@@ -28,8 +28,8 @@ def test_a_target_accepts_its_starting_inputs_and_survives_mutations(name: str) 
     for seed in seeds:
         assert len(seed) <= target.max_length
         target.run(seed)
-    random = Random(name)
     for number in range(target.mutations):
+        random = Random(number)
         data = inputs.mutate(random.choice(seeds), random)[: target.max_length]
         finding = (check if number % 8 else check_traced)(target, data)
         assert finding is None, f"{finding.report}\nThe input: {data!r}"
