@@ -1,6 +1,6 @@
 """TCP between simulated processes: ordered bytes with latency, a window, and faults.
 
-No choice depends on the length of a TLS handshake's messages, which differs from run to run.
+No choice depends on the length of OpenSSL's handshake messages, which differs from run to run.
 """
 
 from __future__ import annotations
@@ -19,7 +19,6 @@ from simulation.runtime.transport import SocketTransport
 
 ADDRESS: Final = ("127.0.0.1", 7443)
 """The broker's address. No real socket is opened."""
-_HANDSHAKE_WRITES: Final = 2
 
 Packet = bytes | OSError
 """Data, the end of the stream if it is empty, or a reset."""
@@ -122,7 +121,7 @@ class Endpoint(_Watched):
             self._unread += len(data)
             self._writes += 1
             choices, at = self._scheduler.random("network"), 0
-            if self._writes > _HANDSHAKE_WRITES and choices.random() < 0.2:
+            if self._writes > self._network.whole_writes and choices.random() < 0.2:
                 at = int(len(data) * choices.random())
             for part in filter(None, (data[:at], data[at:])):
                 self._transmit(part)
@@ -221,6 +220,8 @@ class Network:
         """`latency`: the usual most, in seconds; `window`: the bytes that may be unread."""
         self.window = window
         self.descriptor = descriptor
+        self.whole_writes = 0
+        """How many of each end's first writes are never split."""
         self._scheduler = scheduler
         self._latency = latency
         self._listener: ListeningSocket | None = None

@@ -30,6 +30,8 @@ class Machine:
     name: str
     clock_error: float = 0.0
     """Seconds by which its time of day is ahead."""
+    slept: float = 0.0
+    """Seconds for which it was suspended. Only the event loops' clock stood still."""
 
 
 class Process:
@@ -52,7 +54,9 @@ class Process:
 
     def enter(self) -> None:
         """Make this process's loop the running one."""
-        asyncio._set_running_loop(self.loop)
+        if self.scheduler.entered is not self:
+            self.scheduler.entered = self
+            asyncio._set_running_loop(self.loop)
         if self._countdown is not None:
             left, call = self._countdown
             self._countdown = (left - 1, call) if left else None
@@ -71,9 +75,14 @@ class Process:
         """The machine's steady clock."""
         return _UPTIME_NS + self.scheduler.now_ns
 
+    def boottime_ns(self) -> int:
+        """The machine's steady clock that goes on while it is suspended."""
+        return self.monotonic_ns() + round(self.machine.slept * SECOND)
+
     def time_ns(self) -> int:
         """The machine's time of day."""
-        return EPOCH_NS + self.scheduler.now_ns + round(self.machine.clock_error * SECOND)
+        ahead = self.machine.clock_error + self.machine.slept
+        return EPOCH_NS + self.scheduler.now_ns + round(ahead * SECOND)
 
     def kill(self, *, power_cut: bool = False) -> None:
         """End now. After a power cut, not even the kernel closes the connections."""
@@ -84,7 +93,7 @@ class Process:
 
     def dispose(self) -> None:
         """Unwind the tasks and threads of a dead process, once the verdict is known."""
-        self.scheduler.actor = self
+        self.scheduler.actor = self.scheduler.entered = self
         asyncio._set_running_loop(self.loop)
         while self.tasks:
             task: Any = self.tasks.popitem()[0]
@@ -122,6 +131,7 @@ class ProcessLoop(asyncio.BaseEventLoop):
         super().__init__()
         self.set_debug(False)
         self._process = process
+        self._scheduler = process.scheduler
         self._task_numbers = itertools.count()
         self.default_pool: Any = None
 
@@ -129,13 +139,15 @@ class ProcessLoop(asyncio.BaseEventLoop):
         """Nothing was opened."""
 
     def time(self) -> float:
-        return self._process.monotonic_ns() / SECOND
+        return (_UPTIME_NS + self._scheduler.now_ns) / SECOND
+
+    get_debug = staticmethod(bool)  # False, without a call into Python for each future and handle
 
     def call_soon(  # type: ignore[override]
         self, callback: Callable[..., object], *args: Any, context: Context | None = None
     ) -> asyncio.Handle:
         handle = asyncio.Handle(callback, args, self, context)
-        self._process.after(0, partial(_run, handle))
+        self._scheduler.after(0, partial(_run, handle), self._process)
         return handle
 
     call_soon_threadsafe = call_soon  # type: ignore[assignment]
@@ -149,7 +161,7 @@ class ProcessLoop(asyncio.BaseEventLoop):
     ) -> asyncio.TimerHandle:
         handle = asyncio.TimerHandle(when, callback, args, self, context)
         if when != math.inf:
-            self._process.after(when - self.time(), partial(_run, handle))
+            self._scheduler.after(when - self.time(), partial(_run, handle), self._process)
         return handle
 
     def create_task(self, coro: Coroutine[Any, Any, Any], **options: Any) -> asyncio.Task[Any]:  # type: ignore[override]
@@ -189,5 +201,5 @@ class ProcessLoop(asyncio.BaseEventLoop):
 
 
 def _run(handle: asyncio.Handle) -> None:
-    if not handle.cancelled():
+    if not handle._cancelled:
         handle._run()

@@ -34,6 +34,8 @@ class Scheduler:
         self._streams: dict[str, random.Random] = {}
         self.actor: Actor | None = None
         """Whose event runs now; None: the simulation's own."""
+        self.entered: Actor | None = None
+        """Whose event loop asyncio takes for the running one."""
 
     @property
     def now(self) -> float:
@@ -48,7 +50,7 @@ class Scheduler:
 
     def after(self, seconds: float, call: Callable[[], object], actor: Actor | None = None) -> None:
         """Run `call` in `seconds`, unless `actor` is dead by then."""
-        due = self.now_ns + max(0, round(seconds * SECOND))
+        due = self.now_ns + round(seconds * SECOND) if seconds > 0 else self.now_ns
         heapq.heappush(self._events, (due, next(self._numbers), actor, call))
 
     def step(self) -> None:
@@ -56,7 +58,8 @@ class Scheduler:
         due, _, actor, call = heapq.heappop(self._events)
         if actor is not None and not actor.alive:
             return
-        self.now_ns = max(self.now_ns + _STEP, due)
+        earliest = self.now_ns + _STEP
+        self.now_ns = due if due > earliest else earliest
         self.steps += 1
         self.actor = actor
         if actor is not None:
