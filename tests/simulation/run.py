@@ -6,7 +6,6 @@ import asyncio
 import gc
 import os
 import sys
-import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -14,13 +13,19 @@ from pathlib import Path
 from typing import Final
 
 from simulation.checkers import Violation, violations
+from simulation.deployments import copy_of_deployment
 from simulation.plan import Plan
+from simulation.runtime.memo import memoised
+from simulation.runtime.scratch import scratch_directory
 from simulation.runtime.substitutions import substituted
+from simulation.runtime.tls import simulated_tls
 from simulation.scenario import play
 from simulation.timeline import Timeline
 from simulation.world import World
 
-_MEMORY: Final = Path("/dev/shm")
+_OPENSSL_EVERY: Final = 19
+"""A prime, so that these seeds meet every other choice that a seed's number makes."""
+_HANDSHAKE_WRITES: Final = 2
 
 
 @dataclass(frozen=True)
@@ -31,18 +36,25 @@ class Result:
     timeline: Timeline
 
 
+def uses_openssl(seed: int) -> bool:
+    """Whether the seed's connections have real TLS, and not the stand-in."""
+    return seed % _OPENSSL_EVERY == 0
+
+
 def run(plan: Plan) -> Result:
     """Simulate a plan. Nothing else may run in this process meanwhile."""
-    # SQLite's syncs take no time in memory.
-    place = _MEMORY if os.access(_MEMORY, os.W_OK) else None
-    with (
-        tempfile.TemporaryDirectory(prefix="ciphermq-simulation-", dir=place) as directory,
-        Path(os.devnull).open("rb") as null,
-    ):
-        world = World(plan, Path(directory), null.fileno())
+    with scratch_directory() as directory, Path(os.devnull).open("rb") as null:
+        world = World(plan, directory, null.fileno())
+        others = [name for feature in world.features for name in feature.identities()]
+        clients = dict.fromkeys([*world.plan.actors, *others])
+        world.deployment = copy_of_deployment(directory, clients)
+        if real := uses_openssl(plan.seed):
+            world.network.whole_writes = _HANDSHAKE_WRITES
         with (
             _without_collections(),
             substituted(world.scheduler, world.network),
+            simulated_tls(real=real),
+            memoised(),
             world.timeline.with_logs(world.unexpected),
         ):
             try:
@@ -56,7 +68,6 @@ def run(plan: Plan) -> Result:
 def _without_collections() -> Iterator[None]:
     """Keep the garbage collector from running finalisers at moments that no seed decides."""
     hooks, enabled = sys.get_asyncgen_hooks(), gc.isenabled()
-    gc.collect()
     gc.disable()
     sys.set_asyncgen_hooks(firstiter=None, finalizer=lambda _generator: None)
     try:

@@ -7,7 +7,6 @@ from collections.abc import Callable, Coroutine, Iterable
 from pathlib import Path
 from typing import Any, Final
 
-from ciphermq._common.clock import now_ms
 from simulation.applications import Application
 from simulation.broker import BrokerProgram
 from simulation.faults import FaultInjector
@@ -16,7 +15,6 @@ from simulation.receivers import InboxReceiver
 from simulation.runtime.process import Machine
 from simulation.senders import DirectSender, OutboxSender
 from simulation.world import World
-from support.deployment import make_deployment
 
 _DRAIN: Final = 400.0
 """Seconds in which everything must drain: more than an ack timeout and the longest back-off."""
@@ -31,9 +29,6 @@ def play(world: World) -> None:
     """Play the world's plan, and leave in its ledger what the checkers need."""
     plan, features = world.plan, world.features
     world.scheduler.actor = world.operator = world.new_process(Machine("operator"))
-    others = [name for feature in features for name in feature.identities()]
-    clients = list(dict.fromkeys([*plan.actors, *others]))
-    world.deployment = make_deployment(world.directory, clients, at_ms=now_ms())
     world.broker = BrokerProgram(world)
     for feature in features:
         feature.prepare()

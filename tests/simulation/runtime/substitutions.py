@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import fcntl
 import os
-import ssl
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
@@ -25,7 +24,7 @@ from cryptography import x509
 
 from ciphermq._common import chance, clock, disk, system, threads
 from ciphermq.crypto.keystore import signatures
-from ciphermq.transport import keepalive_thread, sockets, tls
+from ciphermq.transport import keepalive_thread, sockets
 from simulation.runtime.network import Network
 from simulation.runtime.process import current
 from simulation.runtime.scheduler import SECOND, Scheduler
@@ -45,8 +44,6 @@ _Replacement = tuple[object, str, object]
 _P256_SIZE: Final = 70
 _P384_SIZE: Final = 103
 """The most frequent lengths of the signatures of clients and of the CA."""
-_NO_CHECK_TIME: Final = 0x200000
-"""OpenSSL's X509_V_FLAG_NO_CHECK_TIME: it would compare dates with the real clock."""
 
 
 @contextmanager
@@ -75,7 +72,6 @@ def _seams(scheduler: Scheduler, network: Network, stack: ExitStack) -> list[_Re
         (keepalive_thread, "keep_alive", lambda _connection: None),  # no loop is ever blocked
         (sockets, "listen", network.listen),
         (sockets, "connect", network.connect),
-        (tls, "_context", partial(_without_dates, tls._context)),
         (disk, "claim", partial(_claim, scheduler, stack, disk.claim)),
         (system, "sync", lambda _descriptor: None),  # real files lose nothing here
     ]
@@ -88,7 +84,7 @@ def _clocks(scheduler: Scheduler) -> SimpleNamespace:
         time_ns=lambda: current(scheduler).time_ns(),
         monotonic=lambda: current(scheduler).monotonic_ns() / SECOND,
         monotonic_ns=lambda: current(scheduler).monotonic_ns(),
-        clock_gettime_ns=lambda _clock: current(scheduler).monotonic_ns(),
+        clock_gettime_ns=lambda _clock: current(scheduler).boottime_ns(),
         sleep=partial(sleep, scheduler),
     )
 
@@ -115,12 +111,6 @@ def _even_lengths() -> list[_Replacement]:
         even(x509.CertificateRevocationListBuilder, "sign", of_ca),
         even(x509, "random_serial_number", lambda made: made.bit_length() > 152),
     ]
-
-
-def _without_dates(make: Callable[..., ssl.SSLContext], *arguments: Any) -> ssl.SSLContext:
-    made = make(*arguments)
-    made.verify_flags |= _NO_CHECK_TIME
-    return made
 
 
 def _claim(scheduler: Scheduler, stack: ExitStack, claim: Callable[[Path], int], path: Path) -> int:

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import threading
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from contextlib import suppress
 from functools import partial
-from types import SimpleNamespace
 from typing import Any
 
 from greenlet import GreenletExit, getcurrent, greenlet
@@ -230,15 +228,3 @@ class SimulatedPool(Executor):
                 future.cancel()
         if wait:
             self._progress.wait_for(lambda: not self._unfinished)
-
-
-def threading_module(scheduler: Scheduler) -> SimpleNamespace:
-    """Stands for `threading`. Locks stay real: the product doesn't block while it holds one."""
-    return SimpleNamespace(
-        Thread=partial(SimulatedThread, scheduler),
-        Event=partial(SimulatedEvent, scheduler),
-        Condition=partial(Signal, scheduler),
-        Lock=threading.Lock,
-        RLock=threading.RLock,
-        get_ident=threading.get_ident,
-    )
