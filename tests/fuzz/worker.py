@@ -31,7 +31,8 @@ def fuzz(name: str, results: Results, seconds: float) -> None:
         from fuzz.outcome import check, memory_limit
 
         target = load(name)
-        for seed in target.seeds():
+        seeds = list(target.seeds())
+        for seed in seeds:
             results.add_input(seed)
             check(target, seed)  # late imports are instrumented too, and not counted as slow
     figures = results.figures()
@@ -52,9 +53,13 @@ def fuzz(name: str, results: Results, seconds: float) -> None:
                 os._exit(0)  # libFuzzer has no other way to stop by CPU time
 
     def mutate(data: bytes, max_length: int, seed: int) -> bytes:
-        if seed % 3:
+        random = Random(seed)
+        # libFuzzer drops a starting input that differs from another only in what C or Rust does.
+        if random.random() < 0.05:
+            data = random.choice(seeds)
+        elif random.random() < 0.6:
             return bytes(atheris.Mutate(data, max_length))
-        return inputs.mutate(data, Random(seed))[:max_length]
+        return inputs.mutate(data, random)[:max_length]
 
     words = results.folder / "words.txt"
     escaped = ("".join(f"\\x{byte:02x}" for byte in w) for w in (inputs.SEPARATOR, *target.words))
