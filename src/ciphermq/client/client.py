@@ -87,6 +87,7 @@ class Client(Administration):
         # Background tasks must not refer to this object, or it is never collected.
         background, weak = Groups(context, self._key_cache.discard), proxy(self)
         context.on_start = partial(background.keep, starting=True)
+        context.on_change = background.keep
         context.hourly.append(background.keep)
         self.requests = Requests(
             context,

@@ -79,12 +79,17 @@ class ClientContext:
         self.timeouts = timeouts
         self._link = link
         self.connection = ReconnectingConnection(url, self._open, timeouts.close)
-        self.crls = CrlUpdates(identity, partial(self.connection.wait_connected, timeouts.request))
+        self._changed = asyncio.Event()
+        connected = partial(self.connection.wait_connected, timeouts.request)
+        self.crls = CrlUpdates(identity, connected, on_newer=self._changed.set)
         self._hourly_checks: asyncio.Task[None] | None = None
+        self._following: asyncio.Task[None] | None = None
         self.hourly: list[Callable[[], Awaitable[None]]] = []
         """Further callbacks for the hourly checks. They are called one after the other."""
         self.on_start: Callable[[], Awaitable[None]] | None = None
         """What to do once the client is connected. `close` waits for it."""
+        self.on_change: Callable[[], Awaitable[None]] | None = None
+        """What to do after each later connection, and when the client has got a newer CRL."""
         self.consumers: dict[Callable[[float], Awaitable[None]], None] = {}
         """Each stops a running consumer within the given seconds; `close` calls those left."""
         self._starting: asyncio.Task[None] | None = None
@@ -112,13 +117,16 @@ class ClientContext:
             _token_log.warning("a token is missing: operations that need it wait", reason=str(away))
         await self.connection.start(wait)
         loop = asyncio.get_running_loop()
+        self._changed.clear()
         self._starting = loop.create_task(self._do_on_start())
+        self._following = loop.create_task(self._follow_changes())
         self._hourly_checks = loop.create_task(self._check_hourly())
 
     async def close(self, limit: float) -> None:
         """End the connection. Waits up to `limit` seconds for what was begun at the start."""
         await asyncio.gather(*(stop(limit) for stop in self.consumers))
-        tasks = [task for task in (self._starting, self._hourly_checks) if task is not None]
+        background = (self._starting, self._following, self._hourly_checks)
+        tasks = [task for task in background if task is not None]
         # Tasks from before a fork wait for a thread of the parent.
         ours = self._process == os.getpid()
         if self._starting is not None and ours and self.connection.current is not None:
@@ -193,6 +201,7 @@ class ClientContext:
         except BaseException:
             connection.close()
             raise
+        self._changed.set()
         return connection
 
     async def _open_once(self) -> BrokerConnection:
@@ -313,6 +322,15 @@ class ClientContext:
                 await self.on_start()
             except (CipherMQError, OSError) as error:
                 _log.warning("the checks at the start failed", error=str(error))
+
+    async def _follow_changes(self) -> None:
+        while self.on_change is not None:
+            await self._changed.wait()
+            self._changed.clear()
+            try:
+                await self.on_change()
+            except (CipherMQError, OSError) as error:
+                _log.warning("the checks after a new connection or CRL failed", error=str(error))
 
     async def _check_hourly(self) -> None:
         """Fetch what a connection that lasts for weeks would otherwise miss."""

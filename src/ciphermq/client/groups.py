@@ -130,8 +130,8 @@ class Groups:
     `version`, `not_before_ms` and `not_after_ms`.
 
     A change counts once its record is signed, even if the call then fails or is cancelled. The
-    client sends such a record again within an hour and at its next start. Repeat the call so that
-    senders learn of the change at once.
+    client sends such a record again within an hour and at its next connection. Repeat the call so
+    that senders learn of the change at once.
     """
 
     def __init__(self, context: ClientContext, discard_key: Callable[[str], None]) -> None:
@@ -268,7 +268,9 @@ class Groups:
 
         def less(basis: _Basis) -> set[str]:
             clients = _clients(name, basis)
-            unconfirmed = basis.state.removed if basis.state.new_key else ()
+            # A broker that was restored from a backup has lost removals that it had confirmed.
+            is_behind = basis.state.new_key or basis.registered < basis.state.confirmed
+            unconfirmed = basis.state.removed if is_behind else ()
             if non_members := {*members} - basis.holders - {*unconfirmed}:
                 raise UsageError(f"{min(non_members)!r} is not a member of {name!r}")
             if self._context.name in members:
@@ -423,7 +425,7 @@ class Groups:
                 if not withdrawn:
                     _log.warning(
                         "the broker has not confirmed a group's record: the change counts, and is "
-                        "sent again within an hour, at the next start, or by `groups renew`",
+                        "sent again within an hour, at the next connection, or by `groups renew`",
                         group=name,
                     )
                 raise
@@ -471,6 +473,7 @@ class Groups:
     ) -> _Basis:
         """Compare the newest record that was signed here with the broker's, `found`."""
         identity = self._context.identity
+        identity.keys.reload()  # another process may have made a new key, and a record for it
         seen = identity.trust.known(name)
         outdated = own is None or (seen is not None and own.version < seen.version)
         if found is None:

@@ -240,8 +240,8 @@ def _rolled_back(config: Path, made: str) -> list[str]:
     )
     if settings.database is None:
         found.append(
-            f"the key records and groups are those of {made}: have each group's owner check its "
-            "members (`ciphermq groups show`), and remove again whoever was removed since then"
+            f"the key records and groups are those of {made}: a member that was removed since "
+            "then may receive again, until the group's owner runs `ciphermq groups renew`"
         )
     return found
 

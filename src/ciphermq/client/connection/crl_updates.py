@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 from typing import Final
 
 from ciphermq._common.clock import from_source, now_ms
@@ -34,8 +35,12 @@ class CrlUpdates:
         identity: Identity,
         connected: Callable[[], Awaitable[BrokerConnection]],
         clock: Callable[[], float] = time.monotonic,
+        *,
+        on_newer: Callable[[], None],
     ) -> None:
-        """`connected` waits for the client's connection."""
+        """`connected` waits for the client's connection. `on_newer` is called when the client has
+        begun to use a newer CRL."""
+        self._on_newer = on_newer
         self._identity = identity
         self._connected = connected
         self._clock = from_source(clock)
@@ -48,10 +53,19 @@ class CrlUpdates:
         connection = connection or await self._connected()
         der = await connection.request(frames.CrlGet)
         try:
-            return await in_thread(self._identity.install_crl, der)
+            return await self._update(partial(self._identity.install_crl, der))
         except ReceiverFault as error:
             _log.warning("the broker's CRL was not accepted", error=str(error))
             return False
+
+    async def _update(self, change: Callable[[], bool]) -> bool:
+        """Run `change` in a thread. A CRL is in use even if storing it has failed."""
+        before = self._identity.verifier.revocation_lists
+        try:
+            return await in_thread(change)
+        finally:
+            if self._identity.verifier.revocation_lists is not before:
+                self._on_newer()
 
     async def compare(self, connection: BrokerConnection) -> None:
         """Act on the numbers in a new connection's HELLO."""
@@ -99,7 +113,7 @@ class CrlUpdates:
         self._next_fetch = self._clock() + _FETCH_INTERVAL
         reason = "the broker has no newer one, or hides it"
         try:
-            await in_thread(self._identity.refresh)  # another process may have installed it
+            await self._update(self._identity.refresh)  # another process may have installed it
             if self._is_behind(numbers):
                 await self.fetch()
         except (CipherMQError, OSError) as error:
@@ -131,7 +145,7 @@ class CrlUpdates:
             return self._identity.install_crl(der)
 
         try:
-            if await in_thread(install):
+            if await self._update(install):
                 _log.info(
                     "installed a CRL that came with a message",
                     client=self._identity.name,

@@ -225,6 +225,8 @@ class Identity:
                 raise CertificateError(
                     f"the certificate {self.path / files.CERTIFICATE} is not of {self.name!r}"
                 )
+            # A new certificate key comes with a new sealing key: a thief may have the present one.
+            self.keys.reload()
             self.signer = self._signer(certificate, self._secret, self._token)
             self.certificate = certificate
         lists = {crl.der for crl in self.verifier.revocation_lists}
