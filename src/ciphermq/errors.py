@@ -474,6 +474,9 @@ class WaitTimeout(TransportError):
 class Refused(CipherMQError):
     """The broker refused a request."""
 
+    maybe_stored: bool = False
+    """Whether the refused batch may be stored all the same, as by a cluster that didn't confirm."""
+
 
 class AccessRefused(Refused):
     """This client may not do that."""

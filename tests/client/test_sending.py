@@ -416,6 +416,25 @@ async def test_a_full_queue_is_waited_for(broker: Broker, alice: Client, bob: Cl
     await sending
 
 
+async def test_a_batch_that_one_of_two_queues_refuses_is_stored_nowhere_or_says_so(
+    broker: Broker, bob: Client
+) -> None:
+    await bob.declare_exchange("all", "fanout")
+    for name, most in (("small", 1), ("large", 1000)):
+        await bob.declare_queue(name, max_messages=most)
+        await bob.bind("all", name)
+    sender, confirmed = bob.sender("bob", exchange="all", timeout=1), []
+    with pytest.raises((QueueFull, WaitTimeout)) as refused:
+        for number in range(20):  # RabbitMQ takes a few more than the limit
+            await sender.send(b"%d" % number)
+            confirmed.append(b"%d" % number)
+    if broker.differs("several queues at once"):
+        assert refused.type is WaitTimeout
+    elif refused.type is QueueFull:  # otherwise an attempt was on its way at the timeout
+        await bob.sender("bob", queue="large").send(b"last")
+        assert await received(bob, len(confirmed) + 1, "large") == [*confirmed, b"last"]
+
+
 @pytest.mark.differs("`max_messages`")
 async def test_a_full_queue_holds_nobody_else_up(alice: Client, bob: Client) -> None:
     await bob.declare_queue("small", max_messages=1)

@@ -176,7 +176,9 @@ class PublishHandler:
         self._context.refused(self._client, error)
         if isinstance(error, AccessRefused):
             record_refusal(self._context, self._client, error)
-        self._connection.send(Return(seq=seq, code=error.code, message=str(error)))
+        self._connection.send(
+            Return(seq=seq, code=error.code, message=str(error), maybe_stored=error.maybe_stored)
+        )
         self._confirms.settle(seq, confirmed=False)
 
 

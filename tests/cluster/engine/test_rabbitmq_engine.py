@@ -163,8 +163,9 @@ async def test_a_dead_letter_keeps_its_payload_when_its_message_is_published_aga
         await payload.store(first, 1)
         with monkeypatch.context() as patch:
             patch.setattr(topology.payloads, "manifest_confirmed", fail)
-            with pytest.raises(Unavailable):  # RabbitMQ has the message, and its sender can't know
+            with pytest.raises(Unavailable) as refused:  # though RabbitMQ has the message
                 await first.publish(payload.part(0, "q"))
+        assert refused.value.maybe_stored
         assert await topology.payloads.abandon(now_ms() + 1) == []
         (got,) = await first.fetch("q", client="r", owner=owner, messages=1)
         await first.nack(owner, got.tag, None, requeue=False)

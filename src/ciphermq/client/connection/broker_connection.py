@@ -393,7 +393,9 @@ class BrokerConnection:
             if self.publisher is None:
                 return
             if isinstance(frame, Return):
-                self.publisher.returned(self, frame.seq, refusal(frame.code, frame.message))
+                refused = refusal(frame.code, frame.message)
+                refused.maybe_stored = frame.maybe_stored
+                self.publisher.returned(self, frame.seq, refused)
             else:
                 self.publisher.confirmed(self, frame.number)
         except RemoteProtocolError as error:

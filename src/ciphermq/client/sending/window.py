@@ -236,6 +236,7 @@ class PublishWindow:
             raise RemoteProtocolError(f"publish {seq} is returned but was not in flight")
         self._refused = True
         batch.sent = False
+        batch.unanswered |= error.maybe_stored
         again = isinstance(error, (*TEMPORARY, AfterRefusal))
         if isinstance(error, TEMPORARY):
             refused = self._refused_streams.setdefault(

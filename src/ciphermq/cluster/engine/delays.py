@@ -21,6 +21,7 @@ from ciphermq.cluster.engine.declarations import DELAY
 from ciphermq.cluster.engine.messages import BatchState
 from ciphermq.cluster.engine.publisher import ConfirmedPublisher
 from ciphermq.cluster.engine.repair import TopologyRepair
+from ciphermq.cluster.engine.uncertainty import Uncertainty
 from ciphermq.errors import (
     BadRequest,
     NotFound,
@@ -85,7 +86,9 @@ class DelayedBatches:
             properties = messages.properties(
                 state, message_id, expires_in_ms=left, copies=names[1:]
             )
-            await self._publisher.publish(sealed, properties, exchange="", key=names[0])
+            await self._publisher.publish(
+                sealed, properties, exchange="", key=names[0], queues=len(names)
+            )
             return
         properties = messages.properties(state, message_id, expires_in_ms=None, copies=[], to=names)
         try:
@@ -97,7 +100,8 @@ class DelayedBatches:
         except (BadRequest, NotFound, PreconditionFailed, QueueFull, Unroutable) as error:
             # The queue has no leader, or somebody has deleted it: the next attempt declares it.
             self._refusing.add(waits.name)
-            raise Unavailable(f"no batch can be delayed now: {error}") from error
+            with Uncertainty(error.maybe_stored):
+                raise Unavailable(f"no batch can be delayed now: {error}") from error
 
     async def send_on(
         self, message_id: str, sealed: Sealed, state: BatchState, names: list[str]

@@ -20,6 +20,7 @@ from ciphermq.cluster.engine.names import check_listed, is_costly
 from ciphermq.cluster.engine.publisher import ConfirmedPublisher
 from ciphermq.cluster.engine.repair import TopologyRepair
 from ciphermq.cluster.engine.topology import ClusterTopology
+from ciphermq.cluster.engine.uncertainty import Uncertainty
 from ciphermq.cluster.engine.updated_limits import UpdatedLimits, updated_ttl_ms
 from ciphermq.errors import (
     AfterRefusal,
@@ -163,7 +164,8 @@ class ClientIngress:
             else:
                 await self._send(publish, names, now, exactly=to is not None)
         except (NotFound, Unroutable) as error:
-            await self._repair_route(publish, names, error)
+            with Uncertainty(error.maybe_stored):
+                await self._repair_route(publish, names, error)
         self.counters["confirmed_batches"] += 1
         self.counters["published_messages"] += header.count
         dedup.add(client, batch_id, fingerprint, 0, self._clock.steady())
@@ -219,13 +221,15 @@ class ClientIngress:
                 exchange="" if exactly else header.exchange,
                 key=names[0] if exactly else header.routing_key,
                 sender=client,
+                queues=len(names),
                 limited=any(name not in queues or has_limit(queues[name].spec) for name in names),
                 check=partial(self._check_order, key, [*names, _route_of(header)]),
                 admit=partial(self._limits.admit, updated, len(publish.sealed))
                 if updated
                 else None,
             )
-            await self._fence.check_confirm(names, began, needs_all=not header.exchange)
+            with Uncertainty(maybe_stored=True):
+                await self._fence.check_confirm(names, began, needs_all=not header.exchange)
         except Refused as error:
             if isinstance(error, _RETRYABLE):
                 self._refuse_behind(key, dict.fromkeys(names, str(error)))

@@ -15,6 +15,7 @@ from ciphermq._common.telemetry import get_logger
 from ciphermq.cluster.engine.connections import FAILURES, ClusterConnection
 from ciphermq.cluster.engine.node_connection import NodeConnection
 from ciphermq.cluster.engine.order import SendingOrder
+from ciphermq.cluster.engine.uncertainty import Uncertainty
 from ciphermq.errors import NotFound, QueueFull, ResourceLimit, Unavailable, Unroutable
 from ciphermq.server.engine.interface import Sealed
 
@@ -84,6 +85,7 @@ class ConfirmedPublisher:
         exchange: str,
         key: str,
         sender: str = "",
+        queues: int = 1,
         limited: bool | None = None,
         check: Callable[[], None] | None = None,
         admit: Callable[[], Awaitable[None]] | None = None,
@@ -92,13 +94,12 @@ class ConfirmedPublisher:
 
         Tasks that are created one after the other publish in this order. With a `sender`, its
         messages keep their order also when a connection is lost and they are published again.
-        `limited`: whether any of its queues can be full; None: not known. `check` and `admit` are
-        called before each attempt, and raise an error to prevent it. `admit` is only for a
-        `limited` message, which no later one overtakes meanwhile.
+        `queues`: how many it is routed to. `limited`: whether any of them can be full; None: not
+        known. `check` and `admit` are called before each attempt, and raise an error to prevent it.
+        `admit` is only for a `limited` message, which no later one overtakes meanwhile.
 
         Raises `Unroutable`, `NotFound` for an exchange that is gone, `QueueFull`, `ResourceLimit`
-        for a message that is too large, and `Unavailable`. After the last, the message may be
-        stored or not.
+        for a message that is too large, and `Unavailable`. Each says whether it is `maybe_stored`.
         """
         order = self._orders.setdefault(sender, SendingOrder()) if sender else SendingOrder()
         number, confirmed_on = order.add(alone=bool(limited)), None
@@ -106,20 +107,25 @@ class ConfirmedPublisher:
         silence = self._waiting.setdefault(way, _Unconfirmed(loop.time()))
         silence.messages += 1
         self._watch_node()
+        outcome = Uncertainty(maybe_stored=False)
         try:
-            async with asyncio.timeout(self._timeout):
-                confirmed_on = await self._publish(
-                    order,
-                    number,
-                    sealed,
-                    properties,
-                    way,
-                    limited=limited,
-                    check=check,
-                    admit=admit,
-                )
-        except TimeoutError:
-            raise Unavailable(self._why_unconfirmed()) from None
+            with outcome:
+                try:
+                    async with asyncio.timeout(self._timeout):
+                        confirmed_on = await self._publish(
+                            order,
+                            number,
+                            sealed,
+                            properties,
+                            way,
+                            outcome,
+                            queues=queues,
+                            limited=limited,
+                            check=check,
+                            admit=admit,
+                        )
+                except TimeoutError:
+                    raise Unavailable(self._why_unconfirmed()) from None
         finally:
             silence.messages -= 1
             if not silence.messages:
@@ -137,7 +143,9 @@ class ConfirmedPublisher:
         body: Sealed,
         properties: Basic.Properties,
         way: tuple[str, str],
+        outcome: Uncertainty,
         *,
+        queues: int,
         limited: bool | None,
         check: Callable[[], None] | None,
         admit: Callable[[], Awaitable[None]] | None,
@@ -157,14 +165,17 @@ class ConfirmedPublisher:
                 check()
             if admit is not None:
                 await admit()
+            earlier, outcome.maybe_stored = outcome.maybe_stored, True
             try:
                 connection = cast("NodeConnection", channel.connection)
                 await connection.publish(channel, body, properties, exchange, key)
             except PublishError as error:
+                outcome.maybe_stored = earlier
                 raise Unroutable(
                     f"RabbitMQ has no queue for exchange {exchange!r} and routing key {key!r}"
                 ) from error
             except DeliveryError as error:
+                outcome.maybe_stored = earlier or queues > 1  # one queue's refusal is enough
                 # RabbitMQ also refuses a channel's first message to a queue without a leader.
                 now = asyncio.get_running_loop().time()
                 leaderless_until = leaderless_until or now + _ELECTION_TIMEOUT
@@ -177,7 +188,10 @@ class ConfirmedPublisher:
             except FAILURES as error:
                 # The channel is closed, which fails all its unconfirmed messages. One of them may
                 # be the reason; the others are published again.
+                outcome.maybe_stored = earlier
                 self._raise_if_cause(str(error), exchange)
+                self._check_size(body)
+                outcome.maybe_stored = True
                 failures += str(error).startswith("PRECONDITION_FAILED")
                 if failures >= _MAX_FAILURES:
                     raise Unavailable(f"RabbitMQ refuses to publish: {error}") from error

@@ -12,6 +12,7 @@ from ciphermq.cluster.engine.catalog_errors import available
 from ciphermq.cluster.engine.ingress import ClientIngress
 from ciphermq.cluster.engine.publisher import ConfirmedPublisher
 from ciphermq.cluster.engine.topology import ClusterTopology
+from ciphermq.cluster.engine.uncertainty import Uncertainty
 from ciphermq.cluster.engine.v1_support import V1Support
 from ciphermq.cluster.payloads.sequencer import PublishSequencer, done
 from ciphermq.errors import (
@@ -195,7 +196,10 @@ class PayloadUploads:
     async def _duplicate(self, first: asyncio.Task[Published]) -> Published:
         await asyncio.wait([first])
         if first.cancelled() or first.exception() is not None:
-            raise Unavailable("the same message was published before, and refused; send it again")
+            with Uncertainty(maybe_stored=True):
+                raise Unavailable(
+                    "an earlier publish of this message has failed; send it again"
+                )
         return Published(duplicate=True, queues=0)
 
     async def _confirm(self, name: str, sending: Awaitable[Published]) -> Published:
@@ -203,13 +207,18 @@ class PayloadUploads:
         try:
             published = await sending
         except ConflictingDuplicate:  # stored already, sealed by another process of the sender
-            await available(self._store.manifest_confirmed(name, self._clock()))
+            await self._note_stored(name)
             raise
-        except (NotFound, QueueFull, ResourceLimit, Unroutable):
-            await available(self._store.manifest_refused(name))
+        except (NotFound, QueueFull, ResourceLimit, Unroutable) as error:
+            if not error.maybe_stored:  # otherwise a receiver may need the chunks
+                await available(self._store.manifest_refused(name))
             raise
-        await available(self._store.manifest_confirmed(name, self._clock()))
+        await self._note_stored(name)
         return published
+
+    async def _note_stored(self, name: str) -> None:
+        with Uncertainty(maybe_stored=True):
+            await available(self._store.manifest_confirmed(name, self._clock()))
 
 
 def _info(payload: SharedPayload, client: str) -> QueueInfo:

@@ -175,12 +175,14 @@ class Error(Packed, frozen=True):
 
 
 class Return(Packed, frozen=True):
-    """Publish `seq` was not stored; later ones are refused until one is flagged `restart`."""
+    """Publish `seq` is refused; later ones are refused until one is flagged `restart`."""
 
     TYPE: ClassVar = FrameType.RETURN
     seq: int
     code: str
     message: str = ""
+    maybe_stored: bool = False
+    """Without it, this publish is in no queue."""
 
 
 class Nack(Packed, frozen=True):

@@ -1,0 +1,25 @@
+"""Marks the refusals after which a batch may be stored all the same.
+
+A sender concludes from any other refusal that its message was not stored.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Self
+
+from ciphermq.errors import Refused
+
+
+@dataclass(slots=True)
+class Uncertainty:
+    """A block whose refusals get `maybe_stored`, if that holds when they are raised."""
+
+    maybe_stored: bool
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        if self.maybe_stored and isinstance(error, Refused):
+            error.maybe_stored = True
