@@ -6,7 +6,7 @@ import asyncio
 import gc
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -20,10 +20,10 @@ from simulation.runtime.scratch import scratch_directory
 from simulation.runtime.substitutions import substituted
 from simulation.runtime.tls import simulated_tls
 from simulation.scenario import play
-from simulation.timeline import Timeline
+from simulation.timeline import Entry, Timeline
 from simulation.world import World
 
-_OPENSSL_EVERY: Final = 19
+OPENSSL_EVERY: Final = 19
 """A prime, so that these seeds meet every other choice that a seed's number makes."""
 _HANDSHAKE_WRITES: Final = 2
 
@@ -38,13 +38,17 @@ class Result:
 
 def uses_openssl(seed: int) -> bool:
     """Whether the seed's connections have real TLS, and not the stand-in."""
-    return seed % _OPENSSL_EVERY == 0
+    return seed % OPENSSL_EVERY == 0
 
 
-def run(plan: Plan) -> Result:
-    """Simulate a plan. Nothing else may run in this process meanwhile."""
+def run(plan: Plan, watch: Callable[[Entry], None] | None = None) -> Result:
+    """Simulate a plan. Nothing else may run in this process meanwhile.
+
+    `watch` gets each entry of the timeline at once, so it shows where a run hangs.
+    """
     with scratch_directory() as directory, Path(os.devnull).open("rb") as null:
         world = World(plan, directory, null.fileno())
+        world.timeline.watch = watch
         others = [name for feature in world.features for name in feature.identities()]
         clients = dict.fromkeys([*world.plan.actors, *others])
         world.deployment = copy_of_deployment(directory, clients)

@@ -6,14 +6,16 @@ import hashlib
 import logging
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from typing import NamedTuple
+from contextlib import contextmanager, suppress
+from typing import Final, NamedTuple
 from unittest.mock import patch
 
 from ciphermq._common.telemetry.logger import ROOT
 from ciphermq._common.telemetry.record import RECORD_FIELDS
 from simulation.runtime.process import Process
 from simulation.runtime.scheduler import Scheduler
+
+_MOST_REPEATS: Final = 10
 
 
 class Entry(NamedTuple):
@@ -41,6 +43,7 @@ class Timeline:
         self.counts: Counter[str] = Counter()
         """How often the things happened that a run is there to try."""
         self.ended = False
+        self.watch: Callable[[Entry], None] | None = None
 
     def note(self, what: str, detail: str = "", *, is_frame: bool = False) -> None:
         """Add an entry for the process that runs now."""
@@ -48,6 +51,8 @@ class Timeline:
             now = self._scheduler
             who = now.actor.machine.name if isinstance(now.actor, Process) else "*"
             self.entries.append(Entry(now.now, now.steps, who, what, detail, is_frame))
+            if self.watch is not None:
+                self.watch(self.entries[-1])
 
     def digest(self) -> str:
         """A hash that is equal for runs with the same events at the same times."""
@@ -66,6 +71,31 @@ class Timeline:
                 yield
             finally:
                 logger.setLevel(level)
+
+
+class TimelinePrinter:
+    """Prints a timeline: by default without frames, and without a line's endless repeats."""
+
+    def __init__(self, *, everything: bool) -> None:
+        self._everything = everything
+        self._printed: Counter[tuple[str, str, str]] = Counter()
+
+    def show(self, entry: Entry) -> None:
+        """Print an entry, unless it is left out."""
+        if self._everything:
+            self._print(str(entry))
+        elif not entry.is_frame:
+            self._printed[text := (entry.who, entry.what, entry.detail)] += 1
+            if self._printed[text] < _MOST_REPEATS:
+                self._print(str(entry))
+            elif self._printed[text] == _MOST_REPEATS:
+                self._print(f"{entry}  (only --frames shows its further repeats)")
+
+    @staticmethod
+    def _print(line: str) -> None:
+        # The caller may be the product's code, which would take the error for one of its own.
+        with suppress(BrokenPipeError):
+            print(line, flush=True)
 
 
 class _LogHandler(logging.Handler):

@@ -107,8 +107,8 @@ class _DatedConnection(ssl.SSLObject):
             raise refusal.error()
 
     def read(self, most: int, buffer: memoryview) -> int:  # type: ignore[override]
-        size: int = super().read(most, buffer)  # type: ignore[arg-type,assignment]
-        if size > len(_LATE_ALERT) and buffer[: len(_LATE_ALERT)] == _LATE_ALERT:
+        size: int = super().read(most, buffer)  # type: ignore[assignment]
+        if size > len(_LATE_ALERT) and bytes(buffer[: len(_LATE_ALERT)]) == _LATE_ALERT:
             raise tls_error(str(buffer[len(_LATE_ALERT) : size], "ascii"))
         return size
 
