@@ -6,12 +6,15 @@ import asyncio
 import math
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import Any
+from typing import Any, Final
 
 import ciphermq
-from ciphermq.errors import CipherMQError
+from ciphermq.errors import CipherMQError, InternalError, RemoteProtocolError, UsageError
 from simulation.runtime.network import ADDRESS
 from simulation.world import World
+
+_MISTAKES: Final = (UsageError, RemoteProtocolError, InternalError)
+"""Errors that no fault explains while client and broker are honest."""
 
 
 class Application:
@@ -33,6 +36,8 @@ class Application:
             error: BaseException = errors
             while isinstance(error, BaseExceptionGroup):
                 error = error.exceptions[0]
+            if isinstance(error, _MISTAKES) and not self.world.plan.hostile:
+                self.world.unexpected(error)
             self.world.ledger.fatal.append((self.name, error))
             self.world.happened(f"gives up after {type(error).__name__}", str(error))
 

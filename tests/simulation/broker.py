@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 from ciphermq._common.limits import KIB
-from ciphermq.errors import JournalFailed, LocalProtocolError, Unavailable
+from ciphermq.errors import BatchError, JournalFailed, LocalProtocolError, Unavailable
 from ciphermq.protocol.cmq2.codec import encode
-from ciphermq.protocol.cmq2.frames import DeliverFrame, Frame, PublishFrame, Return
+from ciphermq.protocol.cmq2.frames import AckFrame, DeliverFrame, Frame, PublishFrame, Return
 from ciphermq.protocol.envelope import read_header
 from ciphermq.server.catalog import AtRestKey, SqliteCatalog
 from ciphermq.server.engine.embedded import EmbeddedEngine, EmbeddedOptions, StoreOptions
@@ -21,7 +22,6 @@ from ciphermq.server.session import Session
 from ciphermq.server.settings import ServerSettings, load_server_settings
 from ciphermq.transport.frame_connection import FrameConnection, OnFrame
 from ciphermq.transport.tls_connection import TlsConnection
-from simulation.runtime.ordering import OrderedSet
 from simulation.runtime.process import current
 from simulation.world import World
 
@@ -68,6 +68,11 @@ class BrokerProgram:
         """The engine, while the broker serves."""
         return self._serving[1] if self._serving and self._serving[0].alive else None
 
+    def soon(self, call: Callable[[EmbeddedEngine], object]) -> None:
+        """Run `call` in the broker's process, if the broker serves."""
+        if self._serving is not None:
+            self._serving[0].after(0, partial(call, self._serving[1]))
+
     def stop(self) -> None:
         """Stop in order, as after SIGTERM."""
         self._stop.set()
@@ -105,7 +110,6 @@ class BrokerProgram:
             config=world.deployment.config if self.reads_access_rules else None,
         )
         server.tap = partial(TappedConnection, world)
-        object.__setattr__(server.context, "sessions", OrderedSet())
         self._stop = asyncio.Event()
 
         def ready(_where: object) -> None:
@@ -153,7 +157,8 @@ class TappedConnection(FrameConnection):
         super().__init__(tls)
         self.client = client
         self._world = world
-        self._name = f"{client}:{tls.peer.rpartition(':')[2]}"
+        self._port = int(tls.peer.rpartition(":")[2])
+        self._name = f"{client}:{self._port}"
         self._published: dict[int, bytes] = {}
 
     def attach(self, on_frame: OnFrame, *others: Any, **more: Any) -> None:
@@ -162,9 +167,10 @@ class TappedConnection(FrameConnection):
             self._note("from", frame)
             ledger.seen_by_broker.append(b"".join(encode(frame)))
             if isinstance(frame, PublishFrame):
-                ledger.batches.append(bytes(frame.sealed))
-                self._published[frame.seq] = batch_id = read_header(frame.sealed).batch_id
-                ledger.unreturned[batch_id] += 1
+                with suppress(BatchError):  # a hostile client's bytes may be no batch
+                    self._published[frame.seq] = batch_id = read_header(frame.sealed).batch_id
+                    ledger.batches.append(bytes(frame.sealed))
+                    ledger.unreturned[batch_id] += 1
             frames = [frame]
             for feature in self._world.features:
                 frames = [new for each in frames for new in feature.from_client(self, each)]
@@ -203,3 +209,5 @@ class TappedConnection(FrameConnection):
             shown.append(f"bytes={len(sealed)}")
         what = " ".join([frame.TYPE.name, direction, self._name, *shown])
         self._world.timeline.note(what, is_frame=True)
+        if self._world.on_work and isinstance(frame, PublishFrame | DeliverFrame | AckFrame):
+            self._world.on_work.pop(0)(self._port)

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import hashlib
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import NamedTuple
 
 from simulation import features
-from simulation.ledger import MARK, Handled, Ledger, Sent
+from simulation.ledger import Handled, Ledger, Sent
+from simulation.plaintext import leaks
 from simulation.promises import (
     WITH_AN_HONEST_BROKER,
     WITH_ANY_BROKER,
@@ -76,8 +76,11 @@ def each_effect_happens_once_with_an_inbox(ledger: Ledger) -> Iterator[str]:
 def order_holds_for_one_sender_queue_and_consumer(ledger: Ledger) -> Iterator[str]:
     """No confirmed message overtakes another, unless one is nacked, delayed or large."""
     latest: dict[tuple[str, str], int] = {}
+    seen: set[tuple[int, str]] = set()
     for sent, handled in arrivals(ledger, order_holds_for_one_sender_queue_and_consumer):
-        if sent.stream is not None and sent.outcome == "confirmed":
+        first = (sent.number, handled.queue) not in seen
+        seen.add((sent.number, handled.queue))
+        if first and sent.stream is not None and sent.outcome == "confirmed":
             key = sent.stream, handled.queue
             if sent.number < latest.get(key, -1):
                 yield f"{sent} was handled from {handled.queue} after message {latest[key]}"
@@ -101,13 +104,9 @@ def only_what_was_sent_there_is_delivered(ledger: Ledger) -> Iterator[str]:
 
 @with_any_broker
 def the_broker_sees_no_plaintext(ledger: Ledger) -> Iterator[str]:
-    """No frame and no file of the broker has a payload, a header or a payload's SHA-256."""
-    seen = b"".join(ledger.seen_by_broker)
-    if MARK in seen:
-        yield f"the broker has seen {seen[seen.index(MARK) :][:24]!r}"
-    for sent in ledger.sent:
-        if hashlib.sha256(sent.payload).digest() in seen:
-            yield f"the broker has seen the hash of {sent}"
+    """No frame, file or log line of the broker has a payload, a header or a payload's hash."""
+    for leak in leaks(ledger.sent, b"".join(ledger.seen_by_broker)):
+        yield f"the broker has seen {leak}"
 
 
 @with_an_honest_broker

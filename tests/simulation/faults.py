@@ -17,11 +17,13 @@ class FaultInjector:
 
     def __init__(self, world: World) -> None:
         self._world = world
+        self._busy_port: int | None = None
+        """The connection with the work in flight for which the present fault has waited."""
 
     def schedule(self) -> None:
         """Let each fault happen at its time, counted from now."""
         for fault in self._world.plan.faults:
-            self._world.scheduler.after(fault.at, partial(self._inject, fault))
+            self._world.scheduler.after(fault.at, partial(self._arm, fault))
 
     def end(self) -> None:
         """Repair the disk and the clocks. Broken connections stay broken."""
@@ -31,10 +33,31 @@ class FaultInjector:
         for feature in self._world.features:
             feature.repair()
 
-    def _inject(self, fault: Fault) -> None:
+    def _arm(self, fault: Fault) -> None:
+        """Most faults wait for work in flight: an idle system has little to lose."""
+        world = self._world
+        choices = random.Random(f"{world.plan.seed}/fault at {fault.at}")
+        inject = partial(self._inject, fault, choices)
+        if choices.random() < 0.25:
+            inject(None)
+            return
+
+        def at_work(port: int) -> None:
+            delay = choices.choice((0, choices.random() * world.plan.settings.disk_latency))
+            world.scheduler.after(delay, partial(inject, port))
+
+        def without_work() -> None:
+            if at_work in world.on_work:
+                world.on_work.remove(at_work)
+                inject(None)
+
+        world.on_work.append(at_work)
+        world.scheduler.after(0.8 * (world.plan.seconds - fault.at), without_work)
+
+    def _inject(self, fault: Fault, choices: random.Random, busy_port: int | None) -> None:
         if not self._world.busy:
             return
-        choices = random.Random(f"{self._world.plan.seed}/fault at {fault.at}")
+        self._busy_port = busy_port
         if fault.feature is None:
             getattr(self, "_" + fault.kind.replace("-", "_"))(choices)
         for feature in self._world.features:
@@ -49,7 +72,8 @@ class FaultInjector:
     def _connection(self, kind: str, choices: random.Random) -> Endpoint | None:
         if not (connections := self._world.network.connections()):
             return None
-        end = choices.choice(connections)
+        busy = [each for each in connections if each.address[1] == self._busy_port]
+        end = choices.choice(busy or connections)
         self._note(kind, f"{end.process.machine.name}:{end.address[1]}")
         return end
 
@@ -84,7 +108,7 @@ class FaultInjector:
             self._kill(self._world.programs[BROKER].process, kind, power_cut=power_cut)
 
         if choices.random() < 0.6:
-            self._world.drive.before_call(choices.randrange(12), kill)
+            self._world.drive.before_call(choices.randrange(choices.choice((3, 12))), kill)
         else:
             self._world.programs[BROKER].process.after_events(choices.randrange(60), kill)
 
@@ -97,7 +121,10 @@ class FaultInjector:
 
     def _client(self, choices: random.Random) -> Program:
         programs = self._world.programs
-        return programs[choices.choice([name for name in programs if name != BROKER])]
+        ends = self._world.network.connections()
+        busy = [each.process.machine.name for each in ends if each.address[1] == self._busy_port]
+        names = [name for name in programs if name != BROKER]
+        return programs[choices.choice([name for name in busy if name in names] or names)]
 
     def _kill_client(self, choices: random.Random) -> None:
         process = self._client(choices).process
@@ -112,7 +139,12 @@ class FaultInjector:
             self._note("cancel-client")
             task.cancel()
 
-        process.after_events(choices.randrange(60), partial(process.after, 0, cancel))
+        def cancel_twice() -> None:  # the second time while it closes
+            cancel()
+            process.after_events(choices.randrange(20), partial(process.after, 0, task.cancel))
+
+        how = choices.choice((cancel, cancel, cancel_twice))
+        process.after_events(choices.randrange(40), partial(process.after, 0, how))
 
     # --- the disk and the clocks ------------------------------------------------------------------
 

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import hashlib
+import math
 from collections import Counter
 from dataclasses import dataclass, field
-from typing import Any, Final, Literal, TypeVar, cast
+from typing import Any, Final, Literal, NamedTuple, TypeVar, cast
 
 import ciphermq
 from simulation.promises import Checker, Excuse
@@ -15,6 +16,16 @@ MARK: Final = b"plaintext:"
 
 Outcome = Literal["unknown", "confirmed", "not stored"]
 _Record = TypeVar("_Record")
+
+
+class Route(NamedTuple):
+    """The arguments of `Client.sender`."""
+
+    to: tuple[str, ...]
+    exchange: str = ""
+    routing_key: str = ""
+    queues: tuple[str, ...] = ()
+    """Where its messages are to arrive, unless that is the inbox queues of `to`."""
 
 
 @dataclass
@@ -32,6 +43,14 @@ class Sent:
     """The earliest time for its delivery."""
     outcome: Outcome = "unknown"
     """An Outbox's commit counts as a confirmation."""
+    route: Route | None = None
+    """Which of `World.routes` it takes, if any."""
+    at: float = 0.0
+    """When it was handed over."""
+    answered_at: float = math.inf
+    """When its `send` ended."""
+    place: tuple[bytes, int] | None = None
+    """Its batch's id and its index there, if a `send` has confirmed it."""
     options: dict[str, Any] = field(default_factory=dict)
     """More arguments of `Sender.post` or `Outbox.add`."""
     excuses: list[tuple[Excuse, str | None]] = field(default_factory=list)
@@ -75,7 +94,12 @@ class Handled:
     def of(cls, receiver: str, message: ciphermq.Message, at: float) -> Handled:
         """The record of `message`, without the headers that the product adds."""
         headers = {k: v for k, v in message.headers.items() if not k.startswith("ciphermq-")}
-        return cls(receiver, message.queue, message.sender, bytes(message.payload), headers, at)
+        return cls(receiver, message.queue, message.sender, cls.payload_of(message), headers, at)
+
+    @staticmethod
+    def payload_of(message: ciphermq.Message) -> bytes:
+        """The payload, whether it is in memory or in a file."""
+        return bytes(message.payload) if message.file is None else message.file.read_bytes()
 
 
 @dataclass
@@ -143,4 +167,4 @@ def sound_ledger() -> Ledger:
 
 def reply_to(payload: bytes) -> bytes:
     """What the receivers answer to a request."""
-    return payload[:40] + b" was answered"
+    return b"the answer to " + payload

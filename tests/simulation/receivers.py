@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import ciphermq
-from ciphermq.errors import AlreadyDone
+from ciphermq.errors import AlreadyDone, Requeue
 from simulation.applications import Application
 from simulation.ledger import Handled
 from simulation.plan import EXCHANGE
@@ -15,26 +16,38 @@ from simulation.world import World
 
 _QUIET: Final = 3.0
 """Seconds without work, after which an Inbox holds no stored messages."""
+_Work = TypeVar("_Work")
+
+
+class HandlerFailed(Exception):
+    """What a feature raises in `handling`, in the styles "handler" and "loop"."""
 
 
 class InboxReceiver(Application):
-    """Consumes its inbox queue, and the queues that features give it."""
+    """Consumes its inbox queue, and those that features give it, in one of the guide's ways."""
 
     def __init__(self, world: World, name: str, identity: str | None = None) -> None:
         super().__init__(world, name, identity)
-        self._style = self.choices.choice(("handler", "loop"))
+        self.style = self.choices.choice(("handler", "loop", "batches", "next", "next_batch"))
+        """Or "fetch", which has no Inbox."""
+        self.concurrency = 1
+        """How many handlers run at a time, in the style "handler"."""
+        self.receivers: dict[str, ciphermq.Receiver] = {}
+        """The latest one of each queue."""
+        self.inbox: ciphermq.Inbox
+        self._limit = self.choices.choice((None, None, None, 2, 7))
         self._work_time = self.choices.choice((0, 0.002, 0.05))
         self._last_active = 0.0
-        self.inbox: ciphermq.Inbox
+        self._working = 0
 
     def unfinished(self) -> str | None:
         quiet = _QUIET if self.settings.store_payloads else 0.25
-        if self.world.scheduler.now - self._last_active < quiet:
+        if self._working or self.world.scheduler.now - self._last_active < quiet:
             return f"{self.name} is still working, or keeps restarting"
         return None
 
     async def work(self) -> None:
-        self._last_active = self.world.scheduler.now
+        self._last_active, self._working = self.world.scheduler.now, 0
         path = self.world.directory / f"{self.identity}.inbox"
         with ciphermq.Inbox(path, store_payloads=self.settings.store_payloads) as self.inbox:
             async with self.with_features() as client:
@@ -45,6 +58,7 @@ class InboxReceiver(Application):
         options: dict[str, Any] = {
             "inbox": self.inbox,
             "prefetch": self.settings.prefetch,
+            "limit": self._limit,
             # A restart takes over from the former life. Otherwise there would be two consumers
             # until the broker notices that one is dead, and no order is promised for two.
             "name": "only",
@@ -53,29 +67,98 @@ class InboxReceiver(Application):
         }
         for feature in self.world.features:
             feature.receiver_options(self, queue, options)
-        receiver = client.receiver(queue, **options)
-        if self._style == "handler":
-            await receiver.run(self._handle)
-        else:
-            async with receiver:
-                async for message in receiver:
-                    await self._handle(message)
+        while self.style == "fetch":
+            await self._fetch(client, queue, options)
+        while True:
+            self.receivers[queue] = client.receiver(queue, **options)
+            with suppress(HandlerFailed, Requeue):
+                await self._receive(self.receivers[queue], options["inbox"])
+                if options["limit"] is None:
+                    return
 
-    async def _handle(self, message: ciphermq.Message) -> None:
-        world, payload = self.world, bytes(message.payload)
-        self._last_active = world.scheduler.now
-        sent = world.ledger.origin(payload)
-        await asyncio.sleep(self._work_time * self.choices.random())
-        for feature in world.features:
+    async def _receive(self, receiver: ciphermq.Receiver, inbox: ciphermq.Inbox | None) -> None:
+        if self.style == "handler":
+            await receiver.run(lambda each: self._handle(inbox, each), concurrency=self.concurrency)
+            return
+        async with receiver:
+            if self.style == "loop":
+                async for each in receiver:
+                    await self._handle(inbox, each)
+            elif self.style == "batches":
+                async for whole in receiver.batches():
+                    await self._handle(inbox, *whole, batch=whole)
+            elif self.style == "next":
+                while (message := await self._with_timeouts(receiver.next)) is not None:
+                    await self._handle(inbox, message)
+                    message.ack()
+            else:
+                while (batch := await self._with_timeouts(receiver.next_batch)) is not None:
+                    await self._handle(inbox, *batch)
+                    batch.ack()
+
+    async def _with_timeouts(self, call: Callable[[], Awaitable[_Work]]) -> _Work:
+        """Cancel some calls, which loses no message."""
+        while self.world.busy:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(self.choices.choice((0, 0.000_3, 0.01, 0.5))):
+                    return await call()
+        return await call()
+
+    async def _fetch(self, client: ciphermq.Client, queue: str, options: dict[str, Any]) -> None:
+        accepted = {name: options[name] for name in ("senders", "routes")}
+        messages = await client.fetch(queue, self.choices.choice((1, 10)), **accepted)
+        for message in messages:
+            await self._handle(None, message)
+            message.ack()
+        await asyncio.sleep(0 if messages else 0.2)
+
+    async def _handle(
+        self,
+        inbox: ciphermq.Inbox | None,
+        *messages: ciphermq.Message,
+        batch: ciphermq.Batch | None = None,
+    ) -> None:
+        """Have the effects of the messages in one transaction. Features may settle some before."""
+        world = self.world
+        self._working += 1
+        process = world.scheduler.actor
+        try:
+            await asyncio.sleep(self._work_time * self.choices.random())
+            left = [each for each in messages if not await self._settled_by_a_feature(each)]
+            records = [Handled.of(self.identity, each, world.scheduler.now) for each in left]
+            if inbox is None or not left:
+                self._record(records)
+            elif not self._commit(inbox, [batch] if batch and left == [*batch] else left, records):
+                for message, record in zip(left, records, strict=True):
+                    self._commit(inbox, [message], [record])
+            for message in left:
+                for feature in world.features:
+                    await feature.handled(self, message)
+            await asyncio.sleep(self._work_time * self.choices.random())
+        finally:
+            if process is not None and process.alive:
+                self._working -= 1
+                self._last_active = world.scheduler.now
+
+    async def _settled_by_a_feature(self, message: ciphermq.Message) -> bool:
+        sent = self.world.ledger.origin(Handled.payload_of(message))
+        for feature in self.world.features:
             if await feature.handling(self, message, sent):
-                return
-        with suppress(AlreadyDone):
-            with self.inbox.transaction(message):
+                return True
+        return False
+
+    def _commit(self, inbox: ciphermq.Inbox, work: list[Any], records: list[Handled]) -> bool:
+        try:
+            with inbox.transaction(*work):
                 pass  # no crash can come between the commit and the next statement
-            world.ledger.handled.append(Handled.of(self.identity, message, world.scheduler.now))
-            world.timeline.counts["handled"] += 1
-            world.timeline.note(f"handles {sent}")
-        for feature in world.features:
-            await feature.handled(self, message)
-        await asyncio.sleep(self._work_time * self.choices.random())
-        self._last_active = world.scheduler.now
+        except AlreadyDone:
+            self.world.happened("already done")
+            return False
+        self._record(records)
+        return True
+
+    def _record(self, records: list[Handled]) -> None:
+        for record in records:
+            self.world.ledger.handled.append(record)
+            self.world.timeline.counts["handled"] += 1
+            self.world.timeline.note(f"handles {self.world.ledger.origin(record.payload)}")

@@ -55,6 +55,8 @@ def play(world: World) -> None:
     world.programs[BROKER].process.kill()
     files = sorted(path for path in world.deployment.server_dir.rglob("*") if path.is_file())
     world.ledger.seen_by_broker += [*world.drive.contents().values(), *map(Path.read_bytes, files)]
+    logs = (each.detail for each in world.timeline.entries if each.who == BROKER)
+    world.ledger.seen_by_broker.append("\n".join(logs).encode(errors="replace"))
     world.timeline.note("the end")
 
 
@@ -99,6 +101,9 @@ def _operate(world: World, what: str, work: Iterable[Coroutine[Any, Any, None]])
 
 
 def _drain(world: World) -> bool:
+    if world.plan.hostile:  # clients must work again once the broker behaves
+        own = [each for each in world.features if each.broker == "hostile"]
+        _run_until(world, lambda: not any(list(each.unfinished()) for each in own), _DRAIN)
     seconds = _HOSTILE_DRAIN if world.plan.hostile else _DRAIN
     if _run_until(world, lambda: not _left_over(world), seconds):
         return True

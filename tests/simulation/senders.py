@@ -3,18 +3,28 @@
 from __future__ import annotations
 
 import asyncio
+import re
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
 import ciphermq
-from ciphermq.errors import BatchTooLarge, CipherMQError, KeyRecordError, Refused
+from ciphermq.errors import (
+    BatchTooLarge,
+    CipherMQError,
+    KeyRecordError,
+    Refused,
+    StoreError,
+    UsageError,
+    WaitTimeout,
+)
 from ciphermq.protocol.ids import parse_message_id
 from simulation.applications import Application, idle
-from simulation.ledger import Sent
-from simulation.plan import EXCHANGE
+from simulation.ledger import Route, Sent
 from simulation.world import World
 
 _NOT_STORED: Final = (Refused, KeyRecordError, BatchTooLarge)
+_SAYS_NOT_STORED: Final = re.compile(r"\(not (sent|taken)\)|was not stored")
 
 
 class SendingApplication(Application):
@@ -24,22 +34,32 @@ class SendingApplication(Application):
         super().__init__(world, name, identity)
         self.finished = False
         """Whether this life has sent all that it will, and knows every outcome."""
-        receivers = world.plan.receivers
-        routes = [*(((each,), "") for each in receivers), (receivers, ""), (receivers, EXCHANGE)]
-        self.routes = list(dict.fromkeys(routes))
-        """Receivers, and the exchange."""
 
     def unfinished(self) -> str | None:
         return None if self.finished else f"{self.name} is still sending"
 
-    def new(self, queues: tuple[str, ...], stream: str | None) -> Sent:
+    def new(self, queues: tuple[str, ...], stream: str | None, route: Route | None = None) -> Sent:
         """Make up a message, which the features may change."""
         size = self.choices.choice((8, 8, 200, 3000))
         sent = self.world.ledger.new(self.identity, queues, size, stream)
+        sent.route, sent.at = route, self.world.scheduler.now
         for feature in self.world.features:
             feature.sending(self, sent)
         self.world.timeline.note(f"sends {sent}")
         return sent
+
+    def new_on(self, route: Route, stream: str) -> Sent:
+        """Make up a message for a route. Order holds among those with equal `stream` on it."""
+        return self.new(route.queues or route.to, f"{self.name} {stream} {route}", route)
+
+    def sender_on(self, client: ciphermq.Client, route: Route) -> ciphermq.Sender:
+        """A sender for a route."""
+        return client.sender(
+            route.to,
+            exchange=route.exchange,
+            routing_key=route.routing_key,
+            batch_bytes=self.settings.batch_bytes,
+        )
 
     async def post(self, sender: ciphermq.Sender, sent: Sent) -> asyncio.Future[str]:
         """Hand a message over. Its outcome is recorded when it is known."""
@@ -51,16 +71,18 @@ class SendingApplication(Application):
 
     def answered(self, sent: Sent, answer: asyncio.Future[Any]) -> None:
         """Record the outcome of a send."""
+        sent.answered_at = self.world.scheduler.now
         if answer.cancelled():
             self.world.happened("send cancelled", str(sent))
         elif (error := answer.exception()) is None:
             sent.outcome = "confirmed"
-            self.world.ledger.batch_ids[sent.number] = parse_message_id(answer.result())[0]
+            sent.place = parse_message_id(answer.result())
+            self.world.ledger.batch_ids[sent.number] = sent.place[0]
             self.world.happened("confirmed", str(sent))
-        elif isinstance(error, _NOT_STORED):
+        elif isinstance(error, _NOT_STORED) or _SAYS_NOT_STORED.search(str(error)):
             sent.outcome = "not stored"
             self.world.happened("not stored", f"{sent}: {error!r}")
-        elif isinstance(error, CipherMQError):
+        elif isinstance(error, CipherMQError) and not isinstance(error, UsageError):
             self.world.happened("may be stored", f"{sent}: {error!r}")
         else:
             self.world.unexpected(error)
@@ -69,24 +91,40 @@ class SendingApplication(Application):
 class OutboxSender(SendingApplication):
     """Commits messages to an Outbox, and relays them."""
 
+    def __init__(self, world: World, name: str) -> None:
+        super().__init__(world, name)
+        self.path = world.directory / f"{name}.outbox"
+        self.drains = self.choices.random() < 0.25
+        """Whether it calls `drain` now and then, instead of running a relay."""
+
     async def work(self) -> None:
         self.finished = False
-        with ciphermq.Outbox(self.world.directory / f"{self.name}.outbox") as outbox:
-            async with self.with_features() as client, client.relay(outbox) as relay:
-                while self.world.busy:
-                    await self.pause(self._commit(outbox))
-                await relay.drained()
+        with ciphermq.Outbox(self.path) as outbox:
+            async with self.with_features() as client:
+                while self.world.busy and self.drains:
+                    count = self._commit(outbox)
+                    with suppress(Refused, StoreError, WaitTimeout):
+                        await client.drain(outbox, limit=self.choices.choice((0.01, 0.2, 2)))
+                    await self.pause(count)
+                async with client.relay(outbox) as relay:
+                    while self.world.busy:
+                        await self.pause(self._commit(outbox))
+                    await relay.drained()
         self.finished = True
         await idle()
 
     def _commit(self, outbox: ciphermq.Outbox) -> int:
-        to, exchange = self.choices.choice(self.routes)
-        stream = f"{self.name} {to} {exchange}"
-        added = [self.new(to, stream) for _ in range(self.choices.randint(1, 4))]
+        route = self.choices.choice(self.world.routes)
+        added = [self.new_on(route, "") for _ in range(self.choices.randint(1, 4))]
         with outbox.transaction():
             for sent in added:
                 outbox.add(
-                    sent.payload, to=to, exchange=exchange, headers=sent.headers, **sent.options
+                    sent.payload,
+                    to=route.to,
+                    exchange=route.exchange,
+                    routing_key=route.routing_key,
+                    headers=sent.headers,
+                    **sent.options,
                 )
         for sent in added:
             sent.outcome = "confirmed"
@@ -102,13 +140,12 @@ class DirectSender(SendingApplication):
         self.finished = False
         self._lives += 1
         async with self.with_features() as client:
-            size = self.settings.batch_bytes
-            senders = [client.sender(to, exchange=x, batch_bytes=size) for to, x in self.routes]
+            senders = {route: self.sender_on(client, route) for route in self.world.routes}
             answers = []
             while self.world.busy:
-                route, count = self.choices.randrange(len(senders)), self.choices.randint(1, 5)
+                route, count = self.choices.choice(self.world.routes), self.choices.randint(1, 5)
                 for _ in range(count):
-                    sent = self.new(self.routes[route][0], f"{self.name} {self._lives} {route}")
+                    sent = self.new_on(route, f"life {self._lives}")
                     answers.append(await self.post(senders[route], sent))
                     await asyncio.sleep(self.choices.choice((0, 0.001)))
                 await self.pause(count)

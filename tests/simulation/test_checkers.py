@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import base64
+import hashlib
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -9,6 +12,7 @@ import pytest
 from simulation import features
 from simulation.checkers import a_confirmed_message_is_not_lost, violations
 from simulation.ledger import sound_ledger
+from simulation.plaintext import HASHES, leaks
 from simulation.promises import (
     BREACHES,
     EXCUSES,
@@ -38,6 +42,27 @@ def test_a_breach_is_reported(checker: Checker, breach: Breach) -> None:
 @pytest.mark.parametrize("excuse", EXCUSES, ids=lambda each: each.words[:40])
 def test_an_excuse_quotes_the_docs(excuse: Excuse) -> None:
     assert excuse.words in " ".join((ROOT / excuse.page).read_text(encoding="utf-8").split())
+
+
+@pytest.mark.parametrize(
+    "form",
+    [
+        bytes,
+        base64.b16encode,
+        lambda data: data.hex().encode(),
+        base64.b64encode,
+        base64.urlsafe_b64encode,
+    ],
+)
+def test_plaintext_and_hashes_are_found_in_any_form_and_place(
+    form: Callable[[bytes], bytes],
+) -> None:
+    sent = sound_ledger().new("alice", ("bob",), 200, None)
+    hashes = [hashlib.new(name, sent.payload).digest() for name in HASHES]
+    for secret in (sent.payload[:30], sent.payload[-30:], *hashes):
+        for before in range(9):
+            assert list(leaks([sent], b" " * before + form(bytes(before) + secret)))
+    assert not list(leaks([sent], form(hashlib.sha256(b"another").digest())))
 
 
 def test_an_excuse_holds_for_its_message_alone() -> None:

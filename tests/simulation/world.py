@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from simulation.features import available
-from simulation.ledger import Ledger
-from simulation.plan import Plan
+from simulation.ledger import Ledger, Route
+from simulation.plan import EXCHANGE, Plan
 from simulation.runtime.disk import Drive
 from simulation.runtime.network import Network
 from simulation.runtime.process import Machine, Process
@@ -51,6 +51,13 @@ class World:
         """Whether messages are being sent and faults happen."""
         self.queues = list(plan.receivers)
         """The queues that must be empty at the end."""
+        self.routes = [Route((each,)) for each in plan.receivers]
+        """Where the senders send. A feature adds its own in `set_up`."""
+        if len(plan.receivers) > 1:
+            self.routes.append(Route(plan.receivers))
+        self.routes.append(Route(plan.receivers, EXCHANGE))
+        self.on_work: list[Callable[[int], None]] = []
+        """Each is called once, with the client's port, when a batch or an ack passes the broker."""
         self.skipped = 0.0
         """The seconds that `skip` has let pass."""
         self.features = [available()[name](self) for name in plan.features]

@@ -39,6 +39,8 @@ class Feature:
     """Its module's name, with hyphens."""
     share: ClassVar[float] = 0.1
     """The share of the seeds with a fitting broker that have it."""
+    within: ClassVar[str | None] = None
+    """If given, `share` counts among the seeds that have drawn this feature, which it `needs`."""
     broker: ClassVar[Literal["any", "honest", "hostile"]] = "any"
     needs: ClassVar[tuple[str, ...]] = ()
     """The features that a seed gets together with this one."""
@@ -201,11 +203,15 @@ def chosen_by(seed: int, *, hostile: bool, forced: Collection[str] = ()) -> tupl
         for name, feature in available().items()
         if feature.broker in ("any", "hostile" if hostile else "honest")
     }
-    names = [
-        name
-        for name, feature in fitting.items()
-        if name in forced or random.Random(f"{seed}/has {name}").random() < feature.share
-    ]
+
+    def drawn(name: str) -> bool:
+        if name in forced or name not in fitting:
+            return name in forced
+        chosen = random.Random(f"{seed}/has {name}").random() < fitting[name].share
+        outer = fitting[name].within
+        return chosen and (outer is None or drawn(outer))
+
+    names = list(filter(drawn, fitting))
     for name in names:  # grows
         names += [each for each in fitting[name].needs if each in fitting and each not in names]
     # Of two that exclude each other, the forced or else the rarer one stays.

@@ -1,3 +1,0 @@
-"""The sessions of a server are in a dict."""
-
-OrderedSet = dict
