@@ -1,67 +1,89 @@
-"""A fixed set of seeds keeps every promise, and a seed replays.
-
-Each simulation has a process of its own: it replaces the product's clocks and threads, which
-threads that earlier tests have left would notice.
-"""
+"""A fixed set of seeds keeps every promise, and a seed replays."""
 
 from __future__ import annotations
 
-import os
-import subprocess
-import sys
-from pathlib import Path
+import itertools
+import re
+from collections.abc import Iterable
+from functools import cache
+from typing import Final
 
 import pytest
 
-from simulation.plan import FAULT_KINDS, FEATURES, plan_of
+from simulation import features
+from simulation.command import digests, simulate
+from simulation.plan import FAULT_KINDS, plan_of
+from simulation.run import uses_openssl
 
-SEEDS = (1, 4, 12, 20, 37, 665)
-"""Together they have every fault, every feature and both kinds of broker. In 665 the journal
-fails while publishes wait for it."""
-REPLAYED = (4, 20)
-
-
-def simulate(*arguments: str, hash_seed: int = 1) -> list[str]:
-    """The lines that a simulation prints. It must succeed, with nothing on standard error."""
-    done = subprocess.run(
-        [sys.executable, "-m", "simulation", *arguments],
-        env={
-            **os.environ,
-            "PYTHONPATH": os.pathsep.join([str(Path(__file__).parents[1]), *sys.path]),
-            "PYTHONHASHSEED": str(hash_seed),
-        },
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert (done.returncode, done.stderr) == (0, ""), done.stdout[-8000:]
-    return done.stdout.splitlines()
+FIRST_SEEDS: Final = 120
+SHARES: Final = 6
+"""The seeds are divided among so many tests, which can run at the same time."""
 
 
-def digests(lines: list[str]) -> dict[int, str]:
-    return {int(line.split()[1]): line.split()[-1] for line in lines if line.startswith("seed ")}
+@cache
+def first_with_each_feature() -> list[int]:
+    plans = [plan_of(seed) for seed in range(2000)]
+    found = (next(each for each in plans if name in each.features) for name in features.available())
+    return sorted({plan.seed for plan in found})
 
 
-def test_the_seeds_have_every_fault_and_feature() -> None:
-    plans = [plan for plan in map(plan_of, SEEDS) if not plan.hostile]
-    assert len(plans) < len(SEEDS)
-    assert {fault.kind for plan in plans for fault in plan.faults} == set(FAULT_KINDS)
-    assert {feature for plan in plans for feature in plan.features} == set(FEATURES)
+def fixed_seeds() -> list[int]:
+    return sorted({*range(FIRST_SEEDS), *first_with_each_feature()})
+
+
+def run_seeds(seeds: Iterable[int], hash_seed: int = 1) -> list[str]:
+    return simulate("--seeds", ",".join(map(str, seeds)), "--jobs", "1", hash_seed=hash_seed)
+
+
+def test_the_seeds_have_every_fault_and_feature_and_both_kinds_of_broker_and_tls() -> None:
+    plans = [plan_of(seed).adjusted() for seed in fixed_seeds()]
+    assert {fault.kind for plan in plans for fault in plan.faults} >= set(FAULT_KINDS)
+    assert {name for plan in plans for name in plan.features} == set(features.available())
+    kinds = {(plan.hostile, uses_openssl(plan.seed)) for plan in plans}
+    assert kinds == set(itertools.product((False, True), repeat=2))
 
 
 @pytest.mark.slow
-def test_the_seeds_keep_every_promise_and_replay() -> None:
-    lines = simulate("--seeds", ",".join(map(str, SEEDS)))
-    first = digests(lines)
-    assert len(set(first.values())) == len(SEEDS)
-    counts = {line[11:]: int(line[:9]) for line in lines if line.startswith(" ")}
-    assert counts["handled"] > 500
+@pytest.mark.parametrize("share", range(SHARES))
+def test_the_seeds_keep_every_promise(share: int) -> None:
+    seeds = fixed_seeds()[share::SHARES]
+    lines = run_seeds(seeds)
+    assert list(digests(lines)) == seeds
+    assert len(set(digests(lines).values())) == len(seeds)
+
+    # A run in which nothing happens keeps every promise, too.
+    rows = (re.fullmatch(r" *(\d+)  (.*)", line) for line in lines)
+    counts = {row[2]: int(row[1]) for row in rows if row}
+    assert counts["handled"] > 5 * len(seeds)
     assert counts["engine: checkpoints"] > 0
     assert counts["engine: compaction_dropped_segments"] > 0
-    assert {f"FAULT {kind}" for kind in FAULT_KINDS} <= counts.keys()
+    assert sum(count for what, count in counts.items() if what.startswith("FAULT")) > len(seeds)
 
-    # With other keys, other hashes of strings, and without the seeds that ran before.
-    for seed in REPLAYED:
-        timeline = simulate("--replay", str(seed), "--frames", hash_seed=2)
-        assert digests(timeline) == {seed: first[seed]}
-        assert any("PUBLISH from alice" in line for line in timeline)
+
+@pytest.mark.slow
+@pytest.mark.parametrize("share", range(2))
+def test_a_seed_replays_with_other_keys_and_hashes_after_other_seeds(share: int) -> None:
+    def differing(seeds: list[int]) -> list[int]:
+        one = digests(run_seeds(seeds))
+        other = digests(run_seeds(reversed(seeds), hash_seed=2))
+        return [seed for seed in seeds if one[seed] != other[seed]]
+
+    seeds = first_with_each_feature()[share::2]
+    # Ciphertext is really random. If a fault tears a single byte of it, that byte is right all the
+    # same once in 256 runs, and the run takes another course. Any other cause shows again.
+    suspects = differing(seeds)
+    for _ in range(2):
+        suspects = suspects and [seed for seed in differing(seeds) if seed in suspects]
+    assert suspects == []
+
+
+def test_a_replay_shows_the_events_of_its_seed() -> None:
+    seed = next(
+        plan.seed
+        for plan in map(plan_of, itertools.count())
+        if not plan.features and {fault.kind for fault in plan.faults} == {"cut"}
+    )
+    timeline = simulate("--replay", str(seed), "--frames", hash_seed=2)
+    assert digests(timeline) == digests(run_seeds([seed]))
+    assert any(" PUBLISH from " in line for line in timeline)
+    assert any(" handles message " in line for line in timeline)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
+import re
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -16,6 +17,8 @@ from simulation.runtime.process import Process
 from simulation.runtime.scheduler import Scheduler
 
 _MOST_REPEATS: Final = 10
+_RANDOM_NAME: Final = re.compile(r"(?<![.\w])[0-9a-f]{16,}")
+"""Ids of keys and names of reply queues keep the system's randomness, so they are not compared."""
 
 
 class Entry(NamedTuple):
@@ -56,7 +59,7 @@ class Timeline:
 
     def digest(self) -> str:
         """A hash that is equal for runs with the same events at the same times."""
-        events = repr([entry[:4] for entry in self.entries])
+        events = _RANDOM_NAME.sub("", repr([entry[:4] for entry in self.entries]))
         return hashlib.sha256(events.encode()).hexdigest()[:16]
 
     @contextmanager

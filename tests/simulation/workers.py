@@ -179,6 +179,7 @@ def _work(pipe: Connection, parents: list[Connection], timeout: float, stack: Pa
             began = time.process_time()
             report = _report_of(plan)
             gc.collect()
+            gc.freeze()  # modules and caches that the run has added
             faulthandler.cancel_dump_traceback_later()
             pipe.send(report._replace(cpu_seconds=time.process_time() - began))
 

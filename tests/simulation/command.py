@@ -1,0 +1,55 @@
+"""Lets a test start the simulation's command.
+
+It gets a process of its own, because it replaces the product's clocks and threads, which threads
+that earlier tests have left would notice.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+
+@contextmanager
+def started(
+    *arguments: str, hash_seed: int = 1, first: str = ""
+) -> Iterator[subprocess.Popen[str]]:
+    """The running command, in a process group of its own. It runs the code `first` before."""
+    main = "import runpy; runpy.run_module('simulation', run_name='__main__')"
+    with subprocess.Popen(
+        [sys.executable, "-c", f"{first}\n{main}", *arguments],
+        env={
+            **os.environ,
+            "PYTHONPATH": os.pathsep.join([str(Path(__file__).parents[1]), *sys.path]),
+            "PYTHONHASHSEED": str(hash_seed),
+        },
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+        process_group=0,
+    ) as process:
+        try:
+            yield process
+        finally:
+            if process.returncode is None:
+                with suppress(ProcessLookupError):
+                    os.killpg(process.pid, signal.SIGTERM)
+
+
+def simulate(*arguments: str, status: int = 0, hash_seed: int = 1, first: str = "") -> list[str]:
+    """The lines that the command prints. It must end with `status`, and nothing on stderr."""
+    with started(*arguments, hash_seed=hash_seed, first=first) as process:
+        output, errors = process.communicate()
+    failures = output[output.find("FAILED") - 20 :] if "FAILED" in output else output
+    assert (process.returncode, errors) == (status, ""), f"{errors}{failures[:8000]}"
+    return output.splitlines()
+
+
+def digests(lines: list[str]) -> dict[int, str]:
+    """The hash of each seed's events."""
+    return {int(line.split()[1]): line.split()[-1] for line in lines if line.startswith("seed ")}
