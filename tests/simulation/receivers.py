@@ -46,8 +46,12 @@ class InboxReceiver(Application):
             return f"{self.name} is still working, or keeps restarting"
         return None
 
-    async def work(self) -> None:
+    def reset(self) -> None:
+        """Begin a life: the handlers of a killed one never end."""
         self._last_active, self._working = self.world.scheduler.now, 0
+
+    async def work(self) -> None:
+        self.reset()
         path = self.world.directory / f"{self.identity}.inbox"
         with ciphermq.Inbox(path, store_payloads=self.settings.store_payloads) as self.inbox:
             async with self.with_features() as client:

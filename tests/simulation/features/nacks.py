@@ -1,4 +1,4 @@
-"""Receivers nack some messages."""
+"""Receivers nack and release some messages, and their handlers fail."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from simulation.checkers import order_holds_for_one_sender_queue_and_consumer
 from simulation.features import Feature
 from simulation.ledger import Sent
 from simulation.promises import excuse
+from simulation.receivers import HandlerFailed, InboxReceiver
 
 NACKED: Final = excuse(
     order_holds_for_one_sender_queue_and_consumer,
@@ -26,7 +27,18 @@ class Nacks(Feature):
     ) -> bool:
         if sent is None or not self.chance(0.15):
             return False
+        ways = ["nacks", "nacks", "releases"]
+        if isinstance(application, InboxReceiver) and application.style in ("handler", "loop"):
+            ways += ["fails at", "can't work on"]
+        way = self.choices.choice(ways)
         sent.excuse(NACKED)
-        self.world.happened("nacks", str(sent))
-        message.nack(delay=self.choices.choice((0, 0.5)))
+        self.world.happened(way, str(sent))
+        if way == "fails at":
+            raise HandlerFailed(sent.payload[:40])  # the broker must not learn this text
+        if way == "can't work on":
+            raise ciphermq.Requeue(repr(sent.payload[:40]))
+        if way == "nacks":
+            message.nack(delay=self.choices.choice((None, 0, 0.5)))
+        else:
+            message.release(delay=self.choices.choice((0, 0.5)))
         return True

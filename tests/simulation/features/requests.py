@@ -8,20 +8,23 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 import ciphermq
-from ciphermq.errors import CipherMQError
+from ciphermq._common.limits import MIB
+from ciphermq.errors import CipherMQError, KeyRecordError, Refused, TransportError, WaitTimeout
 from simulation.applications import Application
 from simulation.features import Feature
-from simulation.ledger import Ledger, reply_to
-from simulation.plan import DIRECT_SENDER, Plan
+from simulation.ledger import Handled, Ledger, reply_to
+from simulation.plan import DIRECT_SENDER, RECEIVERS, Plan
 from simulation.promises import breach_of, with_any_broker
 
 
 class Requests(Feature):
     share = 0.15
+    _large = True
+    """Whether the next request and its reply are large, in a seed with large payloads."""
 
     @classmethod
     def adjust(cls, plan: Plan, choices: random.Random) -> Plan:
-        return plan.with_actors(DIRECT_SENDER)
+        return plan.with_actors(DIRECT_SENDER, RECEIVERS[0])
 
     async def beside(self, application: Application, client: ciphermq.Client) -> None:
         async with asyncio.TaskGroup() as requests:
@@ -31,16 +34,30 @@ class Requests(Feature):
 
     async def _ask(self, client: ciphermq.Client) -> None:
         to = self.choices.choice(self.world.plan.receivers)
-        sent = self.world.ledger.new(DIRECT_SENDER, (to,), 8, None)
-        with suppress(CipherMQError):
-            reply = await client.request(to, sent.payload, headers=sent.headers, timeout=3)
+        large = self._large and "large" in self.world.plan.features
+        self._large = False
+        sent = self.world.ledger.new(DIRECT_SENDER, (to,), MIB if large else 8, None)
+        timeout = self.choices.choice((0.02, 0.3, 3, 3))
+        try:
+            async with asyncio.timeout(self.choices.choice((None, None, None, 0.001, 0.02))):
+                reply = await client.request(
+                    to, sent.payload, headers=sent.headers, timeout=timeout
+                )
+        except WaitTimeout as error:
+            if "the broker has the request" in str(error):
+                sent.outcome = "confirmed"
+            self.world.happened("got no reply", f"{sent}: {error}")
+        except (TimeoutError, KeyRecordError, Refused, TransportError) as error:
+            self.world.happened("a request failed", f"{sent}: {error!r}")
+        else:
+            sent.outcome = "confirmed"
             self.world.ledger.replies.append((sent, reply.sender, bytes(reply.payload)))
             self.world.happened("got a reply", str(sent))
 
     async def handled(self, application: Application, message: ciphermq.Message) -> None:
         if message.wants_reply:
             with suppress(CipherMQError):
-                await message.reply(reply_to(bytes(message.payload)))
+                await message.reply(reply_to(Handled.payload_of(message)))
 
 
 @with_any_broker
