@@ -24,6 +24,7 @@ import pamqp.header
 import pamqp.heartbeat
 
 from ciphermq._common.limits import KIB
+from ciphermq.amqp.field_table import read_short
 from ciphermq.errors import AmqpFault, ConnectFailed, ConnectionLost, MoveError, TlsFailed
 from ciphermq.proxy.migration import limits
 from ciphermq.proxy.migration.message import FRAME_OVERHEAD, MovedMessage
@@ -41,7 +42,7 @@ _CHANNEL: Final = 1
 _DELIVER, _RETURN = (60, 60), (60, 50)
 _GOT = (60, 71)
 _ACK, _NACK = (60, 80), (60, 120)
-_CLOSING = (spec.Connection.Close, spec.Channel.Close, spec.Basic.Cancel)
+_CONNECTION_CLOSE, _CHANNEL_CLOSE = (10, 50), (20, 40)
 
 
 class AmqpAddress(NamedTuple):
@@ -348,15 +349,20 @@ class AmqpClient(asyncio.Protocol):
 
     def _frame(self, kind: int, channel: int, frame: bytes) -> None:
         if kind == _METHOD_FRAME:
+            self._require(frame, 11)
             name = _METHOD.unpack_from(frame, 7)
             if channel == _CHANNEL and name in {_DELIVER, _RETURN, _GOT}:
                 self._content_method = frame
             elif channel == _CHANNEL and name in {_ACK, _NACK}:
+                self._require(frame, 20)
                 (tag,) = _TAG.unpack_from(frame, 11)
                 self.on_confirm(tag, bool(frame[19] & 1), name == _ACK)
+            elif name in {_CONNECTION_CLOSE, _CHANNEL_CLOSE}:
+                raise self._refusal(name, frame)
             else:
-                self._method(frame)
+                self._method(self._unmarshal(frame))
         elif kind == _HEADER_FRAME:
+            self._require(frame, 21)
             self._header = frame[7:-1]
             (self._content_left,) = _TAG.unpack_from(frame, 11)
             self._content = [frame]
@@ -369,51 +375,59 @@ class AmqpClient(asyncio.Protocol):
     def _content_done(self) -> None:
         if self._content_left > 0:
             return
-        if self._content_left < 0 or not self._content_method:
+        if self._content_left < 0 or not self._content_method or not self._header:
             raise AmqpFault(505, f"{self.address!r} sent content that belongs to no method")
-        method, frames = self._content_method, b"".join(self._content)
+        method, header, frames = self._content_method, self._header, b"".join(self._content)
         self._content.clear()
-        self._content_method = b""
+        self._content_method = self._header = b""
         name = _METHOD.unpack_from(method, 7)
         if name == _RETURN:
-            returned = cast("spec.Basic.Return", pamqp.frame.unmarshal(method)[2])
-            self.on_return(returned.reply_text)
+            self.on_return(_reply_text(method))
             return
         at = 11 if name == _GOT else 12 + method[11]
+        exchange, end = read_short(method, at + 9)
+        routing_key, end = read_short(method, end)
         (tag,) = _TAG.unpack_from(method, at)
         redelivered = bool(method[at + 8] & 1)
-        at += 9
-        exchange = method[at + 1 : at + 1 + method[at]]
-        at += 1 + len(exchange)
-        routing_key = method[at + 1 : at + 1 + method[at]]
-        self.on_message(MovedMessage(tag, exchange, routing_key, self._header, frames, redelivered))
-        if name == _GOT:
-            self._method(method)
+        self.on_message(MovedMessage(tag, exchange, routing_key, header, frames, redelivered))
+        if name == _GOT:  # without its routing key, which pamqp refuses unless it is UTF-8
+            left = int.from_bytes(method[end : end + 4], "big")
+            self._method(spec.Basic.GetOk(tag, redelivered, message_count=left))
 
-    def _method(self, frame: bytes) -> None:
-        method: Any = pamqp.frame.unmarshal(frame)[2]
+    def _require(self, frame: bytes, size: int) -> None:
+        """Raise `AmqpFault` unless a frame has `size` bytes before its end byte."""
+        if len(frame) <= size:
+            raise AmqpFault(502, f"{self.address!r} sent a frame that is too short for its kind")
+
+    def _unmarshal(self, frame: bytes) -> Any:
+        try:
+            return pamqp.frame.unmarshal(frame)[2]
+        except Exception as error:  # pamqp raises many kinds
+            name = "{}.{}".format(*_METHOD.unpack_from(frame, 7))
+            raise AmqpFault(502, f"{self.address!r} sent a malformed method {name}") from error
+
+    def _method(self, method: Any) -> None:
         if isinstance(method, spec.Connection.Blocked):
             self.blocked = method.reason
         elif isinstance(method, spec.Connection.Unblocked):
             self.blocked = None
-        elif isinstance(method, _CLOSING):
-            raise self._refusal(method)
+        elif isinstance(method, spec.Basic.Cancel):
+            raise MoveError(
+                f"{self.address!r} cancelled our consumer: its queue was deleted, or its node went "
+                "away"
+            )
         elif self._answer is not None and isinstance(method, self._awaited):
             if not self._answer.done():
                 self._answer.set_result(method)
         elif not self._ignoring:
             raise AmqpFault(503, f"{self.address!r} sent {method.name} unexpectedly")
 
-    def _refusal(self, method: Any) -> Exception:
-        if isinstance(method, spec.Basic.Cancel):
-            return MoveError(
-                f"{self.address!r} cancelled our consumer: its queue was deleted, or its node went "
-                "away"
-            )
-        if isinstance(method, spec.Connection.Close):
+    def _refusal(self, name: tuple[int, ...], close: bytes) -> MoveError:
+        text = _reply_text(close)
+        if name == _CONNECTION_CLOSE:
             self._send(0, spec.Connection.CloseOk())
-        self.reply = method.reply_code
-        return MoveError(f"{self.address!r} refused: {method.reply_code} {method.reply_text}")
+        self.reply = int.from_bytes(close[11:13], "big")
+        return MoveError(f"{self.address!r} refused: {self.reply} {text}")
 
     def _fail(self, error: Exception) -> None:
         """Close the connection; the first error is the reason."""
@@ -424,6 +438,12 @@ class AmqpClient(asyncio.Protocol):
             self._answer.set_exception(error)
         self.abort()
         self.on_failure(error)
+
+
+def _reply_text(frame: bytes) -> str:
+    """The text of a Close or a Return. A broker may have cut it within a character, which pamqp
+    refuses."""
+    return read_short(frame, 13)[0].decode(errors="replace")
 
 
 def _unexpected(*_: object) -> None:

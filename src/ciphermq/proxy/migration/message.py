@@ -17,20 +17,25 @@ import pamqp.frame
 import pamqp.header
 import pamqp.heartbeat
 
-from ciphermq.errors import MoveError
+from ciphermq.amqp.field_table import read_long, read_short
+from ciphermq.errors import AmqpFault, MoveError
 
 FRAME_OVERHEAD: Final = 8
 """Bytes of a frame besides its payload: type, channel, size and end byte."""
 
 
 _FLAGS_AT: Final = 12
-_EXPIRATION, _USER_ID = 1 << 8, 1 << 4
+_HEADERS, _EXPIRATION, _USER_ID = 1 << 13, 1 << 8, 1 << 4
+_BEFORE_USER_ID: Final = tuple(1 << bit for bit in range(15, 4, -1))
+_FIXED_SIZES: Final = {1 << 12: 1, 1 << 11: 1, 1 << 6: 8}
+"""The sizes of delivery mode, priority and timestamp, by their flags."""
 _SIZE: Final = struct.Struct(">Q")
 _WRAPPER_HEADER: Final = b"\x0dciphermq-movex"
 """The encoded name of the wrapper's header, and its field type (bytes)."""
 _WRAPPED_FLAGS: Final = ((1 << 13) | (1 << 12)).to_bytes(2, "big")
 """The flags of a message with headers and a delivery mode."""
 _DURABLE: Final = b"\x02"
+_NOT_WRAPPED: Final = "a message that was set aside is not as a move has written it"
 
 
 class MovedMessage(NamedTuple):
@@ -61,12 +66,22 @@ class MovedMessage(NamedTuple):
 
     @property
     def user_id(self) -> str | None:
-        """The validated user id, if the message has one."""
-        if not self._flags & _USER_ID:
+        """The validated user id, if the message has one. Raises `AmqpFault` (502).
+
+        The properties before it are skipped, not decoded: pamqp refuses many that RabbitMQ accepts,
+        such as a correlation id that is not UTF-8.
+        """
+        flags, at = self._flags, _FLAGS_AT + 2
+        if not flags & _USER_ID:
             return None
-        header = pamqp.header.ContentHeader()
-        header.unmarshal(self.header)
-        return header.properties.user_id
+        for flag in _BEFORE_USER_ID:
+            if not flags & flag:
+                continue
+            if flag in _FIXED_SIZES:
+                at += _FIXED_SIZES[flag]
+            else:
+                _, at = (read_long if flag == _HEADERS else read_short)(self.header, at)
+        return read_short(self.header, at)[0].decode(errors="replace")
 
     @property
     def _flags(self) -> int:
@@ -100,16 +115,18 @@ class MovedMessage(NamedTuple):
         return MovedMessage(self.tag, b"", b"", header, frame + body)
 
     def unwrapped(self) -> MovedMessage:
-        """The original of a wrapped message."""
-        start = self.header.find(_WRAPPER_HEADER)
-        if start < 0:
-            raise MoveError("a message that was set aside is not as a move has written it")
-        start += len(_WRAPPER_HEADER)
-        size = int.from_bytes(self.header[start : start + 4], "big")
-        rest = self.header[start + 4 : start + 4 + size]
-        at = 1 + rest[0]
-        exchange, key = rest[1:at], rest[at + 1 : at + 1 + rest[at]]
-        header = rest[at + 1 + len(key) :]
+        """The original of a wrapped message. Raises MoveError for any other message."""
+        try:
+            start = self.header.index(_WRAPPER_HEADER, _FLAGS_AT) + len(_WRAPPER_HEADER)
+            rest, _ = read_long(self.header, start)
+            exchange, at = read_short(rest, 0)
+            key, at = read_short(rest, at)
+        except (ValueError, AmqpFault):
+            raise MoveError(_NOT_WRAPPED) from None
+        header = rest[at:]
+        # With another size, the target would take the next message's frames for this one's.
+        if len(header) < _FLAGS_AT + 2 or header[:_FLAGS_AT] != self.header[:_FLAGS_AT]:
+            raise MoveError(_NOT_WRAPPED)
         body = self.frames[len(self.header) + FRAME_OVERHEAD :]
         return MovedMessage(self.tag, exchange, key, header, _header_frame(header) + body)
 
