@@ -2,6 +2,9 @@
 
 A publish or an ack does not wait until the one before it is durable, so that pipelined ones share a
 write. Any other command must finish before the next begins, which may depend on it.
+
+A sender takes any line but ``ACK`` for a refusal of its oldest publish. So a publish that may be
+stored, but is not known to be, gets no reply: the connection ends, and the sender sends it again.
 """
 
 from __future__ import annotations
@@ -344,7 +347,7 @@ class V1Session:
             context.require_publish(self.client, header)
             outcome = context.engine.publish(PublishRequest(self.client, header, message.text))
         except Refused as error:
-            self._return(pending, self._failed(error, named))
+            self._refuse(pending, error, named)
             return
         when_done(outcome, partial(self._on_stored, pending, header, message.message_id, named))
         context.backpressure.check(self._read_pause)
@@ -360,12 +363,21 @@ class V1Session:
         """The engine has stored or refused a message, or failed."""
         error = failure(outcome)
         if error is not None:
-            self._return(pending, self._failed(error, named))
+            if isinstance(error, Refused) and not outcome.cancelled():
+                self._refuse(pending, error, named)
+            else:
+                self._fail(error)
             return
         self._context.counters.add("publishes_confirmed")
         duplicate = outcome.result().duplicate
         note_message(self._context, self.client, header, message_id, duplicate=duplicate)
         self._replies.settle(pending, protocol.StoredReply(message_id))
+
+    def _refuse(self, pending: PendingReply, error: Refused, named: str | None) -> None:
+        if error.maybe_stored:
+            self._fail(error)
+        else:
+            self._return(pending, self._failed(error, named))
 
     def _return(self, pending: PendingReply, reply: Reply) -> None:
         self._context.counters.add("publishes_returned")
@@ -379,7 +391,11 @@ class V1Session:
         except BatchError as error:
             return (protocol.InvalidBatchReply(str(error)),)
         for number, each in enumerate(messages, 1):
-            self._publish(exchange, key, each, self._replies.open(), number)
+            try:
+                self._publish(exchange, key, each, self._replies.open(), number)
+            except Exception as error:  # noqa: BLE001  (an error line would refuse the whole batch)
+                self._fail(error)
+                break
             if number % _SLICE == 0:
                 await asyncio.sleep(0)
         return ()
@@ -453,7 +469,8 @@ class V1Session:
         return ErrorReply(str(refused), message_id)
 
     def _fail(self, error: BaseException) -> None:
-        """End the connection because of `error`."""
+        """End the connection because of `error`. Waiting commands are ignored."""
+        self._commands.clear()
         self.connection.fail(to_refusal(error, self.client))
 
     # --- the end ----------------------------------------------------------------------------
@@ -465,11 +482,12 @@ class V1Session:
         self._stopping = self.consuming.stopping = True
 
     def disconnect(self, error: CipherMQError) -> None:
-        """The client's certificate is no longer valid: send the error as one line, and end. Further
-        and waiting commands are ignored."""
+        """The client's certificate is no longer valid: send the error as one line, unless it would
+        pass for an outstanding reply, and end. Further and waiting commands are ignored."""
         self._commands.clear()
         self.consuming.end()
-        self.connection.send(ErrorReply(str(error)))
+        if not len(self._replies):
+            self.connection.send(ErrorReply(str(error)))
         self.connection.fail(error)
 
     def _on_lost(self, reason: CipherMQError | None) -> None:
