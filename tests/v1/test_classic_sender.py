@@ -24,6 +24,7 @@ from ciphermq.v1.programs.key_files import ReceiverKeyFiles
 from ciphermq.v1.programs.peer import V1Peer, dialect_of
 from ciphermq.v1.programs.sender import V1Sender, _backoff
 from ciphermq.v1.protocol import messages
+from ciphermq.v1.protocol.codec import encode_reply
 from ciphermq.v1.protocol.messages import (
     Command,
     ErrorReply,
@@ -31,6 +32,7 @@ from ciphermq.v1.protocol.messages import (
     InvalidCommand,
     Reply,
 )
+from support import v1_little_server
 from support.classic import EXCHANGE, KEY, QUEUE, ClassicDeployment
 from support.v1_clients import open_message
 from support.v1_little_server import LittleServer
@@ -192,6 +194,39 @@ async def test_it_gives_up_after_max_retries_attempts(
     with pytest.raises(Unfinished, match="2 of 2"):
         await run.program.run()
     assert (run.events["retry"], run.events["given_up"]) == (2, 2)
+
+
+@pytest.mark.parametrize("unanswered", [False, True])
+async def test_a_refusal_after_a_lost_ack_does_not_mean_that_nothing_is_stored(
+    deployment: ClassicDeployment, server: Server, tmp_path: Path, unanswered: bool
+) -> None:
+    run = Run(deployment, server, tmp_path, count=1, max_retries=2)
+    fields: dict[str, Any] = {}
+
+    def say(event: str, _line: str, /, **given: Any) -> None:
+        if event == "retry":
+            server.refusal = "the journal has failed"
+        elif event == "given_up":
+            fields.update(given)
+
+    run.program._say = say
+    server.silent_acks, server.refusal = (1, None) if unanswered else (0, "queue is full")
+    with pytest.raises(Unfinished):
+        await run.program.run()
+    assert fields["maybe_stored"] is bool(server.stored) is unanswered
+
+
+async def test_a_reply_that_no_server_may_send_counts_as_a_refusal(
+    deployment: ClassicDeployment, server: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def encode(reply: Reply) -> bytes:
+        return b"ACK_CONFIRMED two words\n" if reply == ErrorReply("") else encode_reply(reply)
+
+    monkeypatch.setattr(v1_little_server, "encode_reply", encode)
+    server.replies = [ErrorReply("")]
+    run = Run(deployment, server, tmp_path, count=1)
+    await run.program.run()
+    assert (run.events["retry"], run.program.acknowledged) == (1, 1)
 
 
 async def test_silence_counts_as_an_attempt(

@@ -16,6 +16,7 @@ from ciphermq.v1.protocol.codec import (
     decode_reply,
     encode_command,
     encode_reply,
+    show_reply,
 )
 from ciphermq.v1.protocol.messages import (
     AcknowledgedReply,
@@ -271,6 +272,23 @@ def test_whatever_a_reply_quotes_it_is_one_line(reply: Reply) -> None:
 def test_an_ambiguous_reply_is_not_encoded(reply: Reply) -> None:
     with pytest.raises(LocalProtocolError):
         encode_reply(reply)
+
+
+@pytest.mark.parametrize(
+    ("line", "shown"),
+    [
+        (b"Queue declared", "Queue declared"),
+        (b"Error: full for message m", "Error: full for message m"),
+        (b"ACK two words", "ACK two words"),
+        (b"ACK_CONFIRMED ", "ACK_CONFIRMED "),
+        (b"Public key: a b", "Public key: a b"),
+        (b"Message: m", "Message: m "),
+        (b"Message: m \xff\r", "Message: m \ufffd\\r"),
+        (b"\x1b[2J", "\\x1b[2J"),
+    ],
+)
+def test_every_reply_that_was_read_can_be_shown(line: bytes, shown: str) -> None:
+    assert show_reply(decode_reply(line)) == shown
 
 
 def test_a_reason_is_shown_and_not_obeyed() -> None:

@@ -21,8 +21,8 @@ from ciphermq.v1.client.connection import V1ClientConnection
 from ciphermq.v1.client_settings import BindingPart, ClientFile, Generation
 from ciphermq.v1.message import Dialect
 from ciphermq.v1.protocol import messages
-from ciphermq.v1.protocol.codec import encode_reply
-from ciphermq.v1.protocol.messages import Command, Reply, UnknownReply
+from ciphermq.v1.protocol.codec import show_reply
+from ciphermq.v1.protocol.messages import Command
 from ciphermq.v1.tls import v1_client_context
 
 LOCALHOST: Final = "localhost"
@@ -126,14 +126,7 @@ async def declare(line: V1ClientConnection, binding: BindingPart, say: Reporter)
     ]
     for what, command in commands:
         reply = await line.ask(command, limits.REQUEST_TIMEOUT)
-        say("declared", f"Server response for {what}: {spell(reply)}", reply=spell(reply))
-
-
-def spell(reply: Reply) -> str:
-    """A reply as the server sent it."""
-    return (
-        reply.text if isinstance(reply, UnknownReply) else encode_reply(reply).decode().rstrip("\n")
-    )
+        say("declared", f"Server response for {what}: {show_reply(reply)}", reply=show_reply(reply))
 
 
 def _client_id(path: Path) -> str:

@@ -33,9 +33,10 @@ from ciphermq.v1.client_settings import BindingPart, ReceiverFile
 from ciphermq.v1.keys import V1Key, write_public_key
 from ciphermq.v1.limits import MAX_V1_BATCH
 from ciphermq.v1.message import Dialect
-from ciphermq.v1.programs.peer import RETRY_PAUSE, Reporter, V1Peer, declare, spell
+from ciphermq.v1.programs.peer import RETRY_PAUSE, Reporter, V1Peer, declare
 from ciphermq.v1.programs.record import ReceivedFile, ReceivedMessage
 from ciphermq.v1.protocol import messages as protocol
+from ciphermq.v1.protocol.codec import show_reply
 from ciphermq.v1.protocol.messages import FixedReply, MessageReply, Reply
 from ciphermq.v1.seal import open_message
 
@@ -191,9 +192,9 @@ class V1Receiver:
             reply = await connection.ask(
                 protocol.V1Consume(self._file.queue_name), limits.REQUEST_TIMEOUT
             )
-            self._say("subscribed", f"Server response for subscription: {spell(reply)}")
+            self._say("subscribed", f"Server response for subscription: {show_reply(reply)}")
             if reply is not FixedReply.SUBSCRIBED:
-                raise Refused(f"queue {self._file.queue_name!r} can't be read: {spell(reply)}")
+                raise Refused(f"queue {self._file.queue_name!r} can't be read: {show_reply(reply)}")
         except BaseException:
             connection.abort()
             raise
@@ -203,7 +204,7 @@ class V1Receiver:
     async def _register(self, connection: V1ClientConnection) -> None:
         public_key = write_public_key(self._key.public_key)
         reply = await connection.ask(protocol.RegisterKey(public_key), limits.REQUEST_TIMEOUT)
-        said = spell(reply)
+        said = show_reply(reply)
         self._say("registered", f"Server response for public key registration: {said}", reply=said)
         if reply is not FixedReply.KEY_REGISTERED:
             raise Refused(f"the public key was not registered: {said}")
@@ -365,4 +366,4 @@ class V1Receiver:
                         message_id=reply.message_id,
                     )
             elif not isinstance(reply, MessageReply):
-                self._say("unexpected", f"Unexpected server response: {spell(reply)}")
+                self._say("unexpected", f"Unexpected server response: {show_reply(reply)}")

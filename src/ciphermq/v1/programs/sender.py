@@ -34,8 +34,9 @@ from ciphermq.v1.keys import read_public_key
 from ciphermq.v1.limits import MAX_V1_COMMANDS
 from ciphermq.v1.message import Dialect
 from ciphermq.v1.programs.key_files import ReceiverKeyFiles
-from ciphermq.v1.programs.peer import RETRY_PAUSE, Reporter, V1Peer, declare, spell
+from ciphermq.v1.programs.peer import RETRY_PAUSE, Reporter, V1Peer, declare
 from ciphermq.v1.protocol import messages
+from ciphermq.v1.protocol.codec import show_reply
 from ciphermq.v1.protocol.messages import Command, Reply
 from ciphermq.v1.seal import seal_message
 
@@ -57,6 +58,8 @@ class V1OutgoingMessage:
     attempts: int = 0
     due: float = 0.0
     """When it may be tried again, on the monotonic clock."""
+    maybe_stored: bool = False
+    """Whether an attempt got no answer. A later refusal says nothing about that attempt."""
 
 
 class V1Sender:
@@ -161,7 +164,7 @@ class V1Sender:
             for receiver in receivers:
                 reply = await connection.ask(messages.GetKey(receiver), self._pace.ack_timeout_secs)
                 if not isinstance(reply, messages.PublicKeyReply):
-                    said = spell(reply)
+                    said = show_reply(reply)
                     self._say("no_key", f"No key of {receiver}: {said}", receiver=receiver)
                     continue
                 key = read_public_key(reply.public_key)
@@ -344,7 +347,7 @@ class V1Sender:
                 message_id=message.message_id,
             )
             return
-        said = spell(reply)
+        said = show_reply(reply)
         for message in self._refused_by(reply):
             del self._in_flight[message.message_id]
             self._retry(message, said)
@@ -358,7 +361,7 @@ class V1Sender:
                 return [self._in_flight[message_id]]
         oldest = next(iter(self._in_flight.values()), None)
         if oldest is None:
-            self._say("unexpected", f"Unexpected server response: {spell(reply)}")
+            self._say("unexpected", f"Unexpected server response: {show_reply(reply)}")
             return []
         return [message for message in self._in_flight.values() if message.group == oldest.group]
 
@@ -369,6 +372,7 @@ class V1Sender:
         counts = not self._progress or isinstance(error, WaitTimeout)
         waiting, self._retries = self._retries, deque()
         for message in out:
+            message.maybe_stored = True
             if counts:
                 self._retry(message, str(error), pause=False)
             else:
@@ -389,9 +393,12 @@ class V1Sender:
             )
             return
         self.failed.append(message.message_id)
+        if message.maybe_stored:
+            why += " (an attempt got no answer, so the message may be stored)"
         self._say(
             "given_up",
             f"Failed to send message {message.message_id} after {message.attempts} attempts: {why}",
+            maybe_stored=message.maybe_stored,
             **fields,
         )
 

@@ -269,6 +269,22 @@ def decode_reply(line: bytes) -> Reply:
     return UnknownReply(line.decode(errors="replace"))
 
 
+def show_reply(reply: Reply) -> str:
+    """A reply that was received, as one line for people. Unlike `encode_reply`, this accepts all
+    that `decode_reply` returns, such as an invalid id."""
+    match reply:
+        case FixedReply():
+            line = reply.value
+        case UnknownReply(text):
+            line = text
+        case MessageReply(message_id, message):
+            line = f"{_MESSAGE.decode()}{message_id} {message.decode(errors='replace')}"
+        case _:
+            prefix = next(prefix for prefix, kind in _REPLIES.items() if kind is type(reply))
+            line = prefix.decode() + msgspec.structs.astuple(reply)[0]
+    return _harmless(line, MAX_LINE).decode()
+
+
 def encode_reply(reply: Reply) -> bytes:
     """Return the line, with its terminator. Raises `LocalProtocolError` for a reply that fits into
     no line."""
