@@ -79,7 +79,8 @@ def _stream(described: list[tuple[int, bytes]]) -> bytes:
                 size = (
                     _LIMITS[max(0, limit - 252)] + beyond - 128 - len(stream.rpartition(b"\n")[2])
                 )
-                stream += (text or b"a") * (size // len(text or b"a"))
+                text = text.replace(b"\n", b"") or b"a"  # millions of lines would only take time
+                stream += text * (size // len(text))
     return bytes(stream)
 
 
