@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from ciphermq.server.broker.queues import Queue
 from simulation.checkers import Violation, violations
 from simulation.deployments import copy_of_deployment
 from simulation.plan import Plan
@@ -72,6 +73,7 @@ def run(plan: Plan, watch: Callable[[Entry], None] | None = None) -> Result:
 def _without_collections() -> Iterator[None]:
     """Keep the garbage collector from running finalisers at moments that no seed decides."""
     hooks, enabled = sys.get_asyncgen_hooks(), gc.isenabled()
+    gc.collect(0)  # the product collects this generation when a client is dropped
     gc.disable()
     sys.set_asyncgen_hooks(firstiter=None, finalizer=lambda _generator: None)
     try:
@@ -90,3 +92,8 @@ def _dispose(world: World) -> None:
         process.dispose()
     world.scheduler.clear()
     asyncio._set_running_loop(None)
+    # The collector can't see a queue's entries, which refer to it. So the queues of killed brokers
+    # would stay, and through their consumers the whole run.
+    for each in gc.get_objects(0) + gc.get_objects(1):
+        if type(each) is Queue:
+            vars(each).clear()
