@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import tracemalloc
 from typing import Any
 
 import pytest
@@ -240,6 +241,23 @@ def test_an_array_may_have_so_many() -> None:
     assert len(v1.split(b"[" + b"0," * (MAX_V1_BATCH - 1) + b"0]")) == (MAX_V1_BATCH)
     with pytest.raises(BatchTooLarge, match=str(MAX_V1_BATCH)):
         v1.split(b"[" + b"0," * MAX_V1_BATCH + b"0]")
+
+
+@pytest.mark.parametrize(("end", "error"), [(b"0]", BatchTooLarge), (b"", MalformedBatch)])
+def test_a_million_items_are_refused_without_a_list_of_them(end: bytes, error: type) -> None:
+    data = b"[" + b"0," * 1_000_000 + end
+    tracemalloc.start()
+    try:
+        with pytest.raises(error):
+            v1.split(data)
+        assert tracemalloc.get_traced_memory()[1] < 32 << 20  # the list takes 70 MB
+    finally:
+        tracemalloc.stop()
+
+
+def test_commas_within_messages_are_not_counted_as_messages() -> None:
+    data = b"[" + b",".join([b'"' + b"," * 30 + b'"'] * MAX_V1_BATCH) + b"]"
+    assert len(v1.split(data)) == MAX_V1_BATCH
 
 
 # --- made here --------------------------------------------------------------------------------

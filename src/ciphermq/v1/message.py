@@ -23,6 +23,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
+from functools import cache
 from typing import Any, Final
 
 import msgspec
@@ -129,6 +130,8 @@ def split(data: Buffer) -> list[bytes]:
     messages.
     """
     try:
+        if bytes(data).count(b",") > _MAX_UNCHECKED_COMMAS and _has_too_many(data):
+            raise BatchTooLarge(f"too many messages at once; {MAX_V1_BATCH} at most")
         found = _BATCH.decode(data)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise MalformedBatch(f"not an array of messages: {error}") from error
@@ -195,6 +198,24 @@ class _Stored(msgspec.Struct):
 
 _STORED: Final = msgspec.json.Decoder(_Stored)
 _BATCH: Final = msgspec.json.Decoder(list[msgspec.Raw])
+_MAX_UNCHECKED_COMMAS: Final = 20 * MAX_V1_BATCH
+"""A line can hold six million one-byte items, whose list would take 400 MB before it is refused."""
+
+
+@cache
+def _overlong_batch() -> msgspec.json.Decoder[Any]:
+    """A decoder that needs one item more than a batch may have, and skips the others. Making it
+    takes 0.1 s, so only a line with very many commas does."""
+    items = [(f"item{number}", msgspec.Raw) for number in range(MAX_V1_BATCH + 1)]
+    return msgspec.json.Decoder(msgspec.defstruct("OverlongBatch", items, array_like=True))
+
+
+def _has_too_many(data: Buffer) -> bool:
+    try:
+        _overlong_batch().decode(data)
+    except msgspec.ValidationError:
+        return False
+    return True
 
 
 def _members(text: str) -> dict[str, Any]:

@@ -211,6 +211,7 @@ def seeds() -> Iterator[bytes]:
         (RAW, b"ack "), (FILL, b"\0\x81"), (LINE, b""), (LINE, b"ack m"), options=b"\0\0\xc0"
     )
     yield script((RAW, b"publish x k "), (FILL, b"\0\x81["), (LINE, b""))
+    yield script((RAW, b"publish_batch x k ["), (FILL, b"\xfd\x700,"), (LINE, b"0]"))
     yield script((RAW, b"ACK "), (FILL, b"\0\x80"), (LINE, b""), options=b"\1\0\xc0\1")
     for number, dialect in enumerate(_DIALECTS):
         apart = v1.Dialect(dialect.seal, dialect.cipher, separate_tag=bool(number % 3))
