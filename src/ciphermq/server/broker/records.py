@@ -13,11 +13,19 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from enum import IntEnum
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
 
+from ciphermq._common import limits
 from ciphermq.protocol.topology import Binding, DeadInfo, ExchangeSpec, QueueSpec
+from ciphermq.server.broker.packing import TIME
+
+# What pages, bitmaps and packed numbers can hold. Decoding checks it.
+_Natural = Annotated[int, msgspec.Meta(ge=0)]
+_Count = Annotated[int, msgspec.Meta(ge=1, le=limits.MAX_BATCH_MESSAGES)]
+_PublishedMs = Annotated[int, msgspec.Meta(ge=0, le=TIME)]
+_Bytes16 = Annotated[bytes, msgspec.Meta(max_length=16)]
 
 
 class RecordKind(IntEnum):
@@ -69,11 +77,11 @@ class BatchRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A batch and all the queues it goes to. The payload is the sealed batch."""
 
     sender: str
-    batch_id: bytes
-    fingerprint: bytes
-    published_ms: int
-    expires_ms: int
-    count: int
+    batch_id: _Bytes16
+    fingerprint: _Bytes16
+    published_ms: _PublishedMs
+    expires_ms: _Natural
+    count: _Count
     routing_key: str
     queues: list[int]
 
@@ -182,12 +190,12 @@ class CopyRecord(msgspec.Struct, frozen=True, array_like=True):
     The payload is the sealed batch again; without a payload, its bytes are lost.
     """
 
-    seq: int
+    seq: _Natural
     sender: str
-    batch_id: bytes
-    published_ms: int
-    expires_ms: int
-    count: int
+    batch_id: _Bytes16
+    published_ms: _PublishedMs
+    expires_ms: _Natural
+    count: _Count
     routing_key: str
     entries: Sequence[CopiedEntry]
 

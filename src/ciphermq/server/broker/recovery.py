@@ -11,15 +11,16 @@ duplicates by `Dedup.record`) or in the next segment's snapshot.
 
 from __future__ import annotations
 
+import struct
 import sys
 from collections.abc import Callable, Iterable
 from typing import Final
 
-import msgspec
-
+from ciphermq._common.decoding import UNDECODABLE
 from ciphermq.errors import JournalDamaged
 from ciphermq.protocol import bitmap
 from ciphermq.protocol.bitmap import Bitmap
+from ciphermq.protocol.topology import Binding, ExchangeSpec, QueueSpec
 from ciphermq.server.broker import records
 from ciphermq.server.broker.history import DeliveryHistory
 from ciphermq.server.broker.packing import pack
@@ -35,6 +36,9 @@ from ciphermq.server.broker.records import (
 )
 from ciphermq.server.broker.state import BrokerState
 from ciphermq.server.broker.topology import Topology
+
+CONTRADICTIONS: Final = (*UNDECODABLE, LookupError, ArithmeticError, struct.error)
+"""What is raised for stored state whose checksum is right, and which no broker would write."""
 
 Step = Callable[[int, bytes, int, int], None]
 """``(lsn, meta, size of the payload, place of the payload)``."""
@@ -96,13 +100,13 @@ class Recovery:
             )
         try:
             step(lsn, meta, size, place)
-        except msgspec.MsgspecError as error:
+            while self._crowded:
+                self._file(self._crowded.pop())
+        except CONTRADICTIONS as error:
             raise JournalDamaged(
                 f"the journal's record {lsn}, of kind {kind}, is not what it should be ({error}): "
                 "another version wrote it; start that one"
             ) from error
-        while self._crowded:
-            self._file(self._crowded.pop())
 
     def _file(self, queue: Queue) -> None:
         """Move some of a queue's entries into pages, so that a replay needs little memory."""
@@ -146,6 +150,8 @@ class Recovery:
         """
         snapshot = records.decode_snapshot(meta)
         state, topology = self._state, self._topology
+        if len(snapshot.fingerprint_key) not in (0, 16, 24, 32):
+            raise ValueError("its key for fingerprints is no AES key")
         state.fingerprint_key = snapshot.fingerprint_key
         wanted = dict(snapshot.queues)
         for queue_id, queue in list(state.queues_by_id.items()):
@@ -156,26 +162,54 @@ class Recovery:
                 topology.change_queue(queue, spec, self._entries.get(queue_id, {}).values())
         for queue_id, spec in wanted.items():
             if queue_id not in state.queues_by_id:
-                topology.add_queue(queue_id, spec)
+                self._add_queue(queue_id, spec)
         for exchange in list(state.exchanges.values()):
             topology.remove_exchange(exchange)
         for each in snapshot.exchanges:
-            topology.add_exchange(each)
+            self._add_exchange(each)
         for binding in snapshot.bindings:
-            topology.add_binding(state.exchanges[binding.exchange], binding)
+            self._add_binding(binding)
+
+    def _add_queue(self, queue_id: int, spec: QueueSpec) -> None:
+        """Add a queue in place of one of the same name, whose deletion a repair has lost."""
+        former = self._state.queues.get(spec.name)
+        if former is not self._state.queues_by_id.get(queue_id, former):
+            raise ValueError("two queues have one id")
+        if former is not None and former.id == queue_id:
+            # A repair has put a later snapshot in place of the first.
+            self._topology.change_queue(former, spec, self._entries.get(queue_id, {}).values())
+            return
+        if former is not None:
+            self._forget_queue(former)
+        self._topology.add_queue(queue_id, spec)
+
+    def _add_exchange(self, spec: ExchangeSpec) -> None:
+        """Add an exchange in place of one of the same name, whose deletion a repair has lost."""
+        if (former := self._state.exchanges.get(spec.name)) is not None:
+            self._topology.remove_exchange(former)
+        self._topology.add_exchange(spec)
+
+    def _add_binding(self, binding: Binding) -> None:
+        exchange = self._state.exchanges.get(binding.exchange)
+        # Otherwise the next client to declare a queue of that name would get these messages.
+        exists = binding.queue in self._state.queues
+        if exists and exchange is not None and binding not in exchange.bindings:
+            self._topology.add_binding(exchange, binding)
 
     def _declare_queue(self, lsn: int, meta: bytes, size: int, place: int) -> None:
-        self._topology.add_queue(lsn, records.decode_queue(meta))
+        self._add_queue(lsn, records.decode_queue(meta))
 
     def _update_queue(self, lsn: int, meta: bytes, size: int, place: int) -> None:
         record = records.decode_update(meta)
         queue = self._state.queues_by_id.get(record.queue)
         if queue is not None:
+            if record.spec.name != queue.spec.name:
+                raise ValueError("it renames a queue")
             entries = self._entries.get(queue.id, {}).values()
             self._topology.change_queue(queue, record.spec, entries)
 
     def _declare_exchange(self, lsn: int, meta: bytes, size: int, place: int) -> None:
-        self._topology.add_exchange(records.decode_exchange(meta))
+        self._add_exchange(records.decode_exchange(meta))
 
     def _delete_queue(self, lsn: int, meta: bytes, size: int, place: int) -> None:
         queue = self._state.queues_by_id.get(records.decode_int(meta))
@@ -192,10 +226,7 @@ class Recovery:
             self._topology.remove_exchange(exchange)
 
     def _bind(self, lsn: int, meta: bytes, size: int, place: int) -> None:
-        binding = records.decode_binding(meta)
-        exchange = self._state.exchanges.get(binding.exchange)
-        if exchange is not None and binding not in exchange.bindings:
-            self._topology.add_binding(exchange, binding)
+        self._add_binding(records.decode_binding(meta))
 
     def _unbind(self, lsn: int, meta: bytes, size: int, place: int) -> None:
         binding = records.decode_binding(meta)

@@ -110,6 +110,8 @@ def misfit(files: Files, directory: Path, mark: Mark) -> str | None:
     if mark.proof.segment not in there:
         return f"segment {mark.proof.segment} is not there"
     with SegmentScan(files, directory, mark.proof.segment) as scan:
+        if not BLOCK_SIZE <= mark.proof.start <= scan.size:
+            return f"{scan.path.name} has no group at offset {mark.proof.start}"
         try:
             scan.read_header()
             group = scan.group(mark.proof.start)

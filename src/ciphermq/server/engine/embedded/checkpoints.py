@@ -18,6 +18,7 @@ from zlib import crc32
 
 import msgspec
 
+from ciphermq._common.decoding import UNDECODABLE
 from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import JournalError, Refused
 from ciphermq.server.broker import Broker
@@ -92,7 +93,7 @@ class CheckpointFile:
             return "it fails its checksum"
         try:
             found = _decode(data[_HEAD:])
-        except msgspec.MsgspecError as error:
+        except UNDECODABLE as error:
             return f"another version wrote it ({error})"
         return self._pages.check(found.refs()) or found
 

@@ -10,8 +10,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-import msgspec
-
+from ciphermq._common.decoding import UNDECODABLE
 from ciphermq.server.broker.checkpoint import unpack_batches
 from ciphermq.server.broker.message_kinds import foreign_kind, has_foreign_kind, is_foreign
 from ciphermq.server.broker.records import RecordKind, decode_batch, decode_copy
@@ -38,5 +37,5 @@ def _batch_ids(files: Files, directory: Path, checkpoint: Checkpoint | None) -> 
         for lsn, kind, meta, _ in group.records:
             if lsn > since and kind in (RecordKind.BATCH, RecordKind.COPY):
                 decode = decode_batch if kind == RecordKind.BATCH else decode_copy
-                with suppress(msgspec.MsgspecError):
+                with suppress(*UNDECODABLE):
                     yield decode(meta).batch_id

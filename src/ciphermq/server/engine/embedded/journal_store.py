@@ -17,13 +17,21 @@ import msgspec
 
 from ciphermq._common import limits
 from ciphermq._common.telemetry import get_logger
-from ciphermq.errors import CipherMQError, JournalError, NoSpace, Unavailable, UsageError
+from ciphermq.errors import (
+    CipherMQError,
+    JournalDamaged,
+    JournalError,
+    NoSpace,
+    Unavailable,
+    UsageError,
+)
 from ciphermq.server.broker import Broker
 from ciphermq.server.broker.checkpoint import restore, unpack_batches
 from ciphermq.server.broker.pages import PagingOptions
 from ciphermq.server.broker.payloads import UnfinishedPayload
 from ciphermq.server.broker.queues import StoredBatch
 from ciphermq.server.broker.records import RecordKind, decode_copy
+from ciphermq.server.broker.recovery import CONTRADICTIONS
 from ciphermq.server.engine.dispatch import Event
 from ciphermq.server.engine.embedded.checkpoints import Checkpoint, CheckpointFile
 from ciphermq.server.engine.embedded.compaction import Segments
@@ -143,10 +151,17 @@ class JournalStore:
         broker.recovery.begin(self._clock())
         try:
             report = self.journal.open(self._replay, resume=self._load_checkpoint)
-        except BaseException:
+            broker.recovery.done(self._clock())
+        except BaseException as error:
+            self.journal.close()
             self.pages.close()
+            if isinstance(error, CONTRADICTIONS):
+                raise JournalDamaged(
+                    f"{self._directory}: the stored state has valid checksums, but is impossible "
+                    f"({error!r}). Delete {self.pages.directory}, which is only a cache, and start "
+                    "again; if that doesn't help, restore a backup"
+                ) from error
             raise
-        broker.recovery.done(self._clock())
         self.waiters.durable = self.last_lsn
         return report
 

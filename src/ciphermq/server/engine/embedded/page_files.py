@@ -82,8 +82,9 @@ class PageFiles:
 
         def problem(part: list[PageRef]) -> str | None:
             for number, at, length, crc in part:
-                data = self._files.pread(fds[number], length, at)
-                if len(data) != length or crc32(data) != crc:
+                # A read allocates its length first, whatever the file has.
+                inside = 0 <= at <= at + length <= sizes[number]
+                if not inside or crc32(self._files.pread(fds[number], length, at)) != crc:
                     return f"{self._path(number).name} is damaged at offset {at}"
             return None
 
@@ -92,6 +93,7 @@ class PageFiles:
         try:
             for number in sorted({ref[0] for ref in wanted}):
                 fds[number] = self._files.open(self._path(number), write=False)
+            sizes = {number: self._files.size(fd) for number, fd in fds.items()}
             with threads.standard_pool(_CHECKERS, "ciphermq-page-check") as checkers:
                 parts = [wanted[first::_CHECKERS] for first in range(_CHECKERS)]
                 return next(filter(None, checkers.map(problem, parts)), None)
