@@ -13,6 +13,7 @@ from ciphermq.client import Client, connect
 from ciphermq.errors import (
     AccessRefused,
     ConnectionLost,
+    NotFound,
     RemoteProtocolError,
     Superseded,
     WaitTimeout,
@@ -130,6 +131,20 @@ async def test_a_broker_that_answers_unknown_requests(deployment: Deployment) ->
 
     async with odd_broker(deployment, answer) as (_, alice):
         assert await alice.status() == {"server": {}}
+
+
+async def test_a_broker_whose_rows_are_no_maps(deployment: Deployment) -> None:
+    def answer(link: FrameConnection, frame: Frame) -> None:
+        if isinstance(frame, frames.List):
+            link.send(frames.Ok(request=frame.request, result=[{}]))
+        elif isinstance(frame, frames.Status):
+            link.send(frames.Ok(request=frame.request, result={"server": 7}))
+
+    async with odd_broker(deployment, answer) as (_, alice):
+        with pytest.raises(NotFound):
+            await alice.queue_info("q")
+        with pytest.raises(ConnectionLost, match="STATUS"):
+            await alice.ask(frames.Status)
 
 
 async def test_a_brokers_error_code_selects_the_class(deployment: Deployment) -> None:

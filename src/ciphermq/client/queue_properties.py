@@ -45,13 +45,13 @@ async def queue_info(rows: Rows, name: str) -> dict[str, Any]:
     """Return a queue's row with its bindings, and with the defaults that the broker omits."""
     # Rows are sorted by name, so a name comes before all that begin with it.
     row = await anext(rows("queues", name), None)
-    if row is None or row["name"] != name:
+    if row is None or row.get("name") != name:
         raise NotFound(f"there is no queue {name!r}, or this client may not see it")
     defaults = QueueSpec(name)
     bindings = [
-        {"exchange": each["exchange"], "routing_key": each["routing_key"]}
+        {"exchange": each.get("exchange"), "routing_key": each.get("routing_key")}
         async for each in rows("bindings", name)
-        if each["queue"] == name
+        if each.get("queue") == name
     ]
     return {
         "name": name,

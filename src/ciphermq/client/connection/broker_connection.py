@@ -10,7 +10,7 @@ import asyncio
 import ssl
 from collections.abc import Awaitable
 from types import UnionType
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol, TypeVar, cast
 
 from ciphermq._common.clock import RemoteClock, now_ms
 from ciphermq._common.escaping import printable
@@ -63,6 +63,8 @@ _RESULTS: Final[dict[type[Request], type | UnionType]] = {
     frames.KeyGet: bytes,
     frames.CrlGet: bytes,
     frames.AuditHead: dict | None,
+    frames.Page: dict,
+    frames.CheckAccess: dict,
 }
 """The type of result that a request's OK has; the others have none. The broker could put any value
 there, and ``bytes()`` of a number is as many zeros."""
@@ -410,8 +412,8 @@ class BrokerConnection:
 
     def _answered(self, frame: Ok) -> None:
         kind = self._kinds.pop(frame.request, None)
-        if kind in _RESULTS and not isinstance(frame.result, _RESULTS[kind]):
-            what = f"an answer to {kind.__name__.upper()} that is a {type(frame.result).__name__}"
+        if kind in _RESULTS and not _is_result(frame.result, kind):
+            what = f"a malformed answer to {kind.__name__.upper()} ({type(frame.result).__name__})"
             self._broke_protocol(RemoteProtocolError(f"the broker ({self.peer}) sent {what}"))
             return
         sink = self._consuming.pop(frame.request, None)
@@ -474,6 +476,15 @@ class BrokerConnection:
         """More batches can be written."""
         if self.publisher is not None:
             self.publisher.writable(self)
+
+
+def _is_result(result: Any, kind: type[Request]) -> bool:
+    """Whether `result` has the type of an answer to `kind`, down to its rows."""
+    if not isinstance(result, _RESULTS[kind]):
+        return False
+    if kind is frames.Status:
+        return all(isinstance(row, dict) for row in cast("dict[str, Any]", result).values())
+    return not isinstance(result, list) or all(isinstance(row, dict) for row in result)
 
 
 def _lost(error: CipherMQError) -> CipherMQError:
