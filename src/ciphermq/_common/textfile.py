@@ -55,7 +55,7 @@ def why_none(error: UnicodeDecodeError) -> str:
     return f"line {line} is not UTF-8 text: save the file as UTF-8"
 
 
-def toml_slip(text: str, error: ValueError) -> str:
+def toml_slip(text: str, error: Exception) -> str:
     """Return a hint at the usual mistake in the faulty line of the TOML `text`, to end an error
     message.
 

@@ -39,6 +39,7 @@ import msgspec
 from msgspec.structs import replace
 
 from ciphermq._common import disk, limits, textfile
+from ciphermq._common.decoding import UNDECODABLE
 from ciphermq._common.quantities import parse_duration, parse_size
 from ciphermq.errors import ConfigError, ProxyError, UsageError
 from ciphermq.proxy.changes import AddFarm, StartListening, check_limit, check_names, check_sealing
@@ -196,9 +197,11 @@ def dumps(configuration: Configuration) -> str:
 def loads(text: str) -> Configuration:
     """The inverse of `dumps`. `ConfigError` names the line or key."""
     try:
-        return from_tables(tomllib.loads(text))
-    except tomllib.TOMLDecodeError as error:
+        tables = tomllib.loads(text)
+    except UNDECODABLE as error:
         raise ConfigError(f"It is not TOML: {error}{textfile.toml_slip(text, error)}") from None
+    try:
+        return from_tables(tables)
     except msgspec.ValidationError as error:
         what, _, key = str(error).partition(" - at `$")
         raise ConfigError(f"{key.strip('.`') or 'The file'}: {what}") from None

@@ -20,6 +20,7 @@ import msgspec
 
 from ciphermq._common import clock, disk, limits
 from ciphermq._common.audit.entries import TrailHead
+from ciphermq._common.decoding import UNDECODABLE
 from ciphermq.errors import AuditError
 
 AUDIT_HEADS: Final = 64  # limit
@@ -114,7 +115,7 @@ def read_witness(path: Path) -> HeadFile:
         return msgspec.json.decode(path.read_bytes(), type=HeadFile)
     except FileNotFoundError:
         return HeadFile()
-    except (OSError, msgspec.DecodeError) as error:
+    except (OSError, *UNDECODABLE) as error:
         raise AuditError(f"the stored heads in {path} can't be read: {error}") from error
 
 

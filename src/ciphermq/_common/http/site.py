@@ -28,6 +28,7 @@ from typing import Any, Final
 import msgspec
 
 from ciphermq._common import clock, limits
+from ciphermq._common.decoding import UNDECODABLE
 from ciphermq._common.http import origin
 from ciphermq._common.http.logins import Logins
 from ciphermq._common.http.server import JSON, Refusal, Request, Response, as_json, text
@@ -275,7 +276,7 @@ def _body(request: Request) -> dict[str, str]:
         raise Refusal(HTTPStatus.UNSUPPORTED_MEDIA_TYPE, f"{JSON} is expected")
     try:
         return msgspec.json.decode(request.body, type=dict[str, str])
-    except msgspec.DecodeError as error:
+    except UNDECODABLE as error:
         raise Refusal(
             HTTPStatus.BAD_REQUEST, f"Expected a JSON object of strings: {error}"
         ) from error

@@ -29,6 +29,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from ciphermq._common import disk, system
+from ciphermq._common.decoding import UNDECODABLE
 from ciphermq.cli.broker.placement import CATALOG, JOURNAL, Placement, single_files
 from ciphermq.errors import StoreError, UsageError
 from ciphermq.server.catalog.copying import check_catalog, copy_catalog
@@ -264,7 +265,7 @@ def _read_manifest(backup: Path) -> Manifest:
         raise StoreError(
             f"{path} is missing: {backup} is no backup, or an incomplete one"
         ) from None
-    except (OSError, msgspec.DecodeError) as error:
+    except (OSError, *UNDECODABLE) as error:
         raise StoreError(f"{path} can't be read: {error}") from error
     if manifest.format != FORMAT:
         raise StoreError(f"{path} has format {manifest.format}: this program knows {FORMAT}")

@@ -20,6 +20,7 @@ from typing import Annotated, Final, Literal
 import msgspec
 
 from ciphermq._common import limits
+from ciphermq._common.decoding import UNDECODABLE
 from ciphermq.client.identity import files as layout
 from ciphermq.client.identity import sealing_keys
 from ciphermq.client.identity.group_files import GROUP_SUFFIX
@@ -145,7 +146,7 @@ def unpack(text: bytes, phrase: str | None = None) -> Bundle:
                 raise PassphraseError("the file is encrypted: give the passphrase it was made with")
             content = passphrase.open_with(phrase, content, _BOX_LABEL, "the exported identity")
         bundle = msgspec.msgpack.decode(content, type=Bundle)
-    except (ValueError, msgspec.DecodeError) as error:
+    except UNDECODABLE as error:
         raise IdentityError(f"the file is damaged ({error}): copy it again") from error
     if (bundle.kind == "certificate") != (label == _CERTIFICATE):
         raise IdentityError(f"the file says it is a {label!r}, but holds a {bundle.kind}")

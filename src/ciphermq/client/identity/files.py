@@ -256,7 +256,9 @@ def read_certificate(directory: Path, name: str = CERTIFICATE) -> x509.Certifica
     """The identity's own certificate, or the one in the file `name`."""
     path = directory / name
     try:
-        return x509.load_pem_x509_certificate(path.read_bytes())
+        certificate = names.readable(x509.load_pem_x509_certificate(path.read_bytes()))
+        certificate.public_key()
+        return certificate
     except FileNotFoundError:
         if (directory / REQUEST).exists():
             raise IdentityError(
@@ -292,11 +294,12 @@ def read_crls(directory: Path) -> tuple[bytes, ...]:
 
 def write_crls(directory: Path, new: RevocationList) -> None:
     """Put `new` into ``crl.pem`` in place of that CA's former CRL."""
-    others = [
-        der
-        for der in read_crls(directory)
-        if x509.load_der_x509_crl(der).issuer != new.issuer.subject
-    ]
+    others = []
+    for der in read_crls(directory):
+        # A damaged CRL is left out: it protects nobody, and the new one may be meant to replace it.
+        with suppress(*names.UNREADABLE):
+            if x509.load_der_x509_crl(der).issuer != new.issuer.subject:
+                others.append(der)
     text = b"".join(pem.block("X509 CRL", der) for der in [*others, new.der])
     disk.write_file(directory / CRL, text, mode=disk.PUBLIC, replace=True)
 

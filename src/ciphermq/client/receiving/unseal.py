@@ -18,6 +18,7 @@ import msgspec
 
 from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
+from ciphermq._common.decoding import UNDECODABLE
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_thread
 from ciphermq.client.connection.key_cache import KeyCache
@@ -287,7 +288,7 @@ def _arrival(opened: OpenedBatch, delivery: BrokerDelivery, queue: str) -> Unsea
 def _dead(encoded: bytes) -> DeadInfo | None:
     try:
         return _decode_dead(encoded) if encoded else None
-    except msgspec.DecodeError:
+    except UNDECODABLE:
         return None
 
 

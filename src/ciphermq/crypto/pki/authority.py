@@ -30,6 +30,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from ciphermq._common import disk, limits
+from ciphermq._common.decoding import UNDECODABLE
 from ciphermq.crypto.keystore import signatures
 from ciphermq.crypto.keystore.armour import without_mark
 from ciphermq.crypto.keystore.passphrase import STRONG, Cost
@@ -78,7 +79,7 @@ class Policy(msgspec.Struct, frozen=True, omit_defaults=True):
         except FileNotFoundError:
             # An older release has made it, so its clients may only know the old usage.
             return cls(old_usage=True)
-        except (OSError, msgspec.DecodeError) as error:
+        except (OSError, *UNDECODABLE) as error:
             raise AuthorityError(f"{path} can't be read: {error}") from error
 
     def write(self, authority: Path) -> None:
@@ -96,7 +97,7 @@ class CaDirectory:
         self._crl: tuple[bytes, RevocationList] | None = None
         try:
             text = (path / CERTIFICATE).read_bytes()
-            self.certificate = x509.load_pem_x509_certificate(text)
+            self.certificate = names.readable(x509.load_pem_x509_certificate(text))
         except FileNotFoundError:
             raise AuthorityError(
                 f"there is no CA in {path}: make one with `ciphermq init`, or name the "

@@ -21,6 +21,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from ciphermq._common import disk
+from ciphermq._common.decoding import UNDECODABLE
 from ciphermq.crypto.pki import dates, names, profiles
 from ciphermq.errors import AuthorityError, CertificateError
 
@@ -153,7 +154,7 @@ class IssuedCertificates:
         with suppress(OSError):
             for line in self._index.read_bytes().splitlines():
                 # After a power failure, a line may be torn.
-                with suppress(msgspec.DecodeError):
+                with suppress(*UNDECODABLE):
                     entry = _decode(line)
                     found[entry.file] = entry
         return found

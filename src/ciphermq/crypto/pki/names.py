@@ -65,9 +65,19 @@ when the faulty part is read."""
 def load(der: bytes) -> x509.Certificate:
     """Read the certificate in `der`. Raises `CertificateError` if there is none."""
     try:
-        return x509.load_der_x509_certificate(der)
+        return readable(x509.load_der_x509_certificate(der))
     except UNREADABLE as error:
         raise CertificateError(f"not a certificate: {error}") from error
+
+
+def readable(certificate: x509.Certificate) -> x509.Certificate:
+    """Return `certificate`, or raise one of `UNREADABLE` now if its names or dates can't be read.
+
+    `cryptography` decodes them at their first use, which may be in the text of another error.
+    """
+    _ = certificate.subject.rfc4514_string(), certificate.issuer.rfc4514_string()
+    _ = certificate.not_valid_before_utc, certificate.not_valid_after_utc
+    return certificate
 
 
 def format_serial(serial: int) -> str:

@@ -19,6 +19,7 @@ from urllib.parse import quote
 import msgspec
 
 from ciphermq._common import disk
+from ciphermq._common.decoding import UNDECODABLE
 from ciphermq.errors import MoveError, MoveRefused
 from ciphermq.proxy.migration.compatibility import Changes
 from ciphermq.proxy.migration.definitions import Json
@@ -132,7 +133,7 @@ class MoveRecordStore:
             return None
         try:
             record = msgspec.json.decode(data, type=MoveRecord)
-        except msgspec.DecodeError as error:
+        except UNDECODABLE as error:
             raise MoveError(
                 f"{self.path} is not a move record ({error}): correct it, or delete it to start "
                 "again"

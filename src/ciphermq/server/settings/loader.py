@@ -18,6 +18,7 @@ from pydantic.fields import FieldInfo
 from pydantic_settings import SettingsError
 
 from ciphermq._common import textfile
+from ciphermq._common.decoding import UNDECODABLE
 from ciphermq._common.extensions import Seam
 from ciphermq._common.installed import missing_extension
 from ciphermq.errors import ConfigError
@@ -157,7 +158,7 @@ def _read(path: Path) -> str:
 def _parse(path: Path, text: str) -> dict[str, Any]:
     try:
         return tomllib.loads(text)
-    except tomllib.TOMLDecodeError as error:
+    except UNDECODABLE as error:
         # The error's text already names the line: "Invalid value (at line 2, column 11)".
         raise ConfigError(f"{path}: not TOML: {error}{textfile.toml_slip(text, error)}") from None
 

@@ -17,6 +17,7 @@ from typing import Final
 import msgspec
 
 from ciphermq._common import disk
+from ciphermq._common.decoding import UNDECODABLE
 from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import JournalDamaged
 from ciphermq.server.journal import OsFiles
@@ -67,7 +68,7 @@ def read_marker(path: Path) -> Marker | None:
         return msgspec.json.decode(path.read_bytes(), type=Marker)
     except (FileNotFoundError, NotADirectoryError, PermissionError):
         return None
-    except (OSError, ValueError) as error:
+    except (OSError, *UNDECODABLE) as error:
         raise JournalDamaged(f"the marker can't be read ({error})") from error
 
 

@@ -14,6 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from ciphermq._common import disk
+from ciphermq._common.decoding import UNDECODABLE
 from ciphermq.errors import ConfigError
 
 EngineKind = Literal["embedded", "rabbitmq"]
@@ -92,7 +93,7 @@ class MoveFile:
             return msgspec.json.decode(self.path.read_bytes(), type=MoveNote)
         except FileNotFoundError:
             return None
-        except (OSError, msgspec.MsgspecError) as error:
+        except (OSError, *UNDECODABLE) as error:
             raise ConfigError(
                 f"{self.path} should say how far a move of the queues is, and can't be read: "
                 f"{error}. Correct it, or delete it and run `ciphermq engine move` again"

@@ -21,6 +21,7 @@ from typing import Final
 import msgspec
 
 from ciphermq._common import limits
+from ciphermq._common.decoding import UNDECODABLE
 from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import CatalogError
 from ciphermq.v1.catalog.interface import V1Publication
@@ -91,7 +92,7 @@ class SpoolFile:
                 os.truncate(path, whole)  # notes after a torn one could never be read
                 self._current = self._paths.index(path)
             self._open_current()
-        except (OSError, msgspec.MsgspecError) as error:
+        except (OSError, *UNDECODABLE) as error:
             raise CatalogError(
                 f"metadata that waits for the database is in {self._paths[0].parent} and can't be "
                 f"read ({error}): correct that, or move the files {self._paths[0].stem}.* away"

@@ -30,6 +30,7 @@ from cryptography.hazmat.primitives.asymmetric import padding, rsa
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from ciphermq._common import disk, limits
+from ciphermq._common.decoding import UNDECODABLE
 from ciphermq.crypto.keystore import keys
 from ciphermq.crypto.keystore.armour import armour, strip_armour
 from ciphermq.crypto.keystore.files import HSM_WRAPPED
@@ -168,7 +169,7 @@ def decode(data: bytes, what: str) -> Wrapped:
     """The reverse of `Wrapped.encode`. Raises `IdentityError` naming the file as `what`."""
     try:
         found = msgspec.msgpack.decode(strip_armour(HSM_WRAPPED, data), type=Wrapped)
-    except (ValueError, msgspec.DecodeError) as error:
+    except UNDECODABLE as error:
         raise IdentityError(f"{what} is damaged ({error}): restore it from a backup") from error
     if found.format != _FORMAT:
         raise IdentityError(f"{what} has format {found.format}: upgrade this program")

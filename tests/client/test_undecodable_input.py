@@ -1,0 +1,63 @@
+"""Text that is not UTF-8, deep nesting and odd certificates are refused with our own errors."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+from cryptography import x509
+
+from ciphermq.client.identity import files
+from ciphermq.client.receiving import unseal
+from ciphermq.crypto.pki import names, pem
+from ciphermq.crypto.pki.authority import Policy
+from ciphermq.crypto.pki.crl import RevocationList
+from ciphermq.errors import AuthorityError, CertificateError, ConfigError, IdentityError
+from ciphermq.server.settings import load_server_settings
+from support.sealing import MemoryAuthority
+
+DEEP = 100_000
+READERS: dict[str, tuple[Callable[[Path], object], bytes, type[Exception]]] = {
+    "policy.json": (lambda path: Policy.read(path.parent), b'{"x":' + b"[" * DEEP, AuthorityError),
+    "nested.toml": (load_server_settings, b"x = " + b"[" * DEEP, ConfigError),
+    "digits.toml": (load_server_settings, b"x = " + b"1" * 5000, ConfigError),
+}
+
+
+@pytest.mark.parametrize("name", READERS)
+def test_a_file_that_cannot_be_decoded_is_named(tmp_path: Path, name: str) -> None:
+    read, content, error = READERS[name]
+    path = tmp_path / name
+    path.touch(0o600)
+    path.write_bytes(content)
+    with pytest.raises(error, match=name):
+        read(path)
+
+
+@pytest.mark.parametrize(
+    "dead", [b"\x81\xa5queue\xa1\xff", b"\x81\xa1x" + b"\x91" * 60_000], ids=["text", "nesting"]
+)
+def test_a_brokers_malformed_reason_for_a_dead_letter_is_left_out(dead: bytes) -> None:
+    assert unseal._dead(dead) is None
+
+
+def test_a_certificate_with_an_unknown_kind_of_key_is_refused(tmp_path: Path) -> None:
+    ec_key = bytes.fromhex("06072a8648ce3d0201")
+    der = MemoryAuthority().party("alice").signer.chain[0].replace(ec_key, ec_key[:-1] + b"\x7f")
+    (tmp_path / files.CERTIFICATE).write_bytes(pem.block("CERTIFICATE", der))
+    with pytest.raises(IdentityError, match=files.CERTIFICATE):
+        files.read_certificate(tmp_path)
+
+
+def test_a_certificate_whose_name_cannot_be_read_is_refused() -> None:
+    with pytest.raises(CertificateError):
+        names.load(MemoryAuthority().der.replace(b"CipherMQ", b"Cipher\xff\xff"))
+
+
+def test_a_new_crl_replaces_a_damaged_one(tmp_path: Path) -> None:
+    authority = MemoryAuthority()
+    new = RevocationList(authority.crl(), [x509.load_der_x509_certificate(authority.der)])
+    (tmp_path / files.CRL).write_bytes(pem.block("X509 CRL", new.der[:-9]))
+    files.write_crls(tmp_path, new)
+    assert files.read_crls(tmp_path) == (new.der,)
