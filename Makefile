@@ -61,6 +61,7 @@ simulate-branches: $(VENV)/.dev ## the branches of client and server that no see
 	@PYTHONPATH=tests $(BIN)/python -m simulation.branches $(ARGS)
 
 fuzz: $(VENV)/.fuzz ## our parsers under a coverage-guided fuzzer, ten CPU-minutes each (ARGS='cmq2 --minutes 1')
+	@tests/services fuzz
 	@PYTHONPATH=tests $(BIN)/python -m fuzz $(ARGS)
 
 services: ## what tests start for themselves: PostgreSQL, PgBouncer, RabbitMQ, NATS, HAProxy, SoftHSM, Chromium, Prometheus

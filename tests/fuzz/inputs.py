@@ -1,8 +1,8 @@
 """Divides an input into parts, and mutates inputs with regard to their structure.
 
 Parts are separated by a token and have no length, so that a part can grow or shrink without
-damaging those after it. The fuzzer's own mutations know only bytes: to turn a number in msgpack or
-JSON into a list, they would need several lucky steps at once. `mutate` does that in one.
+damaging those after it. The fuzzer's own mutations know only bytes: to turn a number in msgpack,
+JSON or DER into a list, they would need several lucky steps at once. `mutate` does that in one.
 """
 
 from __future__ import annotations
@@ -37,6 +37,34 @@ _VALUES: list[Any] = [
     [],
     {},
 ]
+_SEQUENCE = 0x30
+_TAGS = [
+    1,
+    2,
+    3,
+    4,
+    5,
+    6,
+    12,
+    19,
+    22,
+    23,
+    24,
+    28,
+    30,
+    0x30,
+    0x31,
+    0x81,
+    0x82,
+    0x86,
+    0x87,
+    0xA3,
+    0xA4,
+]
+_ELEMENTS = [
+    (2, b"\0"), (2, b"\xff"), (2, b"\x7f" * 30), (12, b""), (0x30, b""),
+    (24, b"00000101000000Z"), (24, b"00010101000000Z"), (24, b"99991231235959Z"),
+]  # fmt: skip
 
 
 def join(*parts: bytes) -> bytes:
@@ -58,6 +86,12 @@ def pieces(data: bytes, sizes: bytes) -> Iterator[bytes]:
         size = (sizes[index % len(sizes)] if sizes else 0) or len(data)
         yield data[at : at + size]
         at, index = at + size, index + 1
+
+
+def der(tag: int, content: bytes) -> bytes:
+    """One element of DER."""
+    size = len(content).to_bytes((len(content).bit_length() + 7) // 8 or 1)
+    return bytes([tag] if len(content) < 0x80 else [tag, 0x80 | len(size)]) + size + content
 
 
 def mutate(data: bytes, random: Random) -> bytes:
@@ -96,9 +130,11 @@ def _mutate_bytes(data: bytes, random: Random) -> bytes:
 
 
 def _mutate_document(data: bytes, random: Random) -> bytes | None:
-    """Change a value in msgpack or JSON, which may follow a few bytes. None: there is neither."""
+    """Change a value in msgpack, JSON or DER, which may follow a few bytes. None: there is none."""
     for start in range(min(len(data), 6)):
         try:
+            if data[start] == _SEQUENCE and len(_elements(data[start:])) == 1:
+                return data[:start] + _mutate_der(data[start:], random)
             if data[start] in b"{[":
                 value = _mutate_value(json.loads(data[start:]), random)
                 return data[:start] + json.dumps(value, default=repr).encode()
@@ -107,6 +143,36 @@ def _mutate_document(data: bytes, random: Random) -> bytes | None:
         except (ValueError, TypeError, OverflowError, RecursionError, MemoryError):
             continue
     return None
+
+
+def _elements(data: bytes) -> list[tuple[int, bytes]]:
+    """The tags and contents of the DER elements that fill `data`; none if it is anything else."""
+    found = []
+    while len(data) > 1:
+        start = 2 + (data[1] & 0x7F if data[1] & 0x80 else 0)
+        end = start + (int.from_bytes(data[2:start]) if data[1] & 0x80 else data[1])
+        if end > len(data):
+            break
+        found.append((data[0], data[start:end]))
+        data = data[end:]
+    return [] if data else found
+
+
+def _mutate_der(data: bytes, random: Random) -> bytes:
+    elements = _elements(data)
+    if not elements:
+        return _mutate_bytes(data, random)
+    index, choice = random.randrange(len(elements)), random.random()
+    tag, content = elements[index]
+    if choice < 0.1:
+        elements[index : index + 1] = [(tag, content)] * random.choice((0, 2))
+    elif choice < 0.2:
+        elements[index] = random.choice(_TAGS), content
+    elif choice < 0.25:
+        elements[index] = random.choice(_ELEMENTS)
+    else:
+        elements[index] = tag, _mutate_der(content, random)
+    return b"".join(der(*each) for each in elements)
 
 
 def _mutate_value(value: Any, random: Random) -> Any:

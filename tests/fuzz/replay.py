@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import logging
 import sys
+import threading
 from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import replace
@@ -51,6 +52,7 @@ def measure(target: Target, results: Results) -> None:
     own_lines: dict[CodeType, set[int | None]] = {}
     for path in sorted(results.corpus.iterdir()):
         data = path.read_bytes()
+        threading.settrace(on_call)
         sys.settrace(on_call)
         finding = replay(target, data)
         sys.settrace(None)

@@ -12,6 +12,7 @@ from fuzz.outcome import check, check_traced
 from fuzz.target import covered, load, names, needs
 
 
+@pytest.mark.filterwarnings("ignore::UserWarning")  # of `cryptography`, about odd certificates
 @pytest.mark.parametrize(
     "name",
     [

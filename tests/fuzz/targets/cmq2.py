@@ -3,22 +3,39 @@
 The first part has the sizes of the reads. Each other part is a byte of flags, then a frame's type
 and body, whose length is filled in unless the flags say otherwise. The same frames and the same
 fault must come out however the stream is split, and each frame must survive a round trip.
+Then the broker decodes the declarations among them, and a client takes each OK as the answer to a
+call, which its request number chooses.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
 from contextlib import suppress
+from types import SimpleNamespace
 
-from ciphermq.errors import LocalProtocolError
+import msgspec
+
+from ciphermq.client.administration import Administration
+from ciphermq.client.connection.broker_connection import BrokerConnection
+from ciphermq.errors import CipherMQError, LocalProtocolError
 from ciphermq.protocol.cmq2 import codec, frames
 from ciphermq.protocol.cmq2.machine import Cmq2Machine, new_scratch
 from ciphermq.protocol.cmq2.rules import Role
+from ciphermq.protocol.topology import ExchangeSpec, QueueSpec
+from ciphermq.server.broker import records
+from ciphermq.server.broker.state import BrokerLimits, BrokerState
+from ciphermq.server.broker.topology import Topology
+from ciphermq.server.requests import topology
 from fuzz import inputs
 from fuzz.outcome import no_refusal
 from fuzz.targets._frames import ANSWERS, REQUESTS, body
 
-COVERS = ("ciphermq.protocol.cmq2",)
+COVERS = (
+    "ciphermq.protocol.cmq2",
+    "ciphermq.client.queue_properties",
+    "ciphermq.server.broker.topology",
+)
 
 _FROM_SERVER, _RAW = 1, 2
 _SCRATCH = new_scratch()
@@ -26,10 +43,17 @@ _SCRATCH = new_scratch()
 
 def run(data: bytes) -> None:
     sizes, *parts = inputs.split(data)
-    assert _converse(parts, sizes) == _converse(parts, b"")
+    received, outcome = _converse(parts, sizes)
+    assert outcome == _converse(parts, b"")[1]
+    for frame in received:
+        with suppress(CipherMQError):
+            if isinstance(frame, frames.Declare):
+                _declare(frame)
+            elif isinstance(frame, frames.Ok) and frame.result is not None:
+                asyncio.run(_answer(frame))
 
 
-def _converse(parts: list[bytes], sizes: bytes) -> list[object]:
+def _converse(parts: list[bytes], sizes: bytes) -> tuple[list[frames.Frame], list[object]]:
     client, server = Cmq2Machine(Role.CLIENT, _SCRATCH), Cmq2Machine(Role.SERVER, _SCRATCH)
     received: list[frames.Frame] = []
     for part in filter(None, parts):
@@ -46,7 +70,47 @@ def _converse(parts: list[bytes], sizes: bytes) -> list[object]:
     for each in encoded:
         with no_refusal():
             assert body(codec.decode(each[0], memoryview(each)[1:])) == each
-    return [*encoded, *((repr(side.fault), side.mid_frame) for side in (client, server))]
+    return received, [*encoded, *((repr(side.fault), side.mid_frame) for side in (client, server))]
+
+
+def _declare(frame: frames.Declare) -> None:
+    port = SimpleNamespace(append=lambda *_: 1)
+    broker = Topology(BrokerState(port, BrokerLimits()))
+    if frame.queue is not None:
+        decided = frozenset({"owner", "inbox"})
+        broker.declare_queue(topology._spec(QueueSpec, "queue", frame.queue, "alice", decided))
+    if frame.exchange is not None:
+        decided = frozenset({"owner"})
+        spec = topology._spec(ExchangeSpec, "exchange", frame.exchange, "alice", decided)
+        broker.declare_exchange(spec)
+    with no_refusal():
+        records.decode_snapshot(broker.snapshot()[1])
+
+
+async def _answer(ok: frames.Ok) -> None:
+    """Make a call on a connection whose broker answers each request with the result of `ok`."""
+    connection = BrokerConnection(SimpleNamespace(ended=lambda *_: None), request_timeout=60)
+    loop = asyncio.get_running_loop()
+
+    def send(request: frames.Request) -> None:
+        loop.call_soon(connection.on_frame, msgspec.structs.replace(ok, request=request.request))
+
+    connection.transport = SimpleNamespace(open=True, peer="peer", send=send, fail=lambda _: None)
+    client = Administration()
+    client._context = SimpleNamespace(
+        request=lambda kind, again=False, **members: connection.request(kind, **members)
+    )
+    match ok.request % 5:
+        case 0:
+            assert (await client.queue_info("orders"))["name"] == "orders"
+        case 1:
+            assert all(isinstance(row, dict) for row in await client.peek("orders"))
+        case 2:
+            assert all(isinstance(part, dict) for part in (await client.status()).values())
+        case 3:
+            assert isinstance(await client.purge("orders"), int)
+        case _:
+            assert isinstance(await client.trace("id"), dict)
 
 
 def seeds() -> Iterator[bytes]:
@@ -56,6 +120,9 @@ def seeds() -> Iterator[bytes]:
         yield inputs.join(b"\3\1", *hellos, b"\0" + body(frame))
     for frame in ANSWERS[1:]:
         yield inputs.join(b"\7", *hellos, publish, ack, b"\1" + body(frame))
+    row = {"name": "orders", "queue": "orders", "exchange": "events", "routing_key": "#"}
+    for request, result in enumerate([[row], [row], {"server": row}, 7, row]):
+        yield inputs.join(b"", *hellos, b"\1" + body(frames.Ok(request, result)))
     part = frames.DeliverFrame(1, 2, 0, False, 3, b"\1", b"\x80", b"sealed")
     first, again = (b"".join(codec.encode_deliver(part, flags)) for flags in (0, codec.REPEAT))
     yield inputs.join(b"\x20", *hellos, b"\3" + first + again, b"\0" + body(frames.Close()))
