@@ -65,7 +65,7 @@ class GoodBehaviour(Feature):
         if application.name not in world.plan.senders or not receivers:
             return
         await asyncio.sleep(_POLL)
-        while world.busy:  # noqa: ASYNC110 - no event of this process says so
+        while world.busy:
             await asyncio.sleep(_POLL)
         while True:
             await asyncio.sleep(_POLL)
