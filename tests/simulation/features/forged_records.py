@@ -87,7 +87,7 @@ class KeyHistory:
 
 class ForgedRecords(Tricks):
     share = 0.4
-    faults = (*_OF_RECORDS, "old-record", "old-crl", "old-crl", "false-audit-head")
+    faults = (*_OF_RECORDS, *("late-record", "old-crl") * 2, "false-audit-head")
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
@@ -166,6 +166,9 @@ class ForgedRecords(Tricks):
                 return (Error(request=asked.request, code=NotFound.code),)
             if kind is not None:
                 return (Ok(request=asked.request, result=self._record(kind, asked.client)),)
+            if "late-record" in self.tricks and self.world.busy and "late-record" not in self._due:
+                self.world.happened("FAULT late-record")  # the first one, until the fault's time
+                return (Ok(request=asked.request, result=self._records[asked.client][0]),)
         return (frame,)
 
     def _hello(self, frame: Hello) -> Hello:
@@ -220,7 +223,7 @@ class RecordWitness(Application):
     async def work(self) -> None:
         while self.world.busy:
             async with self.connected() as client:
-                for _ in range(self.choices.randint(2, 8)):
+                for _ in range(self.choices.choice((2, 5, 16))):
                     with suppress(CipherMQError):
                         await self._step(client, self.choices.choice((_OWNER, _GROUP, _GROUP)))
                     await asyncio.sleep(self.world.plan.seconds / 16)
@@ -231,7 +234,7 @@ class RecordWitness(Application):
         history.crl_numbers.append(client.identity.verifier.crl_number)
         if (trusted := client.identity.trust.known(name)) is not None:
             seen[name] = max(seen[name], trusted.version)
-        action = self.choices.choice(("send", "send", "send", "look", "receive"))
+        action = self.choices.choice(("send", "send", "send", "look", "receive", "receive"))
         if action == "send":
             known = Knowledge(seen[name], 0 < self.revoked_by <= max(history.crl_numbers))
             sent = self.world.ledger.new(self.name, (name,), 8, None)
@@ -243,7 +246,7 @@ class RecordWitness(Application):
             record = await (client.groups.show(name) if "/" in name else client.key_record(name))
             seen[name] = max(seen[name], record.version)
         else:
-            for message in await client.fetch(_GROUP):
+            for message in await client.fetch(_GROUP, senders=_GROUP):
                 message.ack()
 
 
