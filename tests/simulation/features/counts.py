@@ -11,6 +11,7 @@ from ciphermq.protocol.topology import QueueInfo, QueueSpec
 from ciphermq.server.engine.embedded import EmbeddedEngine
 from ciphermq.server.server import Server
 from simulation.features import Feature
+from simulation.features._intruder import is_honest
 from simulation.features._queues import as_receiver, pause
 from simulation.ledger import Ledger
 from simulation.promises import breach_of, with_an_honest_broker
@@ -22,6 +23,8 @@ class HeldMessages(NamedTuple):
     batch_id: bytes
     live: int
     size: int
+    sender: str = ""
+    """Another sender may use the same id."""
 
 
 @dataclass
@@ -59,7 +62,10 @@ class Counts(Feature):
         for info in engine.queues():
             rows = engine.peek_in_memory(info.spec.name, batches=100)
             if len(rows) < 100:
-                held = [HeldMessages(each.batch_id, each.live, each.size) for each in rows]
+                held = [
+                    HeldMessages(each.batch_id, each.live, each.size, each.header.sender)
+                    for each in rows
+                ]
                 self.world.ledger.record(QueueLooks).looks.append((info, held))
                 self.world.timeline.counts["counted a queue"] += bool(held)
 
@@ -72,13 +78,14 @@ def _messages(info: QueueInfo) -> int:
 def the_counts_of_a_queue_are_exact(ledger: Ledger) -> Iterator[str]:
     """They equal what `peek` shows. The bytes include the chunks of large payloads."""
     for info, held in ledger.record(QueueLooks).looks:
-        sizes = {each.batch_id: each.size for each in held}
+        sizes = {(each.sender, each.batch_id): each.size for each in held}
+        smallest = 1_000_000 if all(is_honest(each.sender) for each in held) else 0
         messages = sum(each.live.bit_count() for each in held)
         chunks = info.bytes - sum(sizes.values())
         if (
             (_messages(info), info.batches) != (messages, len(sizes))
             or min(info.messages_ready, info.messages_unacked, info.messages_delayed) < 0
-            or not (chunks == 0 or (held and chunks > 1_000_000))
+            or not (chunks == 0 or (held and chunks > smallest))
         ):
             yield f"{info} holds {messages} messages in {len(sizes)} batches: {held}"
 
@@ -87,11 +94,11 @@ def the_counts_of_a_queue_are_exact(ledger: Ledger) -> Iterator[str]:
 def a_batch_that_is_published_again_is_stored_once(ledger: Ledger) -> Iterator[str]:
     """No queue has a message twice."""
     for info, held in ledger.record(QueueLooks).looks:
-        seen: dict[bytes, int] = {}
-        for batch_id, live, _ in held:
-            if seen.get(batch_id, 0) & live:
+        seen: dict[tuple[str, bytes], int] = {}
+        for batch_id, live, _, sender in held:
+            if seen.get((sender, batch_id), 0) & live:
                 yield f"{info.spec.name} has batch {batch_id.hex()} twice"
-            seen[batch_id] = seen.get(batch_id, 0) | live
+            seen[sender, batch_id] = seen.get((sender, batch_id), 0) | live
 
 
 @with_an_honest_broker
@@ -99,7 +106,7 @@ def a_queue_keeps_its_limits(ledger: Ledger) -> Iterator[str]:
     """Only an empty queue takes one batch that is larger."""
     for info, _ in ledger.record(QueueLooks).looks:
         over = _messages(info) > info.spec.max_messages or info.bytes > info.spec.max_bytes
-        if over and info.batches > 1:
+        if over and info.batches > 1 and is_honest(info.spec.owner):  # others lower their limits
             yield f"{info} is over its limits"
 
 

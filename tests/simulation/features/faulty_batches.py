@@ -30,7 +30,6 @@ from ciphermq.errors import (
     CipherMQError,
     KeyMissing,
     Refused,
-    RemoteProtocolError,
 )
 from ciphermq.protocol import envelope, ids
 from ciphermq.protocol import payload as naming
@@ -67,6 +66,7 @@ class FaultyEffects:
 class FaultyBatches(Intrusion):
     share = 0.08
     needs = ("requests",)
+    excludes = ("dead-letters",)  # it redrives until no dead letter is left
     client = _TRUDY
     attacks = (
         *("faulty-body", "faulty-seal", "odd-headers", "faulty-payload", "faulty-payload"),
@@ -88,10 +88,11 @@ class FaultyBatches(Intrusion):
             return False
         record = self.world.ledger.record(FaultyEffects)
         record.payloads.append(bytes(message.payload))
-        with suppress(AlreadyDone):
-            with application.inbox.transaction(message):
-                pass
-            record.effects[message.queue, message.id] += 1
+        if message.settling.memory is not None:  # it came through the Inbox
+            with suppress(AlreadyDone):
+                with application.inbox.transaction(message):
+                    pass
+                record.effects[message.queue, message.id] += 1
         self.world.happened("intruder's message handled", f"sent at {message.sent_at}")
         if message.wants_reply:
             with suppress(CipherMQError):
@@ -103,7 +104,7 @@ class FaultyBatches(Intrusion):
         self.world.ledger.record(FaultyEffects).stopped += (
             f"{name} was stopped by {error!r}"
             for name, error in self.world.ledger.fatal
-            if isinstance(error, BatchError | KeyMissing | RemoteProtocolError)
+            if name in self.world.plan.receivers and isinstance(error, BatchError | KeyMissing)
         )
 
     # --- the attacks ------------------------------------------------------------------------------

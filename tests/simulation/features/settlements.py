@@ -19,8 +19,8 @@ from simulation.features import Feature
 from simulation.ledger import Ledger
 from simulation.promises import breach_of, with_an_honest_broker
 
-_Batch = tuple[str, int]
-"""A queue and a batch's id."""
+_Batch = tuple[str, int, str]
+"""A queue, and a batch's id and sender."""
 
 
 @dataclass
@@ -54,7 +54,7 @@ class Settlements(Feature):
     def _meant(self, tag: int, bits: int | None) -> list[tuple[_Batch, int]]:
         if (held := self._unacked(tag)) is None:
             return []
-        batch = held.entry.queue.spec.name, held.entry.batch.id
+        batch = held.entry.queue.spec.name, held.entry.batch.id, held.entry.batch.sender
         return [(batch, held.bits if bits is None else held.bits & bits)]
 
     def _remove(self, messages: list[tuple[_Batch, int]]) -> None:
@@ -86,7 +86,7 @@ class Settlements(Feature):
     async def _purge(self, purge: Callable[..., Awaitable[int]], queue: str, **how: Any) -> int:
         exists = self._engine.queue(queue) is not None and queue in self.world.queues
         waiting = [
-            ((queue, int.from_bytes(each.batch_id)), each.live)
+            ((queue, int.from_bytes(each.batch_id), each.header.sender), each.live)
             for each in (self._engine.peek_in_memory(queue, batches=100) if exists else ())
             if not each.unacked
         ]
