@@ -118,9 +118,20 @@ class PublishHandler:
                 raise AccessRefused(
                     f"{self._client!r} may not publish a batch whose sender is {header.sender!r}"
                 )
-            _check_times(header, context.now_ms(), context.engine.clock.unconfirmed_ms)
+            self._check_times(header)
         context.require_publish(self._client, header)
         return header
+
+    def _check_times(self, header: Header) -> None:
+        clock = self._context.engine.clock
+        try:
+            _check_times(header, self._context.now_ms(), clock.unconfirmed_ms)
+        except BadRequest as error:
+            # The sender gives such a batch up for good, so the fault must not be this machine's.
+            clock.check()  # it may have jumped within the last second
+            if clock.is_in_doubt:
+                raise Unavailable(f"{error}; the broker's clock may be the wrong one") from error
+            _check_times(header, self._context.now_ms(), clock.unconfirmed_ms)
 
     def _check_due(self, due_ms: int, header: Header) -> None:
         if 0 < header.expires_ms <= due_ms:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from ciphermq.errors import CipherMQError
+from ciphermq.errors import BadRequest, CipherMQError, Unavailable
 from ciphermq.protocol.cmq2.frames import Declare, Fetch, Hello, Reconnect, Status
 from ciphermq.server.peer_location import is_on_another_machine
 from ciphermq.testing.processes import free_port
@@ -112,6 +112,25 @@ async def test_a_client_on_another_machine_confirms_a_jump(
     await rig.client("bob", hello=Hello(now_ms=now_ms() + MONTH * 1000))
     await rig.broker.until(lambda broker: broker.queue("dead.q") == (1, 0))
     assert not any(isinstance(each, Reconnect) for each in alice.frames)
+
+
+async def test_a_clock_that_jumps_back_refuses_no_batch_for_good(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock, alice = rig.broker.engine.clock, await rig.client(hello=Hello(now_ms=now_ms()))
+    await alice.ask(Declare, queue={"name": "q"})
+    too_new = batch(to="q", created_ms=now_ms() + HOUR * 1000)
+    monkeypatch.setattr(clock, "_system", lambda: now_ms() - HOUR * 1000)
+    assert await alice.send(too_new) == Unavailable.code
+    await rig.client("bob", hello=Hello(now_ms=now_ms() - HOUR * 1000))
+    assert await alice.send(too_new, restart=True) == BadRequest.code
+
+
+async def test_a_clock_that_is_wrong_at_the_start_refuses_no_batch_for_good(rig: Rig) -> None:
+    theirs = now_ms() - HOUR * 1000
+    alice = await rig.client(hello=Hello(now_ms=theirs))
+    sealed = batch(to="q", created_ms=theirs, expires_ms=theirs + 60_000)
+    assert await alice.send(sealed) == Unavailable.code
 
 
 @pytest.mark.parametrize("peer", ["127.0.0.2:5", "[::1]:5", "[::ffff:127.0.0.1]:5", "zmq:00a1"])

@@ -42,6 +42,7 @@ class KeyCache:
     def __init__(self, context: ClientContext, lifetime: float = limits.KEY_CACHE_LIFETIME) -> None:
         self._context = context
         self._cache = FetchCache(self._fetch, lifetime)
+        self._lifetime_ms = round(lifetime * 1000)
         self.discard = self._cache.discard
         self._crls: tuple[RevocationList, ...] = ()
         """The CRLs by which the cached keys were verified."""
@@ -83,17 +84,20 @@ class KeyCache:
         return cached.key
 
     async def _fetch(self, client: str) -> _VerifiedKey:
+        # The cache's own clock stands still while the machine is suspended. And after a jump ahead,
+        # the fetch waits for a connection, without which a wrong clock would date the batch.
+        until_ms = now_ms() + self._lifetime_ms
         if ids.group_owner(client) is not None:
             group = await group_record(self._context, client, retry=False)
             self._warn(client, group.version, group_records.warning(group, now_ms()))
             crls = self._context.identity.verifier.revocation_lists
             exposed = any(not crl.serials.isdisjoint(group.certificates) for crl in crls)
             key = ReceiverKey(client, group.key_id, group.suite, group.public_key)
-            return _VerifiedKey(key, group.not_after_ms, group.clients, exposed)
+            return _VerifiedKey(key, min(group.not_after_ms, until_ms), group.clients, exposed)
         record = await client_record(self._context, client, retry=False)
         self._warn(client, record.version, key_records.warning(record, now_ms()))
         key = ReceiverKey(client, record.key_id, record.suite, record.public_key)
-        return _VerifiedKey(key, record.not_after_ms)
+        return _VerifiedKey(key, min(record.not_after_ms, until_ms))
 
     def _warn(self, name: str, version: int, warning: str | None) -> None:
         if warning and self._warned.get(name) != version:

@@ -83,6 +83,11 @@ class BrokerClock:
             return None
         return max(0, expires_ms - self.trusted())
 
+    @property
+    def is_in_doubt(self) -> bool:
+        """Whether no client has agreed with the clock since the start, or since it jumped back."""
+        return self.expiry_paused or self.offset_ms < self._agreed_ms - _MIN_JUMP_MS
+
     def times(self) -> Times:
         """Return what the broker's state machine needs to know."""
         trusted_ms = self.offset_ms - self.unconfirmed_ms
