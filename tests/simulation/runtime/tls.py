@@ -123,3 +123,8 @@ class _DatedContext(ssl.SSLContext):
     def load_verify_locations(self, cafile: Path) -> None:  # type: ignore[override]
         super().load_verify_locations(cafile)
         self.trust.add(cafile.read_bytes())
+
+    def wrap_bio(self, *arguments: Any, **options: Any) -> ssl.SSLObject:
+        # Python doesn't know this flag, so clearing another one with `~` clears it too.
+        self.verify_flags |= _NO_CHECK_TIME
+        return super().wrap_bio(*arguments, **options)
