@@ -203,8 +203,9 @@ def run(data: bytes) -> None:
     except JournalDamaged:
         tools.verify(_DIRECTORY, files=disk)
         repair(_DIRECTORY, files=disk)
-        with no_refusal():
-            assert not tools.verify(_DIRECTORY, files=disk).problems
+        if tools.has_log(disk, _DIRECTORY):  # a repair may find nothing to keep
+            with no_refusal():
+                assert not tools.verify(_DIRECTORY, files=disk).problems
         asyncio.run(_use(disk, _DELIVER))
 
 
