@@ -42,9 +42,19 @@ def test_a_brokers_malformed_reason_for_a_dead_letter_is_left_out(dead: bytes) -
     assert unseal._dead(dead) is None
 
 
-def test_a_certificate_with_an_unknown_kind_of_key_is_refused(tmp_path: Path) -> None:
+def with_unknown_key(der: bytes) -> bytes:
     ec_key = bytes.fromhex("06072a8648ce3d0201")
-    der = MemoryAuthority().party("alice").signer.chain[0].replace(ec_key, ec_key[:-1] + b"\x7f")
+    return der.replace(ec_key, ec_key[:-1] + b"\x7f")
+
+
+def test_a_ca_with_an_unknown_kind_of_key_has_issued_nothing() -> None:
+    authority = MemoryAuthority()
+    certificate = names.load(authority.party("alice").signer.chain[0])
+    assert not names.issued_by(certificate, names.load(with_unknown_key(authority.der)))
+
+
+def test_a_certificate_with_an_unknown_kind_of_key_is_refused(tmp_path: Path) -> None:
+    der = with_unknown_key(MemoryAuthority().party("alice").signer.chain[0])
     (tmp_path / files.CERTIFICATE).write_bytes(pem.block("CERTIFICATE", der))
     with pytest.raises(IdentityError, match=files.CERTIFICATE):
         files.read_certificate(tmp_path)
