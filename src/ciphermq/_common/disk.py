@@ -10,12 +10,12 @@ import shutil
 import stat
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
 from ciphermq._common import system
-from ciphermq.errors import IdentityError
+from ciphermq.errors import CipherMQError, IdentityError
 
 PRIVATE: Final = 0o600
 PUBLIC: Final = 0o644
@@ -31,10 +31,30 @@ synced together at its end, which takes less than half of the time."""
 
 def make_private_directory(path: Path) -> None:
     """Make `path` and its missing parents, accessible to their owner only; keep existing ones as
-    they are."""
-    missing = [parent for parent in (path, *path.parents) if not parent.exists()]
-    for directory in reversed(missing):
+    they are. New ones are durable, or a power cut would take even their synced files along."""
+    for directory in _missing(path):
         directory.mkdir(mode=_PRIVATE_DIRECTORY, exist_ok=True)
+        sync_name(directory)
+
+
+def make_data_directory(path: Path) -> None:
+    """Like `make_private_directory`, but the umask decides who may enter missing parents."""
+    missing = _missing(path)
+    path.mkdir(parents=True, exist_ok=True, mode=_PRIVATE_DIRECTORY)
+    for directory in missing:
+        sync_name(directory)
+
+
+def _missing(path: Path) -> list[Path]:
+    """Those of `path` and its parents that don't exist, from the top down."""
+    return [each for each in (*reversed(path.parents), path) if not each.exists()]
+
+
+def sync_name(path: Path) -> None:
+    """Make the name `path` durable, unless its directory can't be read."""
+    if _incomplete.isdisjoint(path.parents):
+        with suppress(PermissionError):
+            sync_directory(path.parent)
 
 
 def write_file(path: Path, data: bytes, *, mode: int = PRIVATE, replace: bool = False) -> None:
@@ -62,6 +82,18 @@ def write_file(path: Path, data: bytes, *, mode: int = PRIVATE, replace: bool = 
         temporary.unlink(missing_ok=True)
     if synced:
         sync_directory(path.parent)
+
+
+@contextmanager
+def writing(path: Path, failure: type[CipherMQError] = IdentityError) -> Iterator[None]:
+    """Turn an `OSError` in the block, such as that of a full disk, into a `failure` about `path`.
+
+    Retries and clean-ups catch our own errors, and so do applications.
+    """
+    try:
+        yield
+    except OSError as error:
+        raise failure(f"{path} can't be written: {error.strerror or error}") from error
 
 
 @contextmanager

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from ciphermq._common import limits
+from ciphermq._common import disk, limits
 from ciphermq._common.clock import now_ms
 from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import ConfigError
@@ -80,7 +80,7 @@ def _shares_crls(settings: ServerSettings) -> bool:
 
 def _make_directory(directory: Path) -> None:
     try:
-        directory.mkdir(parents=True, exist_ok=True, mode=0o700)
+        disk.make_data_directory(directory)
     except OSError as error:
         raise ConfigError(
             f"storage.directory = {directory}: can't be made: {error.strerror}; name a "

@@ -60,6 +60,8 @@ class TrailFiles:
         self._directory = directory
         self._most_bytes, self._keep_days = most_bytes, keep_days
         self._end: _End | None = None
+        self._cuts: list[Event] = []
+        """The records of damage that was put aside, until they are in the trail."""
         self._retention = RetentionClock()
 
     def append(self, events: Sequence[Event], now_ms: int = 0) -> TrailHead:
@@ -67,14 +69,15 @@ class TrailFiles:
         time `now_ms` if there are no events. After an `OSError`, none of the events is in the
         trail."""
         now_ms = events[-1].time_ms if events else now_ms
-        self._directory.mkdir(parents=True, exist_ok=True, mode=0o700)
+        disk.make_data_directory(self._directory)
         with self._locked():
             end, self._end = self._end, None
-            cut: tuple[Event, ...] = ()
             if end is None or not _is_last(end):
-                end, cut = self._find_end(now_ms)
+                end = self._find_end(now_ms)
+            cut = self._cuts
             removed: list[Path] = []
             if end is None:
+                disk.sync_name(self._directory)  # whoever made it may have died before its sync
                 trail = secrets.token_hex(16)
                 begun = Event(now_ms, FIRST_EVENT, {"trail": trail})
                 end = _End(trail, self._directory / file_name(1), now_ms, 0, 0, "")
@@ -88,9 +91,11 @@ class TrailFiles:
             else:
                 events = [*cut, *events]
             end = _write(end, events)
-            for path in removed:
-                path.unlink(missing_ok=True)
-            self._end = end
+            self._end, self._cuts = end, []
+            # An error would have the events written twice. The next new file removes what is left.
+            with suppress(OSError):
+                for path in removed:
+                    path.unlink(missing_ok=True)
         return TrailHead(end.trail, end.number, end.hash)
 
     @contextmanager
@@ -134,11 +139,10 @@ class TrailFiles:
         record = Event(now_ms, REMOVED_EVENT, {"last": last, "hash": last_hash})
         return [path for _, path in files[:gone]], [record]
 
-    def _find_end(self, now_ms: int) -> tuple[_End | None, tuple[Event, ...]]:
+    def _find_end(self, now_ms: int) -> _End | None:
         """Find the last entry of the unbroken chain. Anything after it, left by a crash or written
         by somebody, is moved to another file, and recorded unless it is only the beginning of a
         line."""
-        records: tuple[Event, ...] = ()
         for first, path in reversed(files_in(self._directory)):
             end, chain = None, Chain(first - 1, None)
             for read in read_lines(path):
@@ -149,10 +153,10 @@ class TrailFiles:
                         break
                     end = _End(read.entry.trail, path, _to_ms(read.entry.time), 0, 0, "")
                 end = end._replace(size=read.end, number=chain.number, hash=chain.hash or "")
-            records = (*_cut(path, 0 if end is None else end.size, now_ms), *records)
+            self._cuts[:0] = _cut(path, 0 if end is None else end.size, now_ms)
             if end is not None:
-                return end, records
-        return None, records
+                return end
+        return None
 
 
 def _is_last(end: _End) -> bool:
@@ -202,7 +206,7 @@ def _cut(path: Path, size: int, now_ms: int) -> tuple[Event, ...]:
             records: tuple[Event, ...] = ()
         else:
             aside = path.with_name(f"{path.name}.{size}.cut")
-            aside.write_bytes(rest)
+            disk.write_file(aside, rest, replace=True)
             details = {"bytes": len(rest), "file": aside.name}
             records = (Event(now_ms, "damaged end put aside", details),)
         file.truncate(size)

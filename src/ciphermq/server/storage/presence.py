@@ -12,6 +12,8 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
+from ciphermq._common import disk
+
 
 @contextmanager
 def server_present(directory: Path) -> Iterator[None]:
@@ -19,7 +21,7 @@ def server_present(directory: Path) -> Iterator[None]:
     with ExitStack() as stack:
         # The server's start says what is wrong with a directory that can't be made or opened.
         with suppress(OSError):
-            directory.mkdir(parents=True, exist_ok=True, mode=0o700)
+            disk.make_data_directory(directory)
             stack.enter_context(_locked(directory, fcntl.LOCK_SH))
         yield
 
