@@ -24,6 +24,7 @@ from typing import Final
 import msgspec
 
 from ciphermq._common import disk
+from ciphermq._common.decoding import UNDECODABLE
 from ciphermq.client.identity import files
 from ciphermq.client.identity.identity import Identity
 from ciphermq.errors import IdentityError, WaitTimeout
@@ -109,7 +110,9 @@ class GroupLog:
         version, which a later group of that name must exceed."""
         self._identity.groups.remove(group)
         if not self._read_state(group).pending:
-            self._state_path(group).unlink(missing_ok=True)
+            path = self._state_path(group)
+            with disk.writing(path):
+                path.unlink(missing_ok=True)
 
     def _read_state(self, group: str) -> SigningState:
         path = self._state_path(group)
@@ -118,17 +121,18 @@ class GroupLog:
         try:
             data = disk.read_private(path, limit=_MAX_STATE_FILE)
             return msgspec.json.decode(data, type=SigningState)
-        except msgspec.DecodeError as error:
+        except UNDECODABLE as error:
             raise IdentityError(
                 f"{path} is damaged ({error}): remove it, and run `ciphermq groups renew {group}`"
             ) from error
 
     def _write_state(self, group: str, state: SigningState) -> None:
         path = self._state_path(group)
-        if not path.parent.exists():
-            disk.make_private_directory(path.parent)
-            disk.sync_directory(self._identity.path)
-        disk.write_file(path, msgspec.json.encode(state) + b"\n", replace=True)
+        with disk.writing(path):
+            if not path.exists():
+                disk.make_private_directory(path.parent)
+                disk.sync_name(path.parent)  # whoever made it may have died before its sync
+            disk.write_file(path, msgspec.json.encode(state) + b"\n", replace=True)
 
     def _state_path(self, group: str) -> Path:
         return self._identity.path / files.GROUPS / f"{group.partition('/')[2]}.json"

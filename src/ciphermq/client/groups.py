@@ -383,8 +383,10 @@ class Groups:
             try:
                 yield
             except (CipherMQError, asyncio.CancelledError):  # the caller's timeout cancels it
-                await in_thread(self._retire_former_key, name)
-                self._discard_key(name)
+                try:
+                    await in_thread(self._retire_former_key, name)
+                finally:
+                    self._discard_key(name)
                 raise
 
     async def _change(

@@ -17,7 +17,7 @@ from ciphermq._common.threads import in_thread
 from ciphermq.client.connection.broker_connection import BrokerConnection
 from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.pki.crl import RevocationList
-from ciphermq.errors import CipherMQError, ReceiverFault, Refused
+from ciphermq.errors import CipherMQError, IdentityError, ReceiverFault, Refused, StoreError
 from ciphermq.protocol.body import Messages
 from ciphermq.protocol.cmq2 import frames
 
@@ -52,11 +52,16 @@ class CrlUpdates:
         """Install the broker's CRL if it is newer, and return whether it was."""
         connection = connection or await self._connected()
         der = await connection.request(frames.CrlGet)
+        before = self._identity.verifier.revocation_lists
         try:
             return await self._update(partial(self._identity.install_crl, der))
         except ReceiverFault as error:
             _log.warning("the broker's CRL was not accepted", error=str(error))
             return False
+        except (IdentityError, StoreError, OSError) as error:
+            # A full disk must not stop a client: it uses the CRL all the same.
+            _log.warning("the broker's CRL can't be stored", error=str(error))
+            return self._identity.verifier.revocation_lists is not before
 
     async def _update(self, change: Callable[[], bool]) -> bool:
         """Run `change` in a thread. A CRL is in use even if storing it has failed."""

@@ -22,9 +22,8 @@ from ciphermq._common import disk, limits
 from ciphermq.client.identity import bundle, files
 from ciphermq.client.identity.bundle import Bundle
 from ciphermq.client.identity.files import IdentitySettings
-from ciphermq.client.identity.identity import read_secret
+from ciphermq.client.identity.identity import read_secret, store_crl
 from ciphermq.client.identity.sealing_keys import SealingKeys
-from ciphermq.client.identity.trust import TrustFile
 from ciphermq.crypto import fips
 from ciphermq.crypto.keystore.passphrase import STRONG, Cost
 from ciphermq.crypto.pki import dates, keyfile, names, pem
@@ -317,9 +316,7 @@ def install_certificate(answered: Bundle, path: Path, now_ms: int) -> x509.Certi
         if first:
             disk.write_file(known, authority_pem, mode=disk.PUBLIC)
         for der in pem.blocks("X509 CRL", answered.files[files.CRL]):
-            crl = verifier.use_crl(der)
-            TrustFile(path / files.TRUST).note_crl(crl)
-            files.write_crls(path, crl)
+            store_crl(path, verifier.use_crl(der))
         if not settings.url:
             offered = IdentitySettings.parse(answered.files[files.SETTINGS], "the answer")
             msgspec.structs.replace(
@@ -346,8 +343,7 @@ def _requested(path: Path, certificate: x509.Certificate) -> bool:
 def install_crl(path: Path, crl: RevocationList) -> None:
     """Install the CA's new CRL in the identity in `path`, which need not be open."""
     with disk.locked(path / files.LOCK):
-        TrustFile(path / files.TRUST).note_crl(crl)
-        files.write_crls(path, crl)
+        store_crl(path, crl)
 
 
 def fingerprint_of(certificate: x509.Certificate) -> bytes:

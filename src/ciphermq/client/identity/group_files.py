@@ -59,12 +59,14 @@ class GroupFiles:
 
     def write(self, group: str, record: bytes) -> None:
         """Store the newest record of `group`."""
-        disk.make_private_directory(self._directory)
-        disk.write_file(self._path(group), armour(_GROUP_LABEL, record), replace=True)
+        with disk.writing(self._directory):
+            disk.make_private_directory(self._directory)
+            disk.write_file(self._path(group), armour(_GROUP_LABEL, record), replace=True)
 
     def remove(self, group: str) -> None:
         """Remove the record of `group`. No error when there is none."""
-        self._path(group).unlink(missing_ok=True)
+        with disk.writing(self._directory):
+            self._path(group).unlink(missing_ok=True)
 
     def _path(self, group: str) -> Path:
         return self._directory / f"{group.partition('/')[2]}{GROUP_SUFFIX}"

@@ -65,6 +65,19 @@ def read_secret(path: Path, passphrase: str | None, token: Token | None) -> byte
     return keyfile.read_password(path / files.WRAPPED, passphrase, files.PURPOSE)
 
 
+def store_crl(path: Path, crl: RevocationList) -> None:
+    """Put a verified CRL into the identity in `path`, whose lock the caller holds.
+
+    Raises `RevocationListStale` if it is older than one seen before.
+    """
+    trust = TrustFile(path / files.TRUST)
+    trust.check_crl(crl)
+    # In this order: with the number alone, every later start would refuse the CRL on disk as
+    # rolled back. A start notes a missing number.
+    files.write_crls(path, crl)
+    trust.note_crl(crl)
+
+
 class Identity:
     """A client's name, certificate and open private keys, and the CAs and CRLs that it trusts.
 
@@ -232,7 +245,7 @@ class Identity:
         lists = {crl.der for crl in self.verifier.revocation_lists}
         if self._whom_it_believes() not in ((self.ca_ders, lists), self._outdated):
             # A process that installs a CRL writes and uses it under this lock.
-            with disk.locked(self.path / files.LOCK):
+            with disk.writing(self.path), disk.locked(self.path / files.LOCK):
                 authorities, _ = self._whom_it_believes()
                 verifier = self._new_verifier(authorities)
                 verifier.use_newer(self.verifier.revocation_lists)  # those that were not stored
@@ -447,6 +460,7 @@ class Identity:
         Raises:
             RevocationListStale: No trusted CA has signed it, or it is older than one seen before.
             OSError: It can't be stored. It is in use all the same.
+            StoreError: The trust file can't be used. It is in use all the same.
         """
         crl = RevocationList(der, self.verifier.authorities)
         # In use before it is stored: a revocation must hold even if another process has stored the
@@ -457,9 +471,8 @@ class Identity:
         if newer:
             self._outdated = self._whom_it_believes()
         with disk.locked(self.path / files.LOCK):
-            self.trust.note_crl(crl)
             self.verifier.use_crl(der, lowest=crl.number)
-            files.write_crls(self.path, crl)
+            store_crl(self.path, crl)
         self._outdated = None
         return True
 

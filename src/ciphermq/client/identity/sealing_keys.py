@@ -15,14 +15,15 @@ Outbox.
 
 from __future__ import annotations
 
-from collections.abc import Collection
-from contextlib import AbstractContextManager
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 
 import msgspec
 
 from ciphermq._common import disk, limits
+from ciphermq._common.decoding import UNDECODABLE
 from ciphermq.crypto import key_records
 from ciphermq.crypto.keystore import keys, passphrase
 from ciphermq.crypto.keystore.armour import armour, strip_armour
@@ -64,7 +65,7 @@ class SealingKeysState(msgspec.Struct, forbid_unknown_fields=True):
     """The version of the last record."""
     ends_ms: dict[_KeyId, int] = {}
     """Until when honest senders seal to each key: the latest expiry of its records, or a moment
-    after another key was registered; 0: it has no record.
+    after another key was registered; 0: it has no record, or is being deleted.
     """
     format: int = _FORMAT
 
@@ -123,7 +124,11 @@ class SealingKeys:
     def lost(self) -> list[str]:
         """Ids of keys that batches may still use, and whose files are missing."""
         known = read_state(self.directory).ends_ms
-        return [key_id for key_id in known if bytes.fromhex(key_id) not in self.keyring]
+        return [
+            key_id
+            for key_id, end_ms in known.items()
+            if end_ms and bytes.fromhex(key_id) not in self.keyring
+        ]
 
     def rotate(self, suite: Suite | None = None) -> Opener:
         """Start to use a new key, of `suite` or else of the former one's; the former is
@@ -163,6 +168,11 @@ class SealingKeys:
                 and end_ms < before_ms
                 and bytes.fromhex(key_id) not in keep
             ]
+            if gone:
+                # After a crash, a key that is listed with an end but has no file would count as
+                # lost, and a file that is not listed would never be deleted.
+                state.ends_ms |= dict.fromkeys(gone, 0)
+                _write_state(self.directory, state)
             for key_id in gone:
                 (self.directory / f"{key_id}{KEY_SUFFIX}").unlink(missing_ok=True)
                 del state.ends_ms[key_id]
@@ -243,8 +253,10 @@ class SealingKeys:
 
         return decode_reference(data, str(path), self._token)
 
-    def _locked(self) -> AbstractContextManager[None]:
-        return disk.locked(self.directory / _LOCK)
+    @contextmanager
+    def _locked(self) -> Iterator[None]:
+        with disk.writing(self.directory), disk.locked(self.directory / _LOCK):
+            yield
 
 
 class _UnapprovedKey:
@@ -277,7 +289,7 @@ def read_state(directory: Path) -> SealingKeysState:
         # The file has a line for every key that this identity ever had.
         text = disk.read_private(path, limit=limits.MAX_TRUST_FILE)
         state = msgspec.json.decode(text, type=SealingKeysState)
-    except msgspec.DecodeError as error:
+    except UNDECODABLE as error:
         raise IdentityError(f"{path} is damaged ({error}): restore it from a backup") from error
     if state.format != _FORMAT:
         raise IdentityError(f"{path} has format {state.format}: upgrade this program")

@@ -19,6 +19,7 @@ from typing import Annotated, Final, TypeVar
 import msgspec
 
 from ciphermq._common import disk, limits
+from ciphermq._common.decoding import UNDECODABLE
 from ciphermq.crypto import group_records, key_records
 from ciphermq.crypto.group_records import VerifiedGroup
 from ciphermq.crypto.key_records import VerifiedRecord
@@ -151,23 +152,22 @@ class TrustFile:
         """Remember the CRL's number. Raises `RevocationListStale` if a higher one was seen."""
 
         def change(content: _TrustContent) -> None:
-            issuer = crl.issuer_sha256.hex()
-            highest = content.revocation_lists.get(issuer, 0)
-            if crl.number < highest:
-                raise RevocationListStale(
-                    f"CRL {crl.number} is older than {highest}, which was seen "
-                    "before: get the newest crl.pem from the CA"
-                )
-            content.revocation_lists[issuer] = crl.number
+            _check_crl(content, crl)
+            content.revocation_lists[crl.issuer_sha256.hex()] = crl.number
 
         self._change(change)
+
+    def check_crl(self, crl: RevocationList) -> None:
+        """Raise `RevocationListStale` if a higher number than the CRL's was seen."""
+        _check_crl(self._read(), crl)
 
     def _change(self, change: Callable[[_TrustContent], T]) -> T:
         """Apply `change` to the newest content, and write it if it differs.
 
-        The changed content is written even when `change` raises.
+        The changed content is written even when `change` raises. Raises `StoreError` if it can't
+        be written.
         """
-        with disk.locked(self._lock):
+        with disk.writing(self.path, StoreError), disk.locked(self._lock):
             content = self._read()
             before = msgspec.json.encode(content)
             try:
@@ -184,7 +184,7 @@ class TrustFile:
                 else b"{}"
             )
             content = msgspec.json.decode(data, type=_TrustContent)
-        except msgspec.DecodeError as error:
+        except UNDECODABLE as error:
             raise StoreError(
                 f"the trust file {self.path} is damaged ({error}): restore it from a backup. "
                 "Remove it only if this identity may trust the next key that it sees of each "
@@ -200,6 +200,15 @@ class TrustFile:
     def _write(self, content: _TrustContent) -> None:
         text = json.dumps(msgspec.to_builtins(content), indent=1, sort_keys=True)
         disk.write_file(self.path, text.encode() + b"\n", replace=True)
+
+
+def _check_crl(content: _TrustContent, crl: RevocationList) -> None:
+    highest = content.revocation_lists.get(crl.issuer_sha256.hex(), 0)
+    if crl.number < highest:
+        raise RevocationListStale(
+            f"CRL {crl.number} is older than {highest}, which was seen "
+            "before: get the newest crl.pem from the CA"
+        )
 
 
 def _known(

@@ -16,6 +16,7 @@ from typing import Any, Final
 import msgspec
 
 from ciphermq._common import clock, disk, limits, system
+from ciphermq._common.decoding import UNDECODABLE
 from ciphermq.client.payloads.content import FileContent, FileState
 from ciphermq.protocol import payload as naming
 
@@ -131,7 +132,13 @@ class FileRecord(UploadRecord):
         if self._open:
             self._open = False
             if done:
-                self._path.unlink(missing_ok=True)
+                # A record that outlasted an error or a power cut would have the next call take
+                # this payload for its own, and send nothing. The payload was sent all the same.
+                with suppress(OSError):
+                    os.ftruncate(self._fd, 0)
+                    system.sync_data(self._fd)
+                with suppress(OSError):
+                    self._path.unlink(missing_ok=True)
             os.close(self._fd)
 
 
@@ -166,7 +173,7 @@ def _read(descriptor: int) -> _Saved | None:
         saved = msgspec.json.decode(os.pread(descriptor, _MAX_RECORD, 0), type=_Saved)
         int(saved.payload, 16)
         bytes.fromhex(saved.batch_id)
-    except ValueError:  # it is new, or was only half written
+    except UNDECODABLE:  # it is new, or was only half written
         return None
     return saved
 

@@ -27,10 +27,12 @@ from ciphermq.crypto.keystore.keyring import Keyring
 from ciphermq.crypto.sealing.groups import GroupKey, open_keys
 from ciphermq.errors import (
     CipherMQError,
+    IdentityError,
     KeyMissing,
     NotForThisReceiver,
     ReceiverFault,
     Refused,
+    StoreError,
     TransportError,
     UnknownKey,
     UnknownReceiver,
@@ -72,7 +74,8 @@ class _Membership(NamedTuple):
     made_ms: int = 0
     """When the record was made; 0: this client could not get all keys from it."""
     answered: bool = True
-    """False: the broker could not be asked, which is not the fault of the group's owner."""
+    """False: the broker could not be asked, or this machine's disk has failed. Neither is the
+    fault of the group's owner."""
 
 
 class GroupKeys:
@@ -162,7 +165,8 @@ class GroupKeys:
             if isinstance(error, ReceiverFault) and not isinstance(error, KeyMissing):
                 raise
             _log.warning("a group's keys are unavailable", group=group, reason=str(error))
-            return _Membership(True, answered=not isinstance(error, TransportError | Refused))
+            unknown = isinstance(error, TransportError | Refused | IdentityError | StoreError)
+            return _Membership(True, answered=not unknown)
         self._keyrings[group] = keyring
         return _Membership(True, record.not_before_ms if len(usable) == len(keys) else 0)
 

@@ -486,3 +486,5 @@ def _lock(path: Path) -> int:
             f"the outbox {path} is being relayed already, by this process or another: one at a "
             "time, or its messages would lose their order"
         ) from error
+    except OSError as error:
+        raise StoreError(f"the outbox {path} can't be locked: {error.strerror}") from error
