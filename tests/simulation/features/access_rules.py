@@ -17,6 +17,7 @@ from ciphermq.protocol.cmq2.frames import (
     Frame,
     PublishFrame,
     Return,
+    Sealed,
 )
 from ciphermq.protocol.envelope import read_header
 from simulation.applications import Application
@@ -96,7 +97,7 @@ class AccessRules(Feature):
         self._withdrawn.clear()
         self._write()
 
-    def _is_forbidden(self, client: str, sealed: bytes) -> bool:
+    def _is_forbidden(self, client: str, sealed: Sealed) -> bool:
         since = self._withdrawn.get(client, float("inf"))
         return self.world.scheduler.now > since + GRACE and read_header(sealed).routing_key == _JOBS
 

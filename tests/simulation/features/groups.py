@@ -68,7 +68,8 @@ class Groups(Feature):
 
     async def set_up(self) -> None:
         if self._second == "machine":
-            shutil.copytree(*map(self.world.deployment.identity, (OWNER, _SECOND)))
+            deployment = self.world.deployment
+            shutil.copytree(deployment.identity(OWNER), deployment.identity(_SECOND))
 
     def programs(self) -> Iterable[Application]:
         identity = _SECOND if self._second == "machine" else OWNER

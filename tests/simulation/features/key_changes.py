@@ -87,9 +87,9 @@ class KeyChanges(Feature):
     async def _replace_and_prune(self, name: str) -> None:
         office = office_of(self.world)
         months = next(each for each in self.world.features if isinstance(each, Months))
-        if not await self._make_key_by_command(name) or months.passed:
+        if not await self._make_key_by_command(name) or months.passed > 0:
             return
-        while not months.passed:
+        while months.passed == 0:
             await asyncio.sleep(0.25)
         await asyncio.sleep(self.choices.random())
         identity = self.world.deployment.load(name)

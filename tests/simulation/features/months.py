@@ -16,6 +16,8 @@ from ciphermq._common.limits import CLOCK_SKEW, DAY
 from ciphermq.crypto.keystore.keys import key_id
 from ciphermq.errors import CertificateError, RevocationListStale
 from ciphermq.protocol.envelope import read_header
+from ciphermq.protocol.grouprecord import GroupRecord
+from ciphermq.protocol.keyrecord import KeyRecord
 from simulation.applications import Application
 from simulation.features import Feature
 from simulation.features._opening import holder_of_the_first_message
@@ -106,7 +108,8 @@ class Months(Feature):
 
     def finish(self) -> None:
         office, ends = office_of(self.world), self.world.ledger.record(Expiries).ends_ms
-        for record in (*office.records, *office.key_records):
+        records: list[GroupRecord | KeyRecord] = [*office.records, *office.key_records]
+        for record in records:
             key = key_id(record.suite, record.public_key)
             ends[key] = max(ends.get(key, 0), record.not_after_ms)
 
@@ -117,7 +120,8 @@ def nothing_is_sealed_to_an_expired_record(ledger: Ledger) -> Iterator[str]:
     ends = ledger.record(Expiries).ends_ms
     for header in map(read_header, ledger.batches if ends else ()):
         for ref in header.receivers:
-            if (late_ms := header.created_ms - ends[ref.key_id]) > CLOCK_SKEW * 1000:
+            late_ms = header.created_ms - ends.get(ref.key_id, header.created_ms)
+            if late_ms > CLOCK_SKEW * 1000:
                 yield f"{header.sender} sealed to {ref.client}'s key {late_ms} ms after its expiry"
 
 

@@ -64,7 +64,7 @@ _SHORT: Final = 1.0
 
 class Office(Feature):
     share = 0.05
-    only_with = (*LIFE_OF_KEYS, "audit-trail", "tampering")
+    only_with = (*LIFE_OF_KEYS, "audit-trail", "forged-answers", "forged-records", "good-behaviour")
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
@@ -130,9 +130,9 @@ class Office(Feature):
         return self.clerks
 
     def from_client(self, connection: TappedConnection, frame: Frame) -> Iterable[Frame]:
-        if isinstance(frame, KeyPut) and frame.group:
+        if isinstance(frame, KeyPut) and frame.group == GROUP:
             self.records.append(grouprecord.parse(frame.record).record)
-        elif isinstance(frame, KeyPut):
+        elif isinstance(frame, KeyPut) and not frame.group:
             self.key_records.append(keyrecord.parse(frame.record).record)
         elif isinstance(frame, PublishFrame):
             self.batches[read_header(frame.sealed).batch_id] = bytes(frame.sealed)

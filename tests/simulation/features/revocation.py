@@ -129,9 +129,9 @@ class Revocation(Feature):
     def to_client(self, connection: TappedConnection, frame: Frame) -> Iterable[Frame]:
         office, name = office_of(self.world), connection.client
         if isinstance(frame, DeliverFrame):
-            number = min(each.crl_number for each in office.clerks if each.identity == name)
+            numbers = [each.crl_number for each in office.clerks if each.identity == name]
             batch_id = envelope.read_header(frame.sealed).batch_id
-            self._receivers_crl.setdefault((batch_id, name), number)
+            self._receivers_crl.setdefault((batch_id, name), min(numbers, default=0))
         if office.ca.revoked and isinstance(frame, DeliverFrame | ConfirmFrame | Ok):
             serial, now = _serial(connection.peer_certificate), self.world.scheduler.now
             # A broker whose clock is wrong doesn't load a CRL that looks expired or too new.
