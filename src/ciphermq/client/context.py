@@ -7,7 +7,7 @@ import itertools
 import os
 import ssl
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -124,18 +124,18 @@ class ClientContext:
 
     async def close(self, limit: float) -> None:
         """End the connection. Waits up to `limit` seconds for what was begun at the start."""
-        await asyncio.gather(*(stop(limit) for stop in self.consumers))
         background = (self._starting, self._following, self._hourly_checks)
         tasks = [task for task in background if task is not None]
-        # Tasks from before a fork wait for a thread of the parent.
-        ours = self._process == os.getpid()
-        if self._starting is not None and ours and self.connection.current is not None:
-            await asyncio.wait([self._starting], timeout=limit)
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
-        await self.connection.close()
-        await self._witness.close()
+        # A cancellation ends one wait. The rest is still closed: last in, first out.
+        async with AsyncExitStack() as stack:
+            stack.push_async_callback(self._witness.close)
+            stack.push_async_callback(self.connection.close)
+            stack.push_async_callback(_cancel_all, tasks)
+            await asyncio.gather(*(stop(limit) for stop in self.consumers))
+            # Tasks from before a fork wait for a thread of the parent.
+            ours = self._process == os.getpid()
+            if self._starting is not None and ours and self.connection.current is not None:
+                await asyncio.wait([self._starting], timeout=limit)
 
     # --- requests -------------------------------------------------------------------------------
 
@@ -353,3 +353,9 @@ class ClientContext:
             # A full or read-only disk must not end these checks for good.
             except (CipherMQError, OSError) as error:
                 _log.warning("the hourly check with the broker failed", error=str(error))
+
+
+async def _cancel_all(tasks: list[asyncio.Task[None]]) -> None:
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)

@@ -151,7 +151,10 @@ class Requests:
         sender = self._sender_to(client, ids.reply_queue(client, found[1]))
         try:
             return await sender.send(payload, headers=headers, content_type=content_type)
-        except Unroutable:
+        except (Unroutable, ConnectionLost) as error:
+            # If the queue is gone, it doesn't matter that an earlier attempt may have reached it.
+            if not isinstance(error, Unroutable) and not isinstance(error.__cause__, Unroutable):
+                raise
             _log.info("the client that asked has gone, and gets no reply", client=client)
             return None
 

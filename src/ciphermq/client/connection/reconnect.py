@@ -170,14 +170,16 @@ class ReconnectingConnection:
         ]
         for task in tasks:
             task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
-        await self._loop_end.aclose()
-        connections = [self._current, *self._retiring]
-        self._fail_waiting(UsageError("this client is closed"))
-        for connection in connections:
-            if connection is not None:
+        try:
+            await asyncio.gather(*tasks, return_exceptions=True)
+            await self._loop_end.aclose()
+        finally:  # also if this is cancelled: the broker would keep the unacked messages
+            connections = [each for each in (self._current, *self._retiring) if each is not None]
+            self._fail_waiting(UsageError("this client is closed"))
+            for connection in connections:
                 connection.close("done")
-                await connection.wait_closed()
+        for connection in connections:
+            await connection.wait_closed()
 
     # --- reconnecting ---------------------------------------------------------------------------
 

@@ -55,6 +55,7 @@ class Subscription:
         self._loop = asyncio.get_running_loop()
         self._renewed = self._loop.time()
         self._started = False
+        self._closing: asyncio.Future[None] | None = None
         self._retry_token_at: float | None = None
         """When to try the missing token again; None: nothing waits for it."""
         self._token_missing = False
@@ -235,4 +236,7 @@ class Subscription:
         self.stopping = True
         self.wake()
         if self._started:
-            await self._feed.stop(self._context.timeouts.close)
+            # A cancellation ends only the wait. Otherwise the broker would keep the consumer, and
+            # go on giving it messages that nobody takes.
+            self._closing = asyncio.ensure_future(self._feed.stop(self._context.timeouts.close))
+            await asyncio.shield(self._closing)

@@ -287,6 +287,8 @@ class Outbox:
     def failed(self) -> list[FailedMessages]:
         """List the messages that will never be sent, for example because they have expired.
 
+        An earlier attempt whose confirmation was lost may have delivered them all the same.
+
         Returns:
             A `FailedMessages` for each batch, oldest first. The payloads are not kept.
 

@@ -19,6 +19,7 @@ from ciphermq.client.sending.window import (
 )
 from ciphermq.errors import (
     CipherMQError,
+    ConflictingDuplicate,
     ConnectionLost,
     Refused,
     WaitTimeout,
@@ -37,8 +38,14 @@ OnDone = Callable[[BaseException | None], None]
 class PublishStream:
     """The batches of one sender, which stay in order. Streams don't wait for each other."""
 
-    def __init__(self, window: int, on_done: Callable[[], None] | None = None) -> None:
-        """`window`: how many batches may be unconfirmed. `on_done` is called when one is done."""
+    def __init__(
+        self, window: int, on_done: Callable[[], None] | None = None, *, for_callers: bool = False
+    ) -> None:
+        """`window`: how many batches may be unconfirmed. `on_done` is called when one is done.
+
+        `for_callers`: its errors go to the application, to which a refusal means "not stored".
+        """
+        self.for_callers = for_callers
         self._window = window
         self._lock = asyncio.Lock()
         self._done = asyncio.Event()
@@ -107,6 +114,7 @@ class OrderedPublisher:
         self._next: BrokerConnection | None = None
         """The connection to use once those batches are answered."""
         self._timer: asyncio.TimerHandle | None = None
+        self._closed = False
         connection.add_listener(self)
 
     def send(
@@ -129,6 +137,9 @@ class OrderedPublisher:
         self._waiting[batch] = _WaitingSender(stream, on_done, timer)
         stream.unconfirmed += 1
         stream.unconfirmed_bytes += len(sealed)
+        if self._closed:  # it was being sealed meanwhile
+            self._loop.call_soon(self.close)
+            return batch
         self._window.add(batch)
         if self._window.obstacle(batch) is not None:
             self._loop.call_soon(self._check_obstacles)
@@ -180,7 +191,8 @@ class OrderedPublisher:
         return kind(f"{reason}: the broker refuses it for now: {refusal}")
 
     def close(self) -> None:
-        """Abandon all unconfirmed batches."""
+        """Abandon all unconfirmed batches, and those that are sent later."""
+        self._closed = True
         if self._timer is not None:
             self._timer.cancel()
         for batch in list(self._waiting):
@@ -248,7 +260,7 @@ class OrderedPublisher:
         if connection is self._current:
             failed = self._window.returned(seq, error, self._loop.time())
             if failed is not None:
-                self._done(failed, error)
+                self._done(failed, self._final_error(failed, error))
             self._advance()
 
     def writable(self, connection: BrokerConnection) -> None:
@@ -277,4 +289,22 @@ class OrderedPublisher:
             if (obstacle := self._window.obstacle(batch)) is not None:
                 kind, reason = obstacle
                 which = f"the broker ({connection.peer}) runs an older version, which {reason}"
-                self.abandon(batch, kind(which))
+                self.abandon(batch, self._final_error(batch, kind(which)))
+
+    def _final_error(self, batch: InFlightBatch, error: CipherMQError) -> CipherMQError:
+        """The error for a batch that is not sent again, because of `error`.
+
+        A refusal says nothing about an earlier attempt that had no answer: the batch may have
+        expired since, or its sender may have lost a right.
+        """
+        waiting = self._waiting.get(batch)
+        for_caller = waiting is not None and waiting.stream.for_callers
+        # After a conflict the broker has other bytes under this id, and never these.
+        if not for_caller or not batch.maybe_stored or isinstance(error, ConflictingDuplicate):
+            return error
+        doubt = ConnectionLost(
+            "the message may be stored: it was sent without an answer, and can't be sent again: "
+            f"{error}"
+        )
+        doubt.__cause__ = error
+        return doubt

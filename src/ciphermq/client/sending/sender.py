@@ -27,7 +27,14 @@ from ciphermq.client.sending.publisher import OrderedPublisher, PublishStream
 from ciphermq.client.sending.sealing import Route, Sealer
 from ciphermq.client.sending.window import InFlightBatch
 from ciphermq.crypto.sealing.seal import ReceiverKey
-from ciphermq.errors import BatchTooLarge, CipherMQError, Refused, Unavailable, UsageError
+from ciphermq.errors import (
+    BatchTooLarge,
+    CipherMQError,
+    ConnectionLost,
+    Refused,
+    Unavailable,
+    UsageError,
+)
 from ciphermq.protocol import ids
 from ciphermq.protocol.body import HEAD_SIZE, MESSAGE_OVERHEAD, Body, encoded_size
 from ciphermq.protocol.message import OutgoingMessage, Payload
@@ -132,7 +139,7 @@ class Sender:
         self._affinity = Affinity()
         self._batcher: Batcher[_UnconfirmedMessage] = Batcher(self._batch_bytes)
         self._wake = asyncio.Event()
-        self._stream = PublishStream(window, self._wake.set)
+        self._stream = PublishStream(window, self._wake.set, for_callers=True)
         self._buffer_lock = asyncio.Lock()
         self._message_left = asyncio.Event()
         """Set when a message has left the buffer, or needs no answer any more."""
@@ -185,8 +192,8 @@ class Sender:
             CertificateError: This client's own certificate is not valid.
             WaitTimeout: There was no confirmation within the sender's timeout. The message may have
                 been stored.
-            ConnectionLost: The client was closed before the confirmation. The message may have been
-                stored.
+            ConnectionLost: The client was closed before the confirmation, or the broker refused the
+                message after an attempt that had no answer. The message may have been stored.
 
         Cancellation:
             Withdraws a message that is not sealed yet. One that is may still be stored.
@@ -395,8 +402,8 @@ class Sender:
             CertificateError: This client's own certificate is not valid.
             WaitTimeout: There was no confirmation within the sender's timeout. The message may have
                 been stored.
-            ConnectionLost: The client was closed before the confirmation. The message may have been
-                stored.
+            ConnectionLost: The client was closed before the confirmation, or the broker refused the
+                message after an attempt that had no answer. The message may have been stored.
 
         Cancellation:
             Stops the upload. Receivers get nothing, unless the broker had all of it already.
@@ -462,7 +469,8 @@ class Sender:
             Refused: The broker did not store a batch.
             WaitTimeout: A batch was not confirmed within the sender's timeout. It may have been
                 stored.
-            ConnectionLost: The client was closed before a confirmation.
+            ConnectionLost: The client was closed before a confirmation, or the broker refused a
+                batch after an attempt that had no answer. That batch may have been stored.
 
         Cancellation:
             Takes no more messages. Batches in flight may still be stored.
@@ -505,7 +513,8 @@ class Sender:
             Refused: The broker did not store a batch.
             WaitTimeout: A batch was not confirmed within the sender's timeout. It may have been
                 stored.
-            ConnectionLost: The client was closed before a confirmation.
+            ConnectionLost: The client was closed before a confirmation, or the broker refused a
+                batch after an attempt that had no answer. That batch may have been stored.
 
         Cancellation:
             Takes no more messages. Batches in flight may still be stored.
@@ -561,6 +570,14 @@ class Sender:
         if self._task is not None:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
+
+    def _abort(self) -> None:
+        """Fail the messages that are not sealed yet: the client is being closed."""
+        self._closed = True
+        while self._batcher.count:
+            if (group := self._batcher.take()) is not None:
+                _fail(group, ConnectionLost("the client was closed before the message was sent"))
+        self._wake.set()
 
     async def __aenter__(self) -> Self:
         return self
@@ -634,13 +651,17 @@ class Sender:
 
 
 async def close_all(senders: Iterable[Sender], limit: float) -> None:
-    """Close the senders one after the other, within `limit` seconds."""
+    """Close the senders one after the other, within `limit` seconds. Unsent messages fail then."""
+    senders = list(senders)
     try:
         async with asyncio.timeout(limit):
-            for sender in list(senders):
+            for sender in senders:
                 await sender.close()
     except TimeoutError:
         pass  # the publisher's close abandons their batches, and their callers get an error
+    finally:
+        for sender in senders:
+            sender._abort()  # noqa: SLF001 - no part of the public API
 
 
 def _fail(group: BatchGroup[_UnconfirmedMessage], error: Exception) -> None:

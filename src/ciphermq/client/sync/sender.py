@@ -76,8 +76,8 @@ class Sender:
             CertificateError: This client's own certificate is not valid.
             WaitTimeout: There was no confirmation within the sender's timeout. The message may have
                 been stored.
-            ConnectionLost: The client was closed before the confirmation. The message may have been
-                stored.
+            ConnectionLost: The client was closed before the confirmation, or the broker refused the
+                message after an attempt that had no answer. The message may have been stored.
 
         Cancellation:
             Withdraws a message that is not sealed yet. One that is may still be stored.
@@ -185,8 +185,8 @@ class Sender:
             CertificateError: This client's own certificate is not valid.
             WaitTimeout: There was no confirmation within the sender's timeout. The message may have
                 been stored.
-            ConnectionLost: The client was closed before the confirmation. The message may have been
-                stored.
+            ConnectionLost: The client was closed before the confirmation, or the broker refused the
+                message after an attempt that had no answer. The message may have been stored.
 
         Cancellation:
             Stops the upload. Receivers get nothing, unless the broker had all of it already.
@@ -238,7 +238,8 @@ class Sender:
             Refused: The broker did not store a batch.
             WaitTimeout: A batch was not confirmed within the sender's timeout. It may have been
                 stored.
-            ConnectionLost: The client was closed before a confirmation.
+            ConnectionLost: The client was closed before a confirmation, or the broker refused a
+                batch after an attempt that had no answer. That batch may have been stored.
 
         Cancellation:
             Takes no more messages. Batches in flight may still be stored.

@@ -51,7 +51,7 @@ class V1PeerExchange:
     def __init__(self, context: ClientContext, publisher: OrderedPublisher) -> None:
         self._context = context
         self._publisher = publisher
-        self._stream = PublishStream(limits.SEND_WINDOW)
+        self._stream = PublishStream(limits.SEND_WINDOW, for_callers=True)
         self._keys = V1KeyCache(context.identity.trust, self._fetch_key)
 
     async def register_key(self) -> None:
