@@ -57,8 +57,13 @@ class InboxReceiver(Application):
             async with self.with_features() as client:
                 await self.consume(client, self.identity)
 
-    async def consume(self, client: ciphermq.Client, queue: str) -> None:
-        """Handle the messages of a queue, for as long as this life lasts."""
+    async def consume(
+        self, client: ciphermq.Client, queue: str, subscription: tuple[str, str] | None = None
+    ) -> None:
+        """Handle the messages of a queue, for as long as this life lasts.
+
+        `subscription`: the exchange and the routing key to subscribe to.
+        """
         options: dict[str, Any] = {
             "inbox": self.inbox,
             "prefetch": self.settings.prefetch,
@@ -74,9 +79,13 @@ class InboxReceiver(Application):
         while self.style == "fetch":
             await self._fetch(client, queue, options)
         while True:
-            self.receivers[queue] = client.receiver(queue, **options)
+            if subscription is None:
+                receiver = client.receiver(queue, **options)
+            else:
+                receiver = await client.subscribe(*subscription, queue=queue, **options)
+            self.receivers[queue] = receiver
             with suppress(HandlerFailed, Requeue):
-                await self._receive(self.receivers[queue], options["inbox"])
+                await self._receive(receiver, options["inbox"])
                 if options["limit"] is None:
                     return
 

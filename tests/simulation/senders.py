@@ -82,7 +82,9 @@ class SendingApplication(Application):
         elif isinstance(error, _NOT_STORED) or _SAYS_NOT_STORED.search(str(error)):
             sent.outcome = "not stored"
             self.world.happened("not stored", f"{sent}: {error!r}")
-        elif isinstance(error, CipherMQError) and not isinstance(error, UsageError):
+        elif isinstance(error, CipherMQError) and (
+            not isinstance(error, UsageError) or "is closed" in str(error)
+        ):
             self.world.happened("may be stored", f"{sent}: {error!r}")
         else:
             self.world.unexpected(error)

@@ -25,7 +25,7 @@ class Delays(Feature):
 
     def sending(self, application: Application, sent: Sent) -> None:
         if application.name in self.world.plan.senders and self.chance(0.2):
-            sent.options["delay"] = delay = self.choices.uniform(0.1, 4)
+            sent.options["delay"] = delay = self.choices.uniform(0.05, self.world.plan.seconds)
             sent.excuse(_OVERTAKEN)
             if all(fault.kind != "clock-step" for fault in self.world.plan.faults):
                 sent.due = self.world.scheduler.now + delay - _ROUNDING

@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any, Final
 
 import ciphermq
-from ciphermq.errors import KeyRecordError, Refused, TransportError
+from ciphermq.errors import KeyRecordError, Refused, TransportError, WaitTimeout
 from simulation.applications import Application, idle
 from simulation.features import Feature
 from simulation.features._queues import as_receiver, is_first_receiver
@@ -74,8 +74,9 @@ class ShortLivedClients(SendingApplication):
         self._answers: list[asyncio.Future[str]] = []
         before = set(process.tasks)
         for _ in range(_CLIENTS if self.world.busy else 0):
-            life = asyncio.create_task(self._one_client())
-            for _ in range(self.choices.randint(0, 2)):
+            cancels = self.choices.randint(0, 2)
+            life = asyncio.create_task(self._one_client(leaves=not cancels))
+            for _ in range(cancels):
                 await self._some_events(life)
                 if life.cancel():
                     self.world.happened("cancels a client's task")
@@ -101,12 +102,14 @@ class ShortLivedClients(SendingApplication):
             async with asyncio.timeout(1):
                 await over.wait()
 
-    async def _one_client(self) -> None:
+    async def _one_client(self, *, leaves: bool) -> None:
         calls = (self._send, self._send, self._receive, self._fetch, self._ask, self._declare)
         with suppress(KeyRecordError, Refused, TransportError):
             async with self.connected() as client:
-                for call in self.choices.sample(calls, self.choices.randint(1, 3)):
-                    await call(client)
+                chosen = self.choices.sample(calls, self.choices.randint(1, 3))
+                for call in [self._leave, *chosen] if leaves else chosen:
+                    with suppress(WaitTimeout):
+                        await call(client)
 
     async def _send(self, client: ciphermq.Client) -> None:
         sender = self.sender_on(client, _ROUTE)
@@ -116,6 +119,21 @@ class ShortLivedClients(SendingApplication):
 
     async def _receive(self, client: ciphermq.Client) -> None:
         await client.receiver(_QUEUE, timeout=0.05, prefetch=2).next()  # the client closes it
+
+    async def _leave(self, client: ciphermq.Client) -> None:
+        """Close a receiver, cancel that, and go on with the client."""
+        name = f"leaving-{self.choices.getrandbits(32)}"
+        async with client.receiver(_QUEUE, name=name) as receiver:
+            await asyncio.sleep(self.choices.choice((0, 0.001, 0.01, 0.1)))
+            with suppress(TimeoutError):
+                async with asyncio.timeout(self.choices.choice((0, 0, 0.000_3, 0.005))):
+                    await receiver.close()
+        for _ in range(20):
+            names = {row["name"] async for row in client.rows("consumers", _QUEUE)}
+            if client.connections > 1 or name not in names:
+                return
+            await asyncio.sleep(0.25)
+        self.world.ledger.record(Remains).found.append("a closed receiver is still a consumer")
 
     async def _fetch(self, client: ciphermq.Client) -> None:
         await client.fetch(_QUEUE, 2)
