@@ -28,6 +28,7 @@ import msgspec
 from aiormq.abc import DeliveredMessage
 from pamqp.commands import Basic
 
+from ciphermq._common.decoding import UNDECODABLE
 from ciphermq.cluster.engine import messages
 from ciphermq.cluster.engine.declarations import EXPIRED
 from ciphermq.cluster.engine.notices import EVERYTHING
@@ -140,7 +141,7 @@ class Backlog:
         elif notice.startswith(_BOUNDS):
             try:
                 bounds = _decode(notice.removeprefix(_BOUNDS))
-            except msgspec.DecodeError:
+            except UNDECODABLE:
                 return
             for name, time_ms in bounds.items():
                 self._raise_bound(self._queue(name), time_ms)

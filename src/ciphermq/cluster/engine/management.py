@@ -11,6 +11,7 @@ from urllib.parse import quote
 import httpx
 import msgspec
 
+from ciphermq._common.decoding import UNDECODABLE
 from ciphermq._common.limits import MIB
 from ciphermq.crypto.pki.tls import client_context
 from ciphermq.errors import ClusterError, ConfigError
@@ -50,7 +51,7 @@ class ManagementApi:
                 found = msgspec.json.decode(body, type=list[kind])  # type: ignore[valid-type]
             except ClusterError as error:
                 reasons.append(f"{url}: {error}")
-            except (msgspec.DecodeError, UnicodeDecodeError):
+            except UNDECODABLE:
                 reasons.append(f"{url}: the answer is not a list of {resource}")
             else:
                 self._urls.sort(key=url.__ne__)  # the next request doesn't wait for a dead node

@@ -15,6 +15,7 @@ from aiormq.abc import DeliveredMessage
 from pamqp import encode
 from pamqp.commands import Basic
 
+from ciphermq._common.decoding import UNDECODABLE
 from ciphermq._common.limits import MAX_BATCH_MESSAGES
 from ciphermq.protocol import bitmap
 from ciphermq.protocol.bitmap import Levels
@@ -253,5 +254,5 @@ def read(found: Basic.Properties) -> BatchState | None:
         return None
     try:
         return _decode(text)
-    except msgspec.MsgspecError:
+    except UNDECODABLE:
         return None

@@ -25,6 +25,7 @@ from typing import Final, Protocol
 import msgspec
 from aiormq import Channel
 
+from ciphermq._common.decoding import UNDECODABLE
 from ciphermq.cluster.engine.connections import FAILURES, ClusterConnection
 from ciphermq.cluster.engine.tasks import EngineTasks
 from ciphermq.errors import Refused
@@ -161,7 +162,7 @@ class ServerClaims:
             return
         try:
             report = msgspec.json.decode(notice.removeprefix(_NOTICE), type=_Report)
-        except msgspec.MsgspecError:
+        except UNDECODABLE:
             return
         if report.server == self._name:
             return
