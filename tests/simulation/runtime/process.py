@@ -7,7 +7,7 @@ import itertools
 import math
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from contextvars import Context
+from contextvars import Context, copy_context
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
@@ -124,6 +124,39 @@ class _NumberedTask(asyncio.Task[Any]):
         return self._number
 
 
+class _Callback:
+    """Stands for asyncio's handles, which cost several times as much to make and to run."""
+
+    __slots__ = ("_arguments", "_call", "_context", "_loop")
+
+    def __init__(
+        self,
+        call: Callable[..., object],
+        arguments: tuple[Any, ...],
+        loop: ProcessLoop,
+        context: Context | None,
+    ) -> None:
+        self._call: Callable[..., object] | None = call
+        self._arguments = arguments
+        self._loop = loop
+        self._context = copy_context() if context is None else context
+
+    def cancel(self) -> None:
+        self._call, self._arguments = None, ()
+
+    def cancelled(self) -> bool:
+        return self._call is None
+
+    def run(self) -> None:
+        if self._call is not None:
+            try:
+                self._context.run(self._call, *self._arguments)
+            except (SystemExit, KeyboardInterrupt):
+                raise
+            except BaseException as error:  # noqa: BLE001 - reported as a fault
+                self._loop.call_exception_handler({"exception": error})
+
+
 class ProcessLoop(asyncio.BaseEventLoop):
     """The part of an event loop that the product uses. Its sockets are those of `network`."""
 
@@ -145,12 +178,21 @@ class ProcessLoop(asyncio.BaseEventLoop):
 
     def call_soon(  # type: ignore[override]
         self, callback: Callable[..., object], *args: Any, context: Context | None = None
-    ) -> asyncio.Handle:
-        handle = asyncio.Handle(callback, args, self, context)
-        self._scheduler.after(0, partial(_run, handle), self._process)
+    ) -> _Callback:
+        handle = _Callback(callback, args, self, context)
+        self._scheduler.after(0, handle.run, self._process)
         return handle
 
     call_soon_threadsafe = call_soon  # type: ignore[assignment]
+
+    def call_later(  # type: ignore[override]
+        self,
+        delay: float,
+        callback: Callable[..., object],
+        *args: Any,
+        context: Context | None = None,
+    ) -> _Callback:
+        return self.call_at(self.time() + delay, callback, *args, context=context)
 
     def call_at(  # type: ignore[override]
         self,
@@ -158,10 +200,10 @@ class ProcessLoop(asyncio.BaseEventLoop):
         callback: Callable[..., object],
         *args: Any,
         context: Context | None = None,
-    ) -> asyncio.TimerHandle:
-        handle = asyncio.TimerHandle(when, callback, args, self, context)
+    ) -> _Callback:
+        handle = _Callback(callback, args, self, context)
         if when != math.inf:
-            self._scheduler.after(when - self.time(), partial(_run, handle), self._process)
+            self._scheduler.after(when - self.time(), handle.run, self._process)
         return handle
 
     def create_task(self, coro: Coroutine[Any, Any, Any], **options: Any) -> asyncio.Task[Any]:  # type: ignore[override]
@@ -198,8 +240,3 @@ class ProcessLoop(asyncio.BaseEventLoop):
             transport.close()
             raise
         return transport, protocol
-
-
-def _run(handle: asyncio.Handle) -> None:
-    if not handle._cancelled:
-        handle._run()

@@ -23,6 +23,7 @@ from typing import Any, Final
 from cryptography import x509
 
 from ciphermq._common import chance, clock, disk, system, threads
+from ciphermq.client import sqlite
 from ciphermq.crypto.keystore import signatures
 from ciphermq.transport import keepalive_thread, sockets
 from simulation.runtime.network import Network
@@ -44,13 +45,19 @@ _Replacement = tuple[object, str, object]
 _P256_SIZE: Final = 70
 _P384_SIZE: Final = 103
 """The most frequent lengths of the signatures of clients and of the CA."""
+_SMALL_PAGES: Final[_Replacement] = sqlite, "_PAGE_SIZE", 2048
+"""Each commit of an Inbox or an Outbox writes and sums up several whole pages."""
 
 
 @contextmanager
 def substituted(scheduler: Scheduler, network: Network) -> Iterator[None]:
     """Let the product run on the simulation's time, threads, network and random choices."""
     with ExitStack() as stack:
-        for owner, name, new in (*_seams(scheduler, network, stack), *_even_lengths()):
+        for owner, name, new in (
+            *_seams(scheduler, network, stack),
+            *_even_lengths(),
+            _SMALL_PAGES,
+        ):
             stack.callback(setattr, owner, name, getattr(owner, name))
             setattr(owner, name, new)
         yield

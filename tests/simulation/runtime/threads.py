@@ -7,7 +7,7 @@ from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import Any, ClassVar
 
 from greenlet import GreenletExit, getcurrent, greenlet
 
@@ -16,7 +16,27 @@ from simulation.runtime.scheduler import Scheduler
 
 
 class _Stack(greenlet):  # type: ignore[misc]
-    """The stack of a simulated thread."""
+    """The stack of a simulated thread. It is used again, since a new one costs system calls."""
+
+    idle: ClassVar[list[_Stack]] = []
+
+    def run(self) -> None:
+        while True:
+            self.work()
+            self.work = _nothing
+            self.idle.append(self)
+            self.parent.switch()
+
+    @classmethod
+    def taking(cls, work: Callable[[], None]) -> _Stack:
+        """A stack that does `work` at the next switch to it."""
+        stack = cls.idle.pop() if cls.idle else cls()
+        stack.work, stack.gr_context = work, None
+        return stack
+
+
+def _nothing() -> None:
+    """The work of an idle stack, which must keep no object of a run alive."""
 
 
 def in_simulated_thread() -> bool:
@@ -111,11 +131,10 @@ class SimulatedThread:
         self.ident = 1
 
         def begin() -> None:
-            stack = _Stack(run)
-            process.on_dispose.append(unwind := partial(_unwind, stack))
-            stack.switch(unwind)
+            _Stack.taking(run).switch()
 
-        def run(unwind: Callable[[], None]) -> None:
+        def run() -> None:
+            process.on_dispose.append(unwind := partial(_unwind, getcurrent()))
             try:
                 self._work()
             except Exception as error:  # noqa: BLE001 - reported as a fault
