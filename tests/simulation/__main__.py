@@ -79,7 +79,9 @@ def _replay(arguments: Namespace) -> int:
     plan, reduction = plan_of(arguments.replay, arguments.forced), arguments.reduction
     if arguments.shrink:
         with worker_pool(arguments.jobs, arguments.timeout) as pool:
-            reduction = shrink(pool, plan, reduction, arguments.shrink)
+            for smaller in shrink(pool, plan, reduction, arguments.shrink):
+                reduction = smaller
+                print("still fails with", *reduction.options(), flush=True)
     plan = reduction.of(plan)
     _describe(plan.adjusted())
     # The run is in this process, for a debugger, and its paths are as long as in a worker.

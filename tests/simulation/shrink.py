@@ -14,12 +14,13 @@ from typing import Final
 from simulation.checkers import Violation
 from simulation.plan import Plan
 from simulation.run import OPENSSL_EVERY
-from simulation.workers import WorkerPool
+from simulation.workers import ENDS, WorkerPool
 
 _VARIANT_STEP: Final = OPENSSL_EVERY * 10**12
 """Between the seeds of variants. They keep their kind of TLS."""
 _VARIANTS: Final = (1, 4, 12)
 """How many variants a step gets, in the first pass and in the later ones."""
+_SLOWER: Final = 5
 _SHORTEST: Final = 0.2
 """Seconds of work below which a run gets no shorter, since programs need time to connect."""
 
@@ -75,16 +76,23 @@ def parts_of(plan: Plan) -> list[str]:
     return [*(str(each.number) for each in reversed(plan.faults)), *plan.features, *actors]
 
 
-def shrink(pool: WorkerPool, plan: Plan, reduction: Reduction, most_runs: int) -> Reduction:
-    """Reduce further a plan that fails with `reduction`."""
+def shrink(
+    pool: WorkerPool, plan: Plan, reduction: Reduction, most_runs: int
+) -> Iterator[Reduction]:
+    """Yield ever smaller reductions of a plan that fails with `reduction`."""
     (first,) = pool.reports([reduction.of(plan)])
     if not first.violations:
-        return reduction
+        return
+    if first.violations[0].promise != ENDS:
+        # A step that takes much longer than the whole run has met another failure.
+        pool.timeout = min(pool.timeout, _SLOWER * first.cpu_seconds)
     search = _Search(pool, plan, _kind(first.violations[0]), most_runs)
     for variants in _VARIANTS:
-        while (smaller := search.sweep(reduction, variants)) != reduction:
-            reduction = smaller
-    return reduction
+        before = None
+        while before != reduction:
+            before = reduction
+            for smaller in search.sweep(before, variants):
+                yield (reduction := smaller)
 
 
 def _kind(violation: Violation) -> tuple[str, str]:
@@ -104,19 +112,26 @@ class _Search:
         self._runs_left = most_runs
         self._tried: set[Plan] = set()
 
-    def sweep(self, best: Reduction, variants: int) -> Reduction:
-        """Try to drop each part, then time, then messages; return what is left."""
-        for part in parts_of(best.of(self._plan)):
-            if part in parts_of(best.of(self._plan)):
-                step = replace(best, without=(*best.without, part))
-                best = self._failing(best, step, variants) or best
-        for steps in (self._shorter, self._fewer_messages):
-            while found := next(
-                filter(None, (self._failing(best, each, variants) for each in steps(best))),
-                None,
-            ):
-                best = found
-        return best
+    def sweep(self, best: Reduction, variants: int) -> Iterator[Reduction]:
+        """Try to drop parts, then time, then messages; yield each step that still fails."""
+        for steps in (self._fewer_parts, self._shorter, self._fewer_messages):
+            while found := self._first_failing(best, steps(best), variants):
+                yield (best := found)
+
+    def _first_failing(
+        self, best: Reduction, steps: Iterator[Reduction], variants: int
+    ) -> Reduction | None:
+        return next(filter(None, (self._failing(best, each, variants) for each in steps)), None)
+
+    def _fewer_parts(self, best: Reduction) -> Iterator[Reduction]:
+        """Large steps come first: each that succeeds makes all later runs cheaper."""
+        plan = best.of(self._plan)
+        faults = [str(each.number) for each in plan.faults]
+        middle = len(faults) // 2
+        groups = [faults, plan.features, faults[middle:], faults[:middle]]
+        for group in (*groups, *([part] for part in parts_of(plan))):
+            if group:
+                yield replace(best, without=(*best.without, *group))
 
     def _shorter(self, best: Reduction) -> Iterator[Reduction]:
         start, end = best.window or (0, self._plan.seconds)

@@ -68,10 +68,7 @@ def assert_nothing_is_left(lines: list[str]) -> None:
 
 
 def test_seeds_that_hang_or_crash_fail_and_the_others_run() -> None:
-    limits = "workers._BLOCKED = 1000"  # so that only CPU time counts, however slow the machine is
-    lines = simulate(
-        *("--seeds", "0-6", "--jobs", "1", "--timeout", "1"), status=1, first=RUNS + limits
-    )
+    lines = simulate(*("--seeds", "0-6", "--jobs", "1", "--timeout", "1"), status=1, first=RUNS)
     verdicts = [line.split()[2] for line in lines if line.startswith("seed ")]
     assert verdicts == ["ok", *["FAILED"] * 5, "ok"]
     text = "\n".join(lines)
@@ -85,7 +82,9 @@ def test_seeds_that_hang_or_crash_fail_and_the_others_run() -> None:
 
 
 def test_a_seed_that_is_blocked_fails() -> None:
-    lines = simulate("--seeds", "9", status=1, first=RUNS + "workers._BLOCKED = 0.002")
+    lines = simulate(
+        *("--seeds", "9", "--timeout", "1"), status=1, first=RUNS + "workers._BLOCKED = 0"
+    )
     assert f"  {ENDS}: it is blocked" in lines
 
 
@@ -127,6 +126,8 @@ def test_shrinking_leaves_only_what_a_failure_needs_and_the_result_replays() -> 
     number = next(fault.number for fault in plan.faults if fault.kind == "stall")
     options = "--replay", str(plan.seed), "--shrink", "--jobs", "1"
     lines = simulate(*options, status=1, first=STALLS_FAIL)
+    assert lines[0].startswith("still fails with --without ")
+    lines = [line for line in lines if not line.startswith("still fails ")]
     assert lines[1].startswith("workload: about 1 messages in 0.")
     assert len(lines[2].split(",")) == 2
     assert lines[3:5] == ["features: none", f"faults: {number} stall"]

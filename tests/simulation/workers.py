@@ -26,8 +26,8 @@ ENDS: Final = "the_run_ends"
 TIMEOUT: Final = 100.0
 """CPU seconds after which a run counts as hung."""
 STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-_BLOCKED: Final = 5
-"""A run that uses no CPU counts as hung after so many times the timeout."""
+_BLOCKED: Final = 900.0
+"""Seconds on the real clock, besides its timeout, after which a run counts as blocked."""
 _MOST_RUNS: Final = 500
 """Runs after which a worker is replaced, with whatever they have leaked."""
 
@@ -49,7 +49,8 @@ class WorkerPool:
 
     def __init__(self, jobs: int, timeout: float, directory: Path) -> None:
         self.jobs = jobs
-        self._timeout = timeout
+        self.timeout = timeout
+        """The CPU seconds of each run that begins from now on."""
         self._directory = directory
         self._workers: list[_Worker] = []
 
@@ -57,7 +58,7 @@ class WorkerPool:
         """Run the plans, and yield their reports as they end."""
         for plan in plans:
             idle = next((each for each in self._workers if each.plan is None), None)
-            (idle or self._start()).begin(plan)
+            (idle or self._start()).begin(plan, self.timeout)
             if len(self._busy()) == self.jobs:
                 yield self._next_report()
         while self._busy():
@@ -74,7 +75,7 @@ class WorkerPool:
     def _start(self) -> _Worker:
         with _uninterrupted():
             others = [each.pipe for each in self._workers]
-            self._workers.append(_Worker(self._timeout, self._directory, others))
+            self._workers.append(_Worker(self._directory, others))
         return self._workers[-1]
 
     def _next_report(self) -> Report:
@@ -118,24 +119,24 @@ def _unfinished(plan: Plan, how: str, cpu_seconds: float) -> Report:
 class _Worker:
     """One process, as its parent sees it."""
 
-    def __init__(self, timeout: float, directory: Path, others: list[Connection]) -> None:
+    def __init__(self, directory: Path, others: list[Connection]) -> None:
         self.plan: Plan | None = None
         """What it runs now."""
         self.runs = 0
         self.pipe, theirs = multiprocessing.Pipe()
-        self._timeout = timeout
+        self._timeout = 0.0
         self._stack = directory / f"stack-{self.pipe.fileno()}"
         self._process = multiprocessing.get_context("fork").Process(
-            target=_work, args=(theirs, [self.pipe, *others], timeout, self._stack)
+            target=_work, args=(theirs, [self.pipe, *others], self._stack)
         )
         self._process.start()
         theirs.close()
 
-    def begin(self, plan: Plan) -> None:
-        self.plan = plan
+    def begin(self, plan: Plan, timeout: float) -> None:
+        self.plan, self._timeout = plan, timeout
         self.runs += 1
         with suppress(OSError):  # it was killed, as `report` will say
-            self.pipe.send(plan)
+            self.pipe.send((plan, timeout))
 
     def report(self) -> Report:
         plan, self.plan = self.plan, None
@@ -160,7 +161,7 @@ class _Worker:
         self.pipe.close()
 
 
-def _work(pipe: Connection, parents: list[Connection], timeout: float, stack: Path) -> None:
+def _work(pipe: Connection, parents: list[Connection], stack: Path) -> None:
     """Run plans until the parent has gone."""
     for each in parents:
         each.close()
@@ -169,13 +170,14 @@ def _work(pipe: Connection, parents: list[Connection], timeout: float, stack: Pa
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
+    gc.disable()  # one collection after each run is enough
     with stack.open("w") as dump, suppress(EOFError, ConnectionError):
         faulthandler.enable(dump)
         faulthandler.register(signal.SIGPROF, dump, chain=True)  # the signal then ends the process
         while True:
-            plan = pipe.recv()
+            plan, timeout = pipe.recv()
             signal.setitimer(signal.ITIMER_PROF, timeout)
-            faulthandler.dump_traceback_later(_BLOCKED * timeout, file=dump, exit=True)
+            faulthandler.dump_traceback_later(timeout + _BLOCKED, file=dump, exit=True)
             began = time.process_time()
             report = _report_of(plan)
             gc.collect()
