@@ -69,7 +69,7 @@ class FailingFiles(Feature):
     only_with = (
         *("at-least-once", "bulk", "cancels", "competing", "dead-letters", "delays", "exchanges"),
         *("expiry", "groups", "large", "nacks", "new-keys", "relays", "requests", "settlements"),
-        *("short-lives", "slow-handlers", "tampering"),
+        *("office", "short-lives", "slow-handlers", "tampering"),
     )
 
     def __init__(self, world: World) -> None:
@@ -88,10 +88,11 @@ class FailingFiles(Feature):
         return replace(plan, faults=tuple(early))
 
     def identities(self) -> Iterable[str]:
-        return (_WRITER,)
+        return (_WRITER,) if self.world.plan.receivers else ()
 
     def prepare(self) -> None:
-        self._writer.prepare()
+        if self.world.plan.receivers:
+            self._writer.prepare()
         self.world.operator.on_dispose.append(self._files.install())
 
     def receiver_options(
@@ -102,7 +103,7 @@ class FailingFiles(Feature):
         options["max_payload"] = MIB
 
     def programs(self) -> Iterable[Application]:
-        return (self._writer,)
+        return (self._writer,) if self.world.plan.receivers else ()
 
     def inject(self, kind: str, choices: random.Random) -> None:
         self._faults.add(kind, choices)
