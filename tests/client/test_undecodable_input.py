@@ -8,17 +8,24 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
-from ciphermq.client.identity import files
+from ciphermq.client.identity import files, sealing_keys
+from ciphermq.client.identity.trust import TrustFile
 from ciphermq.client.receiving import unseal
 from ciphermq.crypto.pki import names, pem
 from ciphermq.crypto.pki.authority import Policy
 from ciphermq.crypto.pki.crl import RevocationList
-from ciphermq.errors import AuthorityError, CertificateError, ConfigError, IdentityError
+from ciphermq.errors import AuthorityError, CertificateError, ConfigError, IdentityError, StoreError
 from ciphermq.server.settings import load_server_settings
 from support.sealing import MemoryAuthority
 
 DEEP = 100_000
 READERS: dict[str, tuple[Callable[[Path], object], bytes, type[Exception]]] = {
+    "trust.json": (lambda path: TrustFile(path).clients(), b'{"clients":{"\xff":1}}', StoreError),
+    "keys.json": (
+        lambda path: sealing_keys.read_state(path.parent),
+        b'{"current":"\xff"}',
+        IdentityError,
+    ),
     "policy.json": (lambda path: Policy.read(path.parent), b'{"x":' + b"[" * DEEP, AuthorityError),
     "nested.toml": (load_server_settings, b"x = " + b"[" * DEEP, ConfigError),
     "digits.toml": (load_server_settings, b"x = " + b"1" * 5000, ConfigError),
